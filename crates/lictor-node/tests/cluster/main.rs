@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_node::{
-    Autopilot, Begin, Checkpoint, Comparison, Consistency, Forming, Identity, MemCheckpoint, Node, Options,
-    ProposeError, VowStore,
+    Autopilot, Begin, Checkpoint, CheckpointError, Comparison, Consistency, Forming, Identity, Node, Options,
+    ProposeError, VowStore, WriteSet,
 };
 use lictor_peer::{ClusterId, Limits, Peers, Security};
 use lictor_proto::v1::txn_op::Op;
@@ -38,6 +38,27 @@ impl VowStore for NoVows {
 
     fn save(&self, _vow: Option<&Vow>) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Servers begin each life here with an empty state. So nothing is ever said to be durable, and no log is cut.
+struct NoCopy;
+
+impl Checkpoint for NoCopy {
+    fn write(&mut self, _: &WriteSet) -> Result<(), CheckpointError> {
+        Ok(())
+    }
+
+    fn install(&mut self, _: &State, _: Option<&[u8]>) -> Result<LogIndex, CheckpointError> {
+        self.flush()
+    }
+
+    fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
+        Ok(LogIndex(0))
+    }
+
+    fn space(&self) -> Result<(u64, u64), String> {
+        Ok((u64::MAX, u64::MAX))
     }
 }
 
@@ -80,7 +101,7 @@ impl Place {
         incarnation: u64,
         damage: impl FnOnce(&mut State),
     ) -> Server {
-        self.start_with(listener, founders, incarnation, damage, MemCheckpoint::default())
+        self.start_with(listener, founders, incarnation, damage, NoCopy)
     }
 
     fn start_with(
