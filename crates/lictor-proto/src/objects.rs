@@ -51,8 +51,8 @@ impl Objects {
     /// A line that says why this is no such array, or that an object is too long.
     pub fn next(&mut self, rest: &mut &[u8]) -> Result<Option<Bytes>, String> {
         let bytes = *rest;
-        let mut begin = 0;
-        for (at, &byte) in bytes.iter().enumerate() {
+        let (mut begin, mut at) = (0, 0);
+        while let Some(&byte) = bytes.get(at) {
             let was_within = matches!(self.at, At::Within { .. });
             self.at = self.at.behind(byte)?;
             let is_within = matches!(self.at, At::Within { .. });
@@ -63,6 +63,11 @@ impl Objects {
                 self.keep(&bytes[begin..=at])?;
                 *rest = &bytes[at + 1..];
                 return Ok(Some(self.read.split().freeze()));
+            }
+            at += 1;
+            if let At::Within { text: Text::Yes, .. } = self.at {
+                // Most bytes are within strings, where only these two matter.
+                at = memchr::memchr2(b'"', b'\\', &bytes[at..]).map_or(bytes.len(), |next| at + next);
             }
         }
         if matches!(self.at, At::Within { .. }) {
