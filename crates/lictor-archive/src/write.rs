@@ -37,7 +37,15 @@ impl Saved {
     /// # Errors
     /// When they are more than an archive can have.
     pub fn new(state: Arc<State>, row: MetaRow, meta: Meta) -> io::Result<Self> {
-        let stream_bytes = snapshot::measure(&state, &row)?;
+        let stream_bytes = std::thread::scope(|scope| {
+            let other = scope.spawn(|| snapshot::measure(&state, &row, 1, 2));
+            let own = snapshot::measure(&state, &row, 0, 2)?;
+            io::Result::Ok(
+                own + other
+                    .join()
+                    .map_err(|_| io::Error::other("packing the rows failed"))??,
+            )
+        })?;
         let heads = stream_bytes.div_ceil(RECORD_BYTES as u64) * HEAD.len() as u64;
         let bytes = last_index(meta.index).len() as u64 + heads + stream_bytes;
         let size = i64::try_from(bytes).map_err(io::Error::other)?;

@@ -55,7 +55,7 @@ pub use codec::CodecError;
 pub use explain::{Explained, Refused};
 pub use key::fold_name;
 pub use line::{QueueAnswer, QueueLease};
-pub use load::{LoadError, Loader};
+pub use load::{KvPart, LoadError, Loader};
 pub use outcome::{
     ApplyError, Area, Dirty, Effect, Effects, Outcome, TxnError, TxnOutcome, TxnResult, Write,
 };

@@ -3,6 +3,7 @@
 use lictor_proto::v1::MetaRow;
 use lictor_proto::{LogIndex, SessionId, Term};
 
+use crate::codec::Stored as _;
 use crate::key::{Key, Kind, reap_key};
 use crate::row::{KvRow, Mark};
 use crate::tree::{Builder, Row, Tree};
@@ -25,11 +26,36 @@ pub enum LoadError {
 #[derive(Default)]
 pub struct Loader {
     pub(crate) state: State,
-    kv: Builder<KvRow>,
+    kv: KvPart,
     tombstones: Builder<Mark>,
     tree_marks: Builder<Mark>,
-    held: Vec<Mark>,
     reap: Vec<Mark>,
+}
+
+/// KV rows that follow each other. Several threads may each load a part, for [`Loader::append`].
+#[derive(Default)]
+pub struct KvPart {
+    rows: Builder<KvRow>,
+    held: Vec<Mark>,
+}
+
+impl KvPart {
+    /// Takes the next row as its table holds it.
+    ///
+    /// # Errors
+    /// As for [`Loader::push_bytes`].
+    pub fn push_bytes(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
+        let in_order = self.add(KvRow::decode(Table::Kv, key, value)?);
+        in_order.then_some(()).ok_or(LoadError::OutOfOrder(Table::Kv))
+    }
+
+    fn add(&mut self, row: KvRow) -> bool {
+        if let Some(id) = row.session().and_then(SessionId::parse) {
+            self.held
+                .push(Mark::new(&Key::session(id).and_bytes(row.key()), 0));
+        }
+        self.rows.push(row).is_ok()
+    }
 }
 
 impl Loader {
@@ -68,12 +94,18 @@ impl Loader {
         in_order.then_some(()).ok_or(LoadError::OutOfOrder(table))
     }
 
+    /// Takes the next KV rows.
+    ///
+    /// # Errors
+    /// [`LoadError::OutOfOrder`] if they do not come after those before.
+    pub fn append(&mut self, part: KvPart) -> Result<(), LoadError> {
+        self.kv.held.extend(part.held);
+        let in_order = self.kv.rows.append(part.rows);
+        in_order.then_some(()).ok_or(LoadError::OutOfOrder(Table::Kv))
+    }
+
     pub(crate) fn add_kv(&mut self, row: KvRow) -> bool {
-        if let Some(id) = row.session().and_then(SessionId::parse) {
-            self.held
-                .push(Mark::new(&Key::session(id).and_bytes(row.key()), 0));
-        }
-        self.kv.push(row).is_ok()
+        self.kv.add(row)
     }
 
     pub(crate) fn add_tombstone(&mut self, mark: Mark) -> bool {
@@ -98,10 +130,10 @@ impl Loader {
     /// The finished state.
     pub fn finish(self) -> State {
         let mut state = self.state;
-        state.kv.rows = self.kv.finish();
+        state.kv.rows = self.kv.rows.finish();
         state.kv.tombstones = self.tombstones.finish();
         state.kv.tree_marks = self.tree_marks.finish();
-        state.kv.held = sorted(self.held);
+        state.kv.held = sorted(self.kv.held);
         state.kv.reap = sorted(self.reap);
         state.catalog.rebuild_indexes(&state.indexes);
         state

@@ -10,22 +10,27 @@ use crate::tree::Row;
 
 /// A KV row. Cloning shares it.
 ///
-/// One allocation holds the reference count, the indexes, the key, the session as its client wrote it
-/// (rule R13), LockIndex and flags if one of them is not 0, who wrote it if that is known, and the value.
+/// One allocation holds the reference count, the ModifyIndex, and these bytes. What most rows do without is left out.
+///
+/// | length | what | there if |
+/// |---|---|---|
+/// | 4 | the key's length, above four bits that say which parts are there | |
+/// | any | the key | |
+/// | 8 | CreateIndex | it is not the ModifyIndex |
+/// | 16 | LockIndex and flags | one of them is not 0 |
+/// | 24 | who wrote it | that is known |
+/// | 1 + S | the session as its client wrote it (rule R13), after its length | it is locked |
+/// | rest | the value | |
 #[derive(Clone)]
-pub struct KvRow(ThinArc<Head, u8>);
+pub struct KvRow(ThinArc<u64, u8>);
 
-#[derive(Clone, Copy)]
-struct Head {
-    create_index: u64,
-    modify_index: u64,
-    key_len: u32,
-    session_len: u8,
-    /// Whether LockIndex and flags follow the session, 8 bytes each; else both are 0.
-    marked: bool,
-    /// Whether who wrote it follows these.
-    signed: bool,
-}
+const HEAD_BYTES: usize = 4;
+/// The bits of a row's head, in the order of their parts.
+const REWRITTEN: u32 = 1;
+const MARKED: u32 = 2;
+const SIGNED: u32 = 4;
+const LOCKED: u32 = 8;
+const KEY_SHIFT: u32 = 4;
 
 /// Who wrote a row last, and when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -83,75 +88,74 @@ pub struct KvParts<'a> {
     pub author: Option<Author>,
 }
 
-const MARKS: usize = 16;
-
 impl KvRow {
-    /// A row of these parts. A session of more than 255 bytes or a key of 4 GiB, neither of which is ever
+    /// A row of these parts. A session of more than 255 bytes or a key of 256 MiB, neither of which is ever
     /// stored, counts as none.
     pub fn new(parts: &KvParts<'_>) -> Self {
         let session = parts.session.unwrap_or_default().as_bytes();
-        let session_len = u8::try_from(session.len()).unwrap_or(0);
-        let key_len = u32::try_from(parts.key.len()).unwrap_or(0);
-        let marked = parts.lock_index != 0 || parts.flags != 0;
-        let author = parts.author.map(Author::to_bytes);
-        let author = author.as_ref().map_or(&[][..], |author| author);
+        let mut head = u32::try_from((parts.key.len() as u64) << KEY_SHIFT).unwrap_or(0);
         // Rows of common size are put together on the stack.
-        let mut bytes: SmallVec<[u8; 512]> = SmallVec::with_capacity(
-            parts.key.len() + session.len() + MARKS + author.len() + parts.value.len(),
-        );
-        bytes.extend_from_slice(&parts.key[..key_len as usize]);
-        bytes.extend_from_slice(&session[..usize::from(session_len)]);
-        if marked {
+        let mut bytes: SmallVec<[u8; 512]> = SmallVec::from_slice(&[0; HEAD_BYTES]);
+        bytes.extend_from_slice(&parts.key[..(head >> KEY_SHIFT) as usize]);
+        if parts.create_index != parts.modify_index {
+            head |= REWRITTEN;
+            bytes.extend_from_slice(&parts.create_index.to_ne_bytes());
+        }
+        if parts.lock_index != 0 || parts.flags != 0 {
+            head |= MARKED;
             bytes.extend_from_slice(&parts.lock_index.to_ne_bytes());
             bytes.extend_from_slice(&parts.flags.to_ne_bytes());
         }
-        bytes.extend_from_slice(author);
+        if let Some(author) = parts.author {
+            head |= SIGNED;
+            bytes.extend_from_slice(&author.to_bytes());
+        }
+        if let Ok(len @ 1..) = u8::try_from(session.len()) {
+            head |= LOCKED;
+            bytes.push(len);
+            bytes.extend_from_slice(session);
+        }
+        bytes.reserve_exact(parts.value.len());
         bytes.extend_from_slice(parts.value);
-        let head = Head {
-            create_index: parts.create_index,
-            modify_index: parts.modify_index,
-            key_len,
-            session_len,
-            marked,
-            signed: parts.author.is_some(),
-        };
-        Self(ThinArc::from_header_and_slice(head, &bytes))
+        bytes[..HEAD_BYTES].copy_from_slice(&head.to_ne_bytes());
+        Self(ThinArc::from_header_and_slice(parts.modify_index, &bytes))
     }
 
     /// The key's bytes.
     pub fn key(&self) -> &[u8] {
-        &self.0.slice[..self.0.header.header.key_len as usize]
+        &self.0.slice[HEAD_BYTES..][..(self.head() >> KEY_SHIFT) as usize]
     }
     /// The value's bytes.
     pub fn value(&self) -> &[u8] {
-        &self.0.slice[self.value_start()..]
+        match self.part(LOCKED) {
+            Some(rest) => &rest[1 + usize::from(rest[0])..],
+            None => self.rest_at(LOCKED),
+        }
     }
     /// The client's flags.
     pub fn flags(&self) -> u64 {
-        self.mark(8)
+        self.number(MARKED, 8).unwrap_or(0)
     }
     /// Index of the creation.
     pub fn create_index(&self) -> u64 {
-        self.head().create_index
+        self.number(REWRITTEN, 0).unwrap_or(self.modify_index())
     }
     /// Index of the last change.
     pub fn modify_index(&self) -> u64 {
-        self.head().modify_index
+        self.0.header.header
     }
     /// How often the lock passed from nobody to somebody.
     pub fn lock_index(&self) -> u64 {
-        self.mark(0)
+        self.number(MARKED, 0).unwrap_or(0)
     }
     /// Who made the last change, if that was noted.
     pub fn author(&self) -> Option<Author> {
-        let bytes = self.0.slice[self.author_start()..].first_chunk();
-        bytes.filter(|_| self.head().signed).map(Author::from_bytes)
+        self.part(SIGNED)?.first_chunk().map(Author::from_bytes)
     }
     /// The holder as its client wrote it (rule R13).
     pub fn session(&self) -> Option<&str> {
-        let start = self.head().key_len as usize;
-        let text = &self.0.slice[start..start + usize::from(self.head().session_len)];
-        std::str::from_utf8(text).ok().filter(|text| !text.is_empty())
+        let (len, rest) = self.part(LOCKED)?.split_first()?;
+        std::str::from_utf8(&rest[..usize::from(*len)]).ok()
     }
 
     /// All parts, to make another row of.
@@ -168,29 +172,29 @@ impl KvRow {
         }
     }
 
-    fn head(&self) -> &Head {
-        &self.0.header.header
-    }
-
-    fn marks_start(&self) -> usize {
-        self.head().key_len as usize + usize::from(self.head().session_len)
-    }
-
-    fn author_start(&self) -> usize {
-        self.marks_start() + if self.head().marked { MARKS } else { 0 }
-    }
-
-    fn value_start(&self) -> usize {
-        self.author_start() + if self.head().signed { Author::BYTES } else { 0 }
-    }
-
-    fn mark(&self, offset: usize) -> u64 {
-        if !self.head().marked {
-            return 0;
-        }
-        self.0.slice[self.marks_start() + offset..]
+    fn head(&self) -> u32 {
+        self.0
+            .slice
             .first_chunk()
-            .map_or(0, |bytes| u64::from_ne_bytes(*bytes))
+            .map_or(0, |head| u32::from_ne_bytes(*head))
+    }
+
+    /// The bytes from where the part of this bit is, or would be.
+    fn rest_at(&self, part: u32) -> &[u8] {
+        let head = self.head();
+        let before = |bit: u32, len: usize| if bit < part && head & bit != 0 { len } else { 0 };
+        let parts = before(REWRITTEN, 8) + before(MARKED, 16) + before(SIGNED, Author::BYTES);
+        &self.0.slice[HEAD_BYTES + (head >> KEY_SHIFT) as usize + parts..]
+    }
+
+    /// The same, if the part is there.
+    fn part(&self, part: u32) -> Option<&[u8]> {
+        (self.head() & part != 0).then(|| self.rest_at(part))
+    }
+
+    fn number(&self, part: u32, offset: usize) -> Option<u64> {
+        let bytes = self.part(part)?[offset..].first_chunk()?;
+        Some(u64::from_ne_bytes(*bytes))
     }
 }
 
@@ -276,42 +280,22 @@ mod tests {
 
     #[test]
     fn a_row_gives_back_its_parts() {
-        let full = KvParts {
-            key: b"a/b",
-            value: b"value",
-            flags: 7,
-            session: Some("8A3BDA11-bf72-ec79-f42e-244e89801e8c"),
-            create_index: 3,
-            modify_index: 9,
-            lock_index: 2,
-            author: None,
-        };
-        let plain = KvParts {
-            key: b"k",
-            create_index: 1,
-            modify_index: 1,
-            ..KvParts::default()
-        };
-
-        for parts in [
-            full,
-            plain,
-            KvParts {
-                lock_index: 1,
-                ..plain
-            },
-            KvParts {
-                flags: u64::MAX,
-                ..plain
-            },
-            KvParts {
-                author: Some(Author {
+        for bits in 0..32 {
+            let has = |bit: u32| bits >> bit & 1 == 1;
+            let parts = KvParts {
+                key: b"a/b",
+                value: b"value",
+                flags: if has(0) { u64::MAX } else { 0 },
+                session: has(1).then_some("8A3BDA11-bf72-ec79-f42e-244e89801e8c"),
+                create_index: if has(2) { 3 } else { 9 },
+                modify_index: 9,
+                lock_index: if has(3) { 2 } else { 0 },
+                author: has(4).then_some(Author {
                     accessor: [7; 16],
                     at_ms: 8,
                 }),
-                ..plain
-            },
-        ] {
+            };
+
             let row = KvRow::new(&parts);
 
             assert_eq!(row.key(), parts.key);
@@ -326,9 +310,14 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_row_costs_forty_bytes_beside_its_key_and_value() {
-        // Reference count, length, and the fixed head: what the memory of a million keys depends on.
-        assert_eq!(size_of::<usize>() + size_of::<usize>() + size_of::<Head>(), 40);
+    fn a_plain_row_costs_28_bytes_beside_its_key_and_value() {
+        let row = KvRow::new(&KvParts::default());
+
+        // With the reference count: what the memory of a million keys depends on.
+        assert_eq!(
+            size_of::<usize>() + size_of_val(&row.0.header) + row.0.slice.len(),
+            28
+        );
         assert_eq!(size_of::<KvRow>(), size_of::<usize>());
     }
 }

@@ -69,6 +69,8 @@ pub(crate) struct CheckpointThread<C> {
     shared: Shared,
     inbox: Arc<Mailbox<CheckpointWork>>,
     checkpoint: C,
+    /// What the copy has not been given yet, and its bytes.
+    gathered: Option<(WriteSet, usize)>,
     unflushed: Unflushed,
     /// The disk is full and the server stops: the next start takes everything from the log.
     gave_up: bool,
@@ -99,6 +101,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
             shared,
             inbox,
             checkpoint,
+            gathered: None,
             unflushed: Unflushed::default(),
             gave_up: false,
         }
@@ -146,45 +149,39 @@ impl<C: Checkpoint> CheckpointThread<C> {
         self.flush();
     }
 
-    /// Makes few large batches of many small ones.
     fn take_in_all(&mut self, work: &mut Vec<CheckpointWork>) {
-        let mut gathered: Option<WriteSet> = None;
-        let mut bytes = 0;
         for work in work.drain(..) {
-            let set = match work {
-                CheckpointWork::Write(set) => set,
-                CheckpointWork::Drop(old) => {
-                    drop(old);
-                    continue;
-                }
+            match work {
+                CheckpointWork::Write(set) => self.gather(set),
+                CheckpointWork::Drop(old) => drop(old),
                 CheckpointWork::Install(install) => {
                     // The rows gathered before are replaced with all others; members among them are not.
-                    if let Some(set) = gathered.take_if(|set| set.members.is_some()) {
-                        self.take_in(&set);
-                    }
-                    gathered = None;
+                    self.gathered.take_if(|(set, _)| set.members.is_none());
+                    self.write_gathered();
                     self.install(&install);
-                    continue;
                 }
-            };
-            bytes += set.writes.iter().map(weight).sum::<usize>();
-            match &mut gathered {
-                None => gathered = Some(set),
-                Some(gathered) => {
-                    gathered.writes.extend(set.writes);
-                    gathered.meta = set.meta;
-                    gathered.members = set.members.or(gathered.members.take());
-                }
-            }
-            if bytes >= GATHERED_BYTES_MAX
-                && let Some(full) = gathered.take()
-            {
-                self.take_in(&full);
-                bytes = 0;
             }
         }
-        if let Some(rest) = gathered {
-            self.take_in(&rest);
+    }
+
+    /// Makes few large batches of many small ones. Nothing is durable before a flush either way.
+    fn gather(&mut self, set: WriteSet) {
+        let bytes = set.writes.iter().map(weight).sum::<usize>();
+        self.shared.metrics.checkpoint_rows.add(set.writes.len() as u64);
+        self.unflushed.rows += set.writes.len();
+        self.unflushed.bytes += bytes;
+        self.unflushed.since.get_or_insert_with(Instant::now);
+        match &mut self.gathered {
+            None => self.gathered = Some((set, bytes)),
+            Some((gathered, all_bytes)) => {
+                gathered.writes.extend(set.writes);
+                gathered.meta = set.meta;
+                gathered.members = set.members.or(gathered.members.take());
+                *all_bytes += bytes;
+            }
+        }
+        if matches!(self.gathered, Some((_, GATHERED_BYTES_MAX..))) {
+            self.write_gathered();
         }
     }
 
@@ -239,20 +236,14 @@ impl<C: Checkpoint> CheckpointThread<C> {
         None
     }
 
-    fn take_in(&mut self, set: &WriteSet) {
-        if self
-            .until_there_is_room(|checkpoint| checkpoint.write(set))
-            .is_none()
-        {
-            return;
+    fn write_gathered(&mut self) {
+        if let Some((set, _)) = self.gathered.take() {
+            self.until_there_is_room(|checkpoint| checkpoint.write(&set));
         }
-        self.shared.metrics.checkpoint_rows.add(set.writes.len() as u64);
-        self.unflushed.rows += set.writes.len();
-        self.unflushed.bytes += set.writes.iter().map(weight).sum::<usize>();
-        self.unflushed.since.get_or_insert_with(Instant::now);
     }
 
     pub(crate) fn flush(&mut self) {
+        self.write_gathered();
         if self.unflushed.since.is_none() || self.gave_up {
             return;
         }

@@ -11,27 +11,28 @@ use super::{FORMAT, FORMAT_OF_LEVEL_0, FRAME_BYTES, FRAME_MAX_BYTES, MAGIC, Summ
 use crate::codec::{kv_len, put_kv};
 use crate::{KvRow, State, Table, TableRow};
 
-/// The length of what [`write()`] writes: the same rows, packed in the same way, and given to nobody.
+/// A share of the length of what [`write()`] writes: the same rows, packed in the same way, and given to nobody. The shares
+/// `0..shares` add up to the whole. Each packs its own frames alone, so that as many threads can do it.
 ///
 /// # Errors
 /// As for [`write()`].
-pub fn measure(state: &State, meta: &MetaRow) -> io::Result<u64> {
-    struct Length(u64);
-
-    impl io::Write for Length {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0 += bytes.len() as u64;
-            Ok(bytes.len())
+pub fn measure(state: &State, meta: &MetaRow, share: usize, shares: usize) -> io::Result<u64> {
+    let (mut len, mut number, mut room) = (0, 0, Vec::new());
+    let rows = frames(state, meta, |plain| {
+        if number % shares == share {
+            len += pack(plain, &mut room)?.len() as u64;
         }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
+        number += 1;
+        Ok(())
+    })?;
+    if share == 0 {
+        let summary = Summary {
+            rows,
+            ..Summary::default()
+        };
+        len += (head(state).len() + trailer(state, &summary).len()) as u64;
     }
-
-    let mut length = Length(0);
-    write_with(state, meta, &mut length, None)?;
-    Ok(length.0)
+    Ok(len)
 }
 
 /// Writes all of `state`. `meta` is [`State::meta`] with what its owner knows beyond that: members, cluster id.
@@ -42,152 +43,104 @@ pub fn measure(state: &State, meta: &MetaRow) -> io::Result<u64> {
 /// # Errors
 /// Those of `out`, and [`io::ErrorKind::InvalidData`] for a row beyond all bounds, which no command makes.
 pub fn write(state: &State, meta: &MetaRow, out: &mut impl io::Write) -> io::Result<Summary> {
-    write_with(state, meta, out, Some(Sha256::default()))
+    let (mut digest, mut room) = (Sha256::default(), Vec::new());
+    let mut put = |bytes: &[u8]| {
+        digest.update(bytes);
+        out.write_all(bytes)
+    };
+    put(&head(state))?;
+    let rows = frames(state, meta, |plain| put(pack(plain, &mut room)?))?;
+    let summary = Summary {
+        rows,
+        sha256: digest.finalize(),
+    };
+    out.write_all(&trailer(state, &summary))?;
+    Ok(summary)
 }
 
-fn write_with(
-    state: &State,
-    meta: &MetaRow,
-    out: &mut impl io::Write,
-    digest: Option<Sha256>,
-) -> io::Result<Summary> {
-    let format = if state.has_acl() {
+fn format(state: &State) -> u32 {
+    if state.has_acl() {
         FORMAT
     } else {
         FORMAT_OF_LEVEL_0
+    }
+}
+
+fn head(state: &State) -> Vec<u8> {
+    [&MAGIC[..], &format(state).to_le_bytes()].concat()
+}
+
+fn trailer(state: &State, summary: &Summary) -> Vec<u8> {
+    let trailer = SnapshotTrailer {
+        rows: summary.rows[..table_count(format(state)).unwrap_or(TABLES.len())].to_vec(),
+        sha256: summary.sha256.to_vec().into(),
     };
-    let mut frames = Frames::begin(out, format, digest)?;
-    frames.record(meta)?;
-    let mut rows = [0; TABLES.len()];
+    let trailer = trailer.encode_to_vec();
+    [&number(0)[..], &number(trailer.len()), &trailer].concat()
+}
+
+/// Hands out the records of each frame. Answers the number of rows of each table.
+fn frames(
+    state: &State,
+    meta: &MetaRow,
+    mut each: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<[u64; TABLES.len()]> {
+    let (mut plain, mut rows) = (meta.encode_length_delimited_to_vec(), [0; TABLES.len()]);
     for row in state.dump() {
-        rows[row.table() as usize] += 1;
-        frames.row(&row)?;
-    }
-    frames.end(rows)
-}
-
-struct Frames<'a, W> {
-    out: &'a mut W,
-    format: u32,
-    /// Of all that was written; none where nobody wants to know.
-    digest: Option<Sha256>,
-    /// Records of the frame that is being filled.
-    plain: Vec<u8>,
-    /// Room for the same, packed, after the two lengths.
-    packed: Vec<u8>,
-}
-
-impl<'a, W: io::Write> Frames<'a, W> {
-    fn begin(out: &'a mut W, format: u32, digest: Option<Sha256>) -> io::Result<Self> {
-        let mut head = MAGIC.to_vec();
-        head.extend_from_slice(&format.to_le_bytes());
-        let mut frames = Self {
-            out,
-            format,
-            digest,
-            plain: Vec::with_capacity(FRAME_BYTES * 2),
-            packed: Vec::new(),
-        };
-        frames.put(&head)?;
-        Ok(frames)
-    }
-
-    fn row(&mut self, row: &TableRow) -> io::Result<()> {
-        if let TableRow::Kv(row) = row {
-            self.put_kv(row);
-            return self.close_full_frame();
+        if plain.len() >= FRAME_BYTES {
+            each(&plain)?;
+            plain.clear();
         }
-        self.record(&SnapshotRow {
+        rows[row.table() as usize] += 1;
+        if let TableRow::Kv(row) = &row {
+            put_kv_record(row, &mut plain);
+            continue;
+        }
+        let record = SnapshotRow {
             table: row.table().number(),
             key: row.key_bytes(),
             value: row.value_bytes().into(),
-        })
-    }
-
-    fn record(&mut self, message: &impl Message) -> io::Result<()> {
-        // A vector always has room, so encoding cannot fail.
-        message
-            .encode_length_delimited(&mut self.plain)
-            .map_err(io::Error::other)?;
-        self.close_full_frame()
-    }
-
-    /// A `SnapshotRow` with a KV row, written without a copy of its key and value: nearly all rows are of this kind.
-    fn put_kv(&mut self, row: &KvRow) {
-        const TABLE_TAG: u8 = 0x08;
-        const KEY_TAG: u8 = 0x12;
-        const VALUE_TAG: u8 = 0x1a;
-        let (key_len, value_len) = (row.key().len() as u64, kv_len(row) as u64);
-        let lengths_len = encoded_len_varint(key_len) + encoded_len_varint(value_len);
-        // The three tags, and the number of the table, which is below 128.
-        encode_varint(4 + lengths_len as u64 + key_len + value_len, &mut self.plain);
-        self.plain.push(TABLE_TAG);
-        encode_varint(Table::Kv.number().into(), &mut self.plain);
-        self.plain.push(KEY_TAG);
-        encode_varint(key_len, &mut self.plain);
-        self.plain.extend_from_slice(row.key());
-        self.plain.push(VALUE_TAG);
-        encode_varint(value_len, &mut self.plain);
-        put_kv(row, &mut self.plain);
-    }
-
-    fn close_full_frame(&mut self) -> io::Result<()> {
-        if self.plain.len() >= FRAME_BYTES {
-            self.close_frame()?;
-        }
-        Ok(())
-    }
-
-    fn close_frame(&mut self) -> io::Result<()> {
-        let plain_len = self.plain.len();
-        if plain_len == 0 {
-            return Ok(());
-        }
-        if plain_len > FRAME_MAX_BYTES {
-            let text = format!("a row of {plain_len} bytes is too large for a snapshot");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-        }
-        let room = 8 + lz4_flex::block::get_maximum_output_size(plain_len);
-        if self.packed.len() < room {
-            self.packed.resize(room, 0);
-        }
-        let packed_len =
-            lz4_flex::block::compress_into(&self.plain, &mut self.packed[8..]).map_err(io::Error::other)?;
-        let packed_len = if packed_len < plain_len {
-            packed_len
-        } else {
-            self.packed[8..8 + plain_len].copy_from_slice(&self.plain);
-            plain_len
         };
-        self.packed[..4].copy_from_slice(&number(plain_len));
-        self.packed[4..8].copy_from_slice(&number(packed_len));
-        let packed = std::mem::take(&mut self.packed);
-        let written = self.put(&packed[..8 + packed_len]);
-        self.packed = packed;
-        self.plain.clear();
-        written
+        record.encode_length_delimited(&mut plain)?;
     }
+    each(&plain)?;
+    Ok(rows)
+}
 
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if let Some(digest) = &mut self.digest {
-            digest.update(bytes);
-        }
-        self.out.write_all(bytes)
-    }
+/// A `SnapshotRow` with a KV row, written without a copy of its key and value: nearly all rows are of this kind.
+fn put_kv_record(row: &KvRow, plain: &mut Vec<u8>) {
+    const TABLE_TAG: u8 = 0x08;
+    const KEY_TAG: u8 = 0x12;
+    const VALUE_TAG: u8 = 0x1a;
+    let (key_len, value_len) = (row.key().len() as u64, kv_len(row) as u64);
+    let lengths_len = encoded_len_varint(key_len) + encoded_len_varint(value_len);
+    // The three tags, and the number of the table, which is below 128.
+    encode_varint(4 + lengths_len as u64 + key_len + value_len, plain);
+    plain.push(TABLE_TAG);
+    encode_varint(Table::Kv.number().into(), plain);
+    plain.push(KEY_TAG);
+    encode_varint(key_len, plain);
+    plain.extend_from_slice(row.key());
+    plain.push(VALUE_TAG);
+    encode_varint(value_len, plain);
+    put_kv(row, plain);
+}
 
-    fn end(mut self, rows: [u64; TABLES.len()]) -> io::Result<Summary> {
-        self.close_frame()?;
-        let sha256 = self.digest.map(Sha256::finalize).unwrap_or_default();
-        let trailer = SnapshotTrailer {
-            rows: rows[..table_count(self.format).unwrap_or(TABLES.len())].to_vec(),
-            sha256: sha256.to_vec().into(),
-        };
-        let trailer = trailer.encode_to_vec();
-        self.out.write_all(&number(0))?;
-        self.out.write_all(&number(trailer.len()))?;
-        self.out.write_all(&trailer)?;
-        Ok(Summary { rows, sha256 })
+/// The frame of these records, in `room`.
+fn pack<'a>(plain: &[u8], room: &'a mut Vec<u8>) -> io::Result<&'a [u8]> {
+    if plain.len() > FRAME_MAX_BYTES {
+        let text = format!("a row of {} bytes is too large for a snapshot", plain.len());
+        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
+    room.resize(8 + lz4_flex::block::get_maximum_output_size(plain.len()), 0);
+    let mut len = lz4_flex::block::compress_into(plain, &mut room[8..]).map_err(io::Error::other)?;
+    if len >= plain.len() {
+        len = plain.len();
+        room[8..8 + len].copy_from_slice(plain);
+    }
+    room[..4].copy_from_slice(&number(plain.len()));
+    room[4..8].copy_from_slice(&number(len));
+    Ok(&room[..8 + len])
 }
 
 /// A length within [`FRAME_MAX_BYTES`].

@@ -194,6 +194,25 @@ impl<R: Row> Builder<R> {
         Ok(())
     }
 
+    /// Takes all rows of another builder. Answers whether they come after the last one here; else none is taken.
+    pub(crate) fn append(&mut self, mut other: Self) -> bool {
+        self.close_leaf();
+        other.close_leaf();
+        if let (Some(last), Some((sep, first))) = (&self.last, other.leaves.first_mut())
+            && let Node::Leaf(first) = &first.node
+        {
+            let first = first.rows()[0].key();
+            if last.key() >= first {
+                return false;
+            }
+            *sep = between(last.key(), first);
+        }
+        self.leaves.append(&mut other.leaves);
+        self.last = other.last.or(self.last.take());
+        self.len += other.len;
+        true
+    }
+
     fn close_leaf(&mut self) {
         let rows = std::mem::take(&mut self.rows);
         let (Some(first), Some(last)) = (rows.first(), rows.last().cloned()) else {

@@ -244,12 +244,16 @@ proptest! {
 
     #[test]
     fn a_built_tree_equals_an_inserted_one(keys in proptest::collection::btree_map(one_of_many(), 0u64..99, 0..1500)) {
-        let mut builder = Builder::default();
+        let (mut builder, mut part) = (Builder::default(), Builder::default());
         let mut inserted = Tree::default();
         for (key, &index) in &keys {
-            builder.push(item(key, index)).unwrap();
+            if index == 0 {
+                prop_assert!(builder.append(std::mem::take(&mut part)) && builder.append(Builder::default()));
+            }
+            part.push(item(key, index)).unwrap();
             inserted.insert(item(key, index));
         }
+        prop_assert!(builder.append(part));
         let built = builder.finish();
         built.check();
         prop_assert!(same(&built, &keys));
@@ -285,6 +289,9 @@ fn the_builder_refuses_rows_out_of_order() {
 
     assert!(builder.push(item(&numbered(99), 1)).is_err());
     assert!(builder.push(item(&numbered(5), 1)).is_err());
+    let mut part = Builder::default();
+    part.push(item(&numbered(99), 1)).unwrap();
+    assert!(!builder.append(part));
     assert_eq!(builder.finish().len(), 100);
 }
 

@@ -1,14 +1,12 @@
 //! Loading the state: every row is read once, in the order of the keys, with its checksum verified.
 //!
-//! KV rows are nearly all there is, and a restart waits for them; so their upper half is read by a second
-//! thread.
+//! KV rows are nearly all there is, and a restart waits for them; so they are read in parts, each by a thread of its own.
 
-use std::ops::Bound;
 use std::path::Path;
 use std::thread;
 
 use lictor_proto::v1::MetaRow;
-use lictor_state::{KvRow, Loader, State, Table, TableRow};
+use lictor_state::{KvPart, Loader, State, Table};
 use prost::Message;
 use rocksdb::ReadOptions;
 
@@ -17,10 +15,12 @@ use super::open::refusal;
 use crate::{FORMAT, StoreError};
 
 const READAHEAD_BYTES: usize = 2 << 20;
+/// In how many parts KV rows are read at most. With more of them than processors none is idle long before the end.
+const PARTS_MAX: usize = 8;
 
-/// Half of the keys in a range.
-type Half<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
-const WHOLE: Half<'static> = (Bound::Unbounded, Bound::Unbounded);
+/// The keys from one on and below another; `None` for no bound.
+type Span<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
+const WHOLE: Span<'static> = (None, None);
 
 /// A copy of which nothing was ever flushed is the empty state.
 pub(super) fn load(db: &Db, path: &Path) -> Result<(MetaRow, State), StoreError> {
@@ -28,18 +28,15 @@ pub(super) fn load(db: &Db, path: &Path) -> Result<(MetaRow, State), StoreError>
     let found = source.meta()?;
     let meta = found.clone().unwrap_or_default();
     let mut loader = Loader::new(&meta);
-    let rows = source.push_all(&mut loader)?;
-    if found.is_none() && rows > 0 {
+    source.push_all(&mut loader)?;
+    let state = loader.finish();
+    if found.is_none() && state.dump().next().is_some() {
+        let rows = state.dump().count();
         return Err(source.damaged(format!(
             "{rows} rows, but none that says which state they belong to"
         )));
     }
-    Ok((meta, loader.finish()))
-}
-
-/// The row that says where the copy stands; none if nothing was ever flushed.
-pub(super) fn meta(db: &Db, path: &Path) -> Result<Option<MetaRow>, StoreError> {
-    Source { db, path }.meta()
+    Ok((meta, state))
 }
 
 #[derive(Clone, Copy)]
@@ -69,82 +66,62 @@ impl Source<'_> {
         Ok(meta)
     }
 
-    /// Answers the number of rows.
-    fn push_all(self, loader: &mut Loader) -> Result<usize, StoreError> {
-        let middle = self.middle_key()?;
-        let (lower, upper) = match &middle {
-            Some(middle) => (
-                (Bound::Unbounded, Bound::Excluded(&middle[..])),
-                Some((Bound::Included(&middle[..]), Bound::Unbounded)),
-            ),
-            None => (WHOLE, None),
-        };
+    fn push_all(self, loader: &mut Loader) -> Result<(), StoreError> {
+        let cuts = self.cuts()?;
+        let cuts = || cuts.iter().map(|cut| Some(&cut[..]));
+        let spans = [None].into_iter().chain(cuts()).zip(cuts().chain([None]));
         thread::scope(|scope| {
-            let upper = upper.map(|upper| scope.spawn(move || self.kv_rows(upper)));
-            let mut rows = self.push(loader, Table::Kv, lower)?;
+            let parts: Vec<_> = spans
+                .map(|span| scope.spawn(move || self.kv_part(span)))
+                .collect();
             for table in Table::ALL
                 .into_iter()
                 .filter(|table| !matches!(table, Table::Kv | Table::Meta))
             {
-                rows += self.push(loader, table, WHOLE)?;
+                self.scan(table, WHOLE, |key, value| {
+                    loader
+                        .push_bytes(table, key, value)
+                        .map_err(|error| self.damaged(error.to_string()))
+                })?;
             }
-            let Some(upper) = upper else { return Ok(rows) };
-            let upper = upper
-                .join()
-                .map_err(|_| self.damaged("reading it failed".to_owned()))??;
-            rows += upper.len();
-            for row in upper {
+            for part in parts {
+                let part = part
+                    .join()
+                    .map_err(|_| self.damaged("reading it failed".to_owned()))??;
                 loader
-                    .push(TableRow::Kv(row))
+                    .append(part)
                     .map_err(|error| self.damaged(error.to_string()))?;
             }
-            Ok(rows)
+            Ok(())
         })
     }
 
-    fn push(self, loader: &mut Loader, table: Table, half: Half<'_>) -> Result<usize, StoreError> {
-        let mut rows = 0;
-        self.scan(table, half, |key, value| {
-            rows += 1;
-            loader
-                .push_bytes(table, key, value)
+    fn kv_part(self, span: Span<'_>) -> Result<KvPart, StoreError> {
+        let mut part = KvPart::default();
+        self.scan(Table::Kv, span, |key, value| {
+            part.push_bytes(key, value)
                 .map_err(|error| self.damaged(error.to_string()))
         })?;
-        Ok(rows)
+        Ok(part)
     }
 
-    fn kv_rows(self, half: Half<'_>) -> Result<Vec<KvRow>, StoreError> {
-        let mut rows = Vec::new();
-        self.scan(Table::Kv, half, |key, value| {
-            match TableRow::decode(Table::Kv, key, value) {
-                Ok(TableRow::Kv(row)) => rows.push(row),
-                Ok(_) => return Err(self.damaged("a row of another table among the keys".to_owned())),
-                Err(error) => return Err(self.damaged(error.to_string())),
-            }
-            Ok(())
-        })?;
-        Ok(rows)
-    }
-
-    /// The last key of the file at the middle of the lowest level, where nearly all rows are and files do not
-    /// overlap. Any key is right, the middle is fast.
-    fn middle_key(self) -> Result<Option<Vec<u8>>, StoreError> {
+    /// Where the parts meet, in order. Any keys are right; those at which files end make parts of about the same size.
+    fn cuts(self) -> Result<Vec<Vec<u8>>, StoreError> {
         let files = self.db.live_files().map_err(|error| refusal(self.path, &error))?;
-        let mut files: Vec<_> = files
+        let files = files
             .into_iter()
-            .filter(|file| file.column_family_name == Table::Kv.name())
-            .collect();
-        let lowest = files.iter().map(|file| file.level).max();
-        files.retain(|file| file.level > 0 && Some(file.level) == lowest);
-        files.sort_by(|a, b| a.end_key.cmp(&b.end_key));
-        let at = (files.len() / 2).checked_sub(1);
-        Ok(at.and_then(|at| files.swap_remove(at).end_key))
+            .filter(|file| file.column_family_name == Table::Kv.name());
+        let mut ends: Vec<_> = files.filter_map(|file| file.end_key).collect();
+        ends.sort_unstable();
+        let step = ends.len() / PARTS_MAX + 1;
+        ends.pop();
+        Ok(ends.into_iter().skip(step - 1).step_by(step).collect())
     }
 
     fn scan(
         self,
         table: Table,
-        half: Half<'_>,
+        span: Span<'_>,
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let Some(column) = self.db.cf_handle(table.name()) else {
@@ -159,13 +136,13 @@ impl Source<'_> {
         read.set_verify_checksums(true);
         read.fill_cache(false);
         read.set_readahead_size(READAHEAD_BYTES);
-        if let Bound::Excluded(end) = half.1 {
+        if let Some(end) = span.1 {
             read.set_iterate_upper_bound(end);
         }
         let mut rows = self.db.raw_iterator_cf_opt(&column, read);
-        match half.0 {
-            Bound::Included(start) => rows.seek(start),
-            _ => rows.seek_to_first(),
+        match span.0 {
+            Some(start) => rows.seek(start),
+            None => rows.seek_to_first(),
         }
         while let Some((key, value)) = rows.item() {
             each(key, value)?;

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use lictor_node::{Checkpoint, CheckpointError, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
-use lictor_state::{State, Table, Write, prefix_end};
+use lictor_state::{State, Table, TableRow, Write, prefix_end};
 use prost::Message;
 use rocksdb::{BoundColumnFamily, DBWithThreadMode, FlushOptions, MultiThreaded, WriteBatch, WriteOptions};
 
@@ -66,13 +66,14 @@ impl StateStore {
         Self::open_with(path, open::MEMTABLES_BYTES)
     }
 
-    /// Where the copy stands, without loading or changing it; none if nothing was ever flushed.
+    /// Where the copy stands, once all its rows were found sound and without changing it; none if there is no copy.
     pub(crate) fn look(first: &Path) -> Result<Option<MetaRow>, StoreError> {
         let path = place::in_force(first)?;
         if !open::has_current(&path)? {
             return Ok(None);
         }
-        load::meta(&open::open_to_look(&path)?, &path)
+        let (meta, _) = load::load(&open::open_to_look(&path)?, &path)?;
+        Ok(Some(meta))
     }
 
     fn open_with(first: &Path, memtables_bytes: usize) -> Result<(Self, OpenedState), StoreError> {
@@ -193,7 +194,8 @@ impl Checkpoint for StateStore {
         meta.installed_index = self.meta.installed_index;
         let mut batch = WriteBatch::default();
         let (mut table, mut column) = (Table::Kv, self.column(Table::Kv)?);
-        for (at, write) in set.writes.iter().enumerate() {
+        let writes = in_order(&set.writes);
+        for (at, write) in writes.iter().enumerate() {
             if write.table() != table {
                 table = write.table();
                 column = self.column(table)?;
@@ -204,7 +206,7 @@ impl Checkpoint for StateStore {
                 Write::Gone(_, key) => batch.delete_cf(column, key),
                 Write::TreeGone(_, prefix) => {
                     let end = prefix_end(prefix).unwrap_or_else(|| {
-                        let put_before = set.writes[..at].iter().filter_map(|write| match write {
+                        let put_before = writes[..at].iter().filter_map(|write| match write {
                             Write::Put(row) if row.table() == table => Some(row.key_bytes()),
                             _ => None,
                         });
@@ -251,6 +253,28 @@ impl Checkpoint for StateStore {
         let found = rustix::fs::statvfs(&self.path).map_err(|error| error.to_string())?;
         Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
     }
+}
+
+/// Writes that come to the same, and that RocksDB takes in with less work: those of KV rows by key, and only the last of each.
+/// None gets past a recursive delete.
+fn in_order(writes: &[Write]) -> Vec<&Write> {
+    let mut ordered = Vec::with_capacity(writes.len());
+    for run in writes.split_inclusive(|write| matches!(write, Write::TreeGone(..))) {
+        let (mut of_keys, mut others) = (Vec::new(), Vec::new());
+        for write in run {
+            match write {
+                Write::Put(TableRow::Kv(row)) => of_keys.push((row.key(), write)),
+                Write::Gone(Table::Kv, key) => of_keys.push((key, write)),
+                _ => others.push(write),
+            }
+        }
+        of_keys.sort_by_key(|(key, _)| *key);
+        let last = of_keys
+            .chunk_by(|one, next| one.0 == next.0)
+            .filter_map(<[_]>::last);
+        ordered.extend(last.map(|(_, write)| *write).chain(others));
+    }
+    ordered
 }
 
 /// An end for a range over a prefix of nothing but 0xff bytes, which has none of its own: right behind the

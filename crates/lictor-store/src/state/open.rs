@@ -21,7 +21,7 @@ pub(super) const MEMTABLES_BYTES: usize = 32 << 20;
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
 /// Large, since rows are only ever scanned: fewer index entries, longer reads.
 const BLOCK_BYTES: usize = 32 << 10;
-/// Small enough that a middle of the keys can be told from the files' bounds.
+/// Small enough that the keys can be cut into equal parts by the files' bounds.
 const FILE_BYTES: u64 = 16 << 20;
 
 /// Opens or creates the copy, and tells whether it was there. If so, the compaction of KV rows rests until
@@ -61,7 +61,8 @@ pub(super) fn make_table(db: &Db, table: Table, memtables_bytes: usize) -> Resul
 pub(super) fn open_to_look(path: &Path) -> Result<Db, StoreError> {
     let options = options(MEMTABLES_BYTES);
     refuse_unknown_tables(path, &options)?;
-    Db::open_cf_for_read_only(&options, path, [Table::Meta.name()], false)
+    Db::list_cf(&options, path)
+        .and_then(|tables| Db::open_cf_for_read_only(&options, path, tables, false))
         .map_err(|error| refusal(path, &error))
 }
 
