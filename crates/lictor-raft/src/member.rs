@@ -4,6 +4,8 @@ use lictor_proto::RaftId;
 use prost_011::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 
+use crate::{EntryKind, LogEntry};
+
 /// The members as of some entry.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Membership {
@@ -38,6 +40,27 @@ impl Membership {
     /// Reads what [`Self::encode`] wrote; `None` for anything else.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         ConfState::decode(bytes).ok().map(|conf| Self { conf })
+    }
+
+    /// The members once an entry of the log has taken its whole effect, and the entry's context. `None` for an entry that is no
+    /// change of the members.
+    pub fn after(&self, entry: &LogEntry) -> Option<(Self, Vec<u8>)> {
+        let change = (entry.kind == EntryKind::ConfV2).then(|| ConfChangeV2::decode(&*entry.data).ok())??;
+        let mut conf = ConfState {
+            voters: self.conf.voters.clone(),
+            learners: [&*self.conf.learners, &self.conf.learners_next].concat(),
+            ..ConfState::default()
+        };
+        for step in &change.changes {
+            conf.voters.retain(|id| *id != step.node_id);
+            conf.learners.retain(|id| *id != step.node_id);
+            match step.change_type() {
+                ConfChangeType::AddNode => conf.voters.push(step.node_id),
+                ConfChangeType::AddLearnerNode => conf.learners.push(step.node_id),
+                ConfChangeType::RemoveNode => {}
+            }
+        }
+        Some((Self { conf }, change.context))
     }
 
     /// The bytes to store.

@@ -16,8 +16,8 @@ use lictor_proto::v1::{Deregister, ServerRow, Vow};
 use lictor_proto::{Command, LogIndex, RaftId, ReadyNo};
 use lictor_raft::{EntryKind, LogEntry, LogError, LogPosition, LogStore as _, LogTask, LogWriter as _};
 
-use crate::log::{self, LogOptions, RocksLog};
-use crate::{DataDir, StateStore, StoreError};
+use crate::log::{LogOptions, RocksLog};
+use crate::{DataDir, StoreError};
 
 /// Why a server cannot go on alone.
 #[derive(Debug, thiserror::Error)]
@@ -33,10 +33,10 @@ pub enum RecoverError {
     #[error("the state: {0}")]
     State(#[from] CheckpointError),
     /// A file could not be read or written.
-    #[error("CLUSTER: {0}")]
+    #[error("the file CLUSTER cannot be used")]
     Vow(#[from] io::Error),
     /// There is nothing to go on from.
-    #[error("it never was a member of a cluster")]
+    #[error("it holds no state of a cluster of which it is a member")]
     Empty,
 }
 
@@ -46,8 +46,10 @@ pub struct Survivor<'a> {
     dir: &'a DataDir,
     /// The server, as the others know it.
     pub server: ServerRow,
-    /// The members, as far as it knows.
+    /// The members, at the end of its log.
     pub roster: Roster,
+    /// The members before each change that the log alone has: nobody knows which of these were committed.
+    earlier: Vec<Roster>,
     /// The cluster's uuid as text.
     pub cluster_id: String,
     /// Its last entry.
@@ -62,17 +64,33 @@ impl<'a> Survivor<'a> {
     /// # Errors
     /// See [`RecoverError`]. It is one too if the server is no member any more.
     pub fn look(dir: &'a DataDir) -> Result<Self, RecoverError> {
-        let meta = StateStore::look(&dir.state())?.unwrap_or_default();
+        let meta = dir.look_at_state()?.unwrap_or_default();
         let roster = Roster::decode(&meta.conf_state).filter(|_| meta.applied_index > 0);
-        let roster = roster.ok_or(RecoverError::Empty)?;
-        let server = roster.get(dir.identity().raft_id).cloned();
+        let mut roster = roster.ok_or(RecoverError::Empty)?;
         let applied = LogPosition::new(meta.applied_index, meta.applied_term);
-        let last = log::end(&dir.raft())?;
+        let is_installed = meta.installed_index == meta.applied_index || applied <= LogPosition::FOUNDING;
+        let log = RocksLog::look(
+            &dir.raft(),
+            if is_installed { LogIndex(0) } else { applied.index },
+        )?;
+        let (last, mut earlier) = (log.last(), Vec::new());
+        for entry in log.member_changes(applied.index)? {
+            if let Some(next) = roster.after(&entry) {
+                earlier.push(std::mem::replace(&mut roster, next));
+            }
+        }
+        let server = earlier
+            .iter()
+            .chain([&roster])
+            .rev()
+            .find_map(|roster| roster.get(dir.identity().raft_id))
+            .cloned();
         let vow = dir.vow().load()?;
         Ok(Self {
             dir,
             server: server.ok_or(RecoverError::Empty)?,
             roster,
+            earlier,
             cluster_id: vow.map_or_else(|| dir.identity().cluster_id.clone(), |vow| vow.cluster_id),
             // A state that was installed whole may be ahead.
             last: if last.index < applied.index { applied } else { last },
@@ -136,9 +154,10 @@ impl<'a> Survivor<'a> {
 
     /// Whether those who vote and are not among `left` could acknowledge a write without them.
     pub fn may_have_lost(&self, left: &[RaftId]) -> bool {
-        let voters: Vec<_> = self.roster.members().voters().collect();
-        let lost = voters.iter().filter(|voter| !left.contains(voter)).count();
-        lost > voters.len() / 2
+        self.earlier.iter().chain([&self.roster]).any(|roster| {
+            let lost = roster.members().voters().filter(|voter| !left.contains(voter));
+            lost.count() > roster.members().voters().count() / 2
+        })
     }
 }
 

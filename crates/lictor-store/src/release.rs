@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use lictor_proto::v1::MetaRow;
+
 use crate::dir::write_whole;
 use crate::{DataDir, OpenedState, StateStore, StoreError};
 
@@ -14,25 +16,37 @@ impl DataDir {
     /// # Errors
     /// See [`StoreError`]. What a later release wrote is not called damaged.
     pub fn open_state(&self) -> Result<(StateStore, OpenedState), StoreError> {
-        let file = self.path().join("RELEASE");
-        let written = fs::read_to_string(&file).unwrap_or_default();
-        let written = written.trim_end();
-        let is_later = number(written) > number(RELEASE);
-        match StateStore::open(&self.state()) {
-            Err(StoreError::Damaged { path, .. } | StoreError::LaterRelease { path, .. }) if is_later => {
-                Err(StoreError::LaterRelease {
+        let opened = StateStore::open(&self.state()).map_err(|error| self.by_release(error))?;
+        if number(&self.release()) < number(RELEASE) {
+            // Of use to a release that does not understand what it finds. On a full disk there may be no room.
+            let _ = write_whole(&self.path().join("RELEASE"), format!("{RELEASE}\n").as_bytes());
+        }
+        Ok(opened)
+    }
+
+    /// See [`StateStore::look`].
+    pub(crate) fn look_at_state(&self) -> Result<Option<MetaRow>, StoreError> {
+        StateStore::look(&self.state()).map_err(|error| self.by_release(error))
+    }
+
+    /// The latest release that has written here; empty if none said so.
+    fn release(&self) -> String {
+        let written = fs::read_to_string(self.path().join("RELEASE"));
+        written.unwrap_or_default().trim_end().to_owned()
+    }
+
+    fn by_release(&self, error: StoreError) -> StoreError {
+        let written = self.release();
+        let is_later = number(&written) > number(RELEASE);
+        match error {
+            StoreError::Damaged { path, .. } | StoreError::LaterRelease { path, .. } if is_later => {
+                StoreError::LaterRelease {
                     path,
                     found: format!("release {written}"),
                     ours: RELEASE,
-                })
-            }
-            opened => {
-                if opened.is_ok() && number(written) < number(RELEASE) {
-                    // Of use to a release that does not understand what it finds. On a full disk there may be no room.
-                    let _ = write_whole(&file, format!("{RELEASE}\n").as_bytes());
                 }
-                opened
             }
+            error => error,
         }
     }
 }

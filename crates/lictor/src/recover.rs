@@ -86,6 +86,10 @@ fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result
     } else {
         writeln!(out, "No write is missing that a client was told to be done.")?;
     }
+    writeln!(
+        out,
+        "Sessions that were made through the other servers end, and their locks are released."
+    )?;
     if dry_run {
         writeln!(out, "Nothing was changed (-dry-run).")?;
         return Ok(());

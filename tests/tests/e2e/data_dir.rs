@@ -352,3 +352,21 @@ fn a_directory_freed_by_a_kill_is_taken_at_once() -> Result<()> {
         Ok((next.get("/v1/kv/k?raw")?.text() == "v").then_some(()))
     })
 }
+
+/// As something does that cleans up log files.
+#[test]
+fn a_directory_whose_log_files_were_removed_is_refused() -> Result<()> {
+    let dir = filled()?;
+    let data = dir.path().join("data");
+    for path in files(&data)?
+        .keys()
+        .filter(|path| path.extension().is_some_and(|kind| kind == "log"))
+    {
+        fs::remove_file(path)?;
+    }
+
+    let said = refused(&data)?;
+
+    assert!(said.contains("are gone, and the newest entries"), "{said}");
+    Ok(())
+}

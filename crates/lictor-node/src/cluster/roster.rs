@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use lictor_proto::v1::{AutopilotRow, Members, MembersContext, ServerRow, SetAutopilot};
 use lictor_proto::{LogIndex, RaftId};
-use lictor_raft::Membership;
+use lictor_raft::{LogEntry, Membership};
 use prost::Message as _;
 
 /// So many that were taken out are remembered; of one that comes back later still nobody knows why it was removed.
@@ -123,6 +123,12 @@ impl Roster {
     /// How the group looks after itself, if that was ever set.
     pub fn autopilot(&self) -> Option<&AutopilotRow> {
         self.autopilot.as_ref()
+    }
+
+    /// The roster after an entry of the log of a server that does not run; `None` for an entry that is no change of the members.
+    pub fn after(&self, entry: &LogEntry) -> Option<Self> {
+        let (members, context) = self.members.after(entry)?;
+        Some(self.changed(members, entry.index, &context).0)
     }
 
     /// The roster after an entry that changed the members, whose context is `context`; and whether all of it took

@@ -141,29 +141,48 @@ impl RocksLog {
 }
 
 impl RocksLog {
-    /// Has all changes of members behind `after` change nothing, durably.
-    pub(crate) fn forget_member_changes(&self, after: LogIndex) -> Result<(), LogError> {
+    /// Opens the log in directory `path` for reading alone, unless it holds less than it held. `proven` is as for [`Self::open`].
+    pub(crate) fn look(path: &Path, proven: LogIndex) -> Result<Self, LogError> {
+        look(path, &marks(path)?, proven)
+    }
+
+    /// Its last entry when it was opened.
+    pub(crate) fn last(&self) -> LogPosition {
+        self.recovered.last
+    }
+
+    /// All changes of members behind `after`.
+    pub(crate) fn member_changes(&self, after: LogIndex) -> Result<Vec<LogEntry>, LogError> {
         /// Read at a time.
         const BYTES: u64 = 8 << 20;
         let db = Arc::clone(&self.db);
         let reader = RocksReader { db };
-        let mut next = after.max(self.recovered.truncated.index).0 + 1;
-        let mut batch = WriteBatch::default();
-        while next <= self.recovered.last.index.0 {
-            let end = LogIndex(self.recovered.last.index.0 + 1);
-            for entry in reader.entries(LogIndex(next), end, BYTES)? {
+        let (mut next, end) = (
+            after.max(self.recovered.truncated.index).0 + 1,
+            self.last().index.0 + 1,
+        );
+        let mut changes = Vec::new();
+        while next < end {
+            for entry in reader.entries(LogIndex(next), LogIndex(end), BYTES)? {
                 next = entry.index.0 + 1;
-                if entry.kind != EntryKind::Normal {
-                    let mut value = Vec::new();
-                    let nothing = LogEntry {
-                        kind: EntryKind::Normal,
-                        data: Bytes::new(),
-                        ..entry
-                    };
-                    nothing.encode(&mut value);
-                    batch.put(entry_key(entry.index), value);
-                }
+                changes.extend((entry.kind != EntryKind::Normal).then_some(entry));
             }
+        }
+        Ok(changes)
+    }
+
+    /// Has them change nothing, durably.
+    pub(crate) fn forget_member_changes(&self, after: LogIndex) -> Result<(), LogError> {
+        let mut batch = WriteBatch::default();
+        for entry in self.member_changes(after)? {
+            let mut value = Vec::new();
+            let nothing = LogEntry {
+                kind: EntryKind::Normal,
+                data: Bytes::new(),
+                ..entry
+            };
+            nothing.encode(&mut value);
+            batch.put(entry_key(entry.index), value);
         }
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
@@ -180,18 +199,22 @@ fn marks(path: &Path) -> Result<Vec<wal::Found>, LogError> {
 }
 
 /// What the log holds, unless that is less than it held.
-fn look(path: &Path, marks: &[wal::Found], proven: LogIndex) -> Result<Recovered, LogError> {
+fn look(path: &Path, marks: &[wal::Found], proven: LogIndex) -> Result<RocksLog, LogError> {
     let options = database_options(LogOptions::default());
     let db =
         DB::open_for_read_only(&options, path, false).map_err(|error| failed("cannot read it", error))?;
-    let found = recovered(&db, marks)?;
-    refuse_loss(path, &found, proven)?;
-    Ok(found)
-}
-
-/// The last entry of the log in directory `path`, which is not changed.
-pub(crate) fn end(path: &Path) -> Result<LogPosition, LogError> {
-    look(path, &marks(path)?, LogIndex(0)).map(|found| found.last)
+    // RocksDB makes the next such file before it removes the last, and does not miss them.
+    if db.latest_sequence_number() > 0 && wal::files(path).is_ok_and(|files| files.is_empty()) {
+        return Err(LogError::Corrupt(format!(
+            "the files *.log in {} are gone, and the newest entries with them: they are data, and no messages. Put them back, or \
+             in a cluster empty the data directory",
+            path.display()
+        )));
+    }
+    let recovered = recovered(&db, marks)?;
+    refuse_loss(path, &recovered, proven)?;
+    let db = Arc::new(db);
+    Ok(RocksLog { db, recovered })
 }
 
 fn has_room(path: &Path, bytes: usize) -> Result<bool, LogError> {

@@ -8,7 +8,7 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use lictor_raft::Mark;
 
@@ -34,6 +34,15 @@ pub(super) struct Found {
 
 /// All marks that can be read in the WAL files of a directory; none if there is no directory.
 pub(super) fn marks(directory: &Path, key: &[u8]) -> io::Result<Vec<Found>> {
+    let mut found = Vec::new();
+    for (number, path) in files(directory)? {
+        scan(&fs::read(&path)?, number, key, &mut found);
+    }
+    Ok(found)
+}
+
+/// The WAL files of a directory, with their numbers.
+pub(super) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let files = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         files => files?,
@@ -45,7 +54,7 @@ pub(super) fn marks(directory: &Path, key: &[u8]) -> io::Result<Vec<Found>> {
             .file_stem()
             .and_then(|stem| stem.to_str()?.parse::<u64>().ok());
         if let Some(number) = number.filter(|_| path.extension().is_some_and(|kind| kind == "log")) {
-            scan(&fs::read(&path)?, number, key, &mut found);
+            found.push((number, path));
         }
     }
     Ok(found)
