@@ -8,7 +8,7 @@
 //! | 4 | 4 | CRC-32 of all that follows in the record |
 //! | 8 | 8 | index of the entry |
 //! | 16 | 8 | its term |
-//! | 24 | 8 | time in milliseconds since 1970 |
+//! | 24 | 8 | time in milliseconds since 1970, or [`UNTIMED`] |
 //! | 32 | | the data |
 //!
 //! The index says what a record is. One above the index before it: an entry, whose data are the bytes in the Raft log; none for
@@ -25,6 +25,8 @@ use lictor_proto::{LogIndex, Term};
 
 /// What a log begins with.
 pub const HEAD: &[u8] = b"LICTOR-LOG 1\n";
+/// The time of an entry that was given out late: it came at some time between the records around it that have one.
+pub const UNTIMED: u64 = 0;
 const RECORD_HEAD: usize = 32;
 const MARK_BYTES: usize = 12;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use lictor_proto::{Command, DecodeError};
 use lictor_state::{Effects, State};
 
-use crate::log::{Decoder, Place, Record};
+use crate::log::{Decoder, Place, Record, UNTIMED};
 use crate::{ArchiveError, Contents, Meta, Saved};
 
 const PIECE_BYTES: usize = 256 << 10;
@@ -53,6 +53,9 @@ pub enum ReplayError {
     /// The log ends before the wanted state.
     #[error("the log ends at index {}", .0.index)]
     Earlier(Moment),
+    /// The wanted time lies between these two, where nobody took note of when entries came.
+    #[error("the times of the entries from index {} to {} are not known", .0.index, .1.index)]
+    Untimed(Moment, Moment),
 }
 
 impl Point {
@@ -81,6 +84,7 @@ pub fn replay<R: Read>(
         effects: Effects::default(),
         point,
         last: None,
+        untimed: None,
     };
     for part in log {
         if replay.part(part?)?.is_break() {
@@ -130,6 +134,8 @@ struct Replay {
     point: Point,
     /// Where the log stands, and the latest time in it.
     last: Option<(Place, u64)>,
+    /// Where the state stood before changes without a time, until a later time comes.
+    untimed: Option<Moment>,
 }
 
 impl Replay {
@@ -164,6 +170,19 @@ impl Replay {
             entry,
         } = record;
         let applied = self.state.applied().0;
+        if time_ms == UNTIMED && entry.as_ref().is_some_and(|data| !data.is_empty()) {
+            self.untimed = self.untimed.or(Some(self.moment()));
+        } else if let Some(before) = self.untimed.take_if(|before| before.time_ms < time_ms)
+            && matches!(self.point, Point::Time(wanted) if wanted < time_ms)
+        {
+            return Err(ReplayError::Untimed(
+                before,
+                Moment {
+                    time_ms,
+                    ..self.moment()
+                },
+            ));
+        }
         // Servers that took turns may have different clocks.
         let time_ms = self.last.map_or(time_ms, |(_, last)| last.max(time_ms));
         let index = place.visible();

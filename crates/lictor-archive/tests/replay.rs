@@ -4,7 +4,7 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
-use lictor_archive::log::{HEAD, Place};
+use lictor_archive::log::{HEAD, Place, UNTIMED};
 use lictor_archive::{Meta, Moment, Point, ReplayError, Saved, begin, read, replay};
 use lictor_proto::v1::{KvSet, Restore};
 use lictor_proto::{Command, LogIndex, Term};
@@ -176,5 +176,40 @@ fn a_restore_ends_the_log() {
     assert!(
         matches!(error, ReplayError::Earlier(Moment { index: 20, .. })),
         "{error}"
+    );
+}
+
+#[test]
+fn entries_without_a_time_are_found_by_their_index_alone() {
+    let mut place = Place {
+        index: LogIndex(21),
+        term: Term(1),
+        offset: 0,
+        sum: 0,
+    };
+    let mut late = HEAD.to_vec();
+    place.put_mark(215, &mut late);
+    for index in [22, 23] {
+        place.put_entry(
+            Term(1),
+            UNTIMED,
+            &command(index).unwrap().to_entry_bytes(),
+            &mut late,
+        );
+    }
+    place.put_mark(900, &mut late);
+    let parts = [log(20, 21), late];
+    let index = |point| past(&archive(20), &parts, point).map(|(_, moment)| moment.index);
+
+    assert!(matches!(
+        index(Point::Time(500)),
+        Err(ReplayError::Untimed(
+            Moment { index: 21, .. },
+            Moment { index: 23, .. }
+        ))
+    ));
+    assert_eq!(
+        [Point::Time(212), Point::Index(22), Point::Time(900)].map(|point| index(point).unwrap()),
+        [21, 22, 23]
     );
 }

@@ -7,9 +7,9 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use lictor_archive::log::{HEAD, Place};
+use lictor_archive::log::{HEAD, Place, UNTIMED};
 use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogError, LogReader};
 use parking_lot::Mutex;
@@ -23,6 +23,8 @@ const PIECE_BYTES: u64 = 1 << 20;
 const GATHER: Duration = Duration::from_millis(250);
 /// How often a log in which nothing happens says so.
 const MARK_EVERY: Duration = Duration::from_secs(5);
+/// Who lets so much time pass before it asks for more is told no times until it has caught up.
+const LATE_AFTER: Duration = Duration::from_secs(2);
 
 type Read = Box<dyn Fn(LogIndex, LogIndex) -> Result<Vec<LogEntry>, LogError> + Send>;
 
@@ -85,6 +87,9 @@ pub struct LogFollower {
     has_begun: bool,
     /// Whether there was more than could be read at once.
     is_behind: bool,
+    /// Whether the next entries may be old, and when any were last given out.
+    is_late: bool,
+    given: Instant,
 }
 
 impl Drop for LogFollower {
@@ -121,6 +126,8 @@ impl Node {
             },
             has_begun: false,
             is_behind: true,
+            is_late: from.is_some(),
+            given: Instant::now(),
         };
         if let Some(from) = from {
             if from > applied {
@@ -147,6 +154,20 @@ impl LogFollower {
             self.place.put_mark(now_ms(), &mut begin);
             return Some(begin);
         }
+        if self.given.elapsed() > LATE_AFTER {
+            (self.is_late, self.is_behind) = (true, true);
+        }
+        if self.is_late {
+            // This server may be behind too.
+            self.node.read(Consistency::Default).await.ok()?;
+        }
+        let records = self.records().await;
+        self.given = Instant::now();
+        records
+    }
+
+    /// Waits for entries, or until it is time for a mark.
+    async fn records(&mut self) -> Option<Vec<u8>> {
         let next = LogIndex(self.place.index.0 + 1);
         loop {
             let progress = &self.node.shared().progress;
@@ -163,13 +184,14 @@ impl LogFollower {
                         self.place.put_mark(now, &mut mark);
                         return Some(mark);
                     }
+                    self.is_late = true;
                 }
             }
             let applied = progress.applied_index();
             if applied >= next {
                 return self.read(next, applied).await;
             }
-            self.is_behind = false;
+            (self.is_late, self.is_behind) = (false, false);
         }
     }
 
@@ -179,13 +201,18 @@ impl LogFollower {
         let read = move || node.shared().followed.entries(next, LogIndex(last.0 + 1));
         let entries = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
         let (now, mut records) = (now_ms(), Vec::new());
+        let time_ms = if self.is_late { UNTIMED } else { now };
         for entry in entries {
             if is_leap(&entry) {
                 break;
             }
-            self.place.put_entry(entry.term, now, data(&entry), &mut records);
+            self.place
+                .put_entry(entry.term, time_ms, data(&entry), &mut records);
         }
         self.is_behind = self.place.index < last;
+        if !self.is_behind && std::mem::take(&mut self.is_late) {
+            self.place.put_mark(now, &mut records);
+        }
         (!records.is_empty()).then_some(records)
     }
 }

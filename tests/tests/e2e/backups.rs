@@ -369,3 +369,27 @@ fn a_store_keeps_the_log_too() -> Result<()> {
     assert_eq!(value(&server)?, "blue");
     Ok(())
 }
+
+#[test]
+fn an_agent_whose_first_archive_fails_ends_at_once() -> Result<()> {
+    let server = Server::start()?;
+    let folder = format!("-local-path={}", server.temp_dir().join("missing").display());
+
+    let ran = snapshot(&server, &["agent", "-interval=2s", &folder])?.output()?;
+
+    let said = String::from_utf8(ran.stderr)?;
+    assert_eq!((ran.status.code(), said.lines().count()), (Some(1), 1), "{said}");
+    Ok(())
+}
+
+#[test]
+fn an_archive_of_a_clock_that_was_ahead_does_not_push_out_the_new_one() -> Result<()> {
+    let (server, folder) = (Server::start()?, tempfile::tempdir()?);
+    std::fs::write(folder.path().join(format!("lictor-{}.snap", u64::MAX)), "")?;
+    let path = format!("-local-path={}", folder.path().display());
+
+    snapshot(&server, &["agent", "-interval=0", "-retain=1", &path])?.output()?;
+
+    assert_eq!(names(folder.path(), ".snap")?.len(), 2);
+    Ok(())
+}

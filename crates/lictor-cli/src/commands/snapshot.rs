@@ -8,11 +8,13 @@ mod table;
 mod target;
 
 use std::fs::{self, File};
-use std::io::BufWriter;
+use std::io::{BufWriter, Read};
 
+use bytes::{Buf as _, Bytes};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use lictor_archive::{ForConsul, Inspection, KvSizes};
 use tokio::io::AsyncWriteExt as _;
+use tokio::sync::mpsc;
 
 use super::{Failure, Outcome, Ui};
 use crate::args::s3::StoreArgs;
@@ -23,6 +25,8 @@ use crate::commands::version::CONSUL_VERSION;
 
 /// What the name of a file begins with that is in a store.
 const IN_STORE: &str = "s3://";
+/// Pieces of an archive that wait to be checked.
+const PIECES_MAX: usize = 64;
 
 pub(crate) async fn run(command: SnapshotCommand, ui: &mut Ui<'_>) -> Outcome {
     match command {
@@ -44,22 +48,24 @@ async fn save(args: SaveArgs, ui: &mut Ui<'_>) -> Outcome {
         None
     };
     let file = with_names(file, &args.append_filename, datacenter.as_deref());
-    let half = fetch(&mut client, &file, ui).await?;
+    let (half, index) = fetch(&mut client, &file, ui).await?;
     if args.format == Some(Format::Consul) {
         make_consuls(&half, ui)?;
     }
-    let index = half.keep(&file).await?;
+    half.keep(&file)?;
     ui.line(format_args!("Saved and verified snapshot to index {index}"))?;
     Ok(())
 }
 
 /// Saves an archive and answers its index. The file only gets its name once it is whole and right.
 async fn save_to(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<u64, Failure> {
-    fetch(client, file, ui).await?.keep(file).await
+    let (half, index) = fetch(client, file, ui).await?;
+    half.keep(file)?;
+    Ok(index)
 }
 
-/// Fetches an archive that is to be `file`.
-async fn fetch(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<Half, Failure> {
+/// Fetches an archive that is to be `file`, and checks it as it comes. Answers the index that it stands at.
+async fn fetch(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<(Half, u64), Failure> {
     let failed = |error| Failure(format!("Error saving snapshot: {error}"));
     let unverified = format!("{file}.unverified.tmp{}", std::process::id());
     let unwritten = |error: &std::io::Error| {
@@ -74,13 +80,46 @@ async fn fetch(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<Half, Fai
     let out = options.write(true).create_new(true).open(&unverified).await;
     let mut out = out.map_err(|error| unwritten(&error))?;
     let half = Half(unverified.clone());
+    let (passed, pieces) = mpsc::channel(PIECES_MAX);
+    let verified = tokio::task::spawn_blocking(|| verify(Pieces(pieces, Bytes::new())));
     while let Some(piece) = stream.next().await.map_err(failed)? {
         out.write_all(&piece).await.map_err(|error| unwritten(&error))?;
         bar.inc(piece.len() as u64);
+        if passed.send(piece).await.is_err() {
+            // It has found a fault, and says so below.
+            break;
+        }
     }
+    drop(passed);
+    // Only this tells whether the last write failed.
+    out.flush().await.map_err(|error| unwritten(&error))?;
     out.sync_all().await.map_err(|error| unwritten(&error))?;
     bar.finish_and_clear();
-    Ok(half)
+    Ok((half, verified.await.map_err(Failure::error)??))
+}
+
+/// Checks all of an archive; answers the index that it stands at.
+fn verify(archive: impl Read) -> Result<u64, Failure> {
+    let found = lictor_archive::inspect(archive, None);
+    let found = found.map_err(|error| Failure(format!("Error verifying snapshot file: {error}")))?;
+    Ok(found.meta.index)
+}
+
+/// What comes through a channel, and the rest of its last piece.
+struct Pieces(mpsc::Receiver<Bytes>, Bytes);
+
+impl Read for Pieces {
+    /// Fills the buffer unless the end comes first, as a file does.
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let mut filled = 0;
+        loop {
+            filled += (&mut self.1).reader().read(&mut buffer[filled..])?;
+            match (filled < buffer.len()).then(|| self.0.blocking_recv()).flatten() {
+                Some(piece) => self.1 = piece,
+                None => return Ok(filled),
+            }
+        }
+    }
 }
 
 /// Puts an archive for a Consul in the place of Lictor's own, and tells before what does not go along. One that a Consul
@@ -108,30 +147,23 @@ fn make_consuls(half: &Half, ui: &mut Ui<'_>) -> Outcome {
     archive
         .send(BufWriter::new(&out))
         .and_then(|()| out.sync_all())
-        .map_err(|error| failed(&error))
+        .map_err(|error| failed(&error))?;
+    verify(File::open(&half.0).map_err(|error| failed(&error))?).map(drop)
 }
 
-/// The name of a file that is not checked yet. The file goes unless it is kept.
+/// The name of a file that is not finished yet. The file goes unless it is kept.
 struct Half(String);
 
 impl Half {
-    /// Checks it and gives it its name; answers the index that it stands at.
-    async fn keep(self, file: &str) -> Result<u64, Failure> {
+    /// Gives it its name.
+    fn keep(self, file: &str) -> Result<(), Failure> {
         let unverified = &self.0;
-        let opened = File::open(unverified)
-            .map_err(|error| Failure(format!("Error opening snapshot file for verify: {error}")))?;
-        // Takes long, and a log that is kept has to go on.
-        let found = tokio::task::spawn_blocking(move || lictor_archive::inspect(opened, None)).await;
-        let found = found
-            .map_err(|error| error.to_string())
-            .and_then(|found| found.map_err(|error| error.to_string()))
-            .map_err(|error| Failure(format!("Error verifying snapshot file: {error}")))?;
         fs::rename(unverified, file).map_err(|error| {
             let reason = os_error(&error);
             Failure(format!("Error renaming {unverified:?} to {file:?}: {reason}"))
         })?;
         std::mem::forget(self);
-        Ok(found.meta.index)
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 use std::pin::pin;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::time::{sleep, timeout};
 
@@ -18,6 +18,8 @@ use crate::commands::process::Stops;
 const TRY_AGAIN: Duration = Duration::from_secs(5);
 /// How long an agent that ends may take to store the end of the log.
 const END_MAX: Duration = Duration::from_secs(20);
+/// So long after its start somebody is taken to watch an agent. One that takes over later is not to end by a passing error.
+const TRIAL: Duration = Duration::from_secs(60);
 
 struct Agent {
     settings: Settings,
@@ -25,6 +27,8 @@ struct Agent {
     log: Option<LogKeeper>,
     /// Attempts in a row that failed.
     failures: u32,
+    /// Until when a failure is taken for a mistake in the settings; none once they have worked.
+    trial_ends: Option<Instant>,
 }
 
 pub(super) async fn run(args: AgentArgs, ui: &mut Ui<'_>) -> Outcome {
@@ -38,6 +42,7 @@ pub(super) async fn run(args: AgentArgs, ui: &mut Ui<'_>) -> Outcome {
         client,
         log,
         failures: 0,
+        trial_ends: Some(Instant::now() + TRIAL),
     };
     if agent.settings.interval.is_zero() {
         return agent.save(ui).await;
@@ -65,6 +70,7 @@ pub(super) async fn run(args: AgentArgs, ui: &mut Ui<'_>) -> Outcome {
                 }
                 ui.tell("The lock is lost: waiting for it")?;
             }
+            Err(failure) if failure.0.contains("response code: 403") => return Err(failure),
             Err(failure) => {
                 ui.warn(failure.0)?;
                 tokio::select! {
@@ -91,6 +97,9 @@ impl Agent {
             };
             match saved {
                 Ok(()) => self.failures = 0,
+                Err(failure) if self.trial_ends.is_some_and(|end| Instant::now() < end) => {
+                    return Err(failure);
+                }
                 Err(failure) => {
                     ui.warn(failure.0)?;
                     self.failures += 1;
@@ -141,6 +150,7 @@ impl Agent {
                 log.give_up(id);
             }
         })?;
+        self.trial_ends = None;
         ui.tell(format_args!("Saved and verified {place} to index {index}"))?;
         if let (Some(keeper), Ok(())) = (&mut self.log, &log) {
             log = keeper.settle(id, index).await;
@@ -148,7 +158,7 @@ impl Agent {
         if log.is_err() {
             self.end_log().await;
         }
-        self.settings.target.clear(self.settings.retain).await?;
+        self.settings.target.clear(self.settings.retain, id).await?;
         log
     }
 

@@ -53,6 +53,13 @@ pub(super) async fn archive(at: &str, place: &mut Place, ui: &mut Ui<'_>) -> Res
                 after = Some(Moment { time_ms, ..first });
             }
             Err(ReplayError::Earlier(last)) => return Err(not_held(at, Some(last), after)),
+            Err(ReplayError::Untimed(before, after)) => {
+                return Err(Failure(format!(
+                    "Error restoring snapshot: the agent was cut off between {} and {}, and knows no times there: give an index",
+                    told(before),
+                    told(after)
+                )));
+            }
             Err(error) => return Err(Failure(format!("Error reading {archive}: {error}"))),
         }
     }

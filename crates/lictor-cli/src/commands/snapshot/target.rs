@@ -83,13 +83,16 @@ impl Target {
         Ok((format!("s3://{}/{key}", bucket.name()), index))
     }
 
-    /// Removes all but the last `retain` archives, and logs from before them; nothing if that is 0.
-    pub(super) async fn clear(&mut self, retain: usize) -> Result<(), Failure> {
+    /// Removes all but the last `retain` archives, and logs from before them; nothing if that is 0. What bears a later time than
+    /// `newest`, by a clock that was ahead, does not count.
+    pub(super) async fn clear(&mut self, retain: usize, newest: u128) -> Result<(), Failure> {
         // Of one name the store keeps the versions.
         if retain == 0 || self.static_name.is_some() {
             return Ok(());
         }
-        for name in too_old(sorted(self.place.names().await?), retain) {
+        let mut all = sorted(self.place.names().await?);
+        all.retain(|id, _| *id <= newest);
+        for name in too_old(all, retain) {
             self.place.remove(&name).await?;
         }
         Ok(())
