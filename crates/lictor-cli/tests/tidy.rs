@@ -318,3 +318,15 @@ fn crates_that_decide_have_no_way_to_the_outside() {
     });
     assert_eq!(clocks, "");
 }
+
+/// Without these it cannot have a server of its own: the only way to consensus is through the node.
+#[test]
+fn the_simulation_drives_no_consensus_itself() {
+    let found = complaints(|name, text| {
+        let mut words = text.split(|letter: char| !letter.is_alphanumeric());
+        let word = words.find(|word| ["Core", "Input", "MemberChange", "Proposal"].contains(word))?;
+        name.starts_with("crates/lictor-sim/").then(|| word.to_owned())
+    });
+
+    assert_eq!(found, "");
+}

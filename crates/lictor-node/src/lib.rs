@@ -37,7 +37,8 @@ mod types;
 
 pub use cluster::{
     AgentGuard, Autopilot, Comparison, EnlistError, Foreigner, FormError, Formed, Forming, JoinPace,
-    KeyringChange, Keys, Link, Newcomer, PeerHandler, Roster, ServerKeys, TIMES_MAX, Tunnel, VowStore,
+    KeyringChange, Keys, Link, Newcomer, PeerHandler, Roster, ServerKeys, Strangers, TIMES_MAX, Tunnel,
+    VowStore,
 };
 pub use follow::{LogFollower, LogGone};
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};

@@ -22,7 +22,7 @@ use prost::Message as _;
 use tokio::runtime;
 use tokio::sync::{broadcast, oneshot};
 
-use crate::cluster::snapshots::{Pace, Pinned};
+use crate::cluster::snapshots::Pinned;
 use crate::cluster::{
     Agents, Autopilot, Digests, Forming, Gate, Link, Net, PeerHandler, Roster, Upstream, Wan, keep, kind,
     look_abroad, report, watch_over,
@@ -88,8 +88,6 @@ pub(crate) struct Shared {
     pub(crate) gate: Gate,
     /// Views that followers may fetch.
     pub(crate) pinned: Pinned,
-    /// How fast they are sent.
-    pub(crate) pace: Pace,
     pub(crate) digests: Digests,
     /// The way to other servers, where there is one.
     pub(crate) link: OnceLock<Arc<dyn Link>>,
@@ -275,7 +273,6 @@ impl Node {
             roster: ArcSwap::default(),
             gate: Gate::default(),
             pinned: Pinned::default(),
-            pace: Pace::default(),
             digests: Digests::default(),
             link: OnceLock::new(),
             net: OnceLock::new(),

@@ -16,7 +16,8 @@
 //! leader, indexes that only grow, one live holder a lock, no lock inside its delay, no session that ends early, lines in
 //! the order of the log that nobody gets past, no lease and no key that ends before its time, a
 //! constant total over accounts, no query that sleeps on after a change of what it waits for. Once the faults end the
-//! cluster has to come back, end all sessions, and show a linearizable history for every key.
+//! cluster has to come back, end all sessions, and show a linearizable history for every key. After that, fresh servers of the
+//! same seed have to form one cluster under faults.
 //!
 //! ```
 //! let report = lictor_sim::run(7, false).expect("no promise is broken");
@@ -27,6 +28,7 @@
 
 pub mod check;
 mod client;
+mod founding;
 mod network;
 mod request;
 pub mod seeds;

@@ -3,7 +3,7 @@
 mod end;
 mod faults;
 
-use std::cmp::Ordering;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::pin::pin;
 use std::task::{Context as Task, Waker};
@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 
 use lictor_proto::LEVEL_MAX;
 use lictor_raft::SplitMix;
+use slab::Slab;
 use tokio::runtime::Runtime;
 
 use crate::check::{Breach, Checked, Locks, Model, Queues, Raft};
 use crate::client::{Client, Histories, Surroundings};
+use crate::founding::found;
 use crate::network::Network;
 use crate::request::{Body, Reply};
 use crate::server::{Act, Context, Counts, Inner, Micros, Server, member};
@@ -84,42 +86,15 @@ enum Event {
     Look,
 }
 
-/// What happens at a time, after all that was planned for the same time before.
-#[derive(Debug)]
-struct Planned {
-    at: Micros,
-    moment: u64,
-    event: Event,
-}
-
-impl Ord for Planned {
-    /// The greatest is next.
-    fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.moment).cmp(&(self.at, self.moment))
-    }
-}
-
-impl PartialOrd for Planned {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Planned {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Planned {}
-
 /// Everything.
 pub(crate) struct World {
     now: Micros,
     epoch: Instant,
     /// Orders events of one time, and all that clients do.
     moment: u64,
-    queue: BinaryHeap<Planned>,
+    /// When each of the events happens, the moment at which it was planned, and its place.
+    queue: BinaryHeap<Reverse<(Micros, u64, usize)>>,
+    events: Slab<Event>,
     random: SplitMix,
     servers: BTreeMap<u64, Server>,
     network: Network,
@@ -164,6 +139,7 @@ pub fn run(seed: u64, verbose: bool) -> Result<Report, Failure> {
         breach,
     };
     let undecided = outcome.map_err(failure)?;
+    runtime.block_on(found(seed)).map_err(failure)?;
     Ok(Report {
         counts: world.counts,
         undecided,
@@ -187,6 +163,7 @@ impl World {
             epoch: tokio::time::Instant::now().into_std(),
             moment: 0,
             queue: BinaryHeap::new(),
+            events: Slab::new(),
             servers,
             network: Network::default(),
             clients: (0..clients).map(Client::new).collect(),
@@ -223,12 +200,13 @@ impl World {
     /// Answers the number of histories that could not be decided.
     fn live(&mut self, runtime: &Runtime) -> Result<u64, Breach> {
         while !self.done {
-            let Some(Planned { at, moment, event }) = self.queue.pop() else {
+            let Some(Reverse((at, moment, place))) = self.queue.pop() else {
                 return Err(Breach("nothing happens any more".to_owned()));
             };
             self.move_on(at, runtime);
             self.digest = crc32c::crc32c_append(self.digest, &at.to_le_bytes());
             self.digest = crc32c::crc32c_append(self.digest, &moment.to_le_bytes());
+            let event = self.events.remove(place);
             self.happen(event)?;
         }
         self.final_checks()
@@ -251,7 +229,7 @@ impl World {
     fn schedule(&mut self, after: Micros, event: Event) {
         self.moment += 1;
         let (at, moment) = (self.now + after, self.moment);
-        self.queue.push(Planned { at, moment, event });
+        self.queue.push(Reverse((at, moment, self.events.insert(event))));
     }
 
     fn say(&self, what: impl FnOnce() -> String) {

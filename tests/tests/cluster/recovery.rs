@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use lictor_tests::{Cluster, Load, run, until, wipe};
 use rustix::process::Signal;
 
-use crate::upkeep::{await_voters, await_words, voters};
+use crate::upkeep::{await_release, await_voters, await_words, grown, hold_by_health, voters};
 use crate::{LONG, settle, trial};
 
 fn recover(arguments: &[&str]) -> Result<(Output, String)> {
@@ -72,6 +72,46 @@ fn a_cluster_goes_on_from_the_one_server_that_is_left_with_all_that_its_log_hold
         cluster.await_ready()?;
         await_voters(cluster, &[0, 1, 2])?;
         settle(cluster, &[0, 1, 2], &told)
+    })
+}
+
+/// Its durable state is half a minute behind its log.
+#[test]
+fn a_recovery_knows_of_servers_that_had_only_just_joined() -> Result<()> {
+    grown(|cluster| {
+        hold_by_health(cluster.server(2))?;
+        cluster.same(&[0, 1, 2])?;
+        for number in [0, 1, 2] {
+            cluster.server_mut(number).kill()?;
+        }
+
+        let (_, said) = recover(&[&cluster.server(0).data_dir().display().to_string()])?;
+
+        ensure!(said.contains("are missing if only"), "{said}");
+        cluster.server_mut(0).relaunch()?;
+        await_release(cluster.server(0), LONG / 3)
+    })
+}
+
+#[test]
+fn no_write_is_lost_by_a_recovery_from_two_of_three_that_died_under_load() -> Result<()> {
+    trial(3, |cluster| {
+        let left = cluster.others(cluster.leader(&[0, 1, 2])?);
+        let load = Load::start("load", &cluster.http(&[0, 1, 2]));
+        load.await_more(500)?;
+        for number in [0, 1, 2] {
+            cluster.server_mut(number).kill()?;
+        }
+        let told = load.stop()?;
+        let [one, other] = [0, 1].map(|at| cluster.server(left[at]).data_dir().display().to_string());
+
+        let (_, said) = recover(&[&one, &other])?;
+
+        ensure!(said.contains("No write is missing"), "{said}");
+        let most = left[usize::from(said.contains(&format!("server-{} has the most", left[1])))];
+        cluster.server_mut(most).relaunch()?;
+        cluster.server_mut(most).await_ready()?;
+        settle(cluster, &[most], &told)
     })
 }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Load, binary, until};
+use lictor_tests::{Cluster, Load, Server, binary, until, wipe};
 use rustix::process::Signal;
 
 use crate::{LONG, QUICK, none_unclear, term, trial};
@@ -182,6 +182,132 @@ fn a_server_that_was_taken_out_by_hand_stays_out_and_says_so() -> Result<()> {
             await_words(cluster, number, "was taken out of its cluster")?;
             await_voters(cluster, &stay)?;
         }
+        Ok(())
+    })
+}
+
+/// Takes a lock that goes with this server.
+pub(crate) fn hold_by_health(server: &Server) -> Result<()> {
+    let session = server.session("{}")?;
+    ensure!(
+        server
+            .put(&format!("/v1/kv/lock?acquire={session}"), "")?
+            .is_true()
+    );
+    Ok(())
+}
+
+pub(crate) fn await_release(server: &Server, within: Duration) -> Result<()> {
+    until("the lock to be released", within, || {
+        Ok(server
+            .get("/v1/kv/lock")?
+            .entry()?
+            .get("Session")
+            .is_none()
+            .then_some(()))
+    })
+}
+
+#[test]
+fn a_leader_that_is_removed_through_a_follower_takes_its_locks_along() -> Result<()> {
+    trial(3, |cluster| {
+        let leader = cluster.leader(&[0, 1, 2])?;
+        let (follower, leader) = (cluster.server(cluster.others(leader)[0]), cluster.server(leader));
+        hold_by_health(leader)?;
+
+        let removed = follower.delete(&format!(
+            "/v1/operator/raft/peer?address=127.0.0.1:{}",
+            leader.seat().server
+        ))?;
+
+        ensure!(removed.status == 200, "{}", removed.text());
+        await_release(follower, LONG / 3)
+    })
+}
+
+#[test]
+fn a_server_does_not_leave_a_cluster_that_would_have_no_quorum_without_it() -> Result<()> {
+    trial(3, |cluster| {
+        let leader = cluster.leader(&[0, 1, 2])?;
+        let [dead, leaves] = [cluster.others(leader)[0], cluster.others(leader)[1]];
+        await_healthy(cluster, leader)?;
+        cluster.server_mut(dead).kill()?;
+        until("its last word to have come", LONG, || {
+            Ok((cluster
+                .server(leader)
+                .get("/v1/operator/autopilot/health")?
+                .json()?["Healthy"]
+                == false)
+                .then_some(()))
+        })?;
+
+        let refused = cluster.server(leaves).put("/v1/agent/leave", "")?.text();
+
+        ensure!(
+            refused.contains(&format!("force-leave server-{dead}")),
+            "{refused}"
+        );
+        ensure!(cluster.server(leaves).put("/v1/kv/k", "v")?.is_true());
+        // Who is left alone still tells who is missing.
+        cluster.server_mut(leader).kill()?;
+        ensure!(until("the members", LONG, || voters(cluster, leaves).map(Some))? == [0, 1, 2]);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_server_that_got_another_name_is_still_found_dead() -> Result<()> {
+    trial(3, |cluster| {
+        let mut seat = cluster.server(2).seat().clone();
+        seat.name = "renamed".to_owned();
+        cluster.server_mut(2).kill()?;
+        cluster.server_mut(2).relaunch_at(seat)?;
+        cluster.await_ready()?;
+        await_voters(cluster, &[0, 1, 2])?;
+        hold_by_health(cluster.server(2))?;
+
+        cluster.server_mut(2).kill()?;
+
+        await_release(cluster.server(0), LONG)
+    })
+}
+
+/// Its flags still say that it is to begin a cluster alone.
+#[test]
+fn the_first_server_joins_its_own_cluster_after_a_wipe_and_its_old_sessions_end() -> Result<()> {
+    grown(|cluster| {
+        hold_by_health(cluster.server(0))?;
+        cluster.server_mut(0).kill()?;
+        wipe(cluster.server(0))?;
+
+        cluster.server_mut(0).relaunch()?;
+
+        await_voters(cluster, &[0, 1, 2])?;
+        await_release(cluster.server(0), LONG)
+    })
+}
+
+/// Runs a test on three servers of which the first began alone.
+pub(crate) fn grown(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+    Cluster::plan(3, 0)?.with_hcl(QUICK).trial(|cluster| {
+        cluster.seat_mut(0).expect = 1;
+        cluster.start()?;
+        await_voters(cluster, &[0, 1, 2])?;
+        test(cluster)
+    })
+}
+
+#[test]
+fn locks_of_a_server_that_came_with_a_snapshot_are_not_held_for_ever() -> Result<()> {
+    trial(1, |cluster| {
+        let (old, new) = (Server::start()?, cluster.server(0));
+        hold_by_health(&old)?;
+
+        ensure!(new.put("/v1/snapshot", old.get("/v1/snapshot")?.body)?.status == 200);
+
+        await_release(new, 2 * LONG)?;
+        new.put(&format!("/v1/agent/force-leave/{}", old.node()), "")?;
+        ensure!(!new.get("/v1/catalog/nodes")?.text().contains(old.node()));
         Ok(())
     })
 }

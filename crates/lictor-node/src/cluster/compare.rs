@@ -408,7 +408,7 @@ pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: B
         return;
     }
     let state = State::clone(&shared.view.load());
-    match snapshots::send_rows(&shared.pace, state, Vec::new(), stream.writer).await {
+    match snapshots::send_rows(snapshots::Pace::of(&shared), state, Vec::new(), stream.writer).await {
         Ok(bytes) => tracing::info!(%to, bytes, "sent the state to a server that rebuilds its own"),
         Err(error) => tracing::warn!(%to, %error, "the state could not be sent"),
     }

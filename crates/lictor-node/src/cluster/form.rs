@@ -11,8 +11,8 @@
 //! A cluster begins only when all its founders are bound by the same vow, and a server is bound by one vow at a time,
 //! durably. Only the coordinator of a vow declares it formed, so it may give its vow up before that: each attempt has an
 //! id of its own, and one that was given up is never taken up again. A founder is released when its coordinator, asked
-//! directly, is bound by something else. Of two coordinators that are in each other's way the one with the higher id
-//! gives up.
+//! directly and after the promise, is bound by something else. Of two coordinators that are in each other's way the one
+//! with the higher id gives up.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,6 +20,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use lictor_peer::{CallError, NotSent, Peers};
 use lictor_proto::v1::{
     Hello, HelloReply, Join, JoinReply, Promise, PromiseReply, ServerRow, Vow, join_reply,
@@ -29,6 +30,7 @@ use prost::Message;
 use tokio::sync::Notify;
 
 use super::{address, kind};
+use crate::pipeline::now;
 
 /// How long one question may take.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,6 +54,30 @@ pub trait VowStore: Send + Sync + 'static {
     /// # Errors
     /// It is not kept.
     fn save(&self, vow: Option<&Vow>) -> io::Result<()>;
+}
+
+/// The way to servers of which only an address is known. It is what a simulation plays.
+pub trait Strangers: Sync {
+    /// See [`Peers::call_address`].
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        kind: u16,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>>;
+}
+
+impl Strangers for Peers {
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        kind: u16,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move { Ok(self.call_address(address, kind, body, deadline).await?.1) })
+    }
 }
 
 /// What this server is bound by, and what it has learned of others before there is a cluster.
@@ -192,15 +218,26 @@ impl Forming {
         Ok(())
     }
 
+    /// Answers a call of another server's [`form`](Self::form), before there is a cluster and after. The answer to a call
+    /// of another kind, or to one that cannot be read, is empty.
+    pub fn answer(&self, kind: u16, body: Bytes) -> Bytes {
+        let answer = match kind {
+            kind::HELLO => Hello::decode(body).map(|hello| self.hello(hello).encode_to_vec()),
+            kind::PROMISE => Promise::decode(body).map(|promise| self.promise(promise).encode_to_vec()),
+            _ => return Bytes::new(),
+        };
+        answer.map(Bytes::from).unwrap_or_default()
+    }
+
     /// Answers another server's hello.
-    pub(super) fn hello(&self, hello: Hello) -> HelloReply {
+    fn hello(&self, hello: Hello) -> HelloReply {
         let mut state = self.state.lock();
         if let Some(server) = hello.server {
             self.meet(&mut state, server);
             self.greeted.notify_one();
         }
         let age_ms = |met: &Met| {
-            let age = met.heard.map(|heard| heard.elapsed().as_millis());
+            let age = met.heard.map(|heard| now().duration_since(heard).as_millis());
             age.and_then(|ms| u64::try_from(ms).ok()).unwrap_or(u64::MAX)
         };
         HelloReply {
@@ -214,7 +251,7 @@ impl Forming {
 
     /// A server has said where it is.
     fn meet(&self, state: &mut State, server: ServerRow) {
-        let heard = Some(Instant::now());
+        let heard = Some(now());
         self.keep_met(state, Met { server, heard });
     }
 
@@ -245,7 +282,7 @@ impl Forming {
     }
 
     /// Answers a coordinator.
-    pub(super) fn promise(&self, promise: Promise) -> PromiseReply {
+    fn promise(&self, promise: Promise) -> PromiseReply {
         let mut state = self.state.lock();
         let wanted = promise.vow.unwrap_or_default();
         let names_me = wanted
@@ -274,7 +311,7 @@ impl Forming {
     /// See [`FormError`].
     pub async fn form(
         &self,
-        peers: &Peers,
+        peers: &dyn Strangers,
         contacts: &[String],
         pace: JoinPace,
     ) -> Result<Formed, FormError> {
@@ -284,8 +321,10 @@ impl Forming {
             if let Some(formed) = self.formed() {
                 return Ok(formed);
             }
+            // Before anybody is asked: an answer from before a promise says nothing of that promise.
+            let vow = self.state.lock().vow.clone();
             let met = self.meet_all(peers, contacts, &mut complaints).await;
-            self.settle(peers, &met, &mut complaints).await?;
+            self.settle(peers, vow, &met, &mut complaints).await?;
             if self.formed().is_some() {
                 continue;
             }
@@ -306,7 +345,7 @@ impl Forming {
     }
 
     /// Tells servers at these addresses where this one is, and learns the same of them.
-    pub async fn announce(&self, peers: &Peers, contacts: &[String]) {
+    pub async fn announce(&self, peers: &dyn Strangers, contacts: &[String]) {
         let mut unheard = Complaints {
             is_unheard: true,
             ..Complaints::default()
@@ -317,7 +356,7 @@ impl Forming {
     /// Says hello to everybody there is.
     async fn meet_all(
         &self,
-        peers: &Peers,
+        peers: &dyn Strangers,
         contacts: &[String],
         complaints: &mut Complaints,
     ) -> Vec<HelloReply> {
@@ -338,7 +377,7 @@ impl Forming {
             server: Some(self.me.clone()),
             expect: self.expect,
         };
-        let from = Instant::now();
+        let from = now();
         let asked = addresses
             .iter()
             .map(|to| ask::<HelloReply>(peers, to, kind::HELLO, &hello));
@@ -358,9 +397,14 @@ impl Forming {
         met.into_values().collect()
     }
 
-    /// Draws conclusions from one round.
-    async fn settle(&self, peers: &Peers, met: &[HelloReply], complaints: &mut Complaints) -> io::Result<()> {
-        let vow = self.state.lock().vow.clone();
+    /// Draws conclusions from one round, at whose beginning this server was bound by `vow`.
+    async fn settle(
+        &self,
+        peers: &dyn Strangers,
+        vow: Option<Vow>,
+        met: &[HelloReply],
+        complaints: &mut Complaints,
+    ) -> io::Result<()> {
         match vow {
             Some(vow) if Self::exists(&vow, met) => {
                 self.keep(&mut self.state.lock(), Some(Vow { formed: true, ..vow }))
@@ -401,7 +445,8 @@ impl Forming {
             cluster_id: uuid::Uuid::new_v4().to_string(),
             coordinator: self.me.raft_id,
             servers,
-            formed: false,
+            // Alone it needs nobody's promise.
+            formed: self.expect == 1,
         };
         tracing::info!(servers = ?names(&vow.servers), "asking servers to form a cluster");
         let mut state = self.state.lock();
@@ -413,7 +458,7 @@ impl Forming {
     }
 
     /// The coordinator asks the founders for their promises.
-    async fn gather(&self, peers: &Peers, vow: Vow, met: &[HelloReply]) -> io::Result<()> {
+    async fn gather(&self, peers: &dyn Strangers, vow: Vow, met: &[HelloReply]) -> io::Result<()> {
         if met
             .iter()
             .any(|reply| reply.vow.as_ref().is_some_and(|other| other.formed))
@@ -478,7 +523,12 @@ impl Forming {
     }
 
     /// Asks a cluster to take this server in.
-    async fn join(&self, peers: &Peers, member: &HelloReply, complaints: &mut Complaints) -> io::Result<()> {
+    async fn join(
+        &self,
+        peers: &dyn Strangers,
+        member: &HelloReply,
+        complaints: &mut Complaints,
+    ) -> io::Result<()> {
         let Some(mut to) = member.server.as_ref().map(address) else {
             return Ok(());
         };
@@ -528,14 +578,14 @@ impl Forming {
 
 /// Asks whatever server is at an address (`host:port`).
 pub(super) async fn ask<R: Message + Default>(
-    peers: &Peers,
+    peers: &dyn Strangers,
     to: &str,
     kind: u16,
     question: &impl Message,
 ) -> Result<R, CallError> {
     let body = Bytes::from(question.encode_to_vec());
-    let deadline = Instant::now() + ASK_TIMEOUT;
-    let (_, answer) = peers.call_address(to, kind, body, deadline).await?;
+    let deadline = now() + ASK_TIMEOUT;
+    let answer = peers.call(to, kind, body, deadline).await?;
     let unreadable = |_| NotSent::Unreachable("it gave an answer that this release does not know".to_owned());
     Ok(R::decode(answer).map_err(unreadable)?)
 }
@@ -558,23 +608,13 @@ impl Complaints {
             tracing::debug!("looking for the leader: {problem}");
             return;
         }
-        let now = Instant::now();
+        let now = now();
         self.told.retain(|_, told| now.duration_since(*told) < TELL_AGAIN);
         if !self.told.contains_key(problem) {
             tracing::warn!("no cluster yet: {problem}");
             self.told.insert(problem.to_owned(), now);
         }
     }
-}
-
-/// A server that belongs to no cluster, and one that does, share the answers of [`Forming`].
-pub(super) fn answer(forming: &Forming, kind: u16, body: Bytes) -> Bytes {
-    let answer = match kind {
-        kind::HELLO => Hello::decode(body).map(|hello| forming.hello(hello).encode_to_vec()),
-        kind::PROMISE => Promise::decode(body).map(|promise| forming.promise(promise).encode_to_vec()),
-        _ => return Bytes::new(),
-    };
-    answer.map(Bytes::from).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use lictor_proto::{LEVEL_MAX, RaftId};
 use lictor_raft::PeerMessage;
 use prost::Message as _;
 
-use super::{Forming, archives, compare, form, keeper, kind, snapshots, waits};
+use super::{Forming, archives, compare, keeper, kind, snapshots, waits};
 use crate::Node;
 use crate::node::Shared;
 use crate::pending::Telling;
@@ -109,7 +109,7 @@ impl Handler for PeerHandler {
                 if kind == kind::HELLO {
                     note_leader(&node, &body);
                 }
-                Box::pin(std::future::ready(form::answer(&self.forming, kind, body)))
+                Box::pin(std::future::ready(self.forming.answer(kind, body)))
             }
             kind::JOIN => {
                 let forming = Arc::clone(&self.forming);

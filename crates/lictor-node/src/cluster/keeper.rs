@@ -34,9 +34,11 @@ pub(super) const DEAD_AFTER: Duration = Duration::from_secs(5);
 const STALL: Duration = Duration::from_secs(2);
 /// A server that was heard of within this time is alive.
 pub(super) const ALIVE_WITHIN: Duration = Duration::from_secs(1);
+/// For so long the node of a server that is no member may stay healthy: it may be about to join.
+const FORMER_DEAD_AFTER: Duration = Duration::from_secs(30);
 /// What a server hears that asks to be taken in again.
-const TAKEN_OUT: &str = "this server was taken out of its cluster (leave, force-leave or remove-peer) and stays out; to \
-                         bring it back, stop it, empty its data directory and start it again";
+const TAKEN_OUT: &str = "this server was taken out of its cluster (leave, force-leave, remove-peer, or a new server of its \
+                         name) and stays out; to bring it back, stop it, empty its data directory and start it again";
 /// The check that tells whether a node is alive (Consul: its gossip's).
 pub(super) const HEALTH_CHECK: &str = "serfHealth";
 
@@ -99,6 +101,8 @@ impl From<&Autopilot> for AutopilotRow {
 struct Watched {
     /// Since when each server is healthy without a break.
     healthy_since: BTreeMap<RaftId, Instant>,
+    /// Since when nothing speaks for the life of each server of the catalog that is no member.
+    former_since: BTreeMap<String, Instant>,
     /// Since when this server leads and looks after the members without a break.
     leads_since: Option<Instant>,
     /// When it looked last.
@@ -168,7 +172,9 @@ async fn look(node: &Node, survey: &Survey, watched: &mut Watched) -> Result<(),
         .healthy_since
         .lock()
         .clone_from(&watched.healthy_since);
-    for register in health_changes(node, survey, &roster, leads_since, now) {
+    let mut changes = health_changes(node, survey, &roster, leads_since, now);
+    changes.extend(former_changes(node, &mut watched.former_since, now));
+    for register in changes {
         node.propose_in(term, Command::Register(register)).await?;
     }
     for change in agents::health_changes(node, &roster, leads_since, now) {
@@ -234,14 +240,15 @@ fn due(
         since.is_some_and(|since| now.duration_since(*since) >= autopilot.server_stabilization_time)
     };
     let voters: Vec<RaftId> = roster.members().voters().collect();
-    if let Some(server) = roster.servers().find_map(|server| renewal(node, server)) {
+    let mut renewals = roster.servers().filter_map(|server| renewal(node, server));
+    if let Some(server) = renewals.find(|new| !takes_a_name(roster, new)) {
         // All others are told again, as this server knows them: one that ran an earlier release for a while has forgotten their
         // levels.
         let others = roster.servers().filter(|other| other.raft_id != server.raft_id);
         return Some(Change {
             changes: vec![staying(roster, RaftId(server.raft_id))],
             servers: others.cloned().chain([server.clone()]).collect(),
-            why: "it is elsewhere now, or runs another release",
+            why: "it has another address, name or release",
         });
     }
     let is_heard = |id: &&RaftId| {
@@ -331,6 +338,17 @@ fn renewal(node: &Node, server: &ServerRow) -> Option<ServerRow> {
     renewed(server, &said)
 }
 
+/// Whether a member has come back under the name of another, whose health would then go by its own.
+fn takes_a_name(roster: &Roster, new: &ServerRow) -> bool {
+    let is_renamed = roster
+        .get(RaftId(new.raft_id))
+        .is_some_and(|old| !old.name.eq_ignore_ascii_case(&new.name));
+    is_renamed
+        && roster
+            .servers()
+            .any(|other| other.name.eq_ignore_ascii_case(&new.name))
+}
+
 /// The change that leaves a member what it is.
 fn staying(roster: &Roster, id: RaftId) -> MemberChange {
     if roster.members().voters().any(|voter| voter == id) {
@@ -343,6 +361,7 @@ fn staying(roster: &Roster, id: RaftId) -> MemberChange {
 /// A member as it should stand in the roster after it has said who it is, if that is news.
 pub(super) fn renewed(listed: &ServerRow, said: &ServerRow) -> Option<ServerRow> {
     let mut new = ServerRow {
+        name: said.name.clone(),
         address: said.address.clone(),
         port: said.port,
         version: said.version.clone(),
@@ -371,6 +390,20 @@ fn health_changes(
         health_change(&state, &roster.get(peer.id)?.name, dead, alive)
     };
     survey.peers.iter().filter_map(change).collect()
+}
+
+/// What must be written of the servers of the catalog that are no members. Nobody else would say that they are dead, and their
+/// sessions would hold locks for ever. One with a session that is still renewed has clients that moved here, and is left alone.
+fn former_changes(node: &Node, since: &mut BTreeMap<String, Instant>, now: Instant) -> Vec<Register> {
+    let state = node.view();
+    let mut former = node.former_servers();
+    former.retain(|name| !state.sessions_of_node(name).any(|session| session.ttl_ms > 0));
+    since.retain(|name, _| former.contains(name));
+    let change = |name: &String| {
+        let silence = now.duration_since(*since.entry(name.clone()).or_insert(now));
+        health_change(&state, name, silence > FORMER_DEAD_AFTER, false)
+    };
+    former.iter().filter_map(change).collect()
 }
 
 /// What must be written of the health of a node whose agent is dead, or alive, or neither for sure.
@@ -463,20 +496,34 @@ pub(crate) async fn take_in_here(node: &Node, server: ServerRow) -> Result<(), N
     let roster = node.roster();
     check_level(&roster, &server.name, server.level).map_err(NotTakenIn::Refused)?;
     let id = RaftId(server.raft_id);
+    let mut context = MembersContext::default();
     let (changes, server) = if roster.members().names(id) {
-        let Some(new) = roster.get(id).and_then(|listed| renewed(listed, &server)) else {
+        let new = roster.get(id).and_then(|listed| renewed(listed, &server));
+        let Some(new) = new.filter(|new| !takes_a_name(&roster, new)) else {
             return Ok(());
         };
         (vec![staying(&roster, id)], new)
     } else {
         let gone = predecessor(node, &roster, &server).await;
-        let gone = gone.map_err(NotTakenIn::Refused)?.map(MemberChange::Remove);
-        let changes = gone.into_iter().chain([MemberChange::AddLearner(id)]);
+        let gone = gone.map_err(NotTakenIn::Refused)?;
+        if let Some(old) = gone.and_then(|gone| roster.get(gone)) {
+            // Should it still run, it is not to take its place back when the new one restarts.
+            context.taken_out.push(old.raft_id);
+            // Its node would keep the name from the new one, and its sessions would live by the new one's health.
+            if old.node_id != server.node_id {
+                node.deregister(&old.name).await.map_err(NotTakenIn::Later)?;
+            }
+        }
+        let changes = gone
+            .into_iter()
+            .map(MemberChange::Remove)
+            .chain([MemberChange::AddLearner(id)]);
         (changes.collect(), server)
     };
     tracing::info!(server = server.name, ?changes, "a server joins, or has moved");
-    let changed = node.change_members(changes, vec![server]).await;
-    changed.map_err(NotTakenIn::Later)
+    context.servers.push(server);
+    let changed = node.change_members_with(None, changes, &context).await;
+    changed.map(drop).map_err(NotTakenIn::Later)
 }
 
 /// The member whose place a new server takes: one of the same name or node id that is silent (rule R18). One that lives
@@ -487,10 +534,14 @@ async fn predecessor(node: &Node, roster: &Roster, server: &ServerRow) -> Result
         return Ok(None);
     };
     let id = RaftId(other.raft_id);
+    // One at another address may only be restarting.
+    let is_in_its_place = (&other.address, other.port) == (&server.address, server.port);
+    let dead_after = if is_in_its_place { ALIVE_WITHIN } else { DEAD_AFTER };
     let lives = id == node.raft_id()
         || node.survey().await.is_none_or(|survey| {
             let peer = survey.peers.iter().find(|peer| peer.id == id);
-            peer.is_some_and(|peer| is_alive(node, peer, &survey))
+            peer.and_then(|peer| quiet(node, peer, &survey))
+                .is_some_and(|quiet| quiet < dead_after)
         });
     if lives {
         let what = if other.name == server.name {
@@ -532,22 +583,14 @@ impl Node {
     /// Removes a member, whoever leads, and its node from the catalog. Nothing to do for one that is none.
     ///
     /// # Errors
-    /// As for [`Node::change_members`]; [`ProposeError::NoLeader`] when it could not be done in time.
+    /// As for [`Node::change_members`] and [`Node::check_removal`]; [`ProposeError::NoLeader`] when it could not be done in time.
     pub async fn remove_member(&self, id: RaftId) -> Result<(), ProposeError> {
         if id == self.raft_id() && self.was_removed() {
             return Ok(());
         }
+        self.check_removal(id).await?;
         self.at_leader(|leader, deadline| async move {
             match leader {
-                None if id == self.raft_id() => {
-                    if self.shared().progress.votes_alone() {
-                        let text = "the last server of a cluster cannot leave it".to_owned();
-                        return Err(ProposeError::Storage(text));
-                    }
-                    // Whoever leads next removes this one. If nobody takes over it is tried again.
-                    let _ = self.transfer(RaftId(0)).await;
-                    Err(ProposeError::NoLeader)
-                }
                 None => match self.remove_here(id).await {
                     Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
                     done => done,
@@ -566,6 +609,60 @@ impl Node {
         .await
     }
 
+    /// Whether most of the other voters live. Else the cluster could never decide anything again without this one.
+    ///
+    /// # Errors
+    /// [`ProposeError::Refused`] with what to do first; [`ProposeError::NoLeader`].
+    pub async fn check_removal(&self, id: RaftId) -> Result<(), ProposeError> {
+        let roster = self.roster();
+        let (it, others): (Vec<_>, Vec<_>) = roster.members().voters().partition(|voter| *voter == id);
+        if it.is_empty() || others.is_empty() {
+            return Ok(());
+        }
+        let mut dead = Vec::new();
+        for other in &others {
+            if !self.lives(*other).await? {
+                dead.extend(roster.get(*other).map(|server| &*server.name));
+            }
+        }
+        if dead.len() * 2 < others.len() {
+            return Ok(());
+        }
+        Err(ProposeError::Refused(format!(
+            "without this server the cluster would have no quorum: first start {0} again, or force-leave {0}",
+            dead.join(", ")
+        )))
+    }
+
+    /// The names of the servers in the catalog that are no members: they were replaced, or came with a snapshot.
+    pub fn former_servers(&self) -> Vec<String> {
+        let (state, roster) = (self.view(), self.roster());
+        let is_former = |name: &String| {
+            state.node(name).is_some_and(|node| node.client.is_none())
+                && state.check(name, HEALTH_CHECK).is_some()
+                && !roster
+                    .servers()
+                    .any(|server| server.name.eq_ignore_ascii_case(name))
+        };
+        state
+            .services_named("consul")
+            .map(|service| service.node.clone())
+            .filter(is_former)
+            .collect()
+    }
+
+    /// Takes a node out of the catalog, and with it its sessions.
+    ///
+    /// # Errors
+    /// As for [`Node::propose`].
+    pub async fn deregister(&self, node: &str) -> Result<(), ProposeError> {
+        let gone = Deregister {
+            node: node.to_owned(),
+            ..Deregister::default()
+        };
+        self.propose(Command::Deregister(gone)).await.map(drop)
+    }
+
     /// Removes a member, if this server leads.
     async fn remove_here(&self, id: RaftId) -> Result<(), ProposeError> {
         let roster = self.roster();
@@ -575,18 +672,22 @@ impl Node {
         let Some(server) = roster.get(id) else {
             return Ok(());
         };
+        if id == self.raft_id() {
+            if self.shared().progress.votes_alone() {
+                let text = "the last server of a cluster cannot leave it".to_owned();
+                return Err(ProposeError::Storage(text));
+            }
+            // Whoever leads next removes this one. If nobody takes over it is tried again.
+            let _ = self.transfer(RaftId(0)).await;
+            return Err(ProposeError::NoLeader);
+        }
         let context = MembersContext {
             taken_out: vec![id.0],
             ..MembersContext::default()
         };
         self.change_members_with(None, vec![MemberChange::Remove(id)], &context)
             .await?;
-        let gone = Deregister {
-            node: server.name.clone(),
-            ..Deregister::default()
-        };
-        let term = self.shared().progress.term();
-        self.propose_in(term, Command::Deregister(gone)).await.map(|_| ())
+        self.deregister(&server.name).await
     }
 
     /// How the group of servers looks after itself.

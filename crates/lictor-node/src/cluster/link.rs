@@ -75,7 +75,7 @@ impl Link for Net {
             (new.address, new.port) = (address, port);
         }
         if let Some(release) = self.releases.lock().get(&id) {
-            (new.version, new.level) = release.clone();
+            (new.name, new.version, new.level) = release.clone();
         }
         (new != *listed).then_some(new)
     }

@@ -44,7 +44,7 @@ pub use agents::{AgentGuard, Tunnel};
 pub use compare::Comparison;
 pub(crate) use compare::{Digests, watch_over};
 pub use enlist::{EnlistError, Newcomer};
-pub use form::{FormError, Formed, Forming, JoinPace, VowStore};
+pub use form::{FormError, Formed, Forming, JoinPace, Strangers, VowStore};
 pub(crate) use gate::{Gate, Proof};
 pub(crate) use handler::INBOX_MAX;
 pub use handler::PeerHandler;
@@ -136,8 +136,8 @@ pub(crate) struct Net {
     pub(crate) peers: Peers,
     pub(crate) runtime: runtime::Handle,
     moved: Mutex<BTreeMap<RaftId, Moved>>,
-    /// The release that each member said to run when it connected last, and the cluster level that it can read.
-    releases: Mutex<BTreeMap<RaftId, (String, u32)>>,
+    /// The name and release that each member told when it connected last, and the cluster level that it can read.
+    releases: Mutex<BTreeMap<RaftId, (String, String, u32)>>,
 }
 
 /// Refuses a server that cannot read what the members write.
@@ -176,7 +176,7 @@ impl Net {
             return Ok(());
         }
         check_level(roster, &identity.name, remote.level)?;
-        let release = (identity.version.clone(), remote.level);
+        let release = (identity.name.clone(), identity.version.clone(), remote.level);
         self.releases.lock().insert(identity.raft_id, release);
         Ok(())
     }

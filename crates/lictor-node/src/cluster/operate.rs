@@ -37,18 +37,20 @@ impl Node {
     /// # Errors
     /// As for [`Self::census`].
     pub async fn lives(&self, id: RaftId) -> Result<bool, ProposeError> {
-        let from = Instant::now();
+        let from = tokio::time::Instant::now();
         loop {
+            // Before the leader looks: its answer may be long on the way.
+            let asked = from.elapsed();
             let census = self.census().await?;
             let health = census.servers.iter().find(|health| health.raft_id == id.0);
             let Some(health) = health.filter(|health| health.alive) else {
                 return Ok(false);
             };
             let silence = health.silence_ms.map(Duration::from_millis);
-            if silence.is_some_and(|silence| silence < from.elapsed()) {
+            if silence.is_some_and(|silence| silence < asked) {
                 return Ok(true);
             }
-            if from.elapsed() > keeper::ALIVE_WITHIN {
+            if asked > keeper::ALIVE_WITHIN {
                 return Ok(false);
             }
             tokio::time::sleep(LOOK_AGAIN).await;

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_peer::{BulkReader, BulkStream, BulkWriter, Peers};
-use lictor_proto::RaftId;
 use lictor_proto::v1::SnapshotDescriptor;
+use lictor_proto::{LogIndex, RaftId};
 use lictor_raft::LogPosition;
 use lictor_state::State;
 use lictor_state::snapshot::{self, Received, Receiver};
@@ -33,8 +33,8 @@ use crate::pipeline::{ApplyWork, Event, now};
 
 /// A follower that was told of a snapshot and does not come for it has gone, or another leads.
 const FETCH_WITHIN: Duration = Duration::from_secs(60);
-/// What a server sends of snapshots in a second, at most, so that writes keep their share of network and disk.
-const BYTES_PER_SECOND: u64 = 64 << 20;
+/// The longest rest between two pieces of a snapshot, far below what a follower takes for a stream that stands still.
+const REST_MAX: Duration = Duration::from_millis(100);
 /// Pieces of a stream between the thread that packs or unpacks and the one that sends or receives.
 const PIECES: usize = 4;
 /// The most that a snapshot may hold, unpacked.
@@ -50,18 +50,38 @@ struct Views {
     last: u64,
 }
 
-/// How fast rows are sent: all streams share it.
-#[derive(Debug, Default)]
-pub(crate) struct Pace(Mutex<Option<Instant>>);
+/// How fast rows are sent: as fast as they are taken, and half of the time while clients write. Whatever is scarce, be it
+/// network, disk or processor, writes keep their share of it.
+pub(super) struct Pace {
+    /// How far this server has applied.
+    applied: Box<dyn Fn() -> LogIndex + Send>,
+    /// What that was at the last piece, and when the rest after it ended.
+    last: (LogIndex, Instant),
+}
 
 impl Pace {
-    /// When a piece of this length may be sent. What was not used in the past is not saved up.
-    fn turn(&self, len_bytes: usize, now: Instant) -> Instant {
-        let mut next = self.0.lock();
-        let turn = next.map_or(now, |next| next.max(now));
-        let nanos = (len_bytes as u64).saturating_mul(1_000_000_000) / BYTES_PER_SECOND;
-        *next = Some(turn + Duration::from_nanos(nanos));
-        turn
+    pub(super) fn of(shared: &Arc<Shared>) -> Self {
+        let shared = Arc::clone(shared);
+        Self::new(move || shared.view.load().applied().0, Instant::now())
+    }
+
+    fn new(applied: impl Fn() -> LogIndex + Send + 'static, now: Instant) -> Self {
+        Self {
+            last: (applied(), now),
+            applied: Box::new(applied),
+        }
+    }
+
+    /// How long to rest after a piece that is taken now.
+    fn rest(&mut self, now: Instant) -> Duration {
+        let applied = (self.applied)();
+        let rest = if applied == self.last.0 {
+            Duration::ZERO
+        } else {
+            now.duration_since(self.last.1).min(REST_MAX)
+        };
+        self.last = (applied, now + rest);
+        rest
     }
 }
 
@@ -137,7 +157,7 @@ pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: B
         return;
     };
     let started = Instant::now();
-    let sent = send_rows(&shared.pace, state, members, stream.writer).await;
+    let sent = send_rows(Pace::of(&shared), state, members, stream.writer).await;
     match &sent {
         Ok(bytes) => tracing::info!(%to, bytes, took = ?started.elapsed(), "sent a snapshot"),
         Err(error) => tracing::warn!(%to, %error, "a snapshot could not be sent"),
@@ -148,24 +168,22 @@ pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: B
     let _ = shared.raft.push(Event::SnapshotSent { to, ok: sent.is_ok() });
 }
 
-/// Sends all rows, no faster than [`BYTES_PER_SECOND`] with all other snapshots that are sent.
+/// Sends all rows. Answers how many bytes that were.
 pub(super) async fn send_rows(
-    pace: &Pace,
+    pace: Pace,
     state: State,
     members: Vec<u8>,
     mut writer: BulkWriter,
 ) -> io::Result<u64> {
     let (pieces, mut packed) = mpsc::channel::<Bytes>(PIECES);
     let pack = tokio::task::spawn_blocking(move || {
-        let mut out = io::BufWriter::with_capacity(1 << 20, ToChannel(pieces));
+        let mut out = io::BufWriter::with_capacity(1 << 20, ToChannel(pieces, pace));
         write(&state, members, &mut out)?;
         io::Write::flush(&mut out)
     });
     let mut bytes = 0;
     while let Some(piece) = packed.recv().await {
         bytes += piece.len() as u64;
-        let turn = pace.turn(piece.len(), Instant::now());
-        tokio::time::sleep_until(turn.into()).await;
         moving(writer.write(&piece)).await?;
     }
     pack.await.map_err(io::Error::other)??;
@@ -181,7 +199,7 @@ pub(crate) fn write(state: &State, members: Vec<u8>, out: &mut impl io::Write) -
 }
 
 /// Writes into a channel, waiting while it is full.
-struct ToChannel(mpsc::Sender<Bytes>);
+struct ToChannel(mpsc::Sender<Bytes>, Pace);
 
 impl io::Write for ToChannel {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -189,6 +207,7 @@ impl io::Write for ToChannel {
         self.0
             .blocking_send(piece)
             .map_err(|_| io::ErrorKind::BrokenPipe)?;
+        std::thread::sleep(self.1.rest(Instant::now()));
         Ok(bytes.len())
     }
 
@@ -272,7 +291,7 @@ mod tests {
     use futures_util::future::{self, BoxFuture};
     use lictor_peer::{ClusterId, Config, Handler, Identity, Limits, Peers, Remote, Security};
     use lictor_proto::v1::KvSet;
-    use lictor_proto::{Command, LogIndex, Term};
+    use lictor_proto::{Command, Term};
     use lictor_state::Effects;
     use tokio::net::TcpListener;
     use tokio::task::JoinHandle;
@@ -383,24 +402,27 @@ mod tests {
         let (_ours, theirs, _peers) = stream().await;
         tokio::time::pause();
 
-        let sending = async move { send_rows(&Pace::default(), state, Vec::new(), theirs.writer).await };
+        let pace = Pace::new(LogIndex::default, Instant::now());
+        let sending = send_rows(pace, state, Vec::new(), theirs.writer);
         let sent = given_up(tokio::spawn(sending)).await;
 
         assert_eq!(sent.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
-    fn all_streams_together_keep_to_the_pace() {
-        let (pace, now) = (Pace::default(), Instant::now());
-        let second = usize::try_from(BYTES_PER_SECOND).unwrap();
+    fn a_sender_rests_for_as_long_as_it_worked_while_clients_write() {
+        let (applied, began) = (Arc::new(Mutex::new(0)), Instant::now());
+        let shown = Arc::clone(&applied);
+        let mut pace = Pace::new(move || LogIndex(*shown.lock()), began);
+        let mut rest_at = |ms, index| {
+            *applied.lock() = index;
+            pace.rest(began + Duration::from_millis(ms)).as_millis()
+        };
 
-        assert_eq!(pace.turn(second, now), now);
-        assert_eq!(pace.turn(second / 2, now), now + Duration::from_secs(1));
-        assert_eq!(pace.turn(0, now), now + Duration::from_millis(1500));
-
-        // A pause gives no right to catch up.
-        let later = now + Duration::from_secs(9);
-        assert_eq!(pace.turn(second, later), later);
-        assert_eq!(pace.turn(1, later), later + Duration::from_secs(1));
+        assert_eq!(rest_at(5, 0), 0);
+        assert_eq!(rest_at(12, 1), 7);
+        assert_eq!(rest_at(22, 2), 3, "a rest is no work");
+        assert_eq!(rest_at(30, 2), 0);
+        assert_eq!(rest_at(9000, 3), REST_MAX.as_millis());
     }
 }

@@ -63,7 +63,9 @@ impl Member {
                 )
             })?;
         let forming = Arc::new(forming);
-        if config.bootstrap && place.members().is_none() && forming.formed().is_none() {
+        // One that knows of others asks them first: its cluster may be there already, and its own directory have been emptied.
+        let is_alone = config.bootstrap && (config.dev || contacts(config).is_empty());
+        if is_alone && place.members().is_none() && forming.formed().is_none() {
             forming
                 .note_alone(&dir.identity().cluster_id)
                 .context("cannot write CLUSTER in the data directory")?;

@@ -351,6 +351,11 @@ pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
     // Servers have their datacenter behind their name where several datacenters are told apart.
     let datacenter = &ctx.shared.node.identity().datacenter;
     let bare = name.strip_suffix(&format!(".{datacenter}")).unwrap_or(&name);
+    let former = ctx.shared.node.former_servers();
+    if former.iter().any(|name| name.eq_ignore_ascii_case(bare)) {
+        ctx.shared.node.deregister(bare).await?;
+        return Ok(Reply::empty_json());
+    }
     let roster = ctx.shared.node.roster();
     let mut servers = roster.servers();
     let server = servers.find(|server| server.name.eq_ignore_ascii_case(bare));
@@ -362,10 +367,16 @@ pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// `PUT /v1/agent/leave`: stops the agent in order; a client agent has left when this answers.
+/// `PUT /v1/agent/leave`: stops the agent in order; a client agent has left when this answers. A server that its cluster
+/// cannot do without goes on.
 pub(crate) async fn leave(ctx: Ctx) -> Result<Reply, ApiError> {
     may_administer(&ctx)?;
-    let departed = ctx.shared.node.depart().await;
+    let node = &ctx.shared.node;
+    let departed = match node.check_removal(node.raft_id()).await {
+        Ok(()) => node.depart().await,
+        Err(refusal @ lictor_node::ProposeError::Refused(_)) => return Err(refusal.into()),
+        Err(error) => Err(format!("{error}: this server stops, and may still be a member")),
+    };
     ctx.shared.agent.leave();
     departed.map_err(ApiError::internal)?;
     Ok(Reply::empty_json())

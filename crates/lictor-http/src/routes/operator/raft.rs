@@ -2,6 +2,7 @@
 
 use lictor_proto::RaftId;
 use lictor_proto::go;
+use lictor_proto::v1::Census;
 use serde_json::{Value, json};
 
 use super::{Seen, Servers};
@@ -12,10 +13,17 @@ use crate::request::ctx::Ctx;
 
 /// `GET /v1/operator/raft/configuration`.
 pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.read_options()?;
+    let is_stale = ctx.read_options()?.consistency == lictor_node::Consistency::Stale;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
-    let servers = Servers::ask(&ctx).await?;
+    let servers = if is_stale && ctx.shared.node.leader().is_none() {
+        Servers {
+            roster: ctx.shared.node.roster(),
+            census: Census::default(),
+        }
+    } else {
+        Servers::ask(&ctx).await?
+    };
     let shown: Vec<Value> = servers.iter().map(|server| shown(&server)).collect();
     Ok(Reply::json(&json!({"Servers": shown, "Index": 0})))
 }
