@@ -132,3 +132,32 @@ fn services_of_the_agent_survive_a_restart() -> Result<()> {
     assert_eq!(services["web-1"]["Service"], json!("web"));
     Ok(())
 }
+
+#[test]
+fn services_are_filtered_by_what_they_say_of_a_mesh() -> Result<()> {
+    let server = Server::start()?;
+    let proxy = json!({"DestinationServiceName": "web", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9}]});
+    for service in [
+        json!({"Service": "native", "Connect": {"Native": true}}),
+        json!({"Service": "plain"}),
+        json!({"Service": "proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy}),
+    ] {
+        let body = json!({"Node": "far", "Address": "192.0.2.1", "Service": service});
+        ensure!(server.put("/v1/catalog/register", body.to_string())?.is_true());
+    }
+
+    for (filter, wanted) in [
+        ("Connect.Native==true", &["native"][..]),
+        ("Connect.Native==false", &["plain", "proxy"]),
+        ("Proxy.DestinationServiceName==web", &["proxy"]),
+        ("Proxy.Upstreams.LocalBindPort==9", &["proxy"]),
+        ("Proxy.Upstreams+is+empty", &["native", "plain"]),
+    ] {
+        let found = server
+            .get(&format!("/v1/catalog/node/far?filter={filter}"))?
+            .json()?;
+        let found = found["Services"].as_object().cloned().unwrap_or_default();
+        assert_eq!(found.keys().collect::<Vec<_>>(), wanted, "{filter}");
+    }
+    Ok(())
+}

@@ -225,6 +225,8 @@ pub(crate) struct CatalogService<'a> {
     service_weights: Weights,
     service_meta: &'a BTreeMap<String, String>,
     service_port: i32,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    service_ports: Value,
     service_socket_path: &'a str,
     service_enable_tag_override: bool,
     service_proxy: Value,
@@ -252,6 +254,7 @@ impl<'a> CatalogService<'a> {
             service_weights: Weights::of(service),
             service_meta: &service.meta,
             service_port: service.port,
+            service_ports: kept_json(&service.ports_json, || Value::Null),
             service_socket_path: &service.socket_path,
             service_enable_tag_override: service.enable_tag_override,
             service_proxy: kept_json(

@@ -3,6 +3,7 @@
 use std::num::IntErrorKind;
 
 use regex::{Regex, RegexBuilder};
+use serde_json::Value as Json;
 
 use super::MAX_REGEX_BYTES;
 use super::expression::{Comparison, Expression, Operator};
@@ -30,7 +31,7 @@ pub(super) struct Test {
 /// One name of a selector.
 #[derive(Debug, Clone)]
 enum Step {
-    Field(&'static str),
+    Field(&'static Field),
     Key(String),
 }
 
@@ -91,7 +92,7 @@ fn resolve(comparison: &Comparison, fields: &'static [Field]) -> Result<(Vec<Ste
             Kind::Row(fields) | Kind::Rows(fields) => fields
                 .iter()
                 .find(|field| field.name == name)
-                .map(|field| (Step::Field(field.name), field.kind)),
+                .map(|field| (Step::Field(field), field.kind)),
             Kind::Map => Some((Step::Key(name.clone()), Kind::Text)),
             Kind::ListMap => Some((Step::Key(name.clone()), Kind::List)),
             Kind::RowMap(fields) => Some((Step::Key(name.clone()), Kind::Row(fields))),
@@ -249,8 +250,11 @@ impl Test {
             return self.question.holds(&value) != self.negated;
         };
         match (value, step) {
-            (Value::Row(row), Step::Field(name)) => self.ask(row.field(name), rest),
-            (Value::Rows(rows), Step::Field(name)) => rows.iter().any(|row| self.ask(row.field(name), rest)),
+            (Value::Row(row), Step::Field(field)) => self.ask(row.field(field.name), rest),
+            (Value::Json(text), _) => self.ask_json(&serde_json::from_str(text).unwrap_or_default(), steps),
+            (Value::Rows(rows), Step::Field(field)) => {
+                rows.iter().any(|row| self.ask(row.field(field.name), rest))
+            }
             (Value::Map(map), Step::Key(key)) => self.ask(map.get(key).map(|text| Value::Text(text)), rest),
             (Value::ListMap(map), Step::Key(key)) => {
                 self.ask(map.get(key).map(|list| Value::List(list)), rest)
@@ -261,6 +265,27 @@ impl Test {
             }
             _ => self.negated,
         }
+    }
+
+    /// The same within a row that is kept as JSON, under the names that its client chose.
+    fn ask_json(&self, row: &Json, steps: &[Step]) -> bool {
+        let Some((Step::Field(field), rest)) = steps.split_first() else {
+            return self.negated;
+        };
+        let mut fields = row.as_object().into_iter().flatten();
+        let found = fields.find(|(name, _)| name.replace('_', "").eq_ignore_ascii_case(field.name));
+        let found = found.map_or(&Json::Null, |(_, value)| value);
+        let rows = found.as_array().map_or(&[][..], Vec::as_slice);
+        let value = match field.kind {
+            Kind::Row(_) => return self.ask_json(found, rest),
+            // All that can be asked of them as a whole.
+            Kind::Rows(_) if rest.is_empty() => return rows.is_empty() != self.negated,
+            Kind::Rows(_) => return rows.iter().any(|row| self.ask_json(row, rest)),
+            Kind::Number => Value::Number(found.as_i64().unwrap_or_default()),
+            Kind::Bool => Value::Bool(found.as_bool().unwrap_or_default()),
+            _ => Value::Text(found.as_str().unwrap_or_default()),
+        };
+        self.ask(Some(value), rest)
     }
 }
 

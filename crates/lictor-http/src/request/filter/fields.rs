@@ -48,6 +48,8 @@ pub(crate) const SERVICE: &[Field] = &[
     Field::new("SocketPath", Kind::Text),
     Field::new("Weights", Kind::Row(WEIGHTS)),
     Field::new("EnableTagOverride", Kind::Bool),
+    Field::new("Proxy", Kind::Row(PROXY)),
+    Field::new("Connect", Kind::Row(CONNECT)),
     Field::new("PeerName", Kind::Text),
 ];
 
@@ -70,6 +72,8 @@ pub(crate) const CATALOG_SERVICE: &[Field] = &[
     Field::new("ServicePort", Kind::Number),
     Field::new("ServiceSocketPath", Kind::Text),
     Field::new("ServiceEnableTagOverride", Kind::Bool),
+    Field::new("ServiceProxy", Kind::Row(PROXY)),
+    Field::new("ServiceConnect", Kind::Row(CONNECT)),
 ];
 
 /// Instances with their checks in `/v1/health/service`.
@@ -86,6 +90,36 @@ const ADDRESS: &[Field] = &[
 const WEIGHTS: &[Field] = &[
     Field::new("Passing", Kind::Number),
     Field::new("Warning", Kind::Number),
+];
+const CONNECT: &[Field] = &[Field::new("Native", Kind::Bool)];
+const PROXY: &[Field] = &[
+    Field::new("DestinationServiceName", Kind::Text),
+    Field::new("DestinationServiceID", Kind::Text),
+    Field::new("LocalServiceAddress", Kind::Text),
+    Field::new("LocalServicePort", Kind::Number),
+    Field::new("LocalServiceSocketPath", Kind::Text),
+    Field::new("Mode", Kind::Text),
+    Field::new("Upstreams", Kind::Rows(UPSTREAM)),
+    Field::new("MeshGateway", Kind::Row(MESH_GATEWAY)),
+    Field::new("TransparentProxy", Kind::Row(TRANSPARENT_PROXY)),
+];
+const UPSTREAM: &[Field] = &[
+    Field::new("DestinationType", Kind::Text),
+    Field::new("DestinationNamespace", Kind::Text),
+    Field::new("DestinationPartition", Kind::Text),
+    Field::new("DestinationPeer", Kind::Text),
+    Field::new("DestinationName", Kind::Text),
+    Field::new("Datacenter", Kind::Text),
+    Field::new("LocalBindAddress", Kind::Text),
+    Field::new("LocalBindPort", Kind::Number),
+    Field::new("LocalBindSocketPath", Kind::Text),
+    Field::new("LocalBindSocketMode", Kind::Text),
+    Field::new("MeshGateway", Kind::Row(MESH_GATEWAY)),
+];
+const MESH_GATEWAY: &[Field] = &[Field::new("Mode", Kind::Text)];
+const TRANSPARENT_PROXY: &[Field] = &[
+    Field::new("OutboundListenerPort", Kind::Number),
+    Field::new("DialedDirectly", Kind::Bool),
 ];
 
 /// An instance with its node.
@@ -168,6 +202,8 @@ impl Row for ServiceRow {
             "Port" => Value::Number(self.port.into()),
             "SocketPath" => Value::Text(&self.socket_path),
             "EnableTagOverride" => Value::Bool(self.enable_tag_override),
+            "Proxy" => Value::Json(&self.proxy_json),
+            "Connect" => Value::Json(&self.connect_json),
             // The weights have no row of their own; their two fields are answered here.
             "Weights" => Value::Row(self),
             "Passing" => Value::Number(self.weight_passing),
@@ -227,6 +263,7 @@ mod tests {
                     }
                 }
                 (Kind::Text, Value::Text(_))
+                | (Kind::Row(_), Value::Json(_))
                 | (Kind::Number, Value::Number(_))
                 | (Kind::Bool, Value::Bool(_))
                 | (Kind::List, Value::List(_))

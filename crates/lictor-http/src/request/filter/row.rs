@@ -50,6 +50,8 @@ pub(crate) enum Value<'a> {
     ListMap(&'a BTreeMap<String, Vec<String>>),
     /// For [`Kind::Row`].
     Row(&'a dyn Row),
+    /// For [`Kind::Row`], where it is kept as JSON. Fields that are not there are empty.
+    Json(&'a str),
     /// For [`Kind::Rows`].
     Rows(Vec<&'a dyn Row>),
     /// For [`Kind::RowMap`].
