@@ -15,6 +15,8 @@ use crate::v1::{Author, KvLockEnter, KvSetTtl, ServiceRow, ServiceTxnOp, txn_op}
 /// | 1 | ports of services below 0 |
 /// | 2 | access control, `AI` of services, who wrote a key, what is taken over from another store |
 pub const LEVEL_MAX: u32 = 2;
+/// The level from which on a cluster has tokens.
+pub const ACCESS_LEVEL: u32 = 2;
 /// The level from which on commands may say who wrote.
 pub const AUTHOR_LEVEL: u32 = 2;
 /// What entries of level 0 say.
@@ -85,7 +87,7 @@ impl Command {
 
     fn level_of_kind(&self) -> u32 {
         match self {
-            Self::AclSet(_) | Self::AclDelete(_) | Self::AclBootstrap(_) | Self::Adopt(_) => 2,
+            Self::AclSet(_) | Self::AclDelete(_) | Self::AclBootstrap(_) | Self::Adopt(_) => ACCESS_LEVEL,
             Self::Register(register) => register.service.as_ref().map_or(0, level_of),
             Self::Txn(txn) => {
                 let services = txn.ops.iter().filter_map(|op| match &op.op {

@@ -26,7 +26,7 @@ pub mod v1 {
 }
 
 pub use address::{HostPort, NoHostPort};
-pub use command::{AUTHOR_LEVEL, Command, DecodeError, LEVEL_MAX};
+pub use command::{ACCESS_LEVEL, AUTHOR_LEVEL, Command, DecodeError, LEVEL_MAX};
 pub use ids::{ConsulIndex, LogIndex, MonoTime, RaftId, ReadyNo, SessionId, Term};
 pub use objects::Objects;
 pub use sha256::Sha256;

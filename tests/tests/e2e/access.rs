@@ -520,3 +520,68 @@ fn every_endpoint_takes_what_the_page_on_security_says() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn an_accessor_is_shown_as_it_was_written_and_found_in_either_case() -> Result<()> {
+    let mut guarded = Guarded::start()?;
+    let accessor = "00000000-ABCD-abcd-0000-000000000000";
+    guarded.manage("PUT", "/v1/acl/token", &json!({"AccessorID": accessor}))?;
+    let target = format!("/v1/acl/token/{}", accessor.to_lowercase());
+
+    ensure!(guarded.manage("GET", &target, &Value::Null)?["AccessorID"] == accessor);
+    ensure!(guarded.manage("PUT", &format!("{target}/clone"), &json!({}))?["AccessorID"] != accessor);
+    Ok(())
+}
+
+#[test]
+fn an_agent_is_given_a_token_whose_rules_can_be_read_in_one_place() -> Result<()> {
+    let mut guarded = Guarded::start()?;
+    guarded.token("app", r#"key "app" { policy = "write" }"#)?;
+    guarded.manage(
+        "PUT",
+        "/v1/acl/role",
+        &json!({"Name": "ops", "Policies": [{"Name": "app"}]}),
+    )?;
+    let token = json!({"Roles": [{"Name": "ops"}], "ServiceIdentities": [{"ServiceName": "web"}]});
+    let token = guarded.manage("PUT", "/v1/acl/token", &token)?;
+    let [id, secret] = ["AccessorID", "SecretID"].map(|field| token[field].as_str().unwrap_or_default());
+    let (at, by) = (
+        format!("-http-addr={}", guarded.server.http()),
+        format!("-token={MANAGEMENT}"),
+    );
+
+    lictor_tests::run(&["acl", "set-agent-token", &at, &by, "default", secret])?;
+    let read = lictor_tests::run(&["acl", "token", "read", &at, &by, "-expanded", "-id", id])?;
+
+    ensure!(guarded.call("", "PUT", "/v1/kv/app", "1")?.is_true());
+    let read = String::from_utf8(read.stdout)?;
+    for part in [
+        r#"key "app""#,
+        r#"service "web""#,
+        "Role Name: ops",
+        "Default Policy: deny",
+    ] {
+        ensure!(read.contains(part), "{part}: {read}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_server_says_that_nobody_leads_under_access_control_too() -> Result<()> {
+    let server = Server::launch(Options {
+        seat: Some(lictor_tests::Seat {
+            expect: 3,
+            ..lictor_tests::Seat::alone()?
+        }),
+        hcl: "acl { enabled = true }".to_owned(),
+        ..Options::default()
+    })?;
+
+    let leader = until("an answer", LONG, || Ok(server.get("/v1/status/leader").ok()))?;
+
+    ensure!(leader.json()? == "");
+    for target in ["/v1/status/peers", "/v1/catalog/datacenters"] {
+        ensure!(server.get(target)?.status == 200, "{target}");
+    }
+    Ok(())
+}

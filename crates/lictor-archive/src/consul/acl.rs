@@ -21,7 +21,15 @@ pub(super) fn is_legacy(token: &Value) -> bool {
 
 impl Message for AclTokenRow {
     fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
-        fields.field("AccessorID", &mut self.accessor)?;
+        let mut accessor = std::mem::take(&mut self.accessor_text);
+        if accessor.is_empty() {
+            accessor = String::read(&self.accessor.write())?;
+        }
+        fields.field("AccessorID", &mut accessor)?;
+        self.accessor = Bytes::read(&accessor.write())?;
+        if accessor.contains(char::is_uppercase) {
+            self.accessor_text = accessor;
+        }
         fields.field("SecretID", &mut self.secret)?;
         fields.field("Description", &mut self.description)?;
         fields.formed("Policies", &mut self.policies, LINKS)?;

@@ -30,12 +30,27 @@ pub(crate) enum AclCommand {
     /// Roles: named sets of policies and identities.
     #[command(subcommand)]
     Role(RoleCommand),
+    /// Give the agent one of the tokens that it uses itself.
+    SetAgentToken(AgentTokenArgs),
     /// Templated policies: rules for something whose name they are told.
     #[command(subcommand)]
     TemplatedPolicy(TemplateCommand),
     /// Tokens: what requests show, and what they may do by that.
     #[command(subcommand)]
     Token(TokenCommand),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AgentTokenArgs {
+    /// What the token is for.
+    #[arg(value_name = "TYPE")]
+    #[arg(value_parser = ["default", "agent", "recovery", "replication", "config_file_service_registration", "dns"])]
+    pub(crate) purpose: String,
+    /// Its secret; `@FILE` or `-` to read it from a file or from standard input.
+    #[arg(value_name = "TOKEN")]
+    pub(crate) secret: String,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
 }
 
 #[derive(Debug, Args)]

@@ -9,33 +9,31 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt;
-use std::hash::{Hash, Hasher};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use lictor_acl::{Access as Level, Authorizer, Last, Otherwise, Policy as Rules, Resource as Kind, Template};
+use lictor_acl::{Access as Level, Authorizer, Last, Otherwise, Policy as Rules, Resource as Kind};
 use lictor_agent::Purpose;
 use lictor_node::Node;
-use lictor_proto::v1::{AclIdentity, AclPolicyRow, AclTemplate, AclTokenRow};
-use lictor_proto::{Command, LogIndex, SessionId, go};
+use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
+use lictor_proto::{ACCESS_LEVEL, Command, LogIndex, SessionId, go};
 use lictor_state::{Area, State};
 use parking_lot::{Mutex, RwLock};
-use subtle::ConstantTimeEq as _;
 
 use crate::answer::error::ApiError;
 use crate::answer::reply::{Policy, Reply};
 
 mod given;
 mod in_order;
+mod secret;
 
 pub(crate) use given::{Reason, Source};
 pub(crate) use in_order::KeysInOrder;
+use secret::Secret;
 
-/// The cluster's level from which on it has tokens.
-const ACCESS_LEVEL: u32 = 2;
 /// The secret of the token that requests without one have.
 pub(crate) const ANONYMOUS: &str = "anonymous";
 /// Tokens whose grants are kept. Beyond them all are forgotten at once, which costs each some microseconds.
@@ -282,32 +280,6 @@ const fn bit(kind: Kind) -> u32 {
     1 << kind as u32
 }
 
-/// A secret that is compared in constant time.
-#[derive(Clone)]
-struct Secret(Box<str>);
-
-impl Secret {
-    /// That of the anonymous token for an empty one.
-    fn or_anonymous(&self) -> &Self {
-        static NONE: LazyLock<Secret> = LazyLock::new(|| Secret(ANONYMOUS.into()));
-        if self.0.is_empty() { &NONE } else { self }
-    }
-}
-
-impl Hash for Secret {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.0.hash(state);
-    }
-}
-
-impl PartialEq for Secret {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.as_bytes().ct_eq(other.0.as_bytes()).into()
-    }
-}
-
-impl Eq for Secret {}
-
 struct Tokens {
     node: Node,
     settings: AccessControl,
@@ -320,6 +292,11 @@ struct Tokens {
 }
 
 impl Tokens {
+    /// The secret that was sent, or else that of this agent's token for requests without one.
+    fn or_default(&self, sent: Option<String>) -> String {
+        sent.unwrap_or_else(|| self.own.get(Purpose::Default))
+    }
+
     fn grants(&self, secret: &Secret) -> Result<Arc<Grants>, Refusal> {
         let state = self.node.view();
         let secret = secret.or_anonymous();
@@ -436,12 +413,7 @@ impl Tokens {
     ) -> Result<Authorizer, Refusal> {
         let mut rules = Vec::new();
         self.add_policies(policies, &mut rules)?;
-        self.add_named(
-            &token.service_identities,
-            &token.node_identities,
-            &token.templates,
-            &mut rules,
-        );
+        rules.extend(Source::named_by(token).filter_map(|source| self.made_of(source)));
         Ok(Authorizer::new(
             rules.iter().map(|rules| &**rules),
             self.otherwise(),
@@ -480,31 +452,6 @@ impl Tokens {
         Ok(())
     }
 
-    fn add_named(
-        &self,
-        services: &[AclIdentity],
-        nodes: &[AclIdentity],
-        templates: &[AclTemplate],
-        to: &mut Vec<Arc<Rules>>,
-    ) {
-        let mut add = |template: Template, name: &str, datacenters: &[String]| {
-            if self.is_here(datacenters) {
-                to.push(Arc::new(template.policy(name)));
-            }
-        };
-        for service in services {
-            add(Template::Service, &service.name, &service.datacenters);
-        }
-        for node in nodes {
-            add(Template::Node, &node.name, &node.datacenters);
-        }
-        for template in templates {
-            if let Some(kind) = Template::named(&template.template) {
-                add(kind, &template.name, &template.datacenters);
-            }
-        }
-    }
-
     /// Whether something holds in this datacenter.
     fn is_here(&self, datacenters: &[String]) -> bool {
         datacenters.is_empty() || datacenters.contains(&self.node.identity().datacenter)
@@ -532,7 +479,7 @@ impl Acl {
             let tokens = Arc::downgrade(tokens);
             node.guard_agents(Box::new(move |secret, command| {
                 let tokens = tokens.upgrade().ok_or("this server stops")?;
-                let reader = Reader(Some(Asker::new(&tokens, secret.to_owned())));
+                let reader = Reader(Some(Asker::new(&tokens, secret.to_owned(), Access::Write)));
                 reader.may_register(command).map_err(ApiError::into_text)
             }));
         }
@@ -542,6 +489,22 @@ impl Acl {
     /// Whether tokens mean anything. Without it a request's token is not even read.
     pub(crate) fn is_enabled(&self) -> bool {
         self.0.is_some()
+    }
+
+    /// Whether a token is known to allow a read of this key in `state`. It spares the most common request a [`Reader`], who has
+    /// the last word on all that is not allowed here.
+    pub(crate) fn lets_read(
+        &self,
+        state: &State,
+        key: &[u8],
+        secret: impl FnOnce() -> Option<String>,
+    ) -> bool {
+        let Some(tokens) = &self.0 else { return true };
+        let secret = Secret(tokens.or_default(secret()).into());
+        let known = tokens.known.read();
+        let grants = known.get(secret.or_anonymous());
+        grants
+            .is_some_and(|grants| grants.hold(state) && grants.authorizer.allows(Kind::Key, Level::Read, key))
     }
 
     /// Whether the leader is about to make the token that the configuration names.
@@ -615,14 +578,15 @@ impl fmt::Debug for Reader {
 }
 
 impl Asker {
-    fn new(tokens: &Arc<Tokens>, secret: String) -> Arc<Self> {
+    /// Of one who comes to read, the rights are remembered.
+    fn new(tokens: &Arc<Tokens>, secret: String, comes_to: Access) -> Arc<Self> {
         Arc::new(Self {
             tokens: Arc::clone(tokens),
             secret: Secret(secret.into()),
             grants: RwLock::new(None),
             hid: AtomicBool::new(false),
             asked: AtomicU32::new(0),
-            needed: None,
+            needed: (comes_to == Access::Read).then(Mutex::default),
         })
     }
 
@@ -657,24 +621,14 @@ impl Asker {
 impl Reader {
     /// `secret` tells that of the token that was sent: empty for the anonymous one, and `None` for this agent's default.
     pub(crate) fn new(acl: &Acl, secret: impl FnOnce() -> Option<String>) -> Self {
-        Self(acl.0.as_ref().map(|tokens| {
-            let secret = secret().unwrap_or_else(|| tokens.own.get(Purpose::Default));
-            Asker::new(tokens, secret)
-        }))
+        let asker = |tokens| Asker::new(tokens, tokens.or_default(secret()), Access::Write);
+        Self(acl.0.as_ref().map(asker))
     }
 
     /// The same for a read, which may wait: whenever it goes on it must still have the rights that it was given.
     pub(crate) fn of_read(acl: &Acl, secret: impl FnOnce() -> Option<String>) -> Self {
-        Self::new(acl, secret).lasting()
-    }
-
-    fn lasting(self) -> Self {
-        Self(self.0.and_then(Arc::into_inner).map(|asker| {
-            Arc::new(Asker {
-                needed: Some(Mutex::default()),
-                ..asker
-            })
-        }))
+        let asker = |tokens| Asker::new(tokens, tokens.or_default(secret()), Access::Read);
+        Self(acl.0.as_ref().map(asker))
     }
 
     /// At a client agent: finds out what the token may do, before anything is asked of it.
@@ -718,7 +672,8 @@ impl Reader {
 
     /// The same for another read.
     pub(crate) fn again(&self) -> Self {
-        self.with_token(self.secret()).lasting()
+        let again = |asker: &Arc<Asker>| Asker::new(&asker.tokens, self.secret().to_owned(), Access::Read);
+        Self(self.0.as_ref().map(again))
     }
 
     /// Whoever has another token.
@@ -726,7 +681,7 @@ impl Reader {
         Self(
             self.0
                 .as_ref()
-                .map(|asker| Asker::new(&asker.tokens, secret.to_owned())),
+                .map(|asker| Asker::new(&asker.tokens, secret.to_owned(), Access::Write)),
         )
     }
 

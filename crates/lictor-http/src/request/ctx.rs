@@ -64,6 +64,15 @@ impl Verb {
 /// How often a request looks whether the first token is made, and how long it waits in between.
 const FOUNDING_LOOKS: usize = 100;
 const FOUNDING_PAUSE: Duration = Duration::from_millis(10);
+/// What the paths begin with that a server answers by itself, also while nobody leads.
+const WITHOUT_LEADER: [&str; 6] = [
+    "/v1/agent/",
+    "/v1/status/",
+    "/v1/event/list",
+    "/v1/catalog/datacenters",
+    "/v1/coordinate/datacenters",
+    "/v1/acl/replication",
+];
 
 /// What the request headers say that handlers care about.
 #[derive(Debug, Clone, Copy, Default)]
@@ -269,14 +278,13 @@ impl Ctx {
     }
 
     /// Waits until this server is as far as the request wants to see, before rights are looked up: one that lags may not know
-    /// yet that a token was deleted, or made. What only concerns this agent needs no cluster.
+    /// yet that a token was deleted, or made.
     ///
     /// # Errors
     /// When nobody leads.
     pub(crate) async fn catch_up(&mut self) -> Result<(), ApiError> {
         self.reader.look_up().await;
-        let is_local = self.route.starts_with("/v1/agent/") || self.route == "/v1/event/list";
-        if !self.shared.acl.is_enabled() || is_local || self.shared.node.is_client() {
+        if !self.shared.acl.is_enabled() || self.shared.node.is_client() {
             return Ok(());
         }
         // What is wrong with them is the handler's to say.
@@ -284,13 +292,14 @@ impl Ctx {
             .read_options()
             .map_or(Consistency::Stale, |options| options.consistency);
         match (asked, self.verb) {
-            (Consistency::Stale, Verb::Get) => return Ok(()),
+            _ if WITHOUT_LEADER.iter().any(|path| self.route.starts_with(path)) => {}
+            (Consistency::Stale, Verb::Get) => {}
             (Consistency::Stale, _) => self.read = Some(Box::new(self.gate(Consistency::Default).await?)),
             _ => self.read = Some(Box::new(self.gate(asked).await?)),
         }
         // Whoever has waited for the server to be ready may use the first token at once.
         for _ in 0..FOUNDING_LOOKS {
-            if !self.shared.acl.is_founding() {
+            if !self.shared.acl.is_founding() || self.shared.node.leader().is_none() {
                 break;
             }
             tokio::time::sleep(FOUNDING_PAUSE).await;

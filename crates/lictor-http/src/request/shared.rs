@@ -166,7 +166,13 @@ fn is_of_keys(prefix: &[u8]) -> bool {
 /// Whether a path may show or change keys that are blocked under their own paths. The others may hold any key, and what a
 /// transaction is about is in its body, which a client agent does not read.
 fn reaches(path: &[u8], query: Query<'_>, blocked: &[u8]) -> bool {
-    const OTHERS: [&[u8]; 4] = [b"/v1/kv-watch", b"/v1/locks", b"/v1/snapshot", b"/v1/txn"];
+    const OTHERS: [&[u8]; 5] = [
+        b"/key",
+        b"/v1/kv-watch",
+        b"/v1/locks",
+        b"/v1/snapshot",
+        b"/v1/txn",
+    ];
     const OF_MANY: [&str; 4] = ["recurse", "keys", "export", "import"];
     let is_above = path.starts_with(KEYS) && blocked.starts_with(path);
     is_above && OF_MANY.iter().any(|name| query.has(name))

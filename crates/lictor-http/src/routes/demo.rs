@@ -87,6 +87,11 @@ pub(crate) fn verb(route: &Route, method: &Method) -> Option<Verb> {
     Verb::parse(method).filter(|verb| route.verbs.contains(verb))
 }
 
+/// Whether a request changes something. Members are changed by any method.
+pub(crate) fn writes(route: &Route, verb: Verb) -> bool {
+    verb != Get || [JOIN, REMOVE].contains(&route.path)
+}
+
 fn key(ctx: Ctx) -> Answer {
     match ctx.verb {
         Post => Box::pin(post(ctx)),

@@ -42,12 +42,12 @@ const CHUNKED_SLACK_BYTES: usize = 64 * 1024;
 pub(crate) fn read_now(shared: &Shared, key: &[u8], query: Query<'_>, headers: &HeaderMap) -> Option<Reply> {
     let facts = HeaderFacts::read(headers);
     let planned = ctx::read_options(query, facts, &shared.limits).and_then(|options| {
-        let reader = Reader::new(&shared.acl, || ctx::token(query, headers));
-        let view = plan(key, query, options.min_index, reader)?;
+        // Who asks is looked at below, if the request is answered here.
+        let view = plan(key, query, options.min_index, Reader::default())?;
         ctx::check_datacenter(query, shared)?;
         Ok((options, view))
     });
-    let (options, view) = match planned {
+    let (options, mut view) = match planned {
         Ok(planned) => planned,
         Err(error) => return Some(error.into_reply()),
     };
@@ -55,10 +55,15 @@ pub(crate) fn read_now(shared: &Shared, key: &[u8], query: Query<'_>, headers: &
         return None;
     }
     let freshness = shared.node.try_read(options.consistency)?;
-    if let Err(refusal) = view.reader.authorize(view.resource(), Access::Read) {
-        return (!shared.acl.is_founding()).then(|| refusal.into_reply());
-    }
     let state = shared.node.view();
+    let token = || ctx::token(query, headers);
+    let is_plain = matches!(view.form, Form::Single { .. }) && view.extras.is_none();
+    if !(is_plain && shared.acl.lets_read(&state, key, token)) {
+        view.reader = Reader::new(&shared.acl, token);
+        if let Err(refusal) = view.reader.authorize(view.resource(), Access::Read) {
+            return (!shared.acl.is_founding()).then(|| refusal.into_reply());
+        }
+    }
     let reply = view
         .render(&state)
         .with_meta(Meta::new(view.index(&state), freshness));

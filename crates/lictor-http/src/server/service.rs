@@ -219,7 +219,7 @@ fn answer(server: &Server, request: Request<Incoming>, caller: &Caller, count: &
         && let Some(route) = demo::find(&decoded)
     {
         count.asked.route = route.number;
-        return answer_demo(shared, route, &parts, body, count);
+        return answer_demo(shared, route, &parts, body, caller, count);
     }
     let (route, param_at) = match table::find(&decoded) {
         Found::Route(route, at) => (route, at),
@@ -359,17 +359,11 @@ fn admitted(
     parts: &Parts,
     caller: &Caller,
 ) -> Result<Verb, Box<Reply>> {
-    let forbidden = |text| Err(Box::new(Reply::text(StatusCode::FORBIDDEN, text)));
-    if shared.options().is_blocked(path, query) && !matches!(caller, Caller::Agent(_)) {
-        return forbidden("Endpoint is blocked by agent configuration");
-    }
+    check_open(shared, path, query, caller)?;
     let verb = Verb::parse(&parts.method).filter(|verb| route.verbs.contains(verb));
     let verb = verb.ok_or_else(|| Box::new(wrong_method(route, parts)))?;
     // The cluster's keys let whoever has them do more than write.
-    let is_guarded = verb != Verb::Get || route.path == keyring::PATH;
-    if is_guarded && !may_write(shared, caller) {
-        return forbidden("Access is restricted");
-    }
+    check_writer(shared, verb != Verb::Get || route.path == keyring::PATH, caller)?;
     Ok(verb)
 }
 
@@ -388,11 +382,18 @@ fn answer_demo(
     route: &'static Route,
     parts: &Parts,
     body: Unread,
+    caller: &Caller,
     count: &Count,
 ) -> Answering {
     let Some(verb) = demo::verb(route, &parts.method) else {
         return unserved(wrong_method(route, parts), HeaderMap::new());
     };
+    let (path, query) = (route.path.as_bytes(), Query::new(b""));
+    let closed = check_open(shared, path, query, caller)
+        .and_then(|()| check_writer(shared, demo::writes(route, verb), caller));
+    if let Err(refusal) = closed {
+        return unserved(*refusal, HeaderMap::new());
+    }
     let ctx = context(shared, route, verb, b"", parts, body);
     let layout = ctx.layout();
     let configured = Arc::clone(&shared.options().response_headers);
@@ -400,12 +401,29 @@ fn answer_demo(
     Answering::Later(run(route, ctx), layout, Policy::Unserved, configured, None, trace)
 }
 
-fn may_write(shared: &Shared, caller: &Caller) -> bool {
-    match caller {
+/// Refuses a path that the configuration blocks.
+fn check_open(shared: &Shared, path: &[u8], query: Query<'_>, caller: &Caller) -> Result<(), Box<Reply>> {
+    if shared.options().is_blocked(path, query) && !matches!(caller, Caller::Agent(_)) {
+        let text = "Endpoint is blocked by agent configuration";
+        return Err(Box::new(Reply::text(StatusCode::FORBIDDEN, text)));
+    }
+    Ok(())
+}
+
+/// Refuses a write from where the configuration allows none.
+fn check_writer(shared: &Shared, writes: bool, caller: &Caller) -> Result<(), Box<Reply>> {
+    let may_write = || match caller {
         Caller::At(client) => shared.options().may_write(Some(*client)),
         Caller::Unix => shared.options().may_write(None),
         Caller::Agent(_) => true,
+    };
+    if writes && !may_write() {
+        return Err(Box::new(Reply::text(
+            StatusCode::FORBIDDEN,
+            "Access is restricted",
+        )));
     }
+    Ok(())
 }
 
 fn served(shared: &Shared, reply: Reply, reuse: HeaderMap) -> Answering {

@@ -100,6 +100,7 @@ async fn blocked_keys_are_blocked_on_every_way_to_them() {
     for (prefix, open) in [("/v1/kv/secret/", 404), ("/v1/kv", 403)] {
         let options = Options {
             blocked_prefixes: vec![prefix.to_owned()],
+            raft_kv_demo: true,
             ..Options::default()
         };
         let server = Server::with(Limits::default(), options).await;
@@ -111,6 +112,7 @@ async fn blocked_keys_are_blocked_on_every_way_to_them() {
             "/v1/kv/sec?keys",
             "/v1/kv-watch?prefix=secret",
             "/v1/locks",
+            "/key?key=secret/a",
             "/v1/snapshot",
         ] {
             assert_eq!(client.get(target).await.status, 403, "{target}");
@@ -118,6 +120,31 @@ async fn blocked_keys_are_blocked_on_every_way_to_them() {
         assert_eq!(client.put("/v1/txn", "[]").await.status, 403);
         assert_eq!(client.get("/v1/kv/other?recurse").await.status, open);
         assert_eq!(client.get("/v1/session/list").await.status, 200);
+    }
+}
+
+#[tokio::test]
+async fn whoever_may_not_write_may_not_by_the_paths_of_the_demo_either() {
+    let options = Options {
+        writers: vec!["192.0.2.0/24".parse().unwrap()],
+        raft_kv_demo: true,
+        ..Options::default()
+    };
+    let server = Server::with(Limits::default(), options).await;
+    let mut client = server.connect().await;
+
+    for (method, target, status) in [
+        ("POST", "/key", 403),
+        ("DELETE", "/key?key=a", 403),
+        ("GET", "/join", 403),
+        ("GET", "/remove", 403),
+        ("GET", "/key?key=a", 404),
+    ] {
+        assert_eq!(
+            client.request(method, target, "").await.status,
+            status,
+            "{method} {target}"
+        );
     }
 }
 

@@ -809,6 +809,9 @@ pub struct AclTokenRow {
     pub create_index: u64,
     #[prost(uint64, tag = "14")]
     pub modify_index: u64,
+    /// The accessor as its client wrote it, if that was with capital letters.
+    #[prost(string, tag = "15")]
+    pub accessor_text: ::prost::alloc::string::String,
 }
 /// The rules of a service or node of this name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -17,7 +17,9 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 
 use super::{Failure, Outcome, Ui};
-use crate::args::acl::{AclCommand, BootstrapArgs, DeleteArgs, ReadArgs, ShowArgs, WhichArgs};
+use crate::args::acl::{
+    AclCommand, AgentTokenArgs, BootstrapArgs, DeleteArgs, ReadArgs, ShowArgs, WhichArgs,
+};
 use crate::client::{Call, Client, ClientError};
 
 /// How long an id is that is not abbreviated.
@@ -43,6 +45,7 @@ pub(crate) async fn run(command: AclCommand, ui: &mut Ui<'_>) -> Outcome {
         AclCommand::Explain(args) => explain::run(*args, ui).await,
         AclCommand::Policy(command) => policy::run(command, ui).await,
         AclCommand::Role(command) => role::run(command, ui).await,
+        AclCommand::SetAgentToken(args) => set_agent_token(&args, ui).await,
         AclCommand::TemplatedPolicy(command) => template::run(command, ui).await,
         AclCommand::Token(command) => token::run(command, ui).await,
     }
@@ -68,6 +71,21 @@ async fn bootstrap(args: &BootstrapArgs, ui: &mut Ui<'_>) -> Outcome {
     let row = answer.and_then(|answer| answer.json());
     let row = row.map_err(|error| Failure(format!("Failed ACL bootstrapping: {error}")))?;
     show::one(&token::KIND, &row, &args.show, ui)
+}
+
+async fn set_agent_token(args: &AgentTokenArgs, ui: &mut Ui<'_>) -> Outcome {
+    let purpose = &*args.purpose;
+    let path = match purpose {
+        "recovery" => "agent/token/agent_recovery".to_owned(),
+        _ => format!("agent/token/{purpose}"),
+    };
+    let body = serde_json::json!({ "Token": text(&args.secret, ui)?.trim() });
+    let answer = ui
+        .client(&args.client)?
+        .send(Call::put(&path, body.to_string()))
+        .await;
+    answer.map_err(|error| Failure(format!("Failed to set ACL token {purpose:?}: {error}")))?;
+    Ok(ui.line(format_args!("ACL token {purpose:?} set successfully"))?)
 }
 
 /// Text that is given itself, as `@FILE`, or as `-` for standard input.

@@ -1,11 +1,10 @@
 //! The rules of a token, and what gives them to it. Looked up anew whenever somebody asks why; grants keep the answers alone.
 
 use std::fmt;
-use std::slice::from_ref;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lictor_acl::{Access as Level, Authorizer, Otherwise, Policy as Rules, Resource as Kind, Rule};
+use lictor_acl::{Access as Level, Authorizer, Otherwise, Policy as Rules, Resource as Kind, Rule, Template};
 use lictor_proto::v1::{AclIdentity, AclPolicyRow, AclRoleRow, AclTemplate, AclTokenRow};
 use lictor_state::State;
 
@@ -19,6 +18,26 @@ pub(crate) enum Source<'s> {
     Service(&'s AclIdentity),
     Node(&'s AclIdentity),
     Template(&'s AclTemplate),
+}
+
+impl<'s> Source<'s> {
+    /// The identities and templated policies that a token has itself.
+    pub(crate) fn named_by(token: &'s AclTokenRow) -> impl Iterator<Item = Self> {
+        let services = token.service_identities.iter().map(Self::Service);
+        services
+            .chain(token.node_identities.iter().map(Self::Node))
+            .chain(token.templates.iter().map(Self::Template))
+    }
+
+    /// Its template, the name that this is for, and the datacenters where it holds; none of a policy.
+    pub(crate) fn template(self) -> Option<(Template, &'s str, &'s [String])> {
+        match self {
+            Self::Policy(_) => None,
+            Self::Service(one) => Some((Template::Service, &one.name, &one.datacenters)),
+            Self::Node(one) => Some((Template::Node, &one.name, &one.datacenters)),
+            Self::Template(one) => Some((Template::named(&one.template)?, &one.name, &one.datacenters)),
+        }
+    }
 }
 
 impl fmt::Display for Source<'_> {
@@ -113,16 +132,19 @@ impl Tokens {
         }
     }
 
+    /// The rules of an identity or a templated policy, if it holds here.
+    pub(super) fn made_of(&self, source: Source<'_>) -> Option<Arc<Rules>> {
+        let (template, name, datacenters) = source.template()?;
+        self.is_here(datacenters).then(|| Arc::new(template.policy(name)))
+    }
+
     /// All that a token is given, itself and through its roles.
     fn given<'s>(&self, state: &'s State, token: &'s AclTokenRow) -> Result<Vec<Given<'s>>, Refusal> {
         let policies = |ids: &'s [Bytes]| {
             let rows = ids.iter().filter_map(|id| state.acl_policy(id));
             rows.map(|policy| Source::Policy(policy))
         };
-        let own = policies(&token.policies)
-            .chain(token.service_identities.iter().map(Source::Service))
-            .chain(token.node_identities.iter().map(Source::Node))
-            .chain(token.templates.iter().map(Source::Template));
+        let own = policies(&token.policies).chain(Source::named_by(token));
         let roles = token.roles.iter().filter_map(|id| state.acl_role(id));
         let of_roles = roles.flat_map(|role| {
             policies(&role.policies)
@@ -134,12 +156,10 @@ impl Tokens {
         let mut given = Vec::new();
         for (source, role) in own.map(|source| (source, None)).chain(of_roles) {
             let mut rules = Vec::new();
-            match source {
-                Source::Policy(policy) => self.add_policies([policy], &mut rules)?,
-                Source::Service(service) => self.add_named(from_ref(service), &[], &[], &mut rules),
-                Source::Node(node) => self.add_named(&[], from_ref(node), &[], &mut rules),
-                Source::Template(template) => self.add_named(&[], &[], from_ref(template), &mut rules),
+            if let Source::Policy(policy) = source {
+                self.add_policies([policy], &mut rules)?;
             }
+            rules.extend(self.made_of(source));
             given.extend(rules.into_iter().map(|rules| Given { rules, source, role }));
         }
         Ok(given)

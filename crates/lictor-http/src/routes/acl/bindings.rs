@@ -7,7 +7,7 @@ use lictor_state::{Area, State};
 use serde::Serialize;
 
 use super::login::Method;
-use super::{Variables, body, check_on, delete, may_write, new_id, parse_id, read, set, show_id};
+use super::{Variables, body, check_on, delete, makes, may_write, new_id, parse_id, read, set, show_id};
 use crate::answer::error::ApiError;
 use crate::answer::reply::Reply;
 use crate::request::ctx::{Ctx, Verb};
@@ -115,12 +115,12 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
         ));
     }
     may_write(&ctx)?;
-    {
-        let view = ctx.shared.node.view();
-        check(&view, &mut row, id.as_ref()).map_err(ApiError::internal)?;
-    }
+    let view = ctx.shared.node.view();
+    let is_new = makes(&ctx, id.as_ref(), |id| view.acl_binding_rule(id).is_some());
+    check(&view, &mut row, id.as_ref().filter(|_| !is_new)).map_err(ApiError::internal)?;
+    drop(view);
     let row_id = row.id.clone();
-    set(&ctx, acl_set::Row::BindingRule(row), id.is_none()).await?;
+    set(&ctx, acl_set::Row::BindingRule(row), is_new).await?;
     let view = ctx.shared.node.view();
     let written = view.acl_binding_rule(&row_id);
     let written = written.ok_or_else(|| ApiError::internal("the binding rule was deleted at once"))?;

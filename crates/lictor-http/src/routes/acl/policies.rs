@@ -20,7 +20,7 @@ const WHAT: &str = "Policy";
 /// Rules are shown with a policy, and left out of lists.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Policy {
+pub(super) struct Policy {
     #[serde(rename = "ID")]
     id: String,
     name: String,
@@ -35,7 +35,7 @@ struct Policy {
     modify_index: u64,
 }
 
-fn show(row: &AclPolicyRow, with_rules: bool) -> Policy {
+pub(super) fn show(row: &AclPolicyRow, with_rules: bool) -> Policy {
     let datacenters = Some(json!(row.datacenters)).filter(|_| !row.datacenters.is_empty());
     Policy {
         id: show_id(&row.id),

@@ -19,7 +19,7 @@ const WHAT: &str = "Role";
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Role {
+pub(super) struct Role {
     #[serde(rename = "ID")]
     id: String,
     name: String,
@@ -37,7 +37,7 @@ struct Role {
     modify_index: u64,
 }
 
-fn show(state: &State, row: &AclRoleRow) -> Role {
+pub(super) fn show(state: &State, row: &AclRoleRow) -> Role {
     Role {
         id: show_id(&row.id),
         name: row.name.clone(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lictor_acl::Template;
 use lictor_agent::decode::DecodeError;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{body, check_on, hash, is_identity};
@@ -83,10 +83,15 @@ pub(crate) async fn preview(mut ctx: Ctx) -> Result<Reply, ApiError> {
             template.name()
         )));
     }
-    let rules = template.policy(&name).to_string();
+    Ok(Reply::json(&policy(template, &name)))
+}
+
+/// The policy that comes of a template for a name.
+pub(super) fn policy(template: Template, name: &str) -> Value {
+    let rules = template.policy(name).to_string();
     // The same for the same rules.
     let id = Uuid::from_slice(&lictor_proto::Sha256::digest(&rules)[..16]).unwrap_or_default();
-    Ok(Reply::json(&json!({
+    json!({
         "ID": id.to_string(),
         "Name": format!("synthetic-policy-{}", id.simple()),
         "Description": format!("synthetic policy generated from templated policy: {}", template.name()),
@@ -94,5 +99,5 @@ pub(crate) async fn preview(mut ctx: Ctx) -> Result<Reply, ApiError> {
         "Rules": rules,
         "CreateIndex": 0,
         "ModifyIndex": 0,
-    })))
+    })
 }

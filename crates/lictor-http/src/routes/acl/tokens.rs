@@ -9,6 +9,7 @@ use lictor_proto::v1::{AclBootstrap, AclTokenRow, acl_delete, acl_set};
 use lictor_proto::{Command, go};
 use lictor_state::{Area, State};
 use serde::Serialize;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::answer::error::ApiError;
 use crate::answer::reply::Reply;
-use crate::request::acl::{is_over, now_ns};
+use crate::request::acl::{Source, WhenDown, is_over, now_ns};
 use crate::request::ctx::{Ctx, Verb};
 
 const WHAT: &str = "Token";
@@ -53,11 +54,16 @@ struct Token {
     hash: String,
     create_index: u64,
     modify_index: u64,
+    #[serde(flatten)]
+    expanded: Option<Value>,
 }
 
 fn show(state: &State, row: &AclTokenRow, with_secret: bool) -> Token {
     Token {
-        accessor_id: show_id(&row.accessor),
+        accessor_id: match &*row.accessor_text {
+            "" => show_id(&row.accessor),
+            text => text.to_owned(),
+        },
         secret_id: if with_secret {
             row.secret.clone()
         } else {
@@ -81,7 +87,38 @@ fn show(state: &State, row: &AclTokenRow, with_secret: bool) -> Token {
         }),
         create_index: row.create_index,
         modify_index: row.modify_index,
+        expanded: None,
     }
+}
+
+/// What `?expanded` adds to a token: all that it has rights by.
+fn expand(ctx: &Ctx, state: &State, row: &AclTokenRow) -> Value {
+    let mut whole = state.acl_whole(row);
+    whole.policies.sort_unstable();
+    whole.policies.dedup();
+    let stored = whole.policies.iter().filter_map(|id| state.acl_policy(id));
+    let made = Source::named_by(&whole)
+        .filter_map(Source::template)
+        .map(|(template, name, _)| super::templates::policy(template, name));
+    let policies = stored
+        .map(|row| json!(super::policies::show(row, true)))
+        .chain(made);
+    let roles = row.roles.iter().filter_map(|id| state.acl_role(id));
+    let access = ctx.shared.options().access.clone().unwrap_or_default();
+    json!({
+        "ExpandedPolicies": policies.collect::<Vec<_>>(),
+        "ExpandedRoles": roles.map(|row| super::roles::show(state, row)).collect::<Vec<_>>(),
+        "NamespaceDefaultPolicyIDs": null,
+        "NamespaceDefaultRoleIDs": null,
+        "AgentACLDefaultPolicy": if access.allows_by_default { "allow" } else { "deny" },
+        "AgentACLDownPolicy": match access.when_down {
+            WhenDown::Allow => "allow",
+            WhenDown::Deny => "deny",
+            WhenDown::ExtendCache => "extend-cache",
+            WhenDown::AsyncCache => "async-cache",
+        },
+        "ResolvedByAgent": ctx.shared.node.identity().node,
+    })
 }
 
 fn not_found() -> ApiError {
@@ -170,7 +207,10 @@ pub(crate) async fn token(ctx: Ctx) -> Result<Reply, ApiError> {
         Verb::Get => {
             let find = |state: &State| {
                 let token = state.acl_token(&id).filter(|token| !is_over(token))?;
-                Some(show(state, token, ctx.reader().sees_secrets()))
+                Some(Token {
+                    expanded: ctx.query().has("expanded").then(|| expand(&ctx, state, token)),
+                    ..show(state, token, ctx.reader().sees_secrets())
+                })
             };
             read(&ctx, Area::AclTokens, not_found, find).await
         }
@@ -223,6 +263,7 @@ async fn clone(mut ctx: Ctx, id: &[u8]) -> Result<Reply, ApiError> {
     }
     let row = AclTokenRow {
         accessor: new_id(),
+        accessor_text: String::new(),
         secret: Uuid::new_v4().to_string(),
         description: if description.is_empty() {
             old.description.clone()
@@ -329,19 +370,20 @@ impl Asked {
     /// The row of a new token, or of one that is to change, still without what it is given.
     fn row(&self, old: Option<&AclTokenRow>) -> Result<AclTokenRow, ApiError> {
         let Some(old) = old else {
-            if !self.auth_method.is_empty() {
-                return Err(ApiError::internal(
-                    "AuthMethod field is disallowed outside of login",
-                ));
-            }
             let now = now_ns();
             return Ok(AclTokenRow {
                 accessor: own_id(&self.accessor, "AccessorID")?.unwrap_or_else(new_id),
+                accessor_text: if self.accessor.contains(char::is_uppercase) {
+                    self.accessor.clone()
+                } else {
+                    String::new()
+                },
                 secret: match own_id(&self.secret, "SecretID")? {
                     Some(_) => self.secret.clone(),
                     None => Uuid::new_v4().to_string(),
                 },
                 local: self.local,
+                auth_method: self.auth_method.clone(),
                 created_ns: now,
                 expires_ns: expires_ns(&self.expiration_time, self.ttl_ns, now)?,
                 ..AclTokenRow::default()
@@ -383,6 +425,12 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     }
     may_write(&ctx)?;
     asked.given.check(WHAT)?;
+    // With `?create` it is brought from another store, where somebody logged in.
+    if id.is_none() && !asked.auth_method.is_empty() && !ctx.query().has("create") {
+        return Err(ApiError::internal(
+            "AuthMethod field is disallowed outside of login",
+        ));
+    }
     let view = ctx.shared.node.view();
     let old = id.as_ref().map(|id| {
         let old = view.acl_token(id);

@@ -1,0 +1,58 @@
+//! The secret of a token.
+
+use std::hash::{Hash, Hasher};
+use std::sync::LazyLock;
+
+use subtle::ConstantTimeEq as _;
+
+use super::ANONYMOUS;
+
+/// A secret that is compared in constant time.
+#[derive(Clone)]
+pub(super) struct Secret(pub(super) Box<str>);
+
+impl Secret {
+    /// That of the anonymous token for an empty one.
+    pub(super) fn or_anonymous(&self) -> &Self {
+        static NONE: LazyLock<Secret> = LazyLock::new(|| Secret(ANONYMOUS.into()));
+        if self.0.is_empty() { &NONE } else { self }
+    }
+}
+
+impl Hash for Secret {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.hash(state);
+    }
+}
+
+impl PartialEq for Secret {
+    /// Eight bytes at a time: each step costs a call that the compiler may not look into.
+    fn eq(&self, other: &Self) -> bool {
+        let [(ours, our_rest), (theirs, their_rest)] =
+            [self, other].map(|secret| secret.0.as_bytes().as_chunks());
+        let words = ours.iter().zip(theirs);
+        let is_same = words.fold(our_rest.ct_eq(their_rest), |is_same, (ours, theirs)| {
+            is_same & u64::from_ne_bytes(*ours).ct_eq(&u64::from_ne_bytes(*theirs))
+        });
+        ours.len() == theirs.len() && is_same.into()
+    }
+}
+
+impl Eq for Secret {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_byte_and_the_length_count() {
+        let secret = |text: &str| Secret(text.into());
+        let right = "a".repeat(36);
+
+        assert!(secret(&right) == secret(&right));
+        for at in 0..right.len() {
+            assert!(secret(&right) != secret(&right[..at]));
+            assert!(secret(&right) != secret(&format!("{}b{}", &right[..at], &right[at + 1..])));
+        }
+    }
+}
