@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use serde::{Deserialize, Serialize};
 
 use super::client::ClientArgs;
 
 /// What can be copied beside keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 pub(crate) enum Part {
     /// Nodes, services and checks of the catalog.
     Services,
@@ -15,7 +16,7 @@ pub(crate) enum Part {
     Sessions,
     /// Prepared queries.
     Queries,
-    /// Tokens, and the policies and roles that they have.
+    /// Tokens, policies, roles, auth methods and binding rules.
     Tokens,
     /// All of these.
     All,
@@ -51,6 +52,9 @@ pub(crate) struct MirrorArgs {
     /// they write is lost on the way.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<String>,
+    /// Serve metrics for Prometheus at this address, over plain HTTP.
+    #[arg(long, value_name = "ADDRESS")]
+    pub(crate) metrics_addr: Option<String>,
     /// Tell what would be written and deleted, and do nothing.
     #[arg(long)]
     pub(crate) dry_run: Option<bool>,

@@ -172,6 +172,12 @@ fn with_many_keys_what_changed_is_found_by_folder() -> Result<()> {
             fill(source, folder, 700)?;
         }
         source.put("/v1/kv/a/mixed", "1")?;
+        for odd in ["d/sub/", "d/tab\t", "d/\u{fffd}"] {
+            fill(source, odd, 1)?;
+        }
+        // Together they are too long for one transaction.
+        source.put("/v1/kv/0", vec![b'x'; 196_500])?;
+        source.put("/v1/kv/1", vec![b'x'; 196_608])?;
         let mirror = pair.start(&[])?;
         pair.await_alike()?;
 
@@ -204,10 +210,13 @@ fn nothing_is_deleted_for_a_source_that_lost_its_keys() -> Result<()> {
     pair.await_alike()?;
 
     pair.source.delete("/v1/kv/?recurse")?;
-    let index = pair.source.get("/v1/kv/?recurse")?.index()?;
     mirror.signal(Signal::INT)?;
     let (_, said, _) = mirror.end()?;
     assert_eq!(keys(&pair.target)?, copied, "{said}");
+    // An index that the first mirror cannot have seen.
+    pair.source.put("/v1/kv/brief", "")?;
+    pair.source.delete("/v1/kv/brief")?;
+    let index = pair.source.get("/v1/kv/?recurse")?.index()?;
     let mirror = pair.start(&[])?;
     until("the mirror to have seen the source", SOON, || {
         let position = pair.target.get("/v1/kv/lictor-mirror/?raw")?.json()?;
@@ -238,6 +247,11 @@ fn nothing_is_deleted_for_a_source_that_lost_its_keys() -> Result<()> {
     let said = pair.failure(&[])?;
     assert!(said.contains("it was restored, or is another store"), "{said}");
     assert_eq!(keys(&pair.target)?, copied);
+    // It stays another one when its index has passed the old one.
+    for number in 0..index {
+        pair.source.put("/v1/kv/only", number.to_string())?;
+    }
+    assert!(pair.failure(&["-switch"])?.contains("is another store"));
     pair.output(&["-force", "-switch"])?;
     pair.await_alike()
 }
@@ -307,25 +321,85 @@ fn a_token_that_sees_only_a_part_is_refused() -> Result<()> {
         let said = pair.failure(more)?;
         assert!(said.contains("may read only some of the keys"), "{said}");
     }
+    // Who has no token is not told that something is hidden.
+    put(
+        "acl/token/00000000-0000-0000-0000-000000000002",
+        r#"{"Policies": [{"Name": "app"}]}"#,
+    )?;
+    assert!(pair.failure(&["-switch"])?.contains("controls access"));
     pair.output(&[&token, "-from-prefix=app/", "-switch"])?;
     assert_eq!(pair.target.get("/v1/kv/a?raw")?.text(), "1");
     Ok(())
 }
 
 #[test]
-fn either_side_may_restart() -> Result<()> {
+fn what_a_mirror_leaves_out_stays_left_out_and_is_the_only_place_for_another() -> Result<()> {
+    let pair = Pair::new(Server::start()?)?;
+    fill(&pair.source, "app/", 1)?;
+    let mirror = pair.start(&["-exclude=own/"])?;
+    pair.await_alike()?;
+    drop(mirror);
+
+    assert!(
+        pair.failure(&["-to-prefix=b/", "-switch"])?
+            .contains("-exclude=b/")
+    );
+    pair.output(&["-to-prefix=own/", "-switch"])?;
+    pair.output(&["-switch"])?;
+
+    assert_eq!(pair.target.get("/v1/kv/own/app/00000")?.status, 200);
+    Ok(())
+}
+
+#[test]
+fn more_clients_are_served_than_a_store_takes_from_one_address() -> Result<()> {
+    let pair = Pair::new(Server::with(Options {
+        hcl: "limits { http_max_conns_per_client = 50 }".to_owned(),
+        ..Options::default()
+    })?)?;
+    fill(&pair.source, "", 1)?;
+    let at = SocketAddr::from(([127, 0, 0, 1], lictor_tests::free_port()?));
+    let _mirror = pair.start(&[&format!("-listen={at}")])?;
+    pair.await_alike()?;
+
+    let mut clients: Vec<_> = (0..100).map(|_| lictor_tests::Client::new(at)).collect();
+    for client in &mut clients {
+        assert_eq!(client.get("/v1/kv/00000")?.status, 200);
+    }
+    // Not even by force are they left behind.
+    assert!(pair.output(&["-force", "-switch"])?.contains("Clients waited"));
+    Ok(())
+}
+
+#[test]
+fn either_side_may_restart_and_metrics_tell_of_it() -> Result<()> {
     let mut pair = Pair::new(Server::start()?)?;
     fill(&pair.source, "app/", 200)?;
-    let mirror = pair.start(&[])?;
-    pair.await_alike()?;
+    let at = SocketAddr::from(([127, 0, 0, 1], lictor_tests::free_port()?));
+    let mirror = pair.start(&[&format!("-metrics-addr={at}")])?;
+    let shows = |line: &str| {
+        until(line, SOON, || {
+            let page = lictor_tests::Client::new(at).get("/metrics")?;
+            Ok(page
+                .text()
+                .contains(&format!("\nlictor_mirror_{line}\n"))
+                .then_some(()))
+        })
+    };
+    shows("following 1")?;
+    shows("keys_written_total 200")?;
 
     pair.target.crash_and_restart()?;
     pair.source.put("/v1/kv/app/00001", "1")?;
     pair.await_alike()?;
-    pair.source.crash_and_restart()?;
+    pair.source.kill()?;
+    shows("following 0")?;
+    pair.source.relaunch()?;
+    pair.source.await_ready()?;
     pair.source.put("/v1/kv/app/00002", "1")?;
     pair.source.delete("/v1/kv/app/00003")?;
     pair.await_alike()?;
+    shows("following 1")?;
 
     mirror.signal(Signal::INT)?;
     let (code, said, _) = mirror.end()?;

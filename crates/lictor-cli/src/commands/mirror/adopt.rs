@@ -48,7 +48,12 @@ impl Mirror {
         self.copy_keys(lost, 0).await?;
         self.writer.settle().await?;
         for sessions in sessions.chunks(ROWS_MAX) {
-            self.adopt(json!({"Sessions": sessions})).await?;
+            let adopted = self.adopt(json!({"Sessions": sessions})).await;
+            adopted.map_err(|(Trouble::Passes(why) | Trouble::Stays(why))| {
+                Trouble::Passes(format!(
+                    "The target does not take the sessions, whose nodes and checks must be there: {why}"
+                ))
+            })?;
         }
         let locks: Vec<Value> = self
             .locks

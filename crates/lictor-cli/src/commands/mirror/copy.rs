@@ -6,10 +6,9 @@ use std::pin::Pin;
 use super::differences::{Difference, Differences, note_lock};
 use tokio::task::JoinSet;
 
-use super::side::{Names, Side, Trouble};
-use super::writer::is_plain;
+use super::Mirror;
+use super::side::{Names, Side, Trouble, is_plain};
 use super::written::Place;
-use super::{Mirror, Tally};
 use crate::commands::kv::Entry;
 
 /// With fewer keys than this all are compared: two requests are cheaper than to look for what changed.
@@ -46,6 +45,11 @@ impl Mirror {
         let index = self.source.index().await?;
         let known = self.since.max(self.writer.position.index);
         if index < known {
+            self.writer.position.index = known;
+            self.writer.position.fell_to = Some(index);
+            self.writer.save().await?;
+        }
+        if let Some(index) = self.writer.position.fell_to {
             return Err(Trouble::Stays(format!(
                 "The source's index fell from {known} to {index}: it was restored, or is another store. Nothing was changed \
                  by that; with -force the target becomes a copy of it as it is now",
@@ -59,6 +63,7 @@ impl Mirror {
         self.writer.settle().await?;
         self.is_unsettled = false;
         self.since = index;
+        self.metrics.index.set(index);
         self.show(&format!("following, up to index {index}"));
         Ok(())
     }
@@ -82,14 +87,14 @@ impl Mirror {
             match difference {
                 Difference::Missing(entry) | Difference::Changed(entry) => {
                     self.writer.set(&self.target, &entry).await?;
-                    self.tally.written += 1;
+                    self.metrics.written.one();
                 }
                 Difference::Extra(name) => {
                     self.writer.delete(&self.target, &name).await?;
-                    self.tally.deleted += 1;
+                    self.metrics.deleted.one();
                 }
             }
-            if (self.tally.written + self.tally.deleted).is_multiple_of(PROGRESS_KEYS) {
+            if (self.metrics.written.get() + self.metrics.deleted.get()).is_multiple_of(PROGRESS_KEYS) {
                 self.show(&format!("{} keys compared", differences.keys));
             }
         }
@@ -230,19 +235,19 @@ impl Mirror {
             Some(entry) => {
                 note_lock(&mut self.locks, &entry);
                 self.writer.set(&self.target, &entry).await?;
-                self.tally.written += 1;
+                self.metrics.written.one();
             }
             None => {
                 self.locks.remove(name);
                 self.writer.delete(&self.target, name).await?;
-                self.tally.deleted += 1;
+                self.metrics.deleted.one();
             }
         }
         Ok(())
     }
 
     fn show(&self, what: &str) {
-        let Tally { written, deleted } = self.tally;
+        let (written, deleted) = self.untold();
         self.bar
             .set_message(format!("{what}: {written} written, {deleted} deleted"));
     }

@@ -33,7 +33,7 @@ impl Mirror {
         let (mut was_empty, mut is_down, mut parts_at) = (None, false, None);
         loop {
             let began = Instant::now();
-            let wait = if self.tally.is_empty() && self.parts.is_empty() {
+            let wait = if self.untold() == (0, 0) && self.parts.is_empty() {
                 wait_max
             } else {
                 wait_max.min(TELL_EVERY)
@@ -56,11 +56,12 @@ impl Mirror {
                     if std::mem::take(&mut is_down) {
                         self.say(ui, "Going on")?;
                     }
+                    self.metrics.following.set(1);
                     if was_empty.replace(self.source_is_empty) != Some(self.source_is_empty) {
                         self.tell_keys(ui)?;
                     }
                     let is_due = told.is_none_or(|told: Instant| told.elapsed() >= TELL_EVERY);
-                    if is_due && (told.is_none() || !self.tally.is_empty()) {
+                    if is_due && (told.is_none() || self.untold() != (0, 0)) {
                         self.tell_where(ui).await?;
                         told = Some(Instant::now());
                     }
@@ -71,6 +72,8 @@ impl Mirror {
                     wait_max = began.elapsed() * 3 / 4;
                 }
                 Err(Trouble::Passes(why)) => {
+                    self.metrics.following.set(0);
+                    self.metrics.errors.one();
                     if !std::mem::replace(&mut is_down, true) {
                         self.say(ui, &format!("{why}: trying again"))?;
                     }

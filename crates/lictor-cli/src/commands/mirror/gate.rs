@@ -9,11 +9,12 @@
 //! the switch is done is asked again at the target.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
+use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Either, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName};
@@ -22,7 +23,7 @@ use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Mutex, OwnedMutexGuard, OwnedRwLockWriteGuard, RwLock, watch};
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock, watch};
 use tokio::time::timeout;
 
 use super::Failure;
@@ -34,6 +35,8 @@ use crate::client::{Client, os_error};
 const WRITES_MAX: Duration = Duration::from_secs(2);
 /// The longest body: more than any store takes but for snapshots, which have no business here.
 const BODY_MAX_BYTES: usize = 4 << 20;
+/// Connections to a store that are kept while nobody needs them.
+const IDLE_MAX: usize = 64;
 /// The pause after a connection could not be taken.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
@@ -47,12 +50,12 @@ const OF_CONNECTION: [HeaderName; 6] = [
     header::EXPECT,
 ];
 
-type Answer = Response<Either<Incoming, Full<Bytes>>>;
+type Answer = Response<Either<BoxBody<Bytes, hyper::Error>, Full<Bytes>>>;
 
 #[derive(Debug)]
 pub(super) struct Gate {
-    source: Client,
-    target: Client,
+    source: Arc<Way>,
+    target: Arc<Way>,
     /// Whether the target serves. Read by whoever writes, until the write is answered.
     is_moved: Arc<RwLock<bool>>,
     /// Tells those who wait at the source.
@@ -64,18 +67,48 @@ pub(super) struct Gate {
 #[derive(Debug)]
 pub(super) struct Held(OwnedRwLockWriteGuard<bool>);
 
-/// Where the requests of one connection go on.
-struct Ways {
-    source: Client,
-    target: Client,
+/// Connections to one store. Clients share them: a store takes only so many from one address.
+#[derive(Debug)]
+struct Way {
+    store: Client,
+    idle: Mutex<Vec<Client>>,
 }
 
-impl Ways {
-    fn of(&mut self, is_moved: bool) -> &mut Client {
-        if is_moved {
-            &mut self.target
-        } else {
-            &mut self.source
+/// A connection that is in use until this is dropped.
+struct Lent(Arc<Way>, Option<Client>);
+
+impl Way {
+    fn to(store: &Client) -> Arc<Self> {
+        Arc::new(Self {
+            store: store.another(),
+            idle: Mutex::default(),
+        })
+    }
+
+    async fn pass(self: &Arc<Self>, head: &Parts, body: &Bytes) -> Answer {
+        let idle = self.idle.lock().ok().and_then(|mut idle| idle.pop());
+        let mut client = idle.unwrap_or_else(|| self.store.another());
+        let mut answer = match client.pass(copy(head, body)).await {
+            Ok(answer) => answer,
+            Err(why) => return refused(StatusCode::BAD_GATEWAY, &why),
+        };
+        cut(answer.headers_mut());
+        let lent = Lent(Arc::clone(self), Some(client));
+        let holding = move |frame| {
+            // It lives as long as the body.
+            let _ = &lent;
+            frame
+        };
+        answer.map(|body| Either::Left(body.map_frame(holding).boxed()))
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        if let Ok(mut idle) = self.0.idle.lock()
+            && idle.len() < IDLE_MAX
+        {
+            idle.extend(self.1.take());
         }
     }
 }
@@ -83,8 +116,8 @@ impl Ways {
 impl Gate {
     pub(super) fn new(source: &Client, target: &Client, written: &Arc<Written>, is_moved: bool) -> Arc<Self> {
         Arc::new(Self {
-            source: source.another(),
-            target: target.another(),
+            source: Way::to(source),
+            target: Way::to(target),
             is_moved: Arc::new(RwLock::new(is_moved)),
             moves: watch::Sender::new(()),
             written: Arc::clone(written),
@@ -93,34 +126,15 @@ impl Gate {
 
     /// Begins to serve, and answers where.
     pub(super) async fn open(self: &Arc<Self>, address: &str) -> Result<SocketAddr, Failure> {
-        let failed = |error: std::io::Error| {
-            Failure(format!("Error! Cannot listen on {address}: {}", os_error(&error)))
-        };
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let at = listener.local_addr().map_err(failed)?;
         let gate = Arc::clone(self);
-        tokio::spawn(async move {
-            loop {
-                match listener.accept().await {
-                    Ok((stream, _)) => drop(tokio::spawn(Arc::clone(&gate).serve(stream))),
-                    Err(_) => tokio::time::sleep(TRY_AGAIN).await,
-                }
-            }
-        });
-        Ok(at)
+        listen(address, move |stream| Arc::clone(&gate).serve(stream)).await
     }
 
     async fn serve(self: Arc<Self>, stream: TcpStream) {
         // It matters to speed alone.
         let _ = stream.set_nodelay(true);
-        let ways = Arc::new(Mutex::new(Ways {
-            source: self.source.another(),
-            target: self.target.another(),
-        }));
         let answer = service_fn(async |request| {
-            // One after the other: nobody waits for the lock.
-            let ways = Arc::clone(&ways).lock_owned().await;
-            Ok::<_, std::convert::Infallible>(Arc::clone(&self).answer(ways, request).await)
+            Ok::<_, std::convert::Infallible>(Arc::clone(&self).answer(request).await)
         });
         let mut server = http1::Builder::new();
         // As Go's servers write them.
@@ -129,7 +143,7 @@ impl Gate {
         let _ = server.serve_connection(TokioIo::new(stream), answer).await;
     }
 
-    async fn answer(self: Arc<Self>, mut ways: OwnedMutexGuard<Ways>, request: Request<Incoming>) -> Answer {
+    async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Answer {
         let (head, body) = request.into_parts();
         let Ok(body) = Limited::new(body, BODY_MAX_BYTES).collect().await else {
             return refused(
@@ -139,26 +153,32 @@ impl Gate {
         };
         let body = body.to_bytes();
         if [Method::GET, Method::HEAD, Method::OPTIONS].contains(&head.method) {
-            return answered(self.read(&mut ways, &head, &body).await);
+            return self.read(&head, &body).await;
         }
         // It goes on when its client is gone: what it does counts.
         let writing = tokio::spawn(async move {
             let is_moved = self.is_moved.read().await;
-            let answer = ways.of(*is_moved).pass(copy(&head, &body)).await;
+            let answer = self.way(*is_moved).pass(&head, &body).await;
             if !*is_moved {
                 self.written.note(&head, &body);
             }
             answer
         });
-        answered(writing.await.unwrap_or_else(|error| Err(error.to_string())))
+        writing
+            .await
+            .unwrap_or_else(|error| refused(StatusCode::BAD_GATEWAY, &error.to_string()))
     }
 
-    async fn read(&self, ways: &mut Ways, head: &Parts, body: &Bytes) -> Result<Response<Incoming>, String> {
+    fn way(&self, is_moved: bool) -> &Arc<Way> {
+        if is_moved { &self.target } else { &self.source }
+    }
+
+    async fn read(&self, head: &Parts, body: &Bytes) -> Answer {
         loop {
             let mut moves = self.moves.subscribe();
             let is_moved = *self.is_moved.read().await;
             tokio::select! {
-                answer = ways.of(is_moved).pass(copy(head, body)) => return answer,
+                answer = self.way(is_moved).pass(head, body) => return answer,
                 _ = moves.changed() => {}
             }
         }
@@ -178,6 +198,26 @@ impl Gate {
     }
 }
 
+/// Has each connection to an address served by a task of its own, and answers where that is.
+pub(super) async fn listen<F: Future<Output = ()> + Send + 'static>(
+    address: &str,
+    serve: impl Fn(TcpStream) -> F + Send + 'static,
+) -> Result<SocketAddr, Failure> {
+    let failed =
+        |error: std::io::Error| Failure(format!("Error! Cannot listen on {address}: {}", os_error(&error)));
+    let listener = TcpListener::bind(address).await.map_err(failed)?;
+    let at = listener.local_addr().map_err(failed)?;
+    tokio::spawn(async move {
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => drop(tokio::spawn(serve(stream))),
+                Err(_) => tokio::time::sleep(TRY_AGAIN).await,
+            }
+        }
+    });
+    Ok(at)
+}
+
 fn cut(headers: &mut HeaderMap) {
     for name in &OF_CONNECTION {
         headers.remove(name);
@@ -191,16 +231,6 @@ fn copy(head: &Parts, body: &Bytes) -> Request<crate::client::transfer::Sent> {
     request.headers_mut().clone_from(&head.headers);
     cut(request.headers_mut());
     request
-}
-
-fn answered(answer: Result<Response<Incoming>, String>) -> Answer {
-    match answer {
-        Ok(mut answer) => {
-            cut(answer.headers_mut());
-            answer.map(Either::Left)
-        }
-        Err(why) => refused(StatusCode::BAD_GATEWAY, &why),
-    }
 }
 
 fn refused(status: StatusCode, why: &str) -> Answer {

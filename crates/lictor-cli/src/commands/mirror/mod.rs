@@ -15,6 +15,7 @@ mod copy;
 mod differences;
 mod follow;
 mod gate;
+mod metrics;
 mod parts;
 mod side;
 mod switch;
@@ -27,6 +28,7 @@ use std::sync::Arc;
 
 use differences::{Difference, Differences, Locks};
 use indicatif::ProgressBar;
+use metrics::Metrics;
 use parts::Parts;
 use side::{OWN, Side, Trouble};
 use tokio::sync::Notify;
@@ -56,25 +58,14 @@ impl From<Trouble> for Failure {
     }
 }
 
-/// What was done since it was last told.
-#[derive(Debug, Default, Clone, Copy)]
-struct Tally {
-    written: u64,
-    deleted: u64,
-}
-
-impl Tally {
-    fn is_empty(self) -> bool {
-        self.written + self.deleted == 0
-    }
-}
-
 struct Mirror {
     source: Side,
     target: Side,
     writer: Writer,
     bar: ProgressBar,
-    tally: Tally,
+    metrics: Arc<Metrics>,
+    /// How many keys were written and deleted when that was last told.
+    told: (u64, u64),
     /// All that the source had at this index is copied; 0 when nobody knows.
     since: u64,
     /// How many keys there were when all were compared.
@@ -99,7 +90,7 @@ struct Mirror {
     source_is_empty: bool,
 }
 
-pub(crate) async fn run(args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
+pub(crate) async fn run(mut args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
     let given = [args.dry_run, args.verify, args.switch];
     if given.iter().filter(|given| **given == Some(true)).count() > 1 {
         return Err(Failure::error("-dry-run, -verify and -switch exclude each other"));
@@ -109,22 +100,28 @@ pub(crate) async fn run(args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
             "-listen is for the mirror that follows, which -switch finds by itself",
         ));
     }
-    let mut mirror = Mirror::new(&args, ui)?;
+    let (mut mirror, found) = Mirror::resumed(&mut args, ui).await?;
     if args.verify == Some(true) {
+        mirror.source.check_token().await?;
         let differ = mirror.look(ui, SIDES).await?;
         return Ok(u8::from(differ));
     }
-    if mirror.source.client.address() == mirror.target.client.address() {
-        return Err(itself());
+    if let Some(address) = &args.metrics_addr {
+        let metrics = Arc::clone(&mirror.metrics);
+        gate::listen(address, move |stream| Arc::clone(&metrics).serve(stream)).await?;
     }
     let force = args.force == Some(true);
     if let Some(address) = args.listen.as_deref().filter(|_| !force)
-        && mirror.has_moved().await?
+        && found
+            .as_ref()
+            .is_some_and(|found| found.is_switched && !found.serves.is_empty())
     {
         return mirror.serve(address, None, true, ui).await;
     }
     // Before anything is written: whether the source answers, and shows all.
     let is_empty = mirror.is_source_empty().await?;
+    mirror.source.check_token().await?;
+    mirror.check_outer().await?;
     let known = mirror.check_target(force).await?;
     if args.dry_run == Some(true) {
         if is_empty {
@@ -137,17 +134,18 @@ pub(crate) async fn run(args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
     if let Some(address) = &args.listen {
         return mirror.serve(address, known, false, ui).await;
     }
-    if let Some(at_work) = known
+    let at_work = found
         .as_ref()
-        .map(|known| &known.serves)
-        .filter(|at| !at.is_empty())
+        .filter(|found| !found.is_switched && !found.serves.is_empty());
+    if let Some(at_work) =
+        at_work.filter(|at_work| args.switch == Some(true) && at_work.from == mirror.writer.position.from)
     {
-        if args.switch == Some(true) {
-            return mirror.ask_for_switch(at_work, ui).await;
-        }
+        return mirror.ask_for_switch(&at_work.serves, ui).await;
+    }
+    if let Some(Position { serves: at_work, .. }) = at_work.filter(|_| !force || args.switch == Some(true)) {
         return Err(Failure(format!(
-            "Error! Clients are served at {at_work} by another mirror, which this one would end. With -force it does, or \
-             start it with -listen in the place of that one"
+            "Error! Clients are served at {at_work} by another mirror, which this one would end. \
+             With -force and no -switch it does, or start it with -listen in the place of that one"
         )));
     }
     let mut stops = Stops::new()?;
@@ -187,6 +185,29 @@ fn source_endpoint(args: &MirrorArgs, ui: &Ui<'_>) -> Result<Endpoint, Failure> 
 }
 
 impl Mirror {
+    /// A mirror that leaves out and includes what earlier ones into the same place did, too; and where those came to.
+    async fn resumed(args: &mut MirrorArgs, ui: &mut Ui<'_>) -> Result<(Self, Option<Position>), Failure> {
+        let mut mirror = Self::new(args, ui)?;
+        if mirror.source.client.address() == mirror.target.client.address() {
+            return Err(itself());
+        }
+        let found = mirror.writer.found().await?;
+        if let Some(found) = found
+            .clone()
+            .filter(|found| found.from_prefix == args.from_prefix)
+        {
+            if args.force != Some(true) {
+                args.include.extend(found.include);
+            }
+            // By force others can be given. That none is given never has keys deleted.
+            if args.force != Some(true) || args.exclude.is_empty() {
+                args.exclude.extend(found.exclude);
+            }
+            mirror = Self::new(args, ui)?;
+        }
+        Ok((mirror, found))
+    }
+
     fn new(args: &MirrorArgs, ui: &mut Ui<'_>) -> Result<Self, Failure> {
         if args.from.is_empty() {
             return Err(Failure::error("Missing -from, the address of the Consul to copy"));
@@ -212,6 +233,8 @@ impl Mirror {
         let position = Position {
             from: source.address().to_string(),
             from_prefix: from.to_owned(),
+            exclude: args.exclude.iter().cloned().collect(),
+            include: args.include.iter().copied().collect(),
             run: uuid::Uuid::new_v4().to_string(),
             ..Position::default()
         };
@@ -221,7 +244,8 @@ impl Mirror {
             source: Side::new(source, from, &beginnings),
             target: Side::new(target, to, &beginnings),
             bar: progress(ui, None, "comparing"),
-            tally: Tally::default(),
+            metrics: Arc::default(),
+            told: (0, 0),
             since: 0,
             size: 0,
             locks: Locks::new(),
@@ -234,6 +258,30 @@ impl Mirror {
             is_unsettled: false,
             source_is_empty: false,
         })
+    }
+
+    /// Refuses a place within that of another mirror, which would delete what is copied there.
+    async fn check_outer(&mut self) -> Outcome {
+        let (to, mut own) = (
+            self.target.full(""),
+            Side::new(self.target.client.another(), OWN, &[]),
+        );
+        for (outer, rest) in to.char_indices().map(|(at, _)| to.split_at(at)) {
+            // A token may be for its own place alone.
+            let Ok(Some(entry)) = own.entry(outer).await else {
+                continue;
+            };
+            let other: Position = serde_json::from_slice(&entry.bytes()?).unwrap_or_default();
+            let there = format!("{}{rest}", other.from_prefix);
+            if !other.is_switched && !other.exclude.iter().any(|left| there.starts_with(left)) {
+                return Err(Failure(format!(
+                    "Error! A mirror of {} copies into {outer:?}, and would delete what is below {to:?}: switch that one \
+                     first, or start it with -exclude={there}",
+                    other.from
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Whether the target is there to be written, and where an earlier mirror came to.
@@ -273,9 +321,16 @@ impl Mirror {
     async fn begin(&mut self, known: Option<Position>, ui: &mut Ui<'_>) -> Outcome {
         if let Some(known) = known {
             self.writer.position.index = known.index;
+            self.writer.position.fell_to = known.fell_to;
             self.writer.position.index_above = known.index_above;
         }
-        self.writer.begin().await?;
+        if let Err(trouble) = self.writer.begin().await {
+            // The mirror before may just have written down where it is.
+            if self.writer.found().await?.is_none_or(|found| found.is_switched) {
+                return Err(trouble.into());
+            }
+            self.writer.save().await?;
+        }
         // What the source says of the key that was just written shows whether it is another store. It may not be allowed to.
         let key = format!("{OWN}{}", self.target.full(""));
         let mut source = Side::new(self.source.client.another(), "", &[]);
@@ -325,9 +380,18 @@ impl Mirror {
         Ok(total > 0)
     }
 
+    /// How many keys were written and deleted since that was last told.
+    fn untold(&self) -> (u64, u64) {
+        (
+            self.metrics.written.get() - self.told.0,
+            self.metrics.deleted.get() - self.told.1,
+        )
+    }
+
     /// Says and writes down up to where the source is copied.
     async fn tell_where(&mut self, ui: &mut Ui<'_>) -> Outcome {
-        let Tally { written, deleted, .. } = std::mem::take(&mut self.tally);
+        let (written, deleted) = self.untold();
+        self.told = (self.told.0 + written, self.told.1 + deleted);
         let index = self.since;
         let up_to = match index {
             0 => "Before all was compared".to_owned(),

@@ -21,10 +21,14 @@ enum Kind {
     Check,
     Policy,
     Role,
+    Method,
+    Binding,
     Token,
     Query,
 }
 
+/// Over how many keys the ids of what was copied are spread. One key has room for some ten thousand.
+const NOTES: u32 = 61;
 /// The policies that every store has.
 const BUILT_IN: &str = "00000000-0000-0000-0000-00000000000";
 
@@ -34,13 +38,15 @@ impl Kind {
         match part {
             Part::Services | Part::Sessions => &[Self::Node, Self::Service, Self::Check],
             Part::Queries => &[Self::Query],
-            Part::Tokens => &[Self::Policy, Self::Role, Self::Token],
+            Part::Tokens => &[Self::Policy, Self::Role, Self::Method, Self::Binding, Self::Token],
             Part::All => &[
                 Self::Node,
                 Self::Service,
                 Self::Check,
                 Self::Policy,
                 Self::Role,
+                Self::Method,
+                Self::Binding,
                 Self::Token,
                 Self::Query,
             ],
@@ -55,6 +61,8 @@ impl Kind {
             Self::Check => "health/state/any",
             Self::Policy => "acl/policies",
             Self::Role => "acl/roles",
+            Self::Method => "acl/auth-methods",
+            Self::Binding => "acl/binding-rules",
             Self::Token => "acl/tokens",
             Self::Query => "query",
         }
@@ -67,6 +75,8 @@ impl Kind {
             Self::Check => "check",
             Self::Policy => "policy",
             Self::Role => "role",
+            Self::Method => "auth method",
+            Self::Binding => "binding rule",
             Self::Token => "token",
             Self::Query => "prepared query",
         }
@@ -80,7 +90,16 @@ impl Kind {
             Self::Service => format!("{}/{}", text("Node"), text("ID")),
             Self::Check => format!("{}/{}", text("Node"), text("CheckID")),
             Self::Token => text("AccessorID").to_owned(),
-            Self::Policy | Self::Role | Self::Query => text("ID").to_owned(),
+            Self::Method => text("Name").to_owned(),
+            Self::Policy | Self::Role | Self::Binding | Self::Query => text("ID").to_owned(),
+        }
+    }
+
+    /// Where one row is that is not of the catalog.
+    fn path(self, id: &str) -> String {
+        match self {
+            Self::Query => format!("query/{id}"),
+            _ => format!("acl/{}/{id}", self.noun().replace(' ', "-")),
         }
     }
 
@@ -96,12 +115,13 @@ pub(super) struct Parts {
     kinds: BTreeSet<Kind>,
     pub(super) with_sessions: bool,
     target: Client,
-    /// The key of the target that names what was copied.
+    /// What the keys of the target begin with that name what was copied, and what each of them holds.
     key: String,
+    notes: BTreeMap<String, Ids>,
     /// What was copied, here or by an earlier mirror. `None` before that was read.
     copied: Option<Ids>,
-    /// Nodes that the target has of its own, in small letters.
-    own: BTreeSet<String>,
+    /// Nodes and auth methods that the target has of its own, in small letters.
+    own: Ids,
     /// The source's index of each list that is copied, and of each row.
     lists: BTreeMap<Kind, u64>,
     rows: BTreeMap<(Kind, String), u64>,
@@ -118,8 +138,9 @@ impl Parts {
                 .any(|part| [Part::Sessions, Part::All].contains(part)),
             target: target.another(),
             key,
+            notes: BTreeMap::new(),
             copied: None,
-            own: BTreeSet::new(),
+            own: Ids::new(),
             lists: BTreeMap::new(),
             rows: BTreeMap::new(),
             left_out: BTreeMap::new(),
@@ -165,26 +186,58 @@ impl Parts {
         if self.copied.is_some() {
             return Ok(());
         }
-        let entry = Side::new(self.target.another(), "", &[]).entry(&self.key).await?;
-        let value = entry.and_then(|entry| entry.bytes().ok());
-        let copied: Ids = value
-            .and_then(|value| serde_json::from_slice(&value).ok())
-            .unwrap_or_default();
-        if self.kinds.contains(&Kind::Node) {
-            let nodes: Vec<Value> = self.target.fetch(Call::get(Kind::Node.list())).await?;
-            let names = nodes.iter().map(|row| Kind::Node.id(row));
-            let is_own = |name: &String| copied.get(&Kind::Node).is_none_or(|ids| !ids.contains(name));
-            self.own = names.filter(is_own).map(|name| name.to_lowercase()).collect();
+        let mut notes = Side::new(self.target.another(), "", &[]).rows(&self.key).await?;
+        let mut copied = Ids::new();
+        while let Some(entry) = notes.next().await? {
+            let note: Ids = serde_json::from_slice(&entry.bytes().unwrap_or_default()).unwrap_or_default();
+            for (kind, ids) in &note {
+                copied.entry(*kind).or_default().extend(ids.iter().cloned());
+            }
+            self.notes.insert(entry.key, note);
+        }
+        for kind in [Kind::Node, Kind::Method]
+            .into_iter()
+            .filter(|kind| self.kinds.contains(kind))
+        {
+            let rows: Vec<Value> = match self.target.fetch(Call::get(kind.list())).await {
+                // It has no access control.
+                Err(ClientError::Refused {
+                    status: StatusCode::UNAUTHORIZED,
+                    ..
+                }) => continue,
+                rows => rows?,
+            };
+            let names = rows.iter().map(|row| kind.id(row));
+            let is_own = |name: &String| copied.get(&kind).is_none_or(|ids| !ids.contains(name));
+            self.own.insert(
+                kind,
+                names.filter(is_own).map(|name| name.to_lowercase()).collect(),
+            );
         }
         self.copied = Some(copied);
         Ok(())
     }
 
     async fn write_copied(&mut self) -> Result<(), Trouble> {
-        let copied = serde_json::to_vec(&self.copied).map_err(|error| Trouble::Stays(error.to_string()))?;
-        self.target
-            .send(Call::put(&format!("kv/{}", self.key), copied))
-            .await?;
+        let mut notes: BTreeMap<String, Ids> =
+            self.notes.keys().map(|key| (key.clone(), Ids::new())).collect();
+        for (kind, ids) in self.copied.iter().flatten() {
+            for id in ids {
+                let number = id
+                    .bytes()
+                    .fold(0, |sum, byte| (sum << 8 | u32::from(byte)) % NOTES);
+                let note = notes.entry(format!("{}/{number}", self.key)).or_default();
+                note.entry(*kind).or_default().insert(id.clone());
+            }
+        }
+        for (key, note) in notes {
+            if self.notes.get(&key) != Some(&note) {
+                self.target
+                    .send(Call::put(&format!("kv/{key}"), json!(note).to_string()))
+                    .await?;
+                self.notes.insert(key, note);
+            }
+        }
         Ok(())
     }
 
@@ -202,7 +255,7 @@ impl Parts {
             Kind::Service => self.services(source).await?,
             _ => serde_json::from_value(list).unwrap_or_default(),
         };
-        if rows.is_empty() && !matches!(kind, Kind::Service | Kind::Role | Kind::Query) {
+        if rows.is_empty() && matches!(kind, Kind::Node | Kind::Check | Kind::Policy | Kind::Token) {
             // Every Consul has a node, a policy and a token.
             return Err(Trouble::Passes(format!(
                 "The source lists no {} at all",
@@ -244,22 +297,22 @@ impl Parts {
 
     fn is_wanted(&mut self, kind: Kind, row: &Value) -> bool {
         let text = |field: &str| row[field].as_str().unwrap_or_default();
-        if kind.is_of_catalog() && self.own.contains(&text("Node").to_lowercase()) {
-            let why = "the target has a node of that name itself, whose agent decides what is on it";
-            let name = format!("What is on the node {}", text("Node"));
+        let (of, name) = match kind {
+            Kind::Method => (Kind::Method, text("Name")),
+            Kind::Binding => (Kind::Method, text("AuthMethod")),
+            _ => (Kind::Node, text("Node")),
+        };
+        if self
+            .own
+            .get(&of)
+            .is_some_and(|own| own.contains(&name.to_lowercase()))
+        {
+            let why = "the target has one of that name itself";
+            let name = format!("What belongs to the {} {name}", of.noun());
             self.left_out.insert(name, why.to_owned());
             return false;
         }
-        match kind {
-            Kind::Policy => !text("ID").starts_with(BUILT_IN),
-            Kind::Token if !text("AuthMethod").is_empty() => {
-                let why = "it is of a login, which has to be made anew";
-                self.left_out
-                    .insert(format!("The token {}", kind.id(row)), why.to_owned());
-                false
-            }
-            _ => true,
-        }
+        kind != Kind::Policy || !text("ID").starts_with(BUILT_IN)
     }
 
     /// The services of all nodes that are copied, but for the servers' own.
@@ -289,10 +342,13 @@ impl Parts {
         source: &mut Side,
     ) -> Result<Option<String>, Trouble> {
         let mut row = row.clone();
-        if matches!(kind, Kind::Policy | Kind::Role | Kind::Token) {
+        if matches!(kind, Kind::Policy | Kind::Role | Kind::Method | Kind::Token) {
             // Lists leave parts out.
-            let path = format!("acl/{}/{id}", kind.noun());
-            row = source.list(&path, kind.noun()).await?.unwrap_or_default().0;
+            row = source
+                .list(&kind.path(id), kind.noun())
+                .await?
+                .unwrap_or_default()
+                .0;
         }
         let node = row["Node"].clone();
         for field in ["Namespace", "Partition", "PeerName"] {
@@ -320,8 +376,7 @@ impl Parts {
                 let check = json!({"Node": node, "SkipNodeUpdate": true, "Checks": [row]});
                 ("catalog/register".to_owned(), check)
             }
-            Kind::Policy | Kind::Role => (format!("acl/{}/{id}", kind.noun()), row),
-            Kind::Query => (format!("query/{id}"), row),
+            Kind::Policy | Kind::Role | Kind::Method | Kind::Binding | Kind::Query => (kind.path(id), row),
             Kind::Token => {
                 if row["SecretID"] == "<hidden>" {
                     return Err(Trouble::Stays(
@@ -329,7 +384,7 @@ impl Parts {
                             .to_owned(),
                     ));
                 }
-                let path = format!("acl/token/{id}");
+                let path = kind.path(id);
                 let is_there = self
                     .target
                     .send(Call::get(&path))
@@ -339,7 +394,7 @@ impl Parts {
             }
         };
         let call = Call::put(&path, body.to_string());
-        let is_by_id = matches!(kind, Kind::Policy | Kind::Role | Kind::Query);
+        let is_by_id = !kind.is_of_catalog();
         self.write(call.with_flag("create", is_by_id.then_some(true)), kind)
             .await
     }
@@ -350,11 +405,7 @@ impl Parts {
             Kind::Node => json!({"Node": id}),
             Kind::Service => json!({"Node": node, "ServiceID": of_node}),
             Kind::Check => json!({"Node": node, "CheckID": of_node}),
-            Kind::Query => return self.write(Call::delete(&format!("query/{id}")), kind).await,
-            Kind::Policy | Kind::Role | Kind::Token => {
-                let path = format!("acl/{}/{id}", kind.noun());
-                return self.write(Call::delete(&path), kind).await;
-            }
+            _ => return self.write(Call::delete(&kind.path(id)), kind).await,
         };
         let call = Call::put("catalog/deregister", gone.to_string());
         self.write(call, kind).await

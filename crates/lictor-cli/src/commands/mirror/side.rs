@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use hyper::StatusCode;
-use lictor_proto::Objects;
-use serde_json::Value;
+use lictor_proto::{Objects, go};
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::client::{Answer, Call, Client, ClientError, Stream};
@@ -98,10 +98,8 @@ impl Side {
         full.strip_prefix(&self.prefix)
     }
 
-    /// Names that are not text are shown as something else, so that nobody can ask for them.
     fn leaves_out(&self, name: &str) -> bool {
-        name.contains(char::REPLACEMENT_CHARACTER)
-            || self.excluded.iter().any(|begin| name.starts_with(begin))
+        self.excluded.iter().any(|begin| name.starts_with(begin))
     }
 
     /// Asks for keys.
@@ -159,6 +157,26 @@ impl Side {
         }
     }
 
+    /// Refuses a store that controls access where no token is used: it hides keys from such a reader without a word.
+    pub(super) async fn check_token(&mut self) -> Result<(), Trouble> {
+        let has_none = match self.send(Call::get("acl/token/self"), STALL).await? {
+            Ok(answer) => answer
+                .json::<Value>()
+                .is_ok_and(|token| token["SecretID"] == "anonymous"),
+            Err(ClientError::Refused { status, .. }) if status.is_client_error() => {
+                status == StatusCode::FORBIDDEN
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if has_none {
+            return Err(Trouble::Stays(format!(
+                "{} controls access: give a token that it knows and that may read all keys (-from-token)",
+                self.client.address()
+            )));
+        }
+        Ok(())
+    }
+
     fn sees_all(&self, is_filtered: bool) -> Result<(), Trouble> {
         if !is_filtered {
             return Ok(());
@@ -203,16 +221,33 @@ impl Side {
 
     /// One key.
     pub(super) async fn entry(&mut self, name: &str) -> Result<Option<Entry>, Trouble> {
-        let path = format!("kv/{}", self.full(name));
-        let (answer, _) = self.ask(Call::get(&path), STALL).await?;
-        if answer.status == StatusCode::NOT_FOUND {
-            return Ok(None);
-        }
-        let mut found: Vec<Entry> = answer.json()?;
-        Ok(found.pop().map(|entry| Entry {
+        let key = self.full(name);
+        let found = if is_plain(&key) {
+            let (answer, _) = self.ask(Call::get(&format!("kv/{key}")), STALL).await?;
+            if answer.status == StatusCode::NOT_FOUND {
+                return Ok(None);
+            }
+            answer.json::<Vec<Entry>>()?.pop()
+        } else {
+            self.entry_by_txn(&key).await?
+        };
+        Ok(found.map(|entry| Entry {
             key: name.to_owned(),
             ..entry
         }))
+    }
+
+    /// A key that no path names.
+    async fn entry_by_txn(&mut self, key: &str) -> Result<Option<Entry>, Trouble> {
+        let get = json!([{"KV": {"Verb": "get", "Key": key}}]);
+        let done: Value = match self.send(Call::put("txn", get.to_string()), STALL).await? {
+            Err(ClientError::Refused { body, .. }) if body.contains("doesn't exist") => return Ok(None),
+            answer => answer?.json()?,
+        };
+        let entry = serde_json::from_value(done["Results"][0]["KV"].clone());
+        entry
+            .map(Some)
+            .map_err(|_| Trouble::Passes(format!("{} does not show {key:?}", self.client.address())))
     }
 
     /// The index of the whole store. Only a restore takes it back, or another store at the same address. That of a prefix
@@ -275,7 +310,10 @@ impl Rows {
                     return Err(broken(&self.side, &"it has keys that nobody asked for"));
                 }
                 entry.key.drain(..self.side.prefix.len());
-                if !self.side.leaves_out(&entry.key) {
+                // Bytes that are no text are shown by an escape, so that nobody can ask for them. The character itself is not.
+                let is_no_text = entry.key.contains(char::REPLACEMENT_CHARACTER)
+                    && String::from_utf8_lossy(&object).contains("\\ufffd");
+                if !is_no_text && !self.side.leaves_out(&entry.key) {
                     return Ok(Some(entry));
                 }
                 continue;
@@ -293,5 +331,34 @@ impl Rows {
             }
         }
         Ok(None)
+    }
+}
+
+/// Whether a path names this key: servers make `a//b`, `a/./b` and `a/../b` another, and refuse what cannot be printed.
+pub(super) fn is_plain(key: &str) -> bool {
+    let mut parts = key.split('/').rev();
+    let last = parts.next().unwrap_or_default();
+    // Quoted, what cannot be printed is longer. A list shows what is no text by the replacement character.
+    let is_printed = go::quote(key.as_bytes()).len() == key.len() + 2 + key.matches(['"', '\\']).count();
+    is_printed
+        && !key.contains(char::REPLACEMENT_CHARACTER)
+        && ![".", ".."].contains(&last)
+        && parts.all(|part| !["", ".", ".."].contains(&part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_that_a_server_would_change_name_no_key() {
+        for key in ["a", "a/", "a/b", "a/.b", "a/b..", "", "\u{fc} \"\\"] {
+            assert!(is_plain(key), "{key:?}");
+        }
+        for key in [
+            "/", "/a", "a//b", "a//", "./a", "a/./b", "a/../b", "a/..", ".", "a\tb",
+        ] {
+            assert!(!is_plain(key), "{key:?}");
+        }
     }
 }

@@ -66,12 +66,6 @@ impl Mirror {
         Ok(u8::from(differ))
     }
 
-    /// Whether the clients that a mirror served are at the target already.
-    pub(super) async fn has_moved(&mut self) -> Result<bool, Failure> {
-        let known = self.writer.found().await?;
-        Ok(known.is_some_and(|known| known.is_switched && !known.serves.is_empty()))
-    }
-
     /// Serves clients until a signal: from the source while that is copied, and from the target after the switch.
     pub(super) async fn serve(
         &mut self,
@@ -105,7 +99,9 @@ impl Mirror {
         self.begin(known, ui).await?;
         self.listen_for_switch().await?;
         loop {
-            if let Err(Failure(why)) = self.follow(ui).await {
+            let followed = self.follow(ui).await;
+            self.metrics.following.set(0);
+            if let Err(Failure(why)) = followed {
                 let text = format!("{why}. Nothing is copied any more, and clients are served by the source");
                 return self.say(ui, &text);
             }
@@ -158,7 +154,9 @@ impl Mirror {
         self.copy_parts(ui).await?;
         // The first step may have been a long one.
         self.catch_up().await?;
-        if self.source_is_empty {
+        if self.source_is_empty
+            && (self.parts.is_empty() || !self.target.names("", None).await?.names.is_empty())
+        {
             let text = "The source has no keys: nothing was switched";
             return Err(Trouble::Stays(text.to_owned()));
         }
@@ -199,6 +197,10 @@ impl Mirror {
         }
         self.copy_parts(ui).await?;
         self.adopt_sessions().await?;
+        if self.parts.with_sessions {
+            // Prepared queries may be bound to them.
+            self.copy_parts(ui).await?;
+        }
         self.writer.position.is_switched = true;
         self.writer.position.index = self.since;
         self.writer.save().await
@@ -242,7 +244,8 @@ impl Mirror {
         client.send(Call::delete(&key)).await.map_err(Trouble::from)?;
         let Some(Asked { answer, is_done, .. }) = answer else {
             return Err(Failure(format!(
-                "Error! The mirror that serves clients at {at_work} does not answer: is it running, and are all keys copied?"
+                "Error! The mirror that serves clients at {at_work} does not answer: is it running, and are all keys \
+                 copied? Start it again with -listen, and with -force if it has stopped copying"
             )));
         };
         self.say(ui, &answer)?;

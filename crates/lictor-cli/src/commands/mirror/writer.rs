@@ -3,6 +3,8 @@
 //! Each begins with a check of the mirror's own key, which says where the mirror is. Whoever writes that key anew has all
 //! earlier writes refused that may still be under way: those of another mirror, and those before a broken connection.
 
+use std::collections::BTreeSet;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
@@ -10,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::side::{STALL, Side, Trouble};
-use crate::client::{Call, Client, ClientError};
+use super::side::{STALL, Side, Trouble, is_plain};
+use crate::args::mirror::Part;
+use crate::client::{Answer, Call, Client, ClientError};
 use crate::commands::kv::Entry;
 
 /// Operations of one transaction with the check: what every release of Consul takes.
@@ -28,6 +31,14 @@ pub(super) struct Position {
     /// The address of the source, and the prefix there.
     pub(super) from: String,
     pub(super) from_prefix: String,
+    /// What is left out, and what is copied beside keys. Later mirrors into the same place go on with both.
+    #[serde(default)]
+    pub(super) exclude: BTreeSet<String>,
+    #[serde(default)]
+    pub(super) include: BTreeSet<Part>,
+    /// The lower index that the source was seen with once. It is another store since, however high its index gets.
+    #[serde(default)]
+    pub(super) fell_to: Option<u64>,
     /// Up to where the source is copied.
     pub(super) index: u64,
     /// The target's indexes are above this one; 0 if they need not be.
@@ -133,7 +144,7 @@ impl Writer {
         let mut body = b"[".to_vec();
         push(&mut body, &op)?;
         body.push(b']');
-        let done = send(&mut self.client, body).await?;
+        let done: serde_json::Value = send(&mut self.client, body).await?.json()?;
         let index = done["Results"][0]["KV"]["ModifyIndex"].as_u64();
         self.modify_index =
             index.ok_or_else(|| Trouble::Passes(format!("the target answers {done} to a transaction")))?;
@@ -185,10 +196,13 @@ impl Writer {
     }
 
     async fn add(&mut self, op: &Op<'_>) -> Result<(), Trouble> {
+        if self.batch.len() + op.key.len() + op.value.len() > BATCH_BYTES {
+            self.flush().await?;
+        }
         self.batch.push(b',');
         push(&mut self.batch, op)?;
         self.count += 1;
-        if self.count + 1 == OPS_MAX || self.batch.len() >= BATCH_BYTES {
+        if self.count + 1 == OPS_MAX {
             self.flush().await?;
         }
         Ok(())
@@ -243,13 +257,6 @@ impl Writer {
     }
 }
 
-/// Whether a path names this key: servers make `a//b`, `a/./b` and `a/../b` another.
-pub(super) fn is_plain(key: &str) -> bool {
-    let mut parts = key.split('/').rev();
-    let last = parts.next().unwrap_or_default();
-    ![".", ".."].contains(&last) && parts.all(|part| !["", ".", ".."].contains(&part))
-}
-
 fn taken_over() -> Trouble {
     Trouble::Stays(
         "Another mirror into the same place has taken over, or switched it: this one ends".to_owned(),
@@ -264,10 +271,18 @@ fn push(body: &mut Vec<u8>, op: &Op<'_>) -> Result<(), Trouble> {
 }
 
 /// Sends a transaction whose first operation is about the mirror's own key.
-async fn send(client: &mut Client, body: Vec<u8>) -> Result<serde_json::Value, Trouble> {
+async fn send(client: &mut Client, body: Vec<u8>) -> Result<Answer, Trouble> {
     let sent = timeout(STALL, client.send(Call::put("txn", body))).await;
     match sent.map_err(|_| Trouble::Passes("The target does not answer".to_owned()))? {
-        Ok(answer) => Ok(answer.json()?),
+        // What a proxy answers in its place has no results. To read them all would cost more than the copy itself.
+        Ok(answer)
+            if String::from_utf8_lossy(&answer.body[..answer.body.len().min(32)]).contains("\"Results\"") =>
+        {
+            Ok(answer)
+        }
+        Ok(_) => Err(Trouble::Passes(
+            "The target answers a transaction without its results".to_owned(),
+        )),
         Err(ClientError::Refused {
             status: StatusCode::CONFLICT,
             body,
@@ -287,20 +302,5 @@ async fn send(client: &mut Client, body: Vec<u8>) -> Result<serde_json::Value, T
             }
         }
         Err(error) => Err(error.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_that_a_server_would_change_name_no_key() {
-        for key in ["a", "a/", "a/b", "a/.b", "a/b..", ""] {
-            assert!(is_plain(key), "{key:?}");
-        }
-        for key in ["/", "/a", "a//b", "a//", "./a", "a/./b", "a/../b", "a/..", "."] {
-            assert!(!is_plain(key), "{key:?}");
-        }
     }
 }

@@ -204,7 +204,7 @@ fn plain(mut row: Value) -> Value {
 }
 
 /// Puts a row of each kind there. Answers the paths of those of access control, and the query's id.
-fn furnish(source: &Server) -> Result<([String; 3], Value)> {
+fn furnish(source: &Server) -> Result<([String; 6], Value)> {
     put(source, "kv/a", &json!(1))?;
     let register = json!({
         "Node": "outside", "Address": "192.0.2.7", "NodeMeta": {"external-node": "true"},
@@ -224,6 +224,15 @@ fn furnish(source: &Server) -> Result<([String; 3], Value)> {
         "acl/token",
         &json!({"Policies": given, "Roles": [{"Name": "ops"}]}),
     )?;
+    let key = rcgen::KeyPair::generate()?.public_key_pem();
+    let method = json!({"Name": "ci", "Type": "jwt", "Config": {"JWTValidationPubKeys": [key]}});
+    put(source, "acl/auth-method", &method)?;
+    let rule = json!({"AuthMethod": "ci", "BindType": "role", "BindName": "ops"});
+    let rule = put(source, "acl/binding-rule", &rule)?;
+    let login = source.put(
+        &format!("/v1/acl/token?create&token={MANAGEMENT}"),
+        r#"{"AuthMethod": "ci"}"#,
+    )?;
     let query = json!({"Name": "db", "Service": {"Service": "db"}});
     let query = source.client().call(
         "POST",
@@ -236,6 +245,9 @@ fn furnish(source: &Server) -> Result<([String; 3], Value)> {
         format!("acl/policy/{}", text(&policy, "ID")),
         format!("acl/role/{}", text(&role, "ID")),
         format!("acl/token/{}", text(&token, "AccessorID")),
+        "acl/auth-method/ci".to_owned(),
+        format!("acl/binding-rule/{}", text(&rule, "ID")),
+        format!("acl/token/{}", text(&login.json()?, "AccessorID")),
     ];
     Ok((paths, query.json()?["ID"].clone()))
 }
@@ -278,7 +290,7 @@ fn catalog_queries_and_tokens_come_with_their_ids() -> Result<()> {
     pair.source
         .delete(&format!("/v1/{}?token={MANAGEMENT}", paths[2]))?;
     put(&pair.source, "catalog/deregister", &json!({"Node": "outside"}))?;
-    pair.output(&[&args[..], &["-switch"]].concat())?;
+    pair.output(&[args[0], args[1], "-switch"])?;
     let left = get(&pair.target, "acl/tokens")?;
     let left: Vec<&Value> = left
         .as_array()
@@ -310,8 +322,8 @@ fn a_part_that_the_sources_token_does_not_see_is_named() -> Result<()> {
     let token = format!("-from-token={}", token["SecretID"].as_str().context("no token")?);
 
     for (part, what) in [("tokens", "every policy"), ("services", "every service")] {
-        let said = pair.failure(&[&token, "-switch", &format!("-include={part}")])?;
+        let said = pair.failure(&[&token, "-force", "-switch", &format!("-include={part}")])?;
         assert!(said.contains(what), "{part}: {said}");
     }
-    pair.output(&[&token, "-switch"]).map(drop)
+    pair.output(&[&token, "-force", "-switch"]).map(drop)
 }

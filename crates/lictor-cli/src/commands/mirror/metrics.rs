@@ -1,0 +1,82 @@
+//! How far a mirror is, for Prometheus.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Response, header};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::TcpStream;
+
+/// One number.
+#[derive(Debug, Default)]
+pub(super) struct Metric(AtomicU64);
+
+impl Metric {
+    pub(super) fn one(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
+    }
+
+    pub(super) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// All of them; [`Self::page`] says what they mean.
+#[derive(Debug, Default)]
+pub(super) struct Metrics {
+    pub(super) written: Metric,
+    pub(super) deleted: Metric,
+    pub(super) errors: Metric,
+    pub(super) index: Metric,
+    pub(super) following: Metric,
+}
+
+impl Metrics {
+    /// Answers every request of a connection with the page.
+    pub(super) async fn serve(self: Arc<Self>, stream: TcpStream) {
+        let answer = service_fn(|_| {
+            let answer = Response::builder().header(header::CONTENT_TYPE, "text/plain; version=0.0.4");
+            std::future::ready(answer.body(Full::<Bytes>::from(self.page())))
+        });
+        let mut server = http1::Builder::new();
+        server.timer(TokioTimer::new());
+        // Whoever goes away has heard enough.
+        let _ = server.serve_connection(TokioIo::new(stream), answer).await;
+    }
+
+    fn page(&self) -> String {
+        let lines = |(name, metric, help): (&str, &Metric, &str)| {
+            let kind = if name.ends_with("_total") {
+                "counter"
+            } else {
+                "gauge"
+            };
+            let name = format!("lictor_mirror_{name}");
+            format!(
+                "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {}\n",
+                metric.get()
+            )
+        };
+        [
+            ("keys_written_total", &self.written, "Keys sent to the target."),
+            ("keys_deleted_total", &self.deleted, "Keys deleted there."),
+            ("errors_total", &self.errors, "Steps that had to be tried again."),
+            ("source_index", &self.index, "Up to where the source is copied."),
+            (
+                "following",
+                &self.following,
+                "1 while changes are copied as they come.",
+            ),
+        ]
+        .map(lines)
+        .concat()
+    }
+}
