@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Child;
 
+use super::kv::without_slash;
 use super::process::{self, Stops};
 use super::{Exit, Failure, Outcome, Ui, query_failed};
 use crate::args::watch::WatchArgs;
@@ -97,10 +98,14 @@ pub(crate) fn query(args: &WatchArgs) -> Result<Query, String> {
         }
     };
     let (allowed, path, shape): (&[&str], _, _) = match args.kind.as_str() {
-        "key" => (&["key"], format!("kv/{}", one(&args.key, "key")?), Shape::Key),
+        "key" => (
+            &["key"],
+            format!("kv/{}", without_slash(&one(&args.key, "key")?)),
+            Shape::Key,
+        ),
         "keyprefix" => (
             &["prefix"],
-            format!("kv/{}", one(&args.prefix, "prefix")?),
+            format!("kv/{}", without_slash(&one(&args.prefix, "prefix")?)),
             Shape::Prefix,
         ),
         "services" => (&["filter"], "catalog/services".to_owned(), Shape::Any),

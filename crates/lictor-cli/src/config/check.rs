@@ -138,7 +138,12 @@ impl Checker<'_> {
             Use::Silent => return Ok(()),
             Use::Absent | Use::Refused(_) => {
                 let at = value.at;
-                if asks_for_something(&hcl::json(value.kind)) {
+                let value = hcl::json(value.kind);
+                // A list of networks that has all of them keeps nobody out.
+                let is_for_all = value
+                    .as_array()
+                    .is_some_and(|all| all.iter().any(|one| one == "0.0.0.0/0"));
+                if asks_for_something(&value) && !is_for_all {
                     match key.usage {
                         Use::Refused(why) => return Err(self.mistake(at, format!("{path}: {why}"))),
                         _ if self.notes.absent.contains(&path) => {}

@@ -55,6 +55,10 @@ pub(crate) fn resolve(
     let mut http = listeners(&given, "addresses.http", ports.http)?;
     http.extend(more_listeners(&given.texts("addr"))?);
     let tls = tls::https(&given)?;
+    let peer_tls = tls::between_servers(&given, server)?;
+    if server && peer_tls.is_none() && !bind_addr.is_loopback() {
+        tls::check_open_port(&given)?;
+    }
     let https = https(&given, ports, tls.is_some(), &mut warnings)?;
     let limits = limits(&given)?;
     let datacenter = datacenter(&given, "datacenter")?.unwrap_or_default();
@@ -69,7 +73,7 @@ pub(crate) fn resolve(
         node_meta: checked_meta(given.map("node_meta"))?,
         primary_datacenter: self::datacenter(&given, "primary_datacenter")?
             .unwrap_or_else(|| datacenter.clone()),
-        peer_tls: tls::between_servers(&given, server)?,
+        peer_tls,
         datacenter,
         data_dir: data_dir(&given, dev)?,
         bind_addr,
@@ -129,7 +133,7 @@ fn encrypt(given: &Given) -> Result<Option<String>> {
     let Some(key) = given.text("encrypt") else {
         return Ok(None);
     };
-    let bytes = STANDARD.decode(key).unwrap_or_default();
+    let bytes = lictor_proto::go::decode_base64(key, |text| STANDARD.decode(text)).unwrap_or_default();
     match bytes.len() {
         16 | 24 | 32 => Ok(Some(key.to_owned())),
         _ => invalid("encrypt: this is no cluster key: \"lictor keygen\" makes one"),
@@ -289,10 +293,11 @@ fn limits(given: &Given) -> Result<Limits> {
     if session_ttl_min > limits::SESSION_TTL_MAX {
         return invalid("session_ttl_min: sessions live 24h at most");
     }
-    let https_handshake_timeout = given.duration("limits.https_handshake_timeout")?;
-    if https_handshake_timeout.is_zero() {
-        return invalid("limits.https_handshake_timeout: must be longer than 0s");
-    }
+    // Consul takes 0 for no limit. Here every wait has one.
+    let https_handshake_timeout = or(
+        given.duration("limits.https_handshake_timeout")?,
+        Duration::from_secs(60),
+    );
     let bytes = |name| given.number(name, (1, VALUE_MAX_BYTES));
     let kv_max_value_size = bytes("limits.kv_max_value_size")?;
     let conns = given.int("limits.http_max_conns_per_client").unwrap_or_default();
@@ -313,7 +318,7 @@ fn limits(given: &Given) -> Result<Limits> {
         },
         leave_drain_time: given.duration("performance.leave_drain_time")?,
         max_header_bytes: match given.int("http_config.max_header_bytes") {
-            None | Some(0) => None,
+            None | Some(..=0) => None,
             Some(_) => Some(given.number("http_config.max_header_bytes", (1024, 1 << 20))?),
         },
         session_ttl_min,
@@ -616,8 +621,11 @@ mod tests {
                 "session_ttl_min: sessions live",
             ),
             (
-                json!({"limits": {"https_handshake_timeout": "0s"}}),
-                "limits.https_handshake_timeout: must",
+                json!({
+                    "server": true, "bind_addr": "192.0.2.1", "verify_incoming": true,
+                    "ca_file": "a", "cert_file": "c", "key_file": "k",
+                }),
+                "verify_incoming alone leaves the port",
             ),
             (
                 json!({"http_config": {"response_headers": {"b ad": "x"}}}),
@@ -656,6 +664,20 @@ mod tests {
             (json!({"advertise_addr": "0.0.0.0"}), "advertise_addr: 0.0.0.0"),
             (json!({"data_dir": ""}), "data_dir cannot be empty"),
         ]);
+    }
+
+    #[test]
+    fn odd_values_mean_what_they_mean_to_consul() {
+        let keys = json!({
+            "http_config": {"max_header_bytes": -1}, "limits": {"https_handshake_timeout": "0s"},
+            "encrypt": "MTIzNDU2Nzg5MDEyMzQ1Nh==", "serf_lan_allowed_cidrs": ["0.0.0.0/0"], "verify_incoming_https": true,
+            "tls": {"defaults": {"ca_file": "a", "cert_file": "c", "key_file": "k", "verify_incoming": false}},
+        });
+
+        let config = durable(&keys).expect("valid");
+
+        assert!(config.tls.is_some_and(|tls| tls.verify_incoming));
+        assert_eq!(config.limits.max_header_bytes, None);
     }
 
     #[test]

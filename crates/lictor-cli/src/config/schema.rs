@@ -334,6 +334,7 @@ pub(crate) const ROOT: &[Key] = &[
     absent_flag("protocol", "protocol", Int),
     absent("raft_boltdb"),
     absent("raft_logstore"),
+    absent("raft_prevote_disabled"),
     absent_flag("raft_protocol", "raft-protocol", Int),
     absent("raft_snapshot_interval"),
     absent("raft_snapshot_threshold"),
@@ -355,6 +356,7 @@ pub(crate) const ROOT: &[Key] = &[
     refused(absent_flag("serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs", Texts), WHO_MAY_JOIN),
     refused(absent_flag("serf_wan_allowed_cidrs", "serf-wan-allowed-cidrs", Texts), WHO_MAY_JOIN),
     absent("server_name"),
+    absent("server_rejoin_age_max"),
     absent("snapshot_agent"),
     absent_flag("start_join_wan", "join-wan", Texts),
     absent("sync_coordinate_interval_min"),
@@ -506,12 +508,12 @@ const HTTP_CONFIG: &[Key] = &[
 #[rustfmt::skip]
 const LIMITS: &[Key] = &[
     key("http_max_conns_per_client", Int, "connections of one client address; 0 or less for no limit").reloaded().default("200"),
-    key("https_handshake_timeout", Duration, "how long a TLS handshake may take").default("5s"),
+    key("https_handshake_timeout", Duration, "how long a TLS handshake may take; 0 means a minute").default("5s"),
     key("kv_max_value_size", Int, "bytes of one value; 2 MiB at most").default("524288"),
     key("request_limits", Object(REQUEST_LIMITS), ""),
     key("txn_max_ops", Int, "operations of a transaction; 8192 at most. Not a setting of Consul's").default("128"),
     key("txn_max_req_len", Int,
-        "bytes of a transaction")
+        "bytes of a transaction; 2 MiB at most")
         .otherwise("524288, or `limits.kv_max_value_size` if that is larger"),
     absent("rpc_client_timeout"),
     absent("rpc_handshake_timeout"),

@@ -83,8 +83,8 @@ pub(super) fn https(given: &Given) -> Result<Option<TlsFiles>> {
         given,
         &[
             "tls.https.verify_incoming",
-            "tls.defaults.verify_incoming",
             "verify_incoming_https",
+            "tls.defaults.verify_incoming",
             "verify_incoming",
         ],
     );
@@ -155,6 +155,23 @@ pub(super) fn between_servers(given: &Given, server: bool) -> Result<Option<Peer
         key_file,
         domain: domain.to_owned(),
     }))
+}
+
+/// Refuses a server whose port for other servers is open to the network, although Consul would close it by the same settings.
+pub(super) fn check_open_port(given: &Given) -> Result<()> {
+    let names = [
+        "tls.internal_rpc.verify_incoming",
+        "verify_incoming_rpc",
+        "tls.defaults.verify_incoming",
+        "verify_incoming",
+    ];
+    if first(given, &names) && given.text("encrypt").is_none() {
+        return invalid(
+            "verify_incoming alone leaves the port for other servers open: set tls.internal_rpc.verify_incoming to true, or give \
+             a cluster key (encrypt), or set it to false if that is meant",
+        );
+    }
+    Ok(())
 }
 
 /// What a PEM file holds, or all files of a folder together.

@@ -77,3 +77,23 @@ fn a_command_that_fails_ends_the_watch() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn slashes_that_are_too_many_lead_to_the_same_lock_and_the_same_keys() -> Result<()> {
+    super::with_each(|_, program| {
+        for what in [["-type=key", "-key=/l/m/.lock"], ["-type=keyprefix", "-prefix=/"]] {
+            let itself = program.path.display().to_string();
+            let seen = program.output(&[
+                "lock",
+                "-shell=false",
+                "l//./m",
+                &itself,
+                "watch",
+                what[0],
+                what[1],
+            ])?;
+            assert!(seen.contains("\"l/m/.lock\""), "{seen}");
+        }
+        Ok(())
+    })
+}

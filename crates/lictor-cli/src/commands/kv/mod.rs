@@ -71,8 +71,22 @@ fn one(arguments: &[String]) -> Result<Option<&str>, Failure> {
 }
 
 /// Keys cannot begin with a slash, but people write paths: one is dropped.
-fn without_slash(key: &str) -> &str {
+pub(super) fn without_slash(key: &str) -> &str {
     key.strip_prefix('/').unwrap_or(key)
+}
+
+/// A folder as a path names it: without `.`, `..` and slashes that are too many. There they are an accident; in a key they may be
+/// its name.
+pub(super) fn clean_folder(folder: &str) -> String {
+    let mut names = Vec::new();
+    for name in folder.split('/') {
+        match name {
+            "" | "." => {}
+            ".." => drop(names.pop()),
+            _ => names.push(name),
+        }
+    }
+    names.into_iter().flat_map(|name| [name, "/"]).collect()
 }
 
 fn missing_key() -> Failure {

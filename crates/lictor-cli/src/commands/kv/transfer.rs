@@ -128,12 +128,7 @@ fn below(folder: &str, key: &str) -> String {
     if folder.is_empty() {
         return key.to_owned();
     }
-    // Slashes that are too many are an accident here; in a key they may be its name.
-    let mut folder = folder.trim_end_matches('/').to_owned();
-    while folder.contains("//") {
-        folder = folder.replace("//", "/");
-    }
-    format!("{folder}/{}", without_slash(key))
+    super::clean_folder(folder) + without_slash(key)
 }
 
 /// On a terminal only, and on standard error, so that it never gets into the data.

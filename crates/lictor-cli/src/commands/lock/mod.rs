@@ -155,9 +155,9 @@ impl Plan {
         })
     }
 
-    /// The prefix with one slash behind it.
+    /// The folder that Consul's command line makes of the prefix: both have to take the same lock.
     fn folder(&self) -> String {
-        format!("{}/", self.prefix.trim_end_matches('/'))
+        super::kv::clean_folder(&self.prefix)
     }
 
     /// The key that stands for the lock.
