@@ -25,6 +25,7 @@ pub(crate) const LIST: Keys = Keys::flat("bench/list/", 1_000);
 const TREE: Keys = Keys::folders("bench/tree/", 100_000);
 const WATCHED: Keys = Keys::flat("bench/watch/", 10_000);
 const MILLION: Keys = Keys::flat("bench/million/", 1_000_000);
+const LARGE: Keys = Keys::flat("bench/large/", 10_000_000);
 const GZIP: &str = "Accept-Encoding: gzip\r\n";
 /// Clients of the rows that name no other number, and of loading.
 pub(crate) const CLIENTS: usize = 64;
@@ -72,6 +73,8 @@ impl Bench {
             (Phase::Access, Self::access),
             (Phase::Cluster, Self::cluster),
             (Phase::ClusterMillion, Self::cluster_million),
+            (Phase::Large, Self::large),
+            (Phase::ClusterLarge, Self::cluster_large),
         ] {
             if ROWS.iter().any(|row| row.phase == phase && self.wants(row)) {
                 for round in 0..self.rounds {
@@ -291,14 +294,26 @@ impl Bench {
             1.0,
         )?;
         self.note("million-get", binary.product, sample);
-        server.kill_and_relaunch()?;
-        let last = format!("/v1/kv/{}?consistent", MILLION.name(MILLION.count - 1));
-        let took = server.await_first("GET", &last, b"")?;
+        self.note("million-restart", binary.product, restart(&mut server, MILLION)?);
+        Ok(())
+    }
+
+    /// Not of Consul, which needs some 20 GB for as many keys.
+    fn large(&mut self, binary: &Binary) -> Result<()> {
+        if binary.product == Product::Consul {
+            return Ok(());
+        }
+        let mut server = Server::start(binary, Mode::Durable, &self.dir)?;
+        self.load(&server, LARGE)?;
+        std::thread::sleep(SETTLE);
+        self.note("large-restart", binary.product, restart(&mut server, LARGE)?);
+        std::thread::sleep(SETTLE);
         self.note(
-            "million-restart",
+            "large-memory",
             binary.product,
-            Sample::of(Figure::Time, took.as_secs_f64()),
+            Sample::of(Figure::Memory, server.resident_bytes()?),
         );
+        self.note("large-save", binary.product, snapshot(&server, "save")?);
         Ok(())
     }
 
@@ -399,32 +414,48 @@ impl Bench {
         Ok(Sample::of(Figure::Memory, each))
     }
 
-    fn cluster_million(&mut self, binary: &Binary) -> Result<()> {
-        let mut cluster = Cluster::start(binary, &self.dir)?;
-        let leader = cluster.leader()?;
-        self.load(cluster.aim_at(&[&cluster.servers()[leader]]), MILLION)?;
+    fn cluster_with(&self, binary: &Binary, keys: Keys) -> Result<Cluster> {
+        let cluster = Cluster::start(binary, &self.dir)?;
+        self.load(cluster.aim_at(&[&cluster.servers()[cluster.leader()?]]), keys)?;
         std::thread::sleep(SETTLE);
-        let file = cluster.servers()[leader].dir().join("snapshot");
-        let file = file.to_str().context("the folder's name is no text")?.to_owned();
-        let timed = |cluster: &Cluster, verb: &str| -> Result<Sample> {
-            let begun = Instant::now();
-            cluster.servers()[leader].command(&["snapshot", verb, &file])?;
-            Ok(Sample::of(Figure::Time, begun.elapsed().as_secs_f64()))
-        };
-        self.note("cluster-snapshot-save", binary.product, timed(&cluster, "save")?);
+        Ok(cluster)
+    }
 
+    fn cluster_million(&mut self, binary: &Binary) -> Result<()> {
+        let mut cluster = self.cluster_with(binary, MILLION)?;
+        let leader = cluster.leader()?;
+        let saved = snapshot(&cluster.servers()[leader], "save")?;
+        self.note("cluster-snapshot-save", binary.product, saved);
+        let caught_up = self.catch_up(binary, &mut cluster, MILLION)?;
+        self.note("cluster-catch-up", binary.product, caught_up);
+        let restored = snapshot(&cluster.servers()[leader], "restore")?;
+        self.note("cluster-snapshot-restore", binary.product, restored);
+        Ok(())
+    }
+
+    fn cluster_large(&mut self, binary: &Binary) -> Result<()> {
+        if binary.product == Product::Lictor {
+            let caught_up = self.catch_up(binary, &mut self.cluster_with(binary, LARGE)?, LARGE)?;
+            self.note("large-catch-up", binary.product, caught_up);
+        }
+        Ok(())
+    }
+
+    /// An empty server joins while clients write.
+    fn catch_up(&self, binary: &Binary, cluster: &mut Cluster, keys: Keys) -> Result<Sample> {
+        let leader = cluster.leader()?;
         let alone = drive(
             cluster.aim_at(&[&cluster.servers()[leader]]),
             clients(CLIENTS, |_| Put::new(SMALL)),
             self.pace,
             1.0,
         )?;
-        let last = format!("/v1/kv/{}?stale", MILLION.name(MILLION.count - 1));
+        let last = format!("/v1/kv/{}?stale", keys.name(keys.count - 1));
         let addrs = vec![cluster.servers()[leader].http()];
         let (pace, dir) = (self.pace, self.dir.clone());
         let caught_up = AtomicBool::new(false);
         let (took, during) = std::thread::scope(|scope| {
-            // Writes to the end, however long that takes; the first window is the sample.
+            // Writes to the end, however long that takes; the window in the middle, by its 99th percentile, is the sample.
             let writing = scope.spawn(|| {
                 let write = || {
                     let aim = Aim {
@@ -433,11 +464,13 @@ impl Bench {
                     };
                     drive(aim, clients(CLIENTS, |_| Put::new(SMALL)), pace, 1.0)
                 };
-                let first = write()?;
+                let mut windows = vec![write()?];
                 while !caught_up.load(Ordering::Relaxed) {
-                    write()?;
+                    windows.push(write()?);
                 }
-                Ok(first)
+                let p99 = |window: &Sample| window.get(Figure::P99).unwrap_or_default();
+                windows.sort_by(|one, other| p99(one).total_cmp(&p99(other)));
+                Ok(windows.swap_remove(windows.len() / 2))
             });
             let took = cluster.add_server(binary, &dir, &last);
             caught_up.store(true, Ordering::Relaxed);
@@ -449,14 +482,7 @@ impl Bench {
             sample.set(Figure::P99, during);
             sample.set(Figure::Kept, alone / during);
         }
-        self.note("cluster-catch-up", binary.product, sample);
-
-        self.note(
-            "cluster-snapshot-restore",
-            binary.product,
-            timed(&cluster, "restore")?,
-        );
-        Ok(())
+        Ok(sample)
     }
 
     fn start(&mut self, binary: &Binary) -> Result<()> {
@@ -482,6 +508,26 @@ impl Bench {
         );
         Ok(())
     }
+}
+
+/// The time from `kill -9` to the first consistent read of the last key.
+fn restart(server: &mut Server, keys: Keys) -> Result<Sample> {
+    server.kill_and_relaunch()?;
+    let last = format!("/v1/kv/{}?consistent", keys.name(keys.count - 1));
+    let took = server.await_first("GET", &last, b"")?;
+    Ok(Sample::of(Figure::Time, took.as_secs_f64()))
+}
+
+/// The time of `snapshot save` or `snapshot restore`.
+fn snapshot(server: &Server, verb: &str) -> Result<Sample> {
+    let file = server.dir().join("snapshot");
+    let begun = Instant::now();
+    server.command(&[
+        "snapshot",
+        verb,
+        file.to_str().context("the folder's name is no text")?,
+    ])?;
+    Ok(Sample::of(Figure::Time, begun.elapsed().as_secs_f64()))
 }
 
 fn service_name(n: usize) -> String {

@@ -134,11 +134,15 @@ impl Cluster {
         })
     }
 
-    /// Starts an empty fourth server; answers the time until it can read `target` from its own data.
+    /// Starts an empty fourth server; answers the time until it has `target` in its own data, and all that was written since.
     pub(crate) fn add_server(&mut self, binary: &Binary, parent: &Path, target: &str) -> Result<Duration> {
         let known: Vec<Ports> = self.servers.iter().map(Server::ports).collect();
         let mut newcomer = Server::launch_at(binary, Mode::Newcomer, parent, Ports::free()?, &known)?;
-        let took = newcomer.await_first("GET", target, b"");
+        let took = newcomer.await_first("GET", target, b"").and_then(|_| {
+            let mut leader = Blocking::open(self.servers[self.leader()?].http())?;
+            leader.call(&request("PUT", "/v1/kv/bench-latest", b"x"))?;
+            newcomer.await_first("GET", "/v1/kv/bench-latest?stale", b"")
+        });
         self.servers.push(newcomer);
         took
     }

@@ -24,6 +24,10 @@ pub(crate) enum Phase {
     Cluster,
     /// Three servers with a million keys; fresh ones in each round.
     ClusterMillion,
+    /// Ten million keys, on Lictor alone; a fresh server in each round.
+    Large,
+    /// The same on three servers.
+    ClusterLarge,
 }
 
 /// One kind of work.
@@ -317,13 +321,13 @@ pub(crate) static ROWS: &[Row] = &[
         "cluster-put-64",
         "three servers: durable PUT through the leader, 64 clients, CPU of all",
         Phase::Cluster,
-        &[(Rate, times(7.0, 4.0)), (Cpu, part(7.0, NONE))],
+        &[(Rate, times(7.0, 5.5)), (Cpu, part(7.0, NONE))],
     ),
     row(
         "cluster-put-followers",
         "three servers: durable PUT over the followers, 64 clients",
         Phase::Cluster,
-        &[(Rate, times(6.0, 3.6))],
+        &[(Rate, times(6.0, 4.5))],
     ),
     row(
         "cluster-put-1",
@@ -377,7 +381,7 @@ pub(crate) static ROWS: &[Row] = &[
         "cluster-snapshot-save",
         "three servers, 1 M keys: snapshot save",
         Phase::ClusterMillion,
-        &[(Time, at_most(1.1, 2.0))],
+        &[(Time, at_most(0.5, 1.0))],
     ),
     row(
         "cluster-catch-up",
@@ -390,5 +394,29 @@ pub(crate) static ROWS: &[Row] = &[
         "three servers, 1 M keys: snapshot restore",
         Phase::ClusterMillion,
         &[(Time, at_most(4.0, 8.0))],
+    ),
+    row(
+        "large-restart",
+        "10 M keys: kill -9 to first consistent read",
+        Phase::Large,
+        &[(Time, at_most(2.5, 4.0))],
+    ),
+    row(
+        "large-memory",
+        "10 M keys: resident memory after that",
+        Phase::Large,
+        &[(Memory, at_most(1.5e9, 1.8e9))],
+    ),
+    row(
+        "large-save",
+        "10 M keys: snapshot save",
+        Phase::Large,
+        &[(Time, at_most(5.0, 10.0))],
+    ),
+    row(
+        "large-catch-up",
+        "three servers, 10 M keys: an empty fourth one catches up while 64 clients write",
+        Phase::ClusterLarge,
+        &[(Time, at_most(60.0, 120.0))],
     ),
 ];
