@@ -9,6 +9,7 @@
 # make lint    formatting, clippy, licences and advisories, documentation
 # make bench   measure; CONSUL=/path/to/consul measures that beside it
 # make clients run real clients of Consul, and write docs/clients.md; CLIENTS="patroni spring" runs some; needs Go, Python, Node and Maven
+# make hcl     compare the reader of HCL with the original library, on 10,000 generated texts and on FILES; needs Go
 # make dist    tarballs, Debian packages and container images for x86-64 and arm64; scripts/dist-test tries them
 # make ui      build the web page anew from ui/; needs Node
 # make proto   generate the code of proto/ anew
@@ -30,7 +31,7 @@ BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 FULL := scripts/rocksdb
 SIM := cargo run --quiet --profile sim -p lictor-sim --
 
-.PHONY: run build install test upgrade sim soak lint bench clients dist ui proto doc needs
+.PHONY: run build install test upgrade sim soak lint bench clients hcl dist ui proto doc needs
 .DEFAULT_GOAL := build
 
 needs:
@@ -90,6 +91,11 @@ bench: build
 
 clients: build
 	LICTOR_BIN=$(BIN) tests/clients/run --docs $(CLIENTS)
+
+hcl:
+	mkdir -p $(CACHE)
+	@go run -C crates/lictor-hcl/tests/original . $(abspath $(FILES)) >$(CACHE)/hcl.json
+	HCL_RECORDS=$(CACHE)/hcl.json cargo test -p lictor-hcl --test recorded
 
 dist: build
 	LICTOR_BIN=$(BIN) scripts/dist $(ARGS)

@@ -38,7 +38,10 @@ fn item(kind: &Kind) -> Value {
 
 #[test]
 fn texts_are_read_as_the_original_reads_them() {
-    let cases: Vec<Value> = serde_json::from_str(include_str!("recorded.json")).expect("a list");
+    // `make hcl` has the library itself make many more.
+    let fresh = std::env::var_os("HCL_RECORDS").map(|file| std::fs::read_to_string(file).expect("a file"));
+    let cases: Vec<Value> =
+        serde_json::from_str(fresh.as_deref().unwrap_or(include_str!("recorded.json"))).expect("a list");
     assert!(cases.len() > 50, "{}", cases.len());
     for case in cases {
         let text = case["text"].as_str().expect("a text");
