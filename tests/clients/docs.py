@@ -7,7 +7,7 @@ HEAD = """# Clients
 
 Programs and libraries that were written for Consul, run against Lictor as they are published, most of them by their own
 tests. `make clients` runs them again and writes this page. They need nothing but the address of the server.
-Not tried yet: Consul.NET, Vert.x, Micronaut, and clients for PHP and Ruby.
+Not tried yet: Consul.NET, Micronaut, and clients for PHP and Ruby.
 
 | client | version | what was run | works | fails | left out | where its address is set |
 | --- | --- | --- | --- | --- | --- | --- |
