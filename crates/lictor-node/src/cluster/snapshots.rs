@@ -50,7 +50,7 @@ struct Views {
     last: u64,
 }
 
-/// How fast rows are sent: as fast as they are taken, and half of the time while clients write. Whatever is scarce, be it
+/// How fast rows are sent: as fast as they are taken, and a quarter of the time while clients write. Whatever is scarce, be it
 /// network, disk or processor, writes keep their share of it.
 pub(super) struct Pace {
     /// How far this server has applied.
@@ -78,7 +78,7 @@ impl Pace {
         let rest = if applied == self.last.0 {
             Duration::ZERO
         } else {
-            now.duration_since(self.last.1).min(REST_MAX)
+            (3 * now.duration_since(self.last.1)).min(REST_MAX)
         };
         self.last = (applied, now + rest);
         rest
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_rests_for_as_long_as_it_worked_while_clients_write() {
+    fn a_sender_rests_three_times_as_long_as_it_worked_while_clients_write() {
         let (applied, began) = (Arc::new(Mutex::new(0)), Instant::now());
         let shown = Arc::clone(&applied);
         let mut pace = Pace::new(move || LogIndex(*shown.lock()), began);
@@ -420,9 +420,9 @@ mod tests {
         };
 
         assert_eq!(rest_at(5, 0), 0);
-        assert_eq!(rest_at(12, 1), 7);
-        assert_eq!(rest_at(22, 2), 3, "a rest is no work");
-        assert_eq!(rest_at(30, 2), 0);
+        assert_eq!(rest_at(12, 1), 21);
+        assert_eq!(rest_at(36, 2), 9, "a rest is no work");
+        assert_eq!(rest_at(50, 2), 0);
         assert_eq!(rest_at(9000, 3), REST_MAX.as_millis());
     }
 }
