@@ -504,6 +504,7 @@ pub(crate) async fn take_in_here(node: &Node, server: ServerRow) -> Result<(), N
         };
         (vec![staying(&roster, id)], new)
     } else {
+        let term = node.shared().progress.term();
         let gone = predecessor(node, &roster, &server).await;
         let gone = gone.map_err(NotTakenIn::Refused)?;
         if let Some(old) = gone.and_then(|gone| roster.get(gone)) {
@@ -511,7 +512,9 @@ pub(crate) async fn take_in_here(node: &Node, server: ServerRow) -> Result<(), N
             context.taken_out.push(old.raft_id);
             // Its node would keep the name from the new one, and its sessions would live by the new one's health.
             if old.node_id != server.node_id {
-                node.deregister(&old.name).await.map_err(NotTakenIn::Later)?;
+                // In this term alone: who leads no more takes the living for dead.
+                let ended = node.propose_in(term, deregistration(&old.name)).await;
+                ended.map_err(NotTakenIn::Later)?;
             }
         }
         let changes = gone
@@ -524,6 +527,13 @@ pub(crate) async fn take_in_here(node: &Node, server: ServerRow) -> Result<(), N
     context.servers.push(server);
     let changed = node.change_members_with(None, changes, &context).await;
     changed.map(drop).map_err(NotTakenIn::Later)
+}
+
+fn deregistration(node: &str) -> Command {
+    Command::Deregister(Deregister {
+        node: node.to_owned(),
+        ..Deregister::default()
+    })
 }
 
 /// The member whose place a new server takes: one of the same name or node id that is silent (rule R18). One that lives
@@ -656,11 +666,7 @@ impl Node {
     /// # Errors
     /// As for [`Node::propose`].
     pub async fn deregister(&self, node: &str) -> Result<(), ProposeError> {
-        let gone = Deregister {
-            node: node.to_owned(),
-            ..Deregister::default()
-        };
-        self.propose(Command::Deregister(gone)).await.map(drop)
+        self.propose(deregistration(node)).await.map(drop)
     }
 
     /// Removes a member, if this server leads.

@@ -267,9 +267,11 @@ impl Mirror {
             Side::new(self.target.client.another(), OWN, &[]),
         );
         for (outer, rest) in to.char_indices().map(|(at, _)| to.split_at(at)) {
-            // A token may be for its own place alone.
-            let Ok(Some(entry)) = own.entry(outer).await else {
-                continue;
+            let entry = match own.entry(outer).await {
+                Ok(Some(entry)) => entry,
+                // A token may be for its own place alone.
+                Ok(None) | Err(Trouble::Stays(_)) => continue,
+                Err(trouble) => return Err(trouble.into()),
             };
             let other: Position = serde_json::from_slice(&entry.bytes()?).unwrap_or_default();
             let there = format!("{}{rest}", other.from_prefix);
