@@ -15,13 +15,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lictor_proto::limits::LOCK_WAIT_TTL;
-use lictor_proto::v1::{KvLock, KvLockEnter, QueueEnter};
+use lictor_proto::v1::{KvLock, KvLockEnter, QueueDrop, QueueEnter};
 use lictor_proto::{Command, ConsulIndex, LogIndex, SessionId};
 use lictor_state::{ApplyError, Area, Explained, Outcome, QueueAnswer, State};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::node::{LEADER_WAIT, RETRY_PAUSE, Shared};
+use crate::pending::Telling;
 use crate::pipeline::now;
 use crate::queues::is_place;
 use crate::{Node, ProposeError, TooManyWaiters, Topic, Waiter};
@@ -67,15 +68,16 @@ impl Node {
     pub async fn stand_in_line(&self, ask: Ask) -> Result<Attempt, ProposeError> {
         let (tell, told) = oneshot::channel();
         let node = self.clone();
-        // Goes on if the client goes: the command stands, and somebody has to leave the line for it.
+        // Goes on if the client goes: a command that was sent stands, and somebody has to leave the line for it.
         self.shared().spawn(async move {
+            let attempt = node.enter(ask, || tell.is_closed()).await;
             // What nobody is there to take is dropped, and that leaves the line.
-            let _ = tell.send(node.enter(ask).await);
+            let _ = tell.send(attempt);
         });
         told.await.unwrap_or(Err(ProposeError::Stopping))
     }
 
-    async fn enter(&self, ask: Ask) -> Result<Attempt, ProposeError> {
+    async fn enter(&self, ask: Ask, is_given_up: impl Fn() -> bool) -> Result<Attempt, ProposeError> {
         let shared = self.shared();
         let (name, session, ttl_ms) = match &ask {
             Ask::Fair(enter) => (&enter.name, None, enter.ttl_ms),
@@ -105,7 +107,7 @@ impl Node {
                 Command::KvLockEnter(KvLockEnter { lock, request })
             }
         };
-        match self.propose_until_known(command).await {
+        match self.propose_until_known(&command, &attempt, is_given_up).await {
             Err(ProposeError::OutcomeUnknown) => {
                 attempt.answer = Some(attempt.granted().ok_or(ProposeError::OutcomeUnknown)?);
             }
@@ -121,10 +123,32 @@ impl Node {
     }
 
     /// Proposes a command that finds what it did before, and so may be proposed again where that is not known.
-    async fn propose_until_known(&self, command: Command) -> Result<Outcome, ProposeError> {
+    ///
+    /// Once its client has given up it is not sent any more: the client may have asked again elsewhere, and this would put an
+    /// older TTL or value in the place of a newer one. An empty command goes instead, behind which the state shows whether the
+    /// request has got a place.
+    async fn propose_until_known(
+        &self,
+        command: &Command,
+        attempt: &Attempt,
+        is_given_up: impl Fn() -> bool,
+    ) -> Result<Outcome, ProposeError> {
+        let is_given_up = &is_given_up;
+        let ask = |leader, deadline| async move {
+            if !is_given_up() {
+                return self.propose_at(leader, command, Telling::Whether, deadline).await;
+            }
+            let empty = Command::QueueDrop(QueueDrop::default());
+            self.propose_at(leader, &empty, Telling::Whether, deadline)
+                .await?;
+            let place = self.view().place_of(&attempt.name, &attempt.request);
+            Ok(Outcome::Queue(place.map_or(QueueAnswer::NoEntry, |index| {
+                QueueAnswer::Waits { index }
+            })))
+        };
         let deadline = now() + LEADER_WAIT;
         loop {
-            match self.propose(command.clone()).await {
+            match self.at_leader(ask).await {
                 Err(ProposeError::OutcomeUnknown) if now() < deadline => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }

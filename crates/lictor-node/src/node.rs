@@ -481,19 +481,27 @@ impl Node {
         if let Some(upstream) = self.0.upstream.get() {
             return upstream.propose(self, &command, "").await;
         }
-        let command = &command;
-        self.at_leader(|leader, deadline| async move {
-            let Some(leader) = leader else {
-                return self.propose_here(command.clone(), telling).await;
-            };
-            self.check_level(command.level())?;
-            let entry = command.clone().to_entry_bytes();
-            if !Command::fits(entry.len()) {
-                return Err(ProposeError::TooLarge(entry.len()));
-            }
-            self.forward(leader, entry.into(), telling, deadline).await
-        })
-        .await
+        self.at_leader(|leader, deadline| self.propose_at(leader, &command, telling, deadline))
+            .await
+    }
+
+    /// Proposes a command at one server, `None` for this one, as [`Self::at_leader`] names it.
+    pub(crate) async fn propose_at(
+        &self,
+        leader: Option<RaftId>,
+        command: &Command,
+        telling: Telling,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        let Some(leader) = leader else {
+            return self.propose_here(command.clone(), telling).await;
+        };
+        self.check_level(command.level())?;
+        let entry = command.clone().to_entry_bytes();
+        if !Command::fits(entry.len()) {
+            return Err(ProposeError::TooLarge(entry.len()));
+        }
+        self.forward(leader, entry.into(), telling, deadline).await
     }
 
     /// Whether this server was a member and is none any more, as far as it knows. It hears of no leader then.

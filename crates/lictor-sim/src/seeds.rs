@@ -25,4 +25,9 @@ pub const FOUND: &[(u64, &str)] = &[
         13,
         "A cut that was planned before all faults ended came after, and kept a server apart for good.",
     ),
+    (
+        16_926,
+        "A server that found a leader late sent it a request which its client had long given up: that shortened the lease of a \
+         fair lock which the client had renewed since.",
+    ),
 ];

@@ -158,6 +158,15 @@ impl QueueLease {
 }
 
 impl State {
+    /// The place that a request has entered or come to, in the line for a fair lock or for the lock of a key.
+    pub fn place_of(&self, name: &[u8], request: &Bytes) -> Option<u64> {
+        let mut entries = self.queues.entries.line(name);
+        match entries.find(|row| row.request == request || row.joined.contains(request)) {
+            Some(row) => Some(row.index),
+            None => self.kv.lines.by_request(name, request).map(|row| row.index),
+        }
+    }
+
     /// The entry that holds a fair lock.
     pub fn queue_holder(&self, name: &[u8]) -> Option<&Arc<QueueEntryRow>> {
         self.queues.holder(name)

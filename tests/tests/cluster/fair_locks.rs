@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use lictor_tests::{Client, Cluster, Response, Server, until};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{LONG, QUICK};
@@ -330,4 +331,34 @@ fn check(seen: &Seen, line: &[Value]) -> Result<()> {
     );
     ensure!(had.is_sorted(), "the order is not that of the indexes");
     Ok(())
+}
+
+/// By then its client may rely on what it has asked for since.
+#[test]
+fn a_request_that_was_given_up_while_nobody_led_does_not_shorten_a_lease() -> Result<()> {
+    trial(|cluster| {
+        let server = cluster.server(0);
+        granted(&ask(server, "POST", "l?ttl=600&value=holder")?)?;
+        for number in [1, 2] {
+            cluster.server(number).pause()?;
+        }
+        until("nobody to lead", LONG, || {
+            Ok((server.get("/v1/status/leader")?.json()? == "").then_some(()))
+        })?;
+        let refused = ask(server, "POST", "l?ttl=300&value=holder&timeout=1")?;
+        ensure!(refused.status == 500, "{}", refused.text());
+
+        for number in [1, 2] {
+            cluster.server(number).signal(Signal::CONT)?;
+        }
+
+        for _ in 0..10 {
+            until("a write", LONG, || {
+                Ok(server.put("/v1/kv/k", "")?.is_true().then_some(()))
+            })?;
+        }
+        let entries = server.get("/v1/fair-locks")?.json()?;
+        ensure!(entries[0]["TTL"] == 600, "{entries}");
+        Ok(())
+    })
 }
