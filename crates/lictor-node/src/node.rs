@@ -366,7 +366,7 @@ impl Node {
         checkpoint: C,
     ) -> Result<Pipeline<S, C>, StartError> {
         let Begin {
-            raft,
+            mut raft,
             state,
             roster,
             installed,
@@ -379,13 +379,11 @@ impl Node {
             members: roster.members().clone(),
         };
         let (tick, shared) = (Duration::from_millis(raft.tick_ms), &self.0);
-        let raft = match shown.before() {
-            None => raft,
-            Some(was_applied) => {
-                shared.progress.show_from(was_applied.index);
-                lictor_raft::Config { was_applied, ..raft }
-            }
-        };
+        raft.acknowledged = shown.acknowledged();
+        if let Some(was_applied) = shown.before() {
+            shared.progress.show_from(was_applied.index);
+            raft.was_applied = was_applied;
+        }
         let (core, writer) = lictor_raft::open(log, raft, &mark)?;
         shared.followed.set(core.log_reader());
         // The pipeline begins once.

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use lictor_peer::{Handler as _, Identity as PeerIdentity, Remote, Role as PeerRole};
 use lictor_proto::v1::{ServerRow, SnapshotDescriptor, Vow};
 use lictor_proto::{LEVEL_MAX, RaftId};
-use lictor_raft::{LogPosition, LogStore, LogWriter as _, Output, Status};
+use lictor_raft::{LogStore, LogWriter as _, Output, Status};
 use prost::Message as _;
 use uuid::Uuid;
 
@@ -20,7 +20,7 @@ use crate::cluster::{keep, report, snapshots, take_in_here};
 use crate::node::Pipeline;
 use crate::pipeline::{ApplyWork, Clock, Event, LogWork, Worker as _, now};
 use crate::timers::Turn;
-use crate::{Begin, Checkpoint, Forming, Link, Node, Options, PeerHandler, StartError, VowStore};
+use crate::{Begin, Checkpoint, Forming, Link, Node, Options, PeerHandler, Shown, StartError, VowStore};
 
 /// A server that is played.
 pub struct Played<S: LogStore, C> {
@@ -109,8 +109,13 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
     }
 
     /// Up to where the state was shown, for the next life.
-    pub fn shown(&self) -> Option<LogPosition> {
-        self.node.shared().shown.get()?.said()
+    pub fn shown(&self) -> Shown {
+        self.node
+            .shared()
+            .shown
+            .get()
+            .map(Shown::recalled)
+            .unwrap_or_default()
     }
 
     /// When the raft thread has its next turn: at once if there is mail for it.

@@ -4,18 +4,23 @@
 //! shown before, until a leader tells it; and one that is new would show that there is nothing, until it has the state.
 //! Clients take both for deletes. Hence a server says up to where it shows before it does, in a file that needs no sync: it
 //! outlives the process, and after a power cut it is merely older.
+//!
+//! Behind that the file says what the members have acknowledged, by which an old copy of a data directory is found out: a
+//! CRC-32C of the rest, the number of members in a byte, then the id and an index of each, 8 bytes each.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use lictor_proto::{LogIndex, Term};
-use lictor_raft::LogPosition;
+use lictor_proto::{LogIndex, RaftId, Term};
+use lictor_raft::{Acknowledged, LogPosition};
 use parking_lot::Mutex;
 
 /// Index and term, 8 bytes each.
 const BYTES: usize = 16;
+/// Room for 255 members.
+const REST_MAX_BYTES: u64 = 4096;
 
 /// The file, and what it said at the start.
 #[derive(Debug, Default)]
@@ -24,6 +29,8 @@ pub struct Shown {
     before: Option<LogPosition>,
     /// What the file says. Whoever reads first and whoever applies may both have something to say.
     said: Mutex<LogPosition>,
+    /// What the members have acknowledged, and whether the file has yet to be told.
+    acknowledged: Mutex<(Acknowledged, bool)>,
 }
 
 impl Shown {
@@ -46,6 +53,8 @@ impl Shown {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => state,
             Err(error) => return Err(error),
         };
+        let mut rest = Vec::new();
+        (&file).take(REST_MAX_BYTES).read_to_end(&mut rest)?;
         let before = said.max(state.filter(|_| said.is_some()));
         let position = before.unwrap_or(LogPosition::ZERO);
         write(&file, position)?;
@@ -53,22 +62,43 @@ impl Shown {
             file: Some(file),
             before,
             said: Mutex::new(position),
+            acknowledged: Mutex::new((read_acknowledged(&rest).unwrap_or_default(), false)),
         })
     }
 
-    /// For a server that has no file, but an earlier life all the same: that of a simulation.
-    pub fn recalled(before: Option<LogPosition>) -> Self {
+    /// What the next life of a server without a file would find: that of a simulation.
+    #[must_use]
+    pub fn recalled(&self) -> Self {
+        let said = *self.said.lock();
         Self {
             file: None,
-            before,
-            said: Mutex::new(before.unwrap_or(LogPosition::ZERO)),
+            before: (said != LogPosition::ZERO).then_some(said),
+            said: Mutex::new(said),
+            acknowledged: Mutex::new((self.acknowledged(), false)),
         }
     }
 
-    /// Up to where it has shown its state.
-    pub(crate) fn said(&self) -> Option<LogPosition> {
-        let said = *self.said.lock();
-        (said != LogPosition::ZERO).then_some(said)
+    /// What the members are known to have acknowledged.
+    pub fn acknowledged(&self) -> Acknowledged {
+        self.acknowledged.lock().0.clone()
+    }
+
+    /// Takes note of it. Never waits for the disk.
+    pub(crate) fn note_acknowledged(&self, acknowledged: &Acknowledged) {
+        let mut known = self.acknowledged.lock();
+        if known.0 != *acknowledged {
+            *known = (acknowledged.clone(), true);
+        }
+    }
+
+    /// Writes it to the file, if it has changed.
+    pub(crate) fn keep_acknowledged(&self) {
+        let is_news = std::mem::take(&mut self.acknowledged.lock().1);
+        if let (true, Some(file)) = (is_news, &self.file)
+            && let Err(error) = write_acknowledged(file, &self.acknowledged())
+        {
+            tracing::debug!(%error, "it is not recorded what the members have acknowledged");
+        }
     }
 
     /// Up to where it showed its state in an earlier life; `None` if it never did.
@@ -88,6 +118,34 @@ impl Shown {
             Err(error) => tracing::debug!(%error, "it is not recorded up to where the state is shown"),
         }
     }
+}
+
+fn read_acknowledged(bytes: &[u8]) -> Option<Acknowledged> {
+    let (sum, rest) = bytes.split_first_chunk()?;
+    let rest = rest.get(..=16 * usize::from(*rest.first()?))?;
+    let pairs = rest[1..]
+        .as_chunks()
+        .0
+        .as_chunks()
+        .0
+        .iter()
+        .map(|pair| pair.map(u64::from_be_bytes));
+    (*sum == crc32c::crc32c(rest).to_be_bytes())
+        .then(|| pairs.map(|[id, index]| (RaftId(id), LogIndex(index))).collect())
+}
+
+fn write_acknowledged(file: &File, acknowledged: &Acknowledged) -> io::Result<()> {
+    let mut rest = vec![u8::try_from(acknowledged.len()).map_err(io::Error::other)?];
+    rest.extend(
+        acknowledged
+            .iter()
+            .flat_map(|(id, index)| [id.0, index.0])
+            .flat_map(u64::to_be_bytes),
+    );
+    file.write_all_at(
+        &[&crc32c::crc32c(&rest).to_be_bytes()[..], &rest].concat(),
+        BYTES as u64,
+    )
 }
 
 fn write(file: &File, position: LogPosition) -> io::Result<()> {
@@ -116,6 +174,23 @@ mod tests {
             index: LogIndex(index),
             term: Term(2),
         }
+    }
+
+    #[test]
+    fn what_members_have_acknowledged_is_known_in_the_next_life_unless_it_is_damaged() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let open = || Shown::open(file.path(), None).unwrap();
+        for members in [3, 2] {
+            let acknowledged = (1..=members).map(|id| (RaftId(id), LogIndex(70 + id))).collect();
+            let shown = open();
+            shown.note_acknowledged(&acknowledged);
+            shown.keep_acknowledged();
+            shown.note(at(9));
+
+            assert_eq!(open().acknowledged(), acknowledged);
+        }
+        file.as_file().write_all_at(&[1], 30).unwrap();
+        assert_eq!(open().acknowledged(), Acknowledged::new());
     }
 
     #[test]

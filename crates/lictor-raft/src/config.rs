@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use lictor_proto::RaftId;
 
-use crate::LogPosition;
+use crate::{Acknowledged, LogPosition};
 
 /// Settings; [`Config::new`] gives those Lictor runs with.
 #[derive(Debug, Clone)]
@@ -17,6 +17,9 @@ pub struct Config {
     /// An entry that this member has applied in an earlier life, as far as it knows: so it is committed, whatever the log
     /// says of that.
     pub was_applied: LogPosition,
+    /// What [`crate::Core::acknowledged`] said at some time of an earlier life. The later that was, the more old copies are
+    /// found out.
+    pub acknowledged: Acknowledged,
     /// Length of a tick in milliseconds.
     pub tick_ms: u64,
     /// Ticks between heartbeats.
@@ -76,6 +79,7 @@ impl Config {
             id,
             incarnation,
             was_applied: LogPosition::ZERO,
+            acknowledged: Acknowledged::new(),
             tick_ms: TICK_MS,
             heartbeat_ticks: 3,
             election_ticks: 15..30,

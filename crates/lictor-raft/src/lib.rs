@@ -48,7 +48,7 @@ mod message;
 mod open;
 
 pub use config::Config;
-pub use core::Core;
+pub use core::{Acknowledged, Core};
 pub use io::{
     Committed, ConfEcho, Input, MonoTime, Output, PeerProgress, PeerStage, Proposal, ProposalId, ReadId,
     RoleChange, Status, Why,

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use lictor_node::{Autopilot, Begin, Identity, Node, Options, Played, Roster, Shown};
 use lictor_proto::v1::{NodeRow, Register, ServerRow, ServiceRow};
 use lictor_proto::{Command, LEVEL_MAX, LogIndex, RaftId};
-use lictor_raft::{Config, EntryKind, LogEntry, LogPosition, MemLog, SimDisk, SplitMix, Status};
+use lictor_raft::{Config, EntryKind, LogEntry, MemLog, SimDisk, SplitMix, Status};
 use lictor_state::State;
 
 use crate::check::{Breach, Checked, Locks, Model, Queues, Raft, ensure};
@@ -98,6 +98,8 @@ pub struct Counts {
     pub crashes: u64,
     /// Servers replaced.
     pub replaced: u64,
+    /// Servers that got an old copy of their disks.
+    pub restored: u64,
     /// Servers that got another release.
     pub releases: u64,
     /// Entries that older releases cannot read.
@@ -125,6 +127,7 @@ impl Counts {
         self.answered += other.answered;
         self.crashes += other.crashes;
         self.replaced += other.replaced;
+        self.restored += other.restored;
         self.releases += other.releases;
         self.levelled += other.levelled;
         self.woken += other.woken;
@@ -173,7 +176,9 @@ pub(crate) struct Server {
     founds: bool,
     disk: SimDisk,
     copy: Copy,
-    shown: Option<LogPosition>,
+    shown: Shown,
+    /// An image of the machine, as it once was.
+    backup: Option<Backup>,
     /// What its log holds, as far as that is known.
     entries: BTreeMap<LogIndex, LogEntry>,
     pub(crate) process: Option<Process>,
@@ -183,6 +188,14 @@ pub(crate) struct Server {
     /// Until when its disk takes `slow_sync` for a sync.
     pub(crate) slow_until: Micros,
     pub(crate) slow_sync: Micros,
+}
+
+struct Backup {
+    /// Its log ends here or before.
+    last: LogIndex,
+    disk: SimDisk,
+    copy: Copy,
+    entries: BTreeMap<LogIndex, LogEntry>,
 }
 
 /// A process that runs.
@@ -230,7 +243,8 @@ impl Server {
             founds,
             disk: SimDisk::default(),
             copy: Copy::default(),
-            shown: None,
+            shown: Shown::default(),
+            backup: None,
             entries: BTreeMap::new(),
             process: None,
             paused: false,
@@ -259,7 +273,7 @@ impl Server {
                 state,
                 roster,
                 installed,
-                shown: Shown::recalled(self.shown),
+                shown: self.shown.recalled(),
             },
             None if self.founds => {
                 let begin = Begin::founding(raft, self.others.clone());
@@ -330,6 +344,7 @@ impl Server {
                 let pause = 200_000 + context.random.below(1_500_000);
                 context.later(Inner::Checkpoint, pause);
                 process.played.checkpoint();
+                self.shown = process.played.shown();
             }
             Inner::Poll => {
                 process.polls = false;
@@ -454,6 +469,39 @@ impl Server {
             process.tasks.nobody_sleeps_on(self.id, &view)?;
         }
         Ok(())
+    }
+
+    /// Takes an image of the machine, if it has none. Answers the last entry in the image.
+    pub(crate) fn back_up(&mut self) -> Option<LogIndex> {
+        if let (None, Some(status)) = (&self.backup, self.status()) {
+            self.backup = Some(Backup {
+                disk: self.disk.image(),
+                copy: self.copy.image(),
+                entries: self.entries.clone(),
+                last: status
+                    .last
+                    .max(self.entries.keys().next_back().copied().unwrap_or_default()),
+            });
+        }
+        self.backup.as_ref().map(|backup| backup.last)
+    }
+
+    /// Puts the image in the place of all that the machine holds.
+    pub(crate) fn restore(&mut self) {
+        if let Some(backup) = self.backup.take() {
+            Backup {
+                disk: self.disk,
+                copy: self.copy,
+                entries: self.entries,
+                ..
+            } = backup;
+            self.shown = Shown::default();
+        }
+    }
+
+    /// Whether its disk says that a member has acknowledged more than this.
+    pub(crate) fn knows_of_more(&self, member: u64, than: LogIndex) -> bool {
+        self.shown.acknowledged().get(&RaftId(member)) > Some(&than)
     }
 
     /// Where consensus stands here, while the process runs.

@@ -31,6 +31,7 @@ fn no_promise_is_broken_under_faults() {
         && counts.locked > RUNS
         && counts.crashes > RUNS
         && counts.replaced > RUNS / 8
+        && counts.restored > 0
         && counts.woken > 5 * RUNS
         && counts.fair > RUNS
         && counts.in_line > RUNS / 2

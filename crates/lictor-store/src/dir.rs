@@ -7,7 +7,7 @@
 //! | `RELEASE` | the latest release that has written here, such as `1.2.3` |
 //! | `CLUSTER` | what the server is bound to, and which cluster it belongs to: a `Vow`; absent at first |
 //! | `KEYRING` | the cluster keys, once they were changed: lines of hexadecimal digits, the primary first |
-//! | `SHOWN` | up to where clients were shown the state: `lictor_node::Shown` |
+//! | `SHOWN` | up to where clients were shown the state, and what the members have acknowledged: `lictor_node::Shown` |
 //! | `raft/` | the raft log |
 //! | `state/`, `state-N/` | the durable copy of the state; `state.at` names it once it was replaced as a whole |
 //! | `restore/` | archives that are being saved or restored |

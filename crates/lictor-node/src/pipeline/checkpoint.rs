@@ -128,6 +128,9 @@ impl<C: Checkpoint> CheckpointThread<C> {
             // A server that has nothing to flush and room on its disk sleeps until the next write.
             let until = (is_full || self.unflushed.since.is_some()).then_some(look_at_space);
             let drained = self.inbox.drain(&mut work, until);
+            if let Some(shown) = self.shared.shown.get() {
+                shown.keep_acknowledged();
+            }
             self.take_in_all(&mut work);
             if drained == Drained::Closed {
                 break;

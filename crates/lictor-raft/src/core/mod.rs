@@ -79,6 +79,7 @@ use apply::Applying;
 use commits::Commits;
 use compact::LogBytes;
 use lease::Lease;
+pub use old_copy::Acknowledged;
 use old_copy::OldCopies;
 use peers::Contacts;
 use proposals::{Load, Pending};
@@ -170,7 +171,7 @@ impl<R: LogReader> Core<R> {
             has_committed: false,
             lease: Lease::new(&config),
             contacts: Contacts::default(),
-            old_copies: OldCopies::default(),
+            old_copies: OldCopies::new(config.acknowledged.clone()),
             pending: Pending::default(),
             reads: Reads::new(&config),
             commits: Commits::default(),
@@ -315,6 +316,7 @@ impl<R: LogReader> Core<R> {
 
     fn tick(&mut self, out: &mut Vec<Output>) {
         self.ticks = self.ticks.saturating_add(1);
+        self.count_acknowledged();
         if self.may_tick() {
             self.raw.tick();
         }
@@ -359,7 +361,7 @@ impl<R: LogReader> Core<R> {
     fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         !self.snapshots.is_following()
-            && self.lacks().is_none()
+            && !self.is_old_copy()
             && log.committed - log.applied <= self.config.max_unapplied_entries
     }
 
@@ -374,7 +376,13 @@ impl<R: LogReader> Core<R> {
         let kind = message.get_msg_type();
         let drop = match kind {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                self.holds_votes() || self.may_lack_the_same(&message)
+                !self.hear_candidate(&mut message, out) || self.holds_votes()
+            }
+            // It stood for election before it knew.
+            MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse
+                if self.is_old_copy() =>
+            {
+                true
             }
             // Its request left with the report that all before it is durable; if that report was overtaken,
             // raft-rs would find a new leader whose entries are not persisted, and panic.
@@ -395,11 +403,12 @@ impl<R: LogReader> Core<R> {
             MessageType::MsgSnapshot => self.told_of_snapshot(message, out),
             MessageType::MsgReadIndex if self.may_answer_alone(&message) => self.answer_alone(message, out),
             MessageType::MsgAppend => {
+                self.hear_leader(&mut message, out);
                 self.step(message);
                 self.use_heard_commit();
             }
             MessageType::MsgHeartbeat => {
-                self.check_memory(&mut message, out);
+                self.hear_leader(&mut message, out);
                 self.step(message);
             }
             MessageType::MsgAppendResponse if self.told_of_old_copy(&message) => {}
@@ -459,9 +468,11 @@ impl<R: LogReader> Core<R> {
         if reign_over {
             self.publish_lease(out);
             self.pending.orphan(self.now);
-            self.old_copies.forget_others();
             self.snapshots.forget_outgoing();
             self.raw.mut_store().withdraw_snapshots();
+        }
+        if reign_over || !is_leader && leader.is_some() {
+            self.old_copies.forget_others();
         }
         if reign_new {
             self.has_committed = false;

@@ -27,7 +27,8 @@ impl<R: LogReader> Core<R> {
     fn take(&mut self, mut ready: Ready, out: &mut Vec<Output>) -> bool {
         self.last_ready = ready.number();
         let mut any = ready.ss().is_some() || ready.hs().is_some() || !ready.snapshot().is_empty();
-        for message in ready.take_messages() {
+        for mut message in ready.take_messages() {
+            self.tell_acknowledged(&mut message);
             any = true;
             match message.get_msg_type() {
                 MessageType::MsgTimeoutNow => self.hand_over_lease(out),
@@ -81,7 +82,8 @@ impl<R: LogReader> Core<R> {
         let voting = self.writing.iter().any(|task| task.votes)
             || self.hard_state().votes_differ(self.written_hard_state);
         let mut waiting = Vec::new();
-        for message in messages {
+        for mut message in messages {
+            self.tell_acknowledged(&mut message);
             *any = true;
             match message.get_msg_type() {
                 MessageType::MsgReadIndex => out.push(Output::Send(PeerMessage::from_raft(&message))),

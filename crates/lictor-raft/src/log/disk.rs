@@ -60,6 +60,14 @@ impl SimDisk {
         inner.durable_len = inner.bytes.len();
     }
 
+    /// Another disk with what is durable on this one now.
+    #[must_use]
+    pub fn image(&self) -> Self {
+        let (image, inner) = (Self::default(), self.lock());
+        image.replace(inner.bytes[..inner.durable_len].to_vec());
+        image
+    }
+
     /// Flips all bits of one byte, durable or not; a position past the end does nothing.
     pub fn damage(&self, at: usize) {
         if let Some(byte) = self.lock().bytes.get_mut(at) {

@@ -52,6 +52,15 @@ impl Copy {
         Ok(Some((loader.finish(), roster, is_installed)))
     }
 
+    /// Another disk with what is flushed on this one now.
+    pub(super) fn image(&self) -> Self {
+        let flushed = Arc::new(Mutex::new(self.flushed.lock().clone()));
+        Self {
+            flushed,
+            ..Self::default()
+        }
+    }
+
     /// The first moment of a cluster.
     pub(super) fn found(&mut self, state: &State, members: &Roster) {
         self.replace(state, members.encode().into());

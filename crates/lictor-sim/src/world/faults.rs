@@ -12,6 +12,8 @@ use crate::server::{Process, Server, member};
 pub(super) struct Operator {
     /// A server that was lost, until those that are there are the voters.
     lost: Option<u64>,
+    /// Whether a server was given an old copy of its disks. No other loses anything in that run.
+    has_restored: bool,
 }
 
 impl World {
@@ -28,6 +30,7 @@ impl World {
         let next = 100_000 + self.random.below(1_400_000);
         self.schedule(next, Event::Fault);
         let id = self.pick();
+        self.restore(id)?;
         match self.random.below(100) {
             0..12 => self.isolate(id),
             12..24 => self.cut_one_way(),
@@ -150,9 +153,27 @@ impl World {
         self.say(|| format!("{network:?}"));
     }
 
+    /// A machine is backed up, and now and then put back to that: once all others know that it has had more.
+    fn restore(&mut self, id: u64) -> Checked {
+        let Some(last) = self.servers.get_mut(&id).and_then(Server::back_up) else {
+            return Ok(());
+        };
+        let knows = |other: &Server| other.id == id || other.knows_of_more(id, last);
+        let is_sound = self.operator.lost.is_none() && !self.operator.has_restored;
+        if !is_sound || !self.servers.values().all(knows) || self.random.below(6) > 0 {
+            return Ok(());
+        }
+        self.crash(id, true)?;
+        self.say(|| format!("server {id} gets a copy of its disks that ends at {last}"));
+        self.servers.entry(id).and_modify(Server::restore);
+        self.operator.has_restored = true;
+        self.counts.restored += 1;
+        Ok(())
+    }
+
     /// Its disk is lost: another server takes its place.
     fn replace(&mut self, old: u64) -> Checked {
-        if self.operator.lost.is_some() {
+        if self.operator.lost.is_some() || self.operator.has_restored {
             return Ok(());
         }
         self.kill(old, true)?;
