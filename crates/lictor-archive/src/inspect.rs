@@ -110,7 +110,7 @@ impl Counts<'_> {
                     let len = (key.len() + value.len()) as u64;
                     count(&mut self.kinds, table_name(table), len);
                     if table == Table::Kv {
-                        self.key(&key, len);
+                        self.key(key, len);
                     }
                 }
                 Ok(())

@@ -45,6 +45,10 @@ const FRAME_BYTES: usize = 256 * 1024;
 const FRAME_MAX_BYTES: usize = 8 * 1024 * 1024;
 /// The most that a trailer may hold; it is far smaller.
 const TRAILER_MAX_BYTES: usize = 4 * 1024;
+/// What the fields of a `SnapshotRow` begin with.
+const TABLE_TAG: u8 = 0x08;
+const KEY_TAG: u8 = 0x12;
+const VALUE_TAG: u8 = 0x1a;
 /// The tables that have rows in a stream. A later format has more of them, at the end.
 const TABLES: [Table; Table::OF_STATE.len()] = Table::OF_STATE;
 

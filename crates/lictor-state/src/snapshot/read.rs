@@ -2,24 +2,29 @@
 
 use std::io;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BytesMut};
 use lictor_proto::Sha256;
-use lictor_proto::v1::{MetaRow, SnapshotRow, SnapshotTrailer};
+use lictor_proto::v1::{MetaRow, SnapshotTrailer};
 use prost::Message;
+use prost::encoding::decode_varint;
 
-use super::{FRAME_MAX_BYTES, MAGIC, SnapshotError, Summary, TABLES, TRAILER_MAX_BYTES, table_count};
+use super::{
+    FRAME_MAX_BYTES, KEY_TAG, MAGIC, SnapshotError, Summary, TABLE_TAG, TABLES, TRAILER_MAX_BYTES, VALUE_TAG,
+    table_count,
+};
 use crate::{Loader, State, Table};
 
 const HEAD_LEN: usize = MAGIC.len() + 4;
 const LENGTHS_LEN: usize = 8;
+const NO_RECORD: SnapshotError = SnapshotError::Damaged("a record does not decode");
 
 /// What a stream holds, piece by piece.
 #[derive(Debug)]
-pub enum Piece {
+pub enum Piece<'a> {
     /// Where the state stands; comes first and once.
     Meta(Box<MetaRow>),
     /// A row: its table, its key, its value.
-    Row(Table, Bytes, Bytes),
+    Row(Table, &'a [u8], &'a [u8]),
 }
 
 /// Whether a reader wants more.
@@ -40,6 +45,8 @@ pub enum Progress {
 pub struct Decoder {
     /// Bytes that do not make a whole frame yet.
     pending: BytesMut,
+    /// Room for a frame when it is unpacked.
+    plain: Vec<u8>,
     at: At,
     digest: Sha256,
     rows: [u64; TABLES.len()],
@@ -64,6 +71,7 @@ impl Decoder {
     pub fn new(limit_bytes: u64) -> Self {
         Self {
             pending: BytesMut::new(),
+            plain: Vec::new(),
             at: At::Head,
             digest: Sha256::default(),
             rows: [0; TABLES.len()],
@@ -81,7 +89,7 @@ impl Decoder {
     pub fn push(
         &mut self,
         bytes: &[u8],
-        each: &mut dyn FnMut(Piece) -> Result<(), SnapshotError>,
+        each: &mut dyn FnMut(Piece<'_>) -> Result<(), SnapshotError>,
     ) -> Result<Progress, SnapshotError> {
         if self.at == At::End {
             return Ok(Progress::Done { unused: bytes.len() });
@@ -105,7 +113,7 @@ impl Decoder {
                 return Ok(Progress::Done { unused });
             }
             self.digest.update(&frame);
-            self.frame(frame.freeze().slice(LENGTHS_LEN..), plain_len, each)?;
+            self.frame(&frame[LENGTHS_LEN..], plain_len, each)?;
         }
         Ok(Progress::More)
     }
@@ -143,9 +151,9 @@ impl Decoder {
 
     fn frame(
         &mut self,
-        packed: Bytes,
+        packed: &[u8],
         plain_len: usize,
-        each: &mut dyn FnMut(Piece) -> Result<(), SnapshotError>,
+        each: &mut dyn FnMut(Piece<'_>) -> Result<(), SnapshotError>,
     ) -> Result<(), SnapshotError> {
         self.unpacked_bytes += plain_len as u64;
         if self.unpacked_bytes > self.limit_bytes {
@@ -153,23 +161,26 @@ impl Decoder {
                 limit_bytes: self.limit_bytes,
             });
         }
+        let mut plain = std::mem::take(&mut self.plain);
         let mut records = if packed.len() == plain_len {
             packed
         } else {
-            let mut plain = vec![0; plain_len];
-            match lz4_flex::block::decompress_into(&packed, &mut plain) {
-                Ok(len) if len == plain_len => plain.into(),
+            plain.resize(plain_len, 0);
+            match lz4_flex::block::decompress_into(packed, &mut plain) {
+                Ok(len) if len == plain_len => &plain[..],
                 _ => return Err(SnapshotError::Damaged("a frame does not unpack")),
             }
         };
         if self.at == At::Meta {
-            each(Piece::Meta(Box::new(record(&mut records)?)))?;
+            let meta = MetaRow::decode_length_delimited(&mut records).or(Err(NO_RECORD))?;
+            each(Piece::Meta(Box::new(meta)))?;
             self.at = At::Rows;
         }
         while !records.is_empty() {
-            let row: SnapshotRow = record(&mut records)?;
-            each(Piece::Row(self.count(row.table)?, row.key, row.value))?;
+            let (table, key, value) = row(&mut records).ok_or(NO_RECORD)?;
+            each(Piece::Row(self.count(table)?, key, value))?;
         }
+        self.plain = plain;
         Ok(())
     }
 
@@ -221,8 +232,23 @@ fn check_lengths(plain_len: usize, len: usize) -> Result<(), SnapshotError> {
         .ok_or(SnapshotError::Damaged("a frame of impossible length"))
 }
 
-fn record<M: Message + Default>(records: &mut Bytes) -> Result<M, SnapshotError> {
-    M::decode_length_delimited(records).map_err(|_| SnapshotError::Damaged("a record does not decode"))
+/// The next `SnapshotRow`, read where it lies: the number of its table, its key, its value.
+fn row<'a>(records: &mut &'a [u8]) -> Option<(u32, &'a [u8], &'a [u8])> {
+    let delimited = |bytes: &mut &'a [u8]| {
+        let len = usize::try_from(decode_varint(bytes).ok()?).ok()?;
+        bytes.split_off(..len)
+    };
+    let mut record = delimited(records)?;
+    let (mut table, mut key, mut value) = Default::default();
+    while let Some(&tag) = record.split_off_first() {
+        match tag {
+            TABLE_TAG => table = decode_varint(&mut record).ok()?.try_into().ok()?,
+            KEY_TAG => key = delimited(&mut record)?,
+            VALUE_TAG => value = delimited(&mut record)?,
+            _ => return None,
+        }
+    }
+    Some((table, key, value))
 }
 
 /// Makes a [`State`] of a stream.
@@ -266,7 +292,7 @@ impl Receiver {
                     Ok(())
                 }
                 (Piece::Row(table, key, value), Some((_, loader))) => {
-                    Ok(loader.push_bytes(table, &key, &value)?)
+                    Ok(loader.push_bytes(table, key, value)?)
                 }
                 (Piece::Row(..), None) => Err(SnapshotError::Damaged("rows before the meta row")),
             })

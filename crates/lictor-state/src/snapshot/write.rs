@@ -7,9 +7,13 @@ use lictor_proto::v1::{MetaRow, SnapshotRow, SnapshotTrailer};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use super::{FORMAT, FORMAT_OF_LEVEL_0, FRAME_BYTES, FRAME_MAX_BYTES, MAGIC, Summary, TABLES, table_count};
+use super::{
+    FORMAT, FORMAT_OF_LEVEL_0, FRAME_BYTES, FRAME_MAX_BYTES, KEY_TAG, MAGIC, Summary, TABLE_TAG, TABLES,
+    VALUE_TAG, table_count,
+};
 use crate::codec::{kv_len, put_kv};
-use crate::{KvRow, State, Table, TableRow};
+use crate::tree::Tree;
+use crate::{KvRow, State, Table};
 
 /// A share of the length of what [`write()`] writes: the same rows, packed in the same way, and given to nobody. The shares
 /// `0..shares` add up to the whole. Each packs its own frames alone, so that as many threads can do it.
@@ -17,14 +21,16 @@ use crate::{KvRow, State, Table, TableRow};
 /// # Errors
 /// As for [`write()`].
 pub fn measure(state: &State, meta: &MetaRow, share: usize, shares: usize) -> io::Result<u64> {
-    let (mut len, mut number, mut room) = (0, 0, Vec::new());
-    let rows = frames(state, meta, |plain| {
-        if number % shares == share {
+    let (mut len, mut room) = (0, Vec::new());
+    let rows = frames(
+        state,
+        meta,
+        |number| number % shares == share,
+        |plain| {
             len += pack(plain, &mut room)?.len() as u64;
-        }
-        number += 1;
-        Ok(())
-    })?;
+            Ok(())
+        },
+    )?;
     if share == 0 {
         let summary = Summary {
             rows,
@@ -49,7 +55,7 @@ pub fn write(state: &State, meta: &MetaRow, out: &mut impl io::Write) -> io::Res
         out.write_all(bytes)
     };
     put(&head(state))?;
-    let rows = frames(state, meta, |plain| put(pack(plain, &mut room)?))?;
+    let rows = frames(state, meta, |_| true, |plain| put(pack(plain, &mut room)?))?;
     let summary = Summary {
         rows,
         sha256: digest.finalize(),
@@ -79,50 +85,68 @@ fn trailer(state: &State, summary: &Summary) -> Vec<u8> {
     [&number(0)[..], &number(trailer.len()), &trailer].concat()
 }
 
-/// Hands out the records of each frame. Answers the number of rows of each table.
+/// Hands out the records of each frame that is wanted, by its number. Answers the number of rows of each table.
 fn frames(
     state: &State,
     meta: &MetaRow,
+    is_wanted: impl Fn(usize) -> bool,
     mut each: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<[u64; TABLES.len()]> {
     let (mut plain, mut rows) = (meta.encode_length_delimited_to_vec(), [0; TABLES.len()]);
-    for row in state.dump() {
-        if plain.len() >= FRAME_BYTES {
-            each(&plain)?;
+    let (mut number, mut wanted, mut filled) = (0, is_wanted(0), plain.len());
+    let mut add = |table: Table, len: usize, put: &dyn Fn(&mut Vec<u8>)| {
+        if filled >= FRAME_BYTES {
+            if wanted {
+                each(&plain)?;
+            }
             plain.clear();
+            (number, wanted, filled) = (number + 1, is_wanted(number + 1), 0);
         }
-        rows[row.table() as usize] += 1;
-        if let TableRow::Kv(row) = &row {
-            put_kv_record(row, &mut plain);
-            continue;
+        rows[table as usize] += 1;
+        filled += encoded_len_varint(len as u64) + len;
+        if wanted {
+            encode_varint(len as u64, &mut plain);
+            put(&mut plain);
         }
+        io::Result::Ok(())
+    };
+    // Nearly all rows are keys: these are neither shared nor copied on their way.
+    for row in state.kv.rows.iter() {
+        let lens = [row.key().len(), kv_len(row)];
+        let fields = lens.map(|len| 1 + encoded_len_varint(len as u64) + len);
+        // The number of the table is below 128.
+        add(Table::Kv, 2 + fields[0] + fields[1], &|plain| {
+            put_kv_record(row, lens[1], plain)
+        })?;
+    }
+    let mut rest = state.clone();
+    rest.kv.rows = Tree::default();
+    for row in rest.dump() {
         let record = SnapshotRow {
             table: row.table().number(),
             key: row.key_bytes(),
             value: row.value_bytes().into(),
         };
-        record.encode_length_delimited(&mut plain)?;
+        let record = record.encode_to_vec();
+        add(row.table(), record.len(), &|plain| {
+            plain.extend_from_slice(&record)
+        })?;
     }
-    each(&plain)?;
+    if wanted {
+        each(&plain)?;
+    }
     Ok(rows)
 }
 
-/// A `SnapshotRow` with a KV row, written without a copy of its key and value: nearly all rows are of this kind.
-fn put_kv_record(row: &KvRow, plain: &mut Vec<u8>) {
-    const TABLE_TAG: u8 = 0x08;
-    const KEY_TAG: u8 = 0x12;
-    const VALUE_TAG: u8 = 0x1a;
-    let (key_len, value_len) = (row.key().len() as u64, kv_len(row) as u64);
-    let lengths_len = encoded_len_varint(key_len) + encoded_len_varint(value_len);
-    // The three tags, and the number of the table, which is below 128.
-    encode_varint(4 + lengths_len as u64 + key_len + value_len, plain);
+/// A `SnapshotRow` with a KV row.
+fn put_kv_record(row: &KvRow, value_len: usize, plain: &mut Vec<u8>) {
     plain.push(TABLE_TAG);
     encode_varint(Table::Kv.number().into(), plain);
     plain.push(KEY_TAG);
-    encode_varint(key_len, plain);
+    encode_varint(row.key().len() as u64, plain);
     plain.extend_from_slice(row.key());
     plain.push(VALUE_TAG);
-    encode_varint(value_len, plain);
+    encode_varint(value_len as u64, plain);
     put_kv(row, plain);
 }
 
