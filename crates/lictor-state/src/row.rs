@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use lictor_proto::v1;
-use smallvec::SmallVec;
 use triomphe::ThinArc;
 
 use crate::tree::Row;
@@ -25,6 +24,8 @@ use crate::tree::Row;
 pub struct KvRow(ThinArc<u64, u8>);
 
 const HEAD_BYTES: usize = 4;
+/// All parts whose length is fixed.
+const FIXED_MAX_BYTES: usize = HEAD_BYTES + 8 + 16 + Author::BYTES + 1;
 /// The bits of a row's head, in the order of their parts.
 const REWRITTEN: u32 = 1;
 const MARKED: u32 = 2;
@@ -94,31 +95,41 @@ impl KvRow {
     pub fn new(parts: &KvParts<'_>) -> Self {
         let session = parts.session.unwrap_or_default().as_bytes();
         let mut head = u32::try_from((parts.key.len() as u64) << KEY_SHIFT).unwrap_or(0);
+        let key = &parts.key[..(head >> KEY_SHIFT) as usize];
         // Rows of common size are put together on the stack.
-        let mut bytes: SmallVec<[u8; 512]> = SmallVec::from_slice(&[0; HEAD_BYTES]);
-        bytes.extend_from_slice(&parts.key[..(head >> KEY_SHIFT) as usize]);
+        let (mut stack, mut heap) = ([0; 512], Vec::new());
+        let most = FIXED_MAX_BYTES + key.len() + session.len() + parts.value.len();
+        let bytes = stack.get_mut(..most).unwrap_or_else(|| {
+            heap.resize(most, 0);
+            &mut heap
+        });
+        let mut len = HEAD_BYTES;
+        let mut put = |part: &[u8]| {
+            bytes[len..][..part.len()].copy_from_slice(part);
+            len += part.len();
+        };
+        put(key);
         if parts.create_index != parts.modify_index {
             head |= REWRITTEN;
-            bytes.extend_from_slice(&parts.create_index.to_ne_bytes());
+            put(&parts.create_index.to_ne_bytes());
         }
         if parts.lock_index != 0 || parts.flags != 0 {
             head |= MARKED;
-            bytes.extend_from_slice(&parts.lock_index.to_ne_bytes());
-            bytes.extend_from_slice(&parts.flags.to_ne_bytes());
+            put(&parts.lock_index.to_ne_bytes());
+            put(&parts.flags.to_ne_bytes());
         }
         if let Some(author) = parts.author {
             head |= SIGNED;
-            bytes.extend_from_slice(&author.to_bytes());
+            put(&author.to_bytes());
         }
         if let Ok(len @ 1..) = u8::try_from(session.len()) {
             head |= LOCKED;
-            bytes.push(len);
-            bytes.extend_from_slice(session);
+            put(&[len]);
+            put(session);
         }
-        bytes.reserve_exact(parts.value.len());
-        bytes.extend_from_slice(parts.value);
+        put(parts.value);
         bytes[..HEAD_BYTES].copy_from_slice(&head.to_ne_bytes());
-        Self(ThinArc::from_header_and_slice(parts.modify_index, &bytes))
+        Self(ThinArc::from_header_and_slice(parts.modify_index, &bytes[..len]))
     }
 
     /// The key's bytes.

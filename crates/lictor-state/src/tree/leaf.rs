@@ -1,30 +1,32 @@
-//! A leaf: rows in order, and their heads for the search.
+//! A leaf: rows in order, and a byte of each key's hash by which it is found.
 
+use std::hash::Hasher as _;
 use std::ops::Range;
 
 use smallvec::SmallVec;
 
 use super::Row;
 use super::node::{Child, Inserted, LEAF_ROWS, Split};
-use super::seps::{between, head, search, shared_len};
+use super::seps::between;
 
 #[derive(Clone)]
 pub(super) struct Leaf<R> {
-    heads: SmallVec<[u32; LEAF_ROWS]>,
-    /// How many first bytes are known to be the same in all keys.
-    common: usize,
+    /// Those beyond the last row mean nothing.
+    hashes: [u8; LEAF_ROWS],
     rows: SmallVec<[R; LEAF_ROWS]>,
+}
+
+/// Whoever makes keys with the same hash has a search compare the rows of one leaf, and no more.
+fn hash(key: &[u8]) -> u8 {
+    let mut hasher = rustc_hash::FxHasher::default();
+    hasher.write(key);
+    hasher.finish().to_le_bytes()[0]
 }
 
 impl<R: Row> Leaf<R> {
     pub(super) fn new(rows: SmallVec<[R; LEAF_ROWS]>) -> Self {
-        let mut leaf = Self {
-            heads: SmallVec::new(),
-            common: 0,
-            rows,
-        };
-        leaf.index();
-        leaf
+        let hashes = std::array::from_fn(|at| rows.get(at).map_or(0, |row| hash(row.key())));
+        Self { hashes, rows }
     }
 
     pub(super) fn rows(&self) -> &[R] {
@@ -37,19 +39,27 @@ impl<R: Row> Leaf<R> {
 
     /// The row with this key; follows one pointer in all likelihood.
     pub(super) fn get(&self, key: &[u8]) -> Option<&R> {
-        search(&self.heads, self.common, key, |at| self.rows[at].key())
-            .ok()
-            .map(|at| &self.rows[at])
+        self.find(key).map(|at| &self.rows[at])
+    }
+
+    fn find(&self, key: &[u8]) -> Option<usize> {
+        let wanted = hash(key);
+        let mut rows = self.hashes.iter().zip(&self.rows);
+        rows.position(|(hash, row)| *hash == wanted && row.key() == key)
     }
 
     /// How many rows are below `key`.
     pub(super) fn before(&self, key: &[u8]) -> usize {
-        self.position(key).unwrap_or_else(|at| at)
+        // Each step of a walk to the next leaf asks this.
+        if key.is_empty() {
+            return 0;
+        }
+        self.rows.partition_point(|row| row.key() < key)
     }
 
     /// How many rows are at or below `key`.
     pub(super) fn up_to(&self, key: &[u8]) -> usize {
-        self.position(key).map_or_else(|at| at, |at| at + 1)
+        self.rows.partition_point(|row| row.key() <= key)
     }
 
     /// The rows from `low` on and below `high`.
@@ -58,93 +68,47 @@ impl<R: Row> Leaf<R> {
     }
 
     pub(super) fn insert(&mut self, row: R) -> Inserted<R> {
-        let at = match self.position(row.key()) {
-            Ok(at) => return (Some(std::mem::replace(&mut self.rows[at], row)), None),
-            Err(at) => at,
-        };
+        if let Some(at) = self.find(row.key()) {
+            return (Some(std::mem::replace(&mut self.rows[at], row)), None);
+        }
+        let at = self.before(row.key());
         if self.rows.len() < LEAF_ROWS {
             self.place(at, row);
             return (None, None);
         }
-        let (left, right) = self.split(at, row);
-        let sep = between(left, right.rows[0].key());
-        (
-            None,
-            Some(Split {
-                sep,
-                right: Child::leaf(right),
-            }),
-        )
-    }
-
-    /// Puts a row in beside the full leaf's rows: the upper half goes to a new leaf. Answers the last key that
-    /// stays, and the new leaf.
-    fn split(&mut self, at: usize, row: R) -> (&[u8], Self) {
         // Keys often arrive in order: then the left half stays full instead of half empty for ever.
-        let mut right: SmallVec<[R; LEAF_ROWS]> = if at == LEAF_ROWS {
-            SmallVec::new()
-        } else {
-            self.rows.drain(LEAF_ROWS / 2..).collect()
-        };
-        if at > self.rows.len() || right.is_empty() {
-            right.insert(at - self.rows.len(), row);
-        } else {
-            self.rows.insert(at, row);
+        let stay = if at == LEAF_ROWS { at } else { LEAF_ROWS / 2 };
+        let mut right = Self::new(self.rows.drain(stay..).collect());
+        match at.checked_sub(stay) {
+            Some(at) => right.place(at, row),
+            None => self.place(at, row),
         }
-        self.index();
-        (self.rows[self.rows.len() - 1].key(), Self::new(right))
+        let sep = between(self.rows[self.rows.len() - 1].key(), right.rows[0].key());
+        let right = Child::leaf(right);
+        (None, Some(Split { sep, right }))
     }
 
     fn place(&mut self, at: usize, row: R) {
-        let fits = self
-            .rows
-            .first()
-            .is_some_and(|first| row.key().starts_with(&first.key()[..self.common]));
-        if fits {
-            self.heads.insert(at, head(row.key(), self.common));
-            self.rows.insert(at, row);
-        } else {
-            self.rows.insert(at, row);
-            self.index();
-        }
+        self.hashes.copy_within(at..LEAF_ROWS - 1, at + 1);
+        self.hashes[at] = hash(row.key());
+        self.rows.insert(at, row);
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<R> {
-        let at = self.position(key).ok()?;
-        self.heads.remove(at);
+        let at = self.find(key)?;
+        self.hashes.copy_within(at + 1.., at);
         Some(self.rows.remove(at))
     }
 
     pub(super) fn remove_rows(&mut self, range: Range<usize>, seen: &mut dyn FnMut(&R)) -> usize {
-        self.heads.drain(range.clone());
+        self.hashes.copy_within(range.end.., range.start);
         self.rows.drain(range).map(|row| seen(&row)).count()
     }
 
     pub(super) fn append(&mut self, other: Self) {
-        self.rows.extend(other.rows);
-        self.index();
-    }
-
-    fn position(&self, key: &[u8]) -> Result<usize, usize> {
-        let found = search(&self.heads, self.common, key, |at| self.rows[at].key());
-        match self
-            .rows
-            .first()
-            .filter(|_| found.is_err())
-            .map(|first| &first.key()[..self.common])
-        {
-            Some(shared) if !key.starts_with(shared) => Err(if key < shared { 0 } else { self.rows.len() }),
-            _ => found,
+        for row in other.rows {
+            self.place(self.rows.len(), row);
         }
-    }
-
-    /// Works out anew what the keys have in common, and the heads after it.
-    fn index(&mut self) {
-        self.common = match (self.rows.first(), self.rows.last()) {
-            (Some(first), Some(last)) => shared_len(first.key(), last.key()),
-            _ => 0,
-        };
-        self.heads = self.rows.iter().map(|row| head(row.key(), self.common)).collect();
     }
 
     #[cfg(test)]
@@ -153,13 +117,11 @@ impl<R: Row> Leaf<R> {
         assert!(
             self.rows
                 .iter()
-                .all(|row| row.key().starts_with(&self.rows[0].key()[..self.common]))
-        );
-        assert!(
-            self.heads
-                .iter()
-                .copied()
-                .eq(self.rows.iter().map(|row| head(row.key(), self.common)))
+                .zip(self.hashes)
+                .all(|(row, known)| hash(row.key()) == known)
         );
     }
 }
+
+// With its reference count it fills a size class of the allocator: ten bytes a key.
+const _: () = assert!(size_of::<usize>() + size_of::<Leaf<crate::KvRow>>() <= 160);

@@ -185,8 +185,7 @@ impl<R: Row> Builder<R> {
         {
             return Err(row);
         }
-        // A little room is left, so that the first writes after a start do not split every leaf.
-        if self.rows.len() == LEAF_ROWS - 1 {
+        if self.rows.len() == LEAF_ROWS {
             self.close_leaf();
         }
         self.rows.push(row);
@@ -232,10 +231,10 @@ impl<R: Row> Builder<R> {
         self.close_leaf();
         let mut level = self.leaves;
         while level.len() > 1 {
-            let mut above = Vec::with_capacity(level.len() / (FAN_OUT - 1) + 1);
+            let mut above = Vec::with_capacity(level.len() / FAN_OUT + 1);
             let mut rest = level.into_iter();
             while let Some((low, first)) = rest.next() {
-                let (seps, others): (Vec<_>, Vec<_>) = rest.by_ref().take(FAN_OUT - 2).unzip();
+                let (seps, others): (Vec<_>, Vec<_>) = rest.by_ref().take(FAN_OUT - 1).unzip();
                 let children = std::iter::once(first).chain(others).collect();
                 let seps = Seps::pack(seps.iter().map(|sep| &**sep));
                 above.push((low, Child::inner(Inner { seps, children })));

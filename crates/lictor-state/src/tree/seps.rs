@@ -12,7 +12,7 @@ use super::node::FAN_OUT;
 
 /// The four bytes of `key` after the first `common`, big-endian, padded with zeros: keys that ascend and have
 /// these first bytes in common have heads that do not descend.
-pub(super) fn head(key: &[u8], common: usize) -> u32 {
+fn head(key: &[u8], common: usize) -> u32 {
     let rest = key.get(common..).unwrap_or_default();
     if let Some(four) = rest.first_chunk::<4>() {
         return u32::from_be_bytes(*four);
@@ -24,7 +24,7 @@ pub(super) fn head(key: &[u8], common: usize) -> u32 {
 
 /// Finds `key` among ascending keys with these heads, or the place where it would stand. Right if `key` begins
 /// with what the keys have in common, and never a wrong `Ok`.
-pub(super) fn search<'a>(
+fn search<'a>(
     heads: &[u32],
     common: usize,
     key: &[u8],
@@ -113,7 +113,7 @@ impl Seps {
     }
 }
 
-pub(super) fn shared_len(a: &[u8], b: &[u8]) -> usize {
+fn shared_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
