@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -13,6 +12,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use crate::shim::Shim;
 use crate::{LONG, QUICK, settle, skip, trial};
 
 /// Says how much happened.
@@ -201,7 +201,7 @@ fn special(
 }
 
 /// Has the first server lead, or another.
-fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
+pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
     until("the leadership to be where the test wants it", LONG, || {
         let leader = cluster.leader(&[0, 1, 2])?;
         if (leader == 0) == wanted {
@@ -267,18 +267,11 @@ fn a_full_disk_on_one_server_stops_nobody_else() -> Result<()> {
 }
 
 /// Syncs that take long, stand still, or fail, as files say.
-const SHIM: &str = r#"
-#define _GNU_SOURCE
-#include <dlfcn.h>
-#include <errno.h>
-#include <stdlib.h>
-#include <unistd.h>
-
+const DISK: &str = r#"
 static int act(const char *name, int fd) {
-    const char *slow = getenv("SYNC_SLOW"), *still = getenv("SYNC_STILL"), *fails = getenv("SYNC_FAILS");
-    if (slow && access(slow, F_OK) == 0) usleep(3 * 1000 * 1000);
-    while (still && access(still, F_OK) == 0) usleep(5 * 1000);
-    if (fails && access(fails, F_OK) == 0) { errno = EIO; return -1; }
+    if (is_on("slow")) usleep(3 * 1000 * 1000);
+    while (is_on("still")) usleep(5 * 1000);
+    if (is_on("fails")) { errno = EIO; return -1; }
     int (*real)(int) = (int (*)(int))dlsym(RTLD_NEXT, name);
     return real(fd);
 }
@@ -290,61 +283,11 @@ int fdatasync(int fd) { return act("fdatasync", fd); }
 /// Longer than a server may be silent before it is taken for dead.
 const STILL: Duration = Duration::from_secs(8);
 
-/// A disk whose syncs obey some files.
-struct Disk(TempDir);
-
-impl Disk {
-    /// `None` without a C compiler.
-    fn compile() -> Result<Option<Self>> {
-        let dir = tempfile::tempdir()?;
-        let compiler = Command::new("cc")
-            .args(["-shared", "-fPIC", "-x", "c", "-", "-ldl", "-o"])
-            .arg(dir.path().join("shim.so"))
-            .stdin(Stdio::piped())
-            .spawn();
-        let Ok(mut compiler) = compiler else {
-            return Ok(None);
-        };
-        compiler
-            .stdin
-            .take()
-            .context("no pipe")?
-            .write_all(SHIM.as_bytes())?;
-        ensure!(compiler.wait()?.success(), "the shim does not compile");
-        Ok(Some(Self(dir)))
-    }
-
-    fn file(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
-    }
-
-    fn env(&self) -> Vec<(String, String)> {
-        let file = |name: &str| self.file(name).display().to_string();
-        [
-            ("LD_PRELOAD", file("shim.so")),
-            ("SYNC_SLOW", file("slow")),
-            ("SYNC_STILL", file("still")),
-            ("SYNC_FAILS", file("fails")),
-        ]
-        .map(|(name, value)| (name.to_owned(), value))
-        .into()
-    }
-
-    fn set(&self, name: &str, on: bool) -> Result<()> {
-        if on {
-            fs::write(self.file(name), "")?;
-        } else {
-            fs::remove_file(self.file(name))?;
-        }
-        Ok(())
-    }
-}
-
-fn with_disk(test: impl FnOnce(&Disk, &mut Cluster) -> Result<()>) -> Result<()> {
+fn with_disk(test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("these tests are about Lictor's servers");
     }
-    let Some(disk) = Disk::compile()? else {
+    let Some(disk) = Shim::compile(DISK)? else {
         return skip("there is no C compiler for a disk that fails");
     };
     special(|options| options.env = disk.env(), |cluster| test(&disk, cluster))

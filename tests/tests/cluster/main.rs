@@ -24,6 +24,7 @@ mod readme;
 mod recovery;
 mod serving;
 mod sessions;
+mod shim;
 mod upgrade;
 mod upkeep;
 mod walk;

@@ -1,0 +1,75 @@
+//! Some lines of C that a server loads ahead of the C library, to give it a machine that misbehaves.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use tempfile::TempDir;
+
+/// `is_on` answers what [`Shim::set`] was told.
+const PRELUDE: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <unistd.h>
+
+static int is_on(const char *name) {
+    char path[4096];
+    int before = errno;
+    snprintf(path, sizeof path, "%s/%s", getenv("SHIM_FILES"), name);
+    int found = access(path, F_OK) == 0;
+    errno = before;
+    return found;
+}
+"#;
+
+/// The compiled library, beside the files that switch it.
+pub(crate) struct Shim(TempDir);
+
+impl Shim {
+    /// `None` without a C compiler.
+    pub(crate) fn compile(source: &str) -> Result<Option<Self>> {
+        let dir = tempfile::tempdir()?;
+        let compiler = Command::new("cc")
+            .args(["-shared", "-fPIC", "-x", "c", "-", "-ldl", "-o"])
+            .arg(dir.path().join("shim.so"))
+            .stdin(Stdio::piped())
+            .spawn();
+        let Ok(mut compiler) = compiler else {
+            return Ok(None);
+        };
+        compiler
+            .stdin
+            .take()
+            .context("no pipe")?
+            .write_all([PRELUDE, source].concat().as_bytes())?;
+        ensure!(compiler.wait()?.success(), "the shim does not compile");
+        Ok(Some(Self(dir)))
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    pub(crate) fn env(&self) -> Vec<(String, String)> {
+        [
+            ("LD_PRELOAD", self.file("shim.so")),
+            ("SHIM_FILES", self.file("")),
+        ]
+        .map(|(name, path)| (name.to_owned(), path.display().to_string()))
+        .into()
+    }
+
+    pub(crate) fn set(&self, name: &str, on: bool) -> Result<()> {
+        if on {
+            fs::write(self.file(name), "")?;
+        } else {
+            fs::remove_file(self.file(name))?;
+        }
+        Ok(())
+    }
+}
