@@ -25,6 +25,7 @@ mod recovery;
 mod serving;
 mod sessions;
 mod shim;
+mod stalls;
 mod upgrade;
 mod upkeep;
 mod walk;
