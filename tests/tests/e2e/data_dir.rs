@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use lictor_tests::{Options, Server, until};
 
 /// The files below `dir` with their bytes, without those that hold no data.
-fn files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+pub(crate) fn files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
@@ -44,7 +44,7 @@ fn refused(data_dir: &Path) -> Result<String> {
 }
 
 /// A directory with some data in it that no process uses.
-fn filled() -> Result<tempfile::TempDir> {
+pub(crate) fn filled() -> Result<tempfile::TempDir> {
     let dir = tempfile::tempdir()?;
     let options = Options {
         data_dir: Some(dir.path().join("data")),
@@ -207,6 +207,45 @@ fn a_directory_of_another_version_is_refused_and_left_alone() -> Result<()> {
         1000,
         "with its own version it opens again"
     );
+    Ok(())
+}
+
+/// Gives the state one more table, as a later release may: by a record at the end of RocksDB's manifest.
+fn add_table(state: &Path) -> Result<()> {
+    // A whole record (1), with the tags for the order of keys (1), the log (2), the table's number (200) and name (201).
+    let record = b"\x01\x01\x1aleveldb.BytewiseComparator\x02\x00\xc8\x01\x63\xc9\x01\x08tomorrow";
+    let masked_sum = crc32c::crc32c(record).rotate_right(15).wrapping_add(0xa282_ead8);
+    let manifest = state.join(fs::read_to_string(state.join("CURRENT"))?.trim_end());
+    let mut bytes = fs::read(&manifest)?;
+    bytes.extend(masked_sum.to_le_bytes());
+    bytes.extend(u16::try_from(record.len() - 1)?.to_le_bytes());
+    bytes.extend(record);
+    Ok(fs::write(manifest, bytes)?)
+}
+
+#[test]
+fn an_older_release_on_a_newer_directory_names_the_release_to_use_and_touches_nothing() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return crate::skip("Consul's directories have no version");
+    }
+    let dir = filled()?;
+    let data = dir.path().join("data");
+    add_table(&data.join("state"))?;
+    fs::write(data.join("RELEASE"), "99.1.0\n")?;
+    let before = files(&data)?;
+
+    let said = refused(&data)?;
+
+    let ours = env!("CARGO_PKG_VERSION");
+    let advice =
+        format!("written by release 99.1.0; this is release {ours}: use that release or a newer one");
+    ensure!(said.contains(&advice) && !said.contains("damaged"), "{said}");
+    // Beside those of the log, which begin with time and level.
+    ensure!(
+        said.lines().filter(|line| !line.contains("Z [")).count() == 1,
+        "{said}"
+    );
+    ensure!(files(&data)? == before, "files were changed");
     Ok(())
 }
 
