@@ -10,6 +10,9 @@ use anyhow::{Context, Result, ensure};
 use lictor_tests::{Server, Store, binary, free_port, until};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::data_dir::files;
+use crate::disk_full::{SmallDisk, fill};
+
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// `lictor snapshot` with these arguments, about this server.
@@ -379,6 +382,31 @@ fn an_agent_whose_first_archive_fails_ends_at_once() -> Result<()> {
 
     let said = String::from_utf8(ran.stderr)?;
     assert_eq!((ran.status.code(), said.lines().count()), (Some(1), 1), "{said}");
+    Ok(())
+}
+
+#[test]
+fn a_full_backup_folder_is_told_in_one_line_and_keeps_what_it_has() -> Result<()> {
+    let Some(disk) = SmallDisk::mount(1 << 20)? else {
+        return crate::skip("a small disk can only be mounted by root");
+    };
+    let (server, folder) = (Server::start()?, disk.path("backups"));
+    fs::create_dir(&folder)?;
+    let place = folder.display().to_string();
+    let mut save = snapshot(
+        &server,
+        &["agent", "-interval=0", "-retain=1", "-local-path", &place],
+    )?;
+    run(&mut save)?.map_err(anyhow::Error::msg)?;
+    write(&server, "blue")?;
+    fill(&disk.path("ballast"), 0)?;
+    let before = files(&folder)?;
+
+    let said = run(&mut save)?.expect_err("no room");
+
+    assert!(said.contains(&place) && said.contains("no space left"), "{said}");
+    assert_eq!(said.lines().count(), 1, "{said}");
+    assert_eq!(files(&folder)?, before);
     Ok(())
 }
 

@@ -30,6 +30,7 @@ mod moving;
 mod observability;
 mod origins;
 mod prepared;
+mod recover;
 mod reload;
 mod revoked;
 mod rights;
