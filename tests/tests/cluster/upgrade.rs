@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Load, until};
+use lictor_tests::{Cluster, Load, Options, Server, run, until};
 use rustix::process::Signal;
 
 use crate::upkeep::{await_healthy, await_words};
@@ -92,4 +92,49 @@ fn who_wrote_a_key_is_noted_once_all_servers_can_read_it() -> Result<()> {
         ensure!(is_noted(cluster, "after")?);
         Ok(())
     })
+}
+
+/// Saves a server that was given this row, and restores that where a server runs the previous release.
+fn restore_is_refused(hcl: &str, target: &str, row: &str) -> Result<()> {
+    let previous = std::env::var_os("LICTOR_PREVIOUS").map(PathBuf::from);
+    let Some(previous) = previous.filter(|program| program.exists()) else {
+        return skip("scripts/previous-release has not built the previous release");
+    };
+    let newer = Server::with(Options {
+        hcl: hcl.to_owned(),
+        token: "root".to_owned(),
+        ..Options::default()
+    })?;
+    until("the row to be taken", LONG, || {
+        Ok((newer.put(target, row)?.status == 200).then_some(()))
+    })?;
+    let archive = newer.temp_dir().join("archive").display().to_string();
+    std::fs::write(&archive, newer.get("/v1/snapshot?token=root")?.body)?;
+    // The first votes alone, and so leads.
+    crate::stalls::voter_and_learner()?.trial(|cluster| {
+        for number in [0, 1] {
+            cluster.launch_with(number, |options| options.program = Some(previous.clone()))?;
+        }
+        cluster.await_ready()?;
+        replace(cluster, 0, None)?;
+        ensure!(cluster.server(0).put("/v1/kv/k", "v")?.is_true());
+        let http = format!("-http-addr={}", cluster.server(0).http());
+
+        let ran = run(&["snapshot", "restore", &http, &archive])?;
+
+        let said = String::from_utf8(ran.stderr)?;
+        ensure!(ran.status.code() == Some(1), "{}: {said}", ran.status);
+        ensure!(
+            said.contains("cluster level") && said.lines().count() == 1,
+            "{said}"
+        );
+        ensure!(cluster.same(&[0, 1])?.contains_key("k"));
+        Ok(())
+    })
+}
+
+#[test]
+fn a_restore_of_policies_is_refused_while_a_server_cannot_read_them() -> Result<()> {
+    let hcl = r#"acl { enabled = true tokens { initial_management = "root" } }"#;
+    restore_is_refused(hcl, "/v1/acl/policy?token=root", r#"{"Name": "p"}"#)
 }
