@@ -31,11 +31,18 @@ impl Contents {
     /// has of access control and prepared queries.
     pub fn level(&self) -> u32 {
         let has_queries = || self.state.prepared_queries().next().is_some();
-        let has_authors = || self.state.kv_list(b"").any(|row| row.author().is_some());
+        let has_authors = || {
+            self.state.kv_list(b"").any(|row| row.author().is_some())
+                || self.state.lock_waits().any(|row| row.author.is_some())
+        };
         if self.state.has_acl() || self.is_consuls && has_queries() || has_authors() {
             2
         } else {
-            0
+            self.state
+                .services()
+                .map(|service| service.level())
+                .max()
+                .unwrap_or(0)
         }
     }
 }

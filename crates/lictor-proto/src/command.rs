@@ -88,13 +88,13 @@ impl Command {
     fn level_of_kind(&self) -> u32 {
         match self {
             Self::AclSet(_) | Self::AclDelete(_) | Self::AclBootstrap(_) | Self::Adopt(_) => ACCESS_LEVEL,
-            Self::Register(register) => register.service.as_ref().map_or(0, level_of),
+            Self::Register(register) => register.service.as_ref().map_or(0, ServiceRow::level),
             Self::Txn(txn) => {
                 let services = txn.ops.iter().filter_map(|op| match &op.op {
                     Some(txn_op::Op::Service(ServiceTxnOp { service, .. })) => service.as_ref(),
                     _ => None,
                 });
-                services.map(level_of).max().unwrap_or(0)
+                services.map(ServiceRow::level).max().unwrap_or(0)
             }
             _ => 0,
         }
@@ -185,17 +185,14 @@ impl Command {
     }
 }
 
-/// The cluster level of a service.
-fn level_of(service: &ServiceRow) -> u32 {
-    if service.ai_json.is_empty() {
-        has_port_below_0(service).into()
-    } else {
-        2
+impl ServiceRow {
+    /// The cluster level from which on all members can read this service.
+    pub fn level(&self) -> u32 {
+        if !self.ai_json.is_empty() {
+            return 2;
+        }
+        (self.port < 0 || self.tagged_addresses.values().any(|address| address.port < 0)).into()
     }
-}
-
-fn has_port_below_0(service: &ServiceRow) -> bool {
-    service.port < 0 || service.tagged_addresses.values().any(|address| address.port < 0)
 }
 
 #[cfg(test)]

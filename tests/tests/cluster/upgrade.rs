@@ -138,3 +138,9 @@ fn a_restore_of_policies_is_refused_while_a_server_cannot_read_them() -> Result<
     let hcl = r#"acl { enabled = true tokens { initial_management = "root" } }"#;
     restore_is_refused(hcl, "/v1/acl/policy?token=root", r#"{"Name": "p"}"#)
 }
+
+#[test]
+fn a_restore_of_newer_fields_is_refused_while_a_server_cannot_read_them() -> Result<()> {
+    let port = r#"{"Node": "n", "Address": "a", "Service": {"Service": "s", "Port": -1}}"#;
+    restore_is_refused("", "/v1/catalog/register", port)
+}
