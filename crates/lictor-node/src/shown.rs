@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 /// Index and term, 8 bytes each.
 const BYTES: usize = 16;
 /// Room for 255 members.
-const REST_MAX_BYTES: u64 = 4096;
+const FILE_MAX_BYTES: u64 = 8192;
 
 /// The file, and what it said at the start.
 #[derive(Debug, Default)]
@@ -53,8 +53,6 @@ impl Shown {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => state,
             Err(error) => return Err(error),
         };
-        let mut rest = Vec::new();
-        (&file).take(REST_MAX_BYTES).read_to_end(&mut rest)?;
         let before = said.max(state.filter(|_| said.is_some()));
         let position = before.unwrap_or(LogPosition::ZERO);
         write(&file, position)?;
@@ -62,8 +60,18 @@ impl Shown {
             file: Some(file),
             before,
             said: Mutex::new(position),
-            acknowledged: Mutex::new((read_acknowledged(&rest).unwrap_or_default(), false)),
+            acknowledged: Mutex::new((Self::acknowledged_in(path), false)),
         })
+    }
+
+    /// What the file of a stopped server says that the members have acknowledged; nothing if it cannot be read. That server is
+    /// among them only if it knows that it is an old copy.
+    pub fn acknowledged_in(path: &Path) -> Acknowledged {
+        let mut bytes = Vec::new();
+        let read = File::open(path).and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes));
+        read.ok()
+            .and_then(|_| read_acknowledged(bytes.get(BYTES..)?))
+            .unwrap_or_default()
     }
 
     /// What the next life of a server without a file would find: that of a simulation.

@@ -11,10 +11,12 @@
 use std::io;
 
 use bytes::Bytes;
-use lictor_node::{CheckpointError, Roster, VowStore as _};
+use lictor_node::{CheckpointError, Roster, Shown, VowStore as _};
 use lictor_proto::v1::{Deregister, ServerRow, Vow};
 use lictor_proto::{Command, LogIndex, RaftId, ReadyNo};
-use lictor_raft::{EntryKind, LogEntry, LogError, LogPosition, LogStore as _, LogTask, LogWriter as _};
+use lictor_raft::{
+    Acknowledged, EntryKind, LogEntry, LogError, LogPosition, LogStore as _, LogTask, LogWriter as _,
+};
 
 use crate::log::{LogOptions, RocksLog};
 use crate::{DataDir, StoreError};
@@ -25,7 +27,12 @@ use crate::{DataDir, StoreError};
 pub enum RecoverError {
     /// The directory or the state in it cannot be used.
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Store(StoreError),
+    /// What is there is not what was written.
+    #[error(
+        "it is damaged ({0}); nothing was changed. Keep it, and go on from another server or from a snapshot"
+    )]
+    Damaged(String),
     /// The log cannot be used.
     #[error(transparent)]
     Log(#[from] LogError),
@@ -38,6 +45,16 @@ pub enum RecoverError {
     /// There is nothing to go on from.
     #[error("it holds no state of a cluster of which it is a member")]
     Empty,
+}
+
+impl From<StoreError> for RecoverError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            // A server is told to start empty, since others have its data. This may be the last that has them.
+            StoreError::Damaged { what, .. } => Self::Damaged(what),
+            error => Self::Store(error),
+        }
+    }
 }
 
 /// What the data directory of a stopped server holds.
@@ -56,6 +73,8 @@ pub struct Survivor<'a> {
     pub last: LogPosition,
     /// Up to here its log is in the durable state.
     pub applied: LogIndex,
+    /// What it knows the members to have had.
+    acknowledged: Acknowledged,
 }
 
 impl<'a> Survivor<'a> {
@@ -95,6 +114,7 @@ impl<'a> Survivor<'a> {
             // A state that was installed whole may be ahead.
             last: if last.index < applied.index { applied } else { last },
             applied: applied.index,
+            acknowledged: Shown::acknowledged_in(&dir.shown()),
         })
     }
 
@@ -144,6 +164,15 @@ impl<'a> Survivor<'a> {
             must_sync: true,
             messages: Vec::new(),
         }
+    }
+
+    /// Whether it knows, or one of `all` does, that it has had entries which it lacks.
+    pub fn is_old_copy(&self, all: &[Self]) -> bool {
+        let me = RaftId(self.server.raft_id);
+        self.acknowledged.contains_key(&me)
+            || all
+                .iter()
+                .any(|other| other.acknowledged.get(&me) > Some(&self.last.index))
     }
 
     /// All other members.

@@ -1,5 +1,6 @@
 //! `lictor recover`, and Consul's `peers.json`: a cluster goes on from one server that is left of it.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt as _;
@@ -18,6 +19,16 @@ use uuid::Uuid;
 pub(crate) fn run(order: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()> {
     if let Some(first) = order.data_dirs.first() {
         become_owner(first).with_context(|| format!("cannot go on as the owner of {}", first.display()))?;
+    }
+    let mut named = BTreeSet::new();
+    for path in order
+        .data_dirs
+        .iter()
+        .filter_map(|path| fs::canonicalize(path).ok())
+    {
+        if let Some(path) = named.replace(path) {
+            bail!("{} is named twice: name each data directory once", path.display());
+        }
     }
     let dirs = order.data_dirs.iter().map(|path| DataDir::open_used(path));
     let dirs: Vec<_> = dirs.collect::<Result<_, _>>()?;
@@ -63,7 +74,15 @@ fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result
     {
         bail!("these servers are of different clusters: name those of one; nothing was changed");
     }
-    let left: Vec<_> = found
+    let (old, sound): (Vec<_>, Vec<_>) = found.iter().partition(|survivor| survivor.is_old_copy(&found));
+    for survivor in old {
+        writeln!(
+            out,
+            "That of {} is an old copy: it lacks entries that the server once had.",
+            survivor.server.name
+        )?;
+    }
+    let left: Vec<_> = sound
         .iter()
         .map(|survivor| RaftId(survivor.server.raft_id))
         .collect();
@@ -73,7 +92,8 @@ fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result
         most.server.name
     )?;
     let lost = most
-        .others()
+        .roster
+        .servers()
         .filter(|server| !left.contains(&RaftId(server.raft_id)));
     if most.may_have_lost(&left) {
         writeln!(

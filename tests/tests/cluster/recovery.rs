@@ -1,10 +1,10 @@
 //! Servers that come back from the dead, and a cluster that lost most of them.
 
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lictor_tests::{Cluster, Load, run, until, wipe};
-use rustix::process::Signal;
 
 use crate::upkeep::{await_release, await_voters, await_words, grown, hold_by_health, voters};
 use crate::{LONG, settle, trial};
@@ -144,45 +144,110 @@ fn a_server_goes_on_alone_if_peers_json_says_so() -> Result<()> {
     })
 }
 
-/// A virtual machine that was restored, for instance.
+fn write(cluster: &Cluster, through: usize, name: &str) -> Result<()> {
+    (0..50).try_for_each(|number| {
+        let target = format!("/v1/kv/{name}/{number}");
+        until("a write", LONG, || {
+            Ok(cluster.server(through).put(&target, "v")?.is_true().then_some(()))
+        })
+    })
+}
+
+/// Copies the data directory of a server, and has the cluster go on until all know that it has got more since.
+fn back_up(cluster: &mut Cluster, number: usize) -> Result<()> {
+    cluster.server_mut(number).kill()?;
+    let dir = cluster.server(number).data_dir();
+    ensure!(
+        Command::new("cp")
+            .arg("-a")
+            .args([dir, &dir.with_file_name("copy")])
+            .status()?
+            .success()
+    );
+    cluster.server_mut(number).relaunch()?;
+    cluster.await_ready()?;
+    write(cluster, number, "later")?;
+    // Word of it goes round with the heartbeats, and nothing shows when it has.
+    for _ in 0..10 {
+        std::thread::sleep(Duration::from_millis(100));
+        until("a write", LONG, || {
+            Ok(cluster
+                .server(number)
+                .put("/v1/kv/k", "v")?
+                .is_true()
+                .then_some(()))
+        })?;
+        cluster.same(&[0, 1, 2])?;
+    }
+    Ok(())
+}
+
+/// Ends a server, and puts that copy in the place of its data directory: a virtual machine that is restored, for instance.
+fn put_back(cluster: &mut Cluster, number: usize) -> Result<()> {
+    cluster.server_mut(number).kill()?;
+    wipe(cluster.server(number))?;
+    let dir = cluster.server(number).data_dir();
+    Ok(std::fs::rename(dir.with_file_name("copy"), dir)?)
+}
+
 #[test]
 fn a_server_with_an_old_copy_of_its_data_votes_again_once_it_has_caught_up() -> Result<()> {
     trial(3, |cluster| {
-        let leader = cluster.leader(&[0, 1, 2])?;
-        let restored = cluster.others(leader)[0];
-        let dir = cluster.server(restored).data_dir().to_owned();
-        let copy = dir.with_file_name("copy");
-        cluster.server(restored).signal(Signal::TERM)?;
-        cluster.server_mut(restored).await_exit()?;
-        ensure!(
-            Command::new("cp")
-                .arg("-a")
-                .args([&dir, &copy])
-                .status()?
-                .success()
-        );
-        cluster.server_mut(restored).relaunch()?;
-        cluster.await_ready()?;
-        for number in 0..100 {
-            ensure!(
-                cluster
-                    .server(leader)
-                    .put(&format!("/v1/kv/{number}"), "v")?
-                    .is_true()
-            );
+        // Under the leader that it has answered, and under a later one.
+        for (restored, restarted) in [
+            (cluster.others(cluster.leader(&[0, 1, 2])?)[0], false),
+            (cluster.leader(&[0, 1, 2])?, true),
+        ] {
+            back_up(cluster, restored)?;
+            put_back(cluster, restored)?;
+            let others = cluster.others(restored);
+            for &number in others.iter().filter(|_| restarted) {
+                cluster.server_mut(number).kill()?;
+                cluster.server_mut(number).relaunch()?;
+            }
+            let leader = cluster.leader(&others)?;
+
+            cluster.server_mut(restored).relaunch()?;
+
+            await_words(cluster, restored, "server's data directory is an old copy")?;
+            until("the server to be without a vote", LONG, || {
+                Ok((!voters(cluster, leader)?.contains(&restored)).then_some(()))
+            })?;
+            await_voters(cluster, &[0, 1, 2])?;
+            cluster.same(&[0, 1, 2])?;
         }
-        cluster.same(&[0, 1, 2])?;
-        cluster.server_mut(restored).kill()?;
-        std::fs::remove_dir_all(&dir)?;
-        std::fs::rename(&copy, &dir)?;
+        Ok(())
+    })
+}
 
-        cluster.server_mut(restored).relaunch()?;
+#[test]
+fn a_restored_server_and_one_that_was_away_wait_for_the_server_that_has_all_writes() -> Result<()> {
+    trial(3, |cluster| {
+        let [whole, away, restored] = [0, 1, 2];
+        back_up(cluster, restored)?;
+        cluster.server_mut(away).kill()?;
+        write(cluster, whole, "last")?;
+        cluster.server_mut(whole).kill()?;
+        put_back(cluster, restored)?;
+        let [one, other] =
+            [away, restored].map(|number| cluster.server(number).data_dir().display().to_string());
+        let (_, said) = recover(&["-dry-run", &one, &other])?;
 
-        await_words(cluster, restored, "data directory is an old copy")?;
-        until("the server to be without a vote", LONG, || {
-            Ok((!voters(cluster, leader)?.contains(&restored)).then_some(()))
+        for number in [away, restored] {
+            cluster.server_mut(number).relaunch()?;
+        }
+
+        let read = until("an answer", LONG, || {
+            cluster.server(away).get("/v1/kv/last/49").map(Some)
         })?;
-        await_voters(cluster, &[0, 1, 2])?;
-        cluster.same(&[0, 1, 2]).map(|_| ())
+        ensure!(read.status == 500, "{} {}", read.status, read.text());
+        await_words(cluster, restored, "data directory is an old copy")?;
+        ensure!(
+            said.contains("server-2 is an old copy") && said.contains("are missing if only"),
+            "{said}"
+        );
+        cluster.server_mut(whole).relaunch()?;
+        ensure!(cluster.same(&[0, 1, 2])?.contains_key("last/49"));
+        await_voters(cluster, &[0, 1, 2])
     })
 }

@@ -23,6 +23,7 @@ fn refused(dirs: &[&Path], words: &str) -> Result<()> {
     let said = String::from_utf8(ran.stderr)?;
     ensure!(ran.status.code() == Some(1), "{}: {said}", ran.status);
     ensure!(said.contains(words) && said.lines().count() == 1, "{said}");
+    ensure!(!said.contains("start empty"), "{said}");
     ensure!(held()? == before, "files were changed: {said}");
     Ok(())
 }
@@ -55,7 +56,7 @@ fn a_recovery_from_a_directory_that_is_named_twice_is_refused() -> Result<()> {
     let dir = filled()?;
     let data = dir.path().join("data");
 
-    refused(&[&data, &data], &data.to_string_lossy())
+    refused(&[&data, &data.join(".")], "named twice")
 }
 
 #[test]
