@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_proto::limits::LOCK_WAIT_TTL;
+use lictor_proto::limits::{LOCK_WAIT_TTL, QUEUE_WAIT_TTL};
 use lictor_proto::v1::{KvLock, KvLockEnter, QueueDrop, QueueEnter};
 use lictor_proto::{Command, ConsulIndex, LogIndex, SessionId};
 use lictor_state::{ApplyError, Area, Explained, Outcome, QueueAnswer, State};
@@ -25,7 +25,7 @@ use crate::node::{LEADER_WAIT, RETRY_PAUSE, Shared};
 use crate::pending::Telling;
 use crate::pipeline::now;
 use crate::queues::is_place;
-use crate::{Node, ProposeError, TooManyWaiters, Topic, Waiter};
+use crate::{Consistency, Node, ProposeError, TooManyWaiters, Topic, Waiter};
 
 /// How long somebody who gives up a fair lock waits until that is done.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
@@ -141,6 +141,10 @@ impl Node {
             let empty = Command::QueueDrop(QueueDrop::default());
             self.propose_at(leader, &empty, Telling::Whether, deadline)
                 .await?;
+            // A server that lags may not show that command yet.
+            while self.read(Consistency::Default).await.is_err() && now() < deadline + QUEUE_WAIT_TTL {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
             let place = self.view().place_of(&attempt.name, &attempt.request);
             Ok(Outcome::Queue(place.map_or(QueueAnswer::NoEntry, |index| {
                 QueueAnswer::Waits { index }
