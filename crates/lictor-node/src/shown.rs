@@ -5,8 +5,8 @@
 //! Clients take both for deletes. Hence a server says up to where it shows before it does, in a file that needs no sync: it
 //! outlives the process, and after a power cut it is merely older.
 //!
-//! Behind that the file says what the members have acknowledged, by which an old copy of a data directory is found out: a
-//! CRC-32C of the rest, the number of members in a byte, then the id and an index of each, 8 bytes each.
+//! Behind that the file says what the members have acknowledged, by which an old copy of a data directory is found out:
+//! [`Acknowledged::encode`], after its CRC-32C and its length in 2 bytes.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 /// Index and term, 8 bytes each.
 const BYTES: usize = 16;
-/// Room for 255 members.
+/// Room for over 300 members.
 const FILE_MAX_BYTES: u64 = 8192;
 
 /// The file, and what it said at the start.
@@ -64,8 +64,7 @@ impl Shown {
         })
     }
 
-    /// What the file of a stopped server says that the members have acknowledged; nothing if it cannot be read. That server is
-    /// among them only if it knows that it is an old copy.
+    /// What the file of a stopped server says that the members have acknowledged; nothing if it cannot be read.
     pub fn acknowledged_in(path: &Path) -> Acknowledged {
         let mut bytes = Vec::new();
         let read = File::open(path).and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes));
@@ -91,12 +90,14 @@ impl Shown {
         self.acknowledged.lock().0.clone()
     }
 
-    /// Takes note of it. Never waits for the disk.
-    pub(crate) fn note_acknowledged(&self, acknowledged: &Acknowledged) {
+    /// Takes note of it, and never waits for the disk. Answers whether `me` has just learnt that it is an old copy.
+    pub(crate) fn note_acknowledged(&self, acknowledged: &Acknowledged, me: RaftId) -> bool {
         let mut known = self.acknowledged.lock();
+        let has_learnt = acknowledged.names(me) && !known.0.names(me);
         if known.0 != *acknowledged {
             *known = (acknowledged.clone(), true);
         }
+        has_learnt
     }
 
     /// Writes it to the file, if it has changed.
@@ -130,30 +131,21 @@ impl Shown {
 
 fn read_acknowledged(bytes: &[u8]) -> Option<Acknowledged> {
     let (sum, rest) = bytes.split_first_chunk()?;
-    let rest = rest.get(..=16 * usize::from(*rest.first()?))?;
-    let pairs = rest[1..]
-        .as_chunks()
-        .0
-        .as_chunks()
-        .0
-        .iter()
-        .map(|pair| pair.map(u64::from_be_bytes));
-    (*sum == crc32c::crc32c(rest).to_be_bytes())
-        .then(|| pairs.map(|[id, index]| (RaftId(id), LogIndex(index))).collect())
+    let (len, rest) = rest.split_first_chunk()?;
+    let rest = rest.get(..u16::from_be_bytes(*len).into())?;
+    (*sum == crc32c::crc32c(rest).to_be_bytes()).then(|| Acknowledged::decode(rest))
 }
 
 fn write_acknowledged(file: &File, acknowledged: &Acknowledged) -> io::Result<()> {
-    let mut rest = vec![u8::try_from(acknowledged.len()).map_err(io::Error::other)?];
-    rest.extend(
-        acknowledged
-            .iter()
-            .flat_map(|(id, index)| [id.0, index.0])
-            .flat_map(u64::to_be_bytes),
-    );
-    file.write_all_at(
-        &[&crc32c::crc32c(&rest).to_be_bytes()[..], &rest].concat(),
-        BYTES as u64,
-    )
+    let rest = acknowledged.encode();
+    let len = u16::try_from(rest.len()).map_err(io::Error::other)?;
+    let bytes = [
+        &crc32c::crc32c(&rest).to_be_bytes()[..],
+        &len.to_be_bytes(),
+        &rest,
+    ]
+    .concat();
+    file.write_all_at(&bytes, BYTES as u64)
 }
 
 fn write(file: &File, position: LogPosition) -> io::Result<()> {
@@ -189,16 +181,16 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let open = || Shown::open(file.path(), None).unwrap();
         for members in [3, 2] {
-            let acknowledged = (1..=members).map(|id| (RaftId(id), LogIndex(70 + id))).collect();
+            let acknowledged = Acknowledged::decode(&Vec::from_iter(0..24 * members));
             let shown = open();
-            shown.note_acknowledged(&acknowledged);
+            shown.note_acknowledged(&acknowledged, RaftId(1));
             shown.keep_acknowledged();
             shown.note(at(9));
 
             assert_eq!(open().acknowledged(), acknowledged);
         }
         file.as_file().write_all_at(&[1], 30).unwrap();
-        assert_eq!(open().acknowledged(), Acknowledged::new());
+        assert_eq!(open().acknowledged(), Acknowledged::default());
     }
 
     #[test]

@@ -79,7 +79,7 @@ impl Config {
             id,
             incarnation,
             was_applied: LogPosition::ZERO,
-            acknowledged: Acknowledged::new(),
+            acknowledged: Acknowledged::default(),
             tick_ms: TICK_MS,
             heartbeat_ticks: 3,
             election_ticks: 15..30,

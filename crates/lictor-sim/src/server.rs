@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use lictor_node::{Autopilot, Begin, Identity, Node, Options, Played, Roster, Shown};
 use lictor_proto::v1::{NodeRow, Register, ServerRow, ServiceRow};
 use lictor_proto::{Command, LEVEL_MAX, LogIndex, RaftId};
-use lictor_raft::{Config, EntryKind, LogEntry, MemLog, SimDisk, SplitMix, Status};
+use lictor_raft::{Config, EntryKind, LogEntry, LogPosition, MemLog, SimDisk, SplitMix, Status};
 use lictor_state::State;
 
 use crate::check::{Breach, Checked, Locks, Model, Queues, Raft, ensure};
@@ -192,7 +192,7 @@ pub(crate) struct Server {
 
 struct Backup {
     /// Its log ends here or before.
-    last: LogIndex,
+    last: LogPosition,
     disk: SimDisk,
     copy: Copy,
     entries: BTreeMap<LogIndex, LogEntry>,
@@ -472,15 +472,16 @@ impl Server {
     }
 
     /// Takes an image of the machine, if it has none. Answers the last entry in the image.
-    pub(crate) fn back_up(&mut self) -> Option<LogIndex> {
+    pub(crate) fn back_up(&mut self) -> Option<LogPosition> {
         if let (None, Some(status)) = (&self.backup, self.status()) {
             self.backup = Some(Backup {
                 disk: self.disk.image(),
                 copy: self.copy.image(),
                 entries: self.entries.clone(),
-                last: status
-                    .last
-                    .max(self.entries.keys().next_back().copied().unwrap_or_default()),
+                last: LogPosition {
+                    index: status.last,
+                    term: status.term,
+                },
             });
         }
         self.backup.as_ref().map(|backup| backup.last)
@@ -500,8 +501,8 @@ impl Server {
     }
 
     /// Whether its disk says that a member has acknowledged more than this.
-    pub(crate) fn knows_of_more(&self, member: u64, than: LogIndex) -> bool {
-        self.shown.acknowledged().get(&RaftId(member)) > Some(&than)
+    pub(crate) fn knows_of_more(&self, member: u64, than: LogPosition) -> bool {
+        self.shown.acknowledged().is_beyond(RaftId(member), than)
     }
 
     /// Where consensus stands here, while the process runs.

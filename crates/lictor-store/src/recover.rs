@@ -169,10 +169,10 @@ impl<'a> Survivor<'a> {
     /// Whether it knows, or one of `all` does, that it has had entries which it lacks.
     pub fn is_old_copy(&self, all: &[Self]) -> bool {
         let me = RaftId(self.server.raft_id);
-        self.acknowledged.contains_key(&me)
+        self.acknowledged.names(me)
             || all
                 .iter()
-                .any(|other| other.acknowledged.get(&me) > Some(&self.last.index))
+                .any(|other| other.acknowledged.is_beyond(me, self.last))
     }
 
     /// All other members.

@@ -251,14 +251,14 @@ fn due(
             why: "it has another address, name or release",
         });
     }
-    let is_heard = |id: &&RaftId| {
+    let keeps_up = |id: &&RaftId| {
         let peer = survey.peers.iter().find(|peer| peer.id == **id);
-        peer.is_none_or(|peer| is_alive(node, peer, survey))
+        peer.is_none_or(|peer| is_healthy(peer, survey, autopilot))
     };
     if let Some(old) = survey.peers.iter().find(|peer| peer.is_old_copy) {
         let others = voters.iter().filter(|voter| **voter != old.id);
-        // Without its vote the others have to do.
-        if others.clone().filter(is_heard).count() > others.count() / 2 {
+        // Without its vote the others have to do, and not one of them alone.
+        if others.clone().filter(keeps_up).count() > (others.count() / 2).max(1) {
             return Some(Change {
                 changes: vec![MemberChange::AddLearner(old.id)],
                 servers: Vec::new(),

@@ -42,6 +42,8 @@ pub(crate) enum CheckpointWork {
     Install(Box<Install>),
     /// An old state with many rows that are no more: to free them takes a while.
     Drop(Arc<State>),
+    /// There is news of what the members have acknowledged, which cannot wait for the next write.
+    Wake,
 }
 
 /// A state that takes the place of the whole copy.
@@ -157,6 +159,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
             match work {
                 CheckpointWork::Write(set) => self.gather(set),
                 CheckpointWork::Drop(old) => drop(old),
+                CheckpointWork::Wake => {}
                 CheckpointWork::Install(install) => {
                     // The rows gathered before are replaced with all others; members among them are not.
                     self.gathered.take_if(|(set, _)| set.members.is_none());

@@ -162,8 +162,11 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             self.core.handle(Input::Tick, self.clock.at(now), outputs);
             // Missed ticks are not made up for (rule R3): a stalled leader must not count them as silence.
             self.next_tick = now + self.tick;
-            if let Some(shown) = self.shared.shown.get() {
-                shown.note_acknowledged(self.core.acknowledged());
+            if let Some(shown) = self.shared.shown.get()
+                && shown.note_acknowledged(self.core.acknowledged(), self.shared.me)
+            {
+                // Refused where that thread has work, and is awake.
+                let _ = self.checkpoint.push_if_below(1, CheckpointWork::Wake);
             }
             self.expire_pinned(now);
             self.hand_over(now, outputs);

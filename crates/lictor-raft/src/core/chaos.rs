@@ -152,7 +152,7 @@ fn step(cluster: &mut Cluster, random: &mut SplitMix, history: &mut History, num
 #[test]
 fn members_agree_and_nothing_acknowledged_is_lost_under_any_fault() {
     let (mut acknowledged, mut replaced, mut reads, mut installs, mut leases) = (0, 0, 0, 0, 0);
-    for seed in 0..40 {
+    for seed in 0..60 {
         let mut random = SplitMix(seed);
         let mut history = History::default();
         let mut cluster = Cluster::with_settings(MEMBERS, config);

@@ -295,7 +295,7 @@ impl<R: LogReader> Core<R> {
         // Whoever may not campaign never gives its leader up by itself: a learner, also one that was removed before it
         // heard that it had become a voter.
         let is_lost = !self.is_leader()
-            && !raft.promotable()
+            && (!raft.promotable() || self.is_old_copy())
             && raft.election_elapsed > LOST_AFTER * self.config.election_ticks.end;
         (raft.leader_id != 0 && !is_lost).then_some(RaftId(raft.leader_id))
     }
@@ -316,7 +316,7 @@ impl<R: LogReader> Core<R> {
 
     fn tick(&mut self, out: &mut Vec<Output>) {
         self.ticks = self.ticks.saturating_add(1);
-        self.count_acknowledged();
+        self.tick_old_copies(out);
         if self.may_tick() {
             self.raw.tick();
         }
@@ -347,10 +347,8 @@ impl<R: LogReader> Core<R> {
         // Not elected while it cannot campaign, but old enough to vote for others.
         let raft = &mut self.raw.raft;
         let would_campaign = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        let min = self.config.election_ticks.start;
         if would_campaign && !self.may_campaign() {
-            let raft = &mut self.raw.raft;
-            raft.election_elapsed = raft.election_elapsed.max(min);
+            self.raw.raft.election_elapsed += 1;
             return false;
         }
         true
@@ -374,16 +372,11 @@ impl<R: LogReader> Core<R> {
             }
         };
         let kind = message.get_msg_type();
+        if !self.hear_of_old_copies(&mut message, out) {
+            return;
+        }
         let drop = match kind {
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                !self.hear_candidate(&mut message, out) || self.holds_votes()
-            }
-            // It stood for election before it knew.
-            MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse
-                if self.is_old_copy() =>
-            {
-                true
-            }
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.holds_votes(),
             // Its request left with the report that all before it is durable; if that report was overtaken,
             // raft-rs would find a new leader whose entries are not persisted, and panic.
             MessageType::MsgRequestVoteResponse => self.writing.iter().any(|task| task.first.is_some()),
@@ -403,15 +396,9 @@ impl<R: LogReader> Core<R> {
             MessageType::MsgSnapshot => self.told_of_snapshot(message, out),
             MessageType::MsgReadIndex if self.may_answer_alone(&message) => self.answer_alone(message, out),
             MessageType::MsgAppend => {
-                self.hear_leader(&mut message, out);
                 self.step(message);
                 self.use_heard_commit();
             }
-            MessageType::MsgHeartbeat => {
-                self.hear_leader(&mut message, out);
-                self.step(message);
-            }
-            MessageType::MsgAppendResponse if self.told_of_old_copy(&message) => {}
             _ => self.step(message),
         }
         self.notice_role(out);

@@ -2,10 +2,10 @@
 //! and the others count on it to have them.
 //!
 //! It cannot know that by itself, so all members keep track of what each has [`Acknowledged`]. The leader says it with its
-//! heartbeats, and a candidate with its request for votes.
+//! heartbeats, a candidate with its request for votes, and every voter again and again while nobody leads.
 //!
 //! ```text
-//! leader or candidate                          member
+//! another                                      member
 //! you have all up to 70                ──>     has 50: does not vote until a leader has sent it the rest
 //! counts on nothing that it has        <──     answer: refused, with 50
 //! ```
@@ -16,21 +16,70 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lictor_proto::{LogIndex, RaftId};
+use lictor_proto::{LogIndex, RaftId, Term};
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Core;
-use crate::{LogReader, Output, PeerMessage};
+use crate::{LogPosition, LogReader, Output, PeerMessage};
 
 /// The context of the member's answer.
 const OLD_COPY: &[u8] = b"old copy";
 
-/// For each member a committed entry that it had on its disk.
-pub type Acknowledged = BTreeMap<RaftId, LogIndex>;
+/// An entry. In this order, as in an election, a log that holds it ends with no lower one.
+type Entry = (Term, LogIndex);
 
-/// What a leader or a candidate says of the members. It lies where a message has room for a snapshot, so that releases which
-/// know nothing of it pass over it.
+/// For each member a committed entry that it had on its disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Acknowledged(BTreeMap<u64, Entry>);
+
+impl Acknowledged {
+    /// Id, term and index of each member, big-endian, 8 bytes each.
+    pub fn encode(&self) -> Vec<u8> {
+        let numbers = self
+            .0
+            .iter()
+            .flat_map(|(id, (term, index))| [*id, term.0, index.0]);
+        numbers.flat_map(u64::to_be_bytes).collect()
+    }
+
+    /// Reads what [`Self::encode`] wrote. Bytes at the end that are too few for a member are passed over.
+    pub fn decode(bytes: &[u8]) -> Self {
+        let members = bytes
+            .as_chunks()
+            .0
+            .as_chunks()
+            .0
+            .iter()
+            .map(|member| member.map(u64::from_be_bytes));
+        Self(
+            members
+                .map(|[id, term, index]| (id, (Term(term), LogIndex(index))))
+                .collect(),
+        )
+    }
+
+    /// Whether a member had an entry that a log lacks which ends with `last`.
+    pub fn is_beyond(&self, member: RaftId, last: LogPosition) -> bool {
+        self.of(member.0) > (last.term, last.index)
+    }
+
+    /// Whether a member is among them. Among its own it is only while it knows that it is an old copy.
+    pub fn names(&self, member: RaftId) -> bool {
+        self.0.contains_key(&member.0)
+    }
+
+    fn of(&self, member: u64) -> Entry {
+        self.0.get(&member).copied().unwrap_or_default()
+    }
+
+    fn note(&mut self, member: u64, entry: Entry) {
+        self.0.insert(member, entry.max(self.of(member)));
+    }
+}
+
+/// What one member says of all. It lies where a message has room for a snapshot, so that releases which know nothing of it
+/// pass over it.
 struct Hearsay {
     acknowledged: Acknowledged,
     /// Without old copies there is no quorum.
@@ -38,38 +87,32 @@ struct Hearsay {
 }
 
 impl Hearsay {
-    fn encode(&self) -> Vec<u8> {
-        let numbers = self.acknowledged.iter().flat_map(|(id, index)| [id.0, index.0]);
-        numbers
-            .flat_map(u64::to_be_bytes)
-            .chain([self.needs_old_copies.into()])
-            .collect()
+    fn put(&self, message: &mut Message) {
+        let mut bytes = self.acknowledged.encode();
+        bytes.push(self.needs_old_copies.into());
+        message.mut_snapshot().data = bytes;
     }
 
-    fn take(message: &mut Message) -> Self {
-        let bytes = message.take_snapshot().data;
-        let (numbers, rest) = bytes.as_chunks();
-        let pairs = numbers
-            .as_chunks()
-            .0
-            .iter()
-            .map(|pair| pair.map(u64::from_be_bytes));
-        Self {
-            acknowledged: pairs.map(|[id, index]| (RaftId(id), LogIndex(index))).collect(),
-            needs_old_copies: rest == [1],
-        }
+    fn take(message: &mut Message) -> Option<Self> {
+        let bytes = message.snapshot.take()?.data;
+        let (needs_old_copies, acknowledged) = bytes.split_last()?;
+        Some(Self {
+            acknowledged: Acknowledged::decode(acknowledged),
+            needs_old_copies: *needs_old_copies == 1,
+        })
     }
 }
 
 /// What is known of old copies.
 #[derive(Default)]
 pub(super) struct OldCopies {
-    /// Of the others; of this member while it is an old copy.
     acknowledged: Acknowledged,
     /// The last term whose leader was told that this member is one.
     told_in: u64,
     /// While this member leads or wants to: the voters who said that they are.
     others: BTreeSet<u64>,
+    /// While it leads: those who know of committed entries beyond its log.
+    ahead: BTreeSet<u64>,
 }
 
 impl OldCopies {
@@ -86,20 +129,12 @@ impl OldCopies {
 
     pub(super) fn forget_others(&mut self) {
         self.others.clear();
+        self.ahead.clear();
     }
 
     /// Those who do not vote any more are no danger.
     pub(super) fn keep(&mut self, votes: impl Fn(u64) -> bool) {
         self.others.retain(|&member| votes(member));
-    }
-
-    fn had(&self, member: u64) -> u64 {
-        self.acknowledged.get(&RaftId(member)).map_or(0, |index| index.0)
-    }
-
-    fn note(&mut self, member: u64, index: u64) {
-        self.acknowledged
-            .insert(RaftId(member), LogIndex(index.max(self.had(member))));
     }
 }
 
@@ -111,37 +146,81 @@ impl<R: LogReader> Core<R> {
 
     /// Whether this member may lack entries that it had.
     pub(super) fn is_old_copy(&self) -> bool {
-        self.old_copies.had(self.config.id.0) > 0
+        self.acknowledged().names(self.config.id)
     }
 
-    /// With each tick: a leader counts what the others have, and an old copy looks whether it is one still.
-    pub(super) fn count_acknowledged(&mut self) {
+    fn last_entry(&self) -> Entry {
+        let log = &self.raw.raft.raft_log;
+        (Term(log.last_term()), LogIndex(log.last_index()))
+    }
+
+    /// Of a leader: the last committed entry up to `index`, if that is one of its own term.
+    fn committed_up_to(&self, index: u64) -> Option<Entry> {
+        let index = LogIndex(index.min(self.raw.raft.raft_log.committed));
+        (self.role.is_leader && index >= self.role.no_op).then_some((self.role.term, index))
+    }
+
+    /// A leader counts what the others have, an old copy looks whether it is one still, and where nobody leads all are told.
+    pub(super) fn tick_old_copies(&mut self, out: &mut Vec<Output>) {
         let (raft, log) = (&self.raw.raft, &self.raw.raft.raft_log);
+        let others = raft.prs().iter().filter(|(id, _)| **id != raft.id);
         if self.is_leader() {
             // A leader has all that is committed: what lies beyond was lost, and nobody can get it back.
-            let counts = |id: &RaftId, index: &mut LogIndex| {
-                raft.prs().get(id.0).is_some() && index.0 <= log.last_index()
-            };
-            self.old_copies.acknowledged.retain(counts);
-            for (id, progress) in raft.prs().iter() {
-                self.old_copies.note(*id, progress.matched.min(log.committed));
+            let last = self.last_entry();
+            let counts =
+                |id: &u64, had: &mut Entry| *id != raft.id && raft.prs().get(*id).is_some() && *had <= last;
+            self.old_copies.acknowledged.0.retain(counts);
+            for (id, progress) in others {
+                if let Some(entry) = self.committed_up_to(progress.matched) {
+                    self.old_copies.acknowledged.note(*id, entry);
+                }
             }
-            self.old_copies.acknowledged.remove(&self.config.id);
-        } else if self.is_old_copy()
-            && self.old_copies.had(raft.id) <= log.committed.min(log.persisted)
-            // It may have had more than anybody knows. An entry of this leader comes after all that those before committed.
-            && log.match_term(log.persisted, raft.term)
+            return;
+        }
+        // It may have had more than anybody knows. An entry of this leader comes after all that those before committed.
+        let has = log.committed.min(log.persisted);
+        if self.is_old_copy()
+            && log.match_term(has, raft.term)
+            && self.acknowledged().of(raft.id) <= (Term(raft.term), LogIndex(has))
         {
             tracing::info!("this server has got back the entries that its data directory lacked");
-            self.old_copies.acknowledged.remove(&self.config.id);
+            self.old_copies.acknowledged.0.remove(&raft.id);
+        }
+        if self.leader().is_none()
+            && raft.promotable()
+            && self.ticks.is_multiple_of(self.config.heartbeat_ticks)
+        {
+            for &to in self.acknowledged().0.keys().filter(|id| **id != raft.id) {
+                // An answer in a term without a leader means nothing else to any release.
+                let mut word = Message {
+                    from: raft.id,
+                    to,
+                    term: LogPosition::FOUNDING.term.0,
+                    ..Message::default()
+                };
+                word.set_msg_type(MessageType::MsgHeartbeatResponse);
+                self.hearsay(false).put(&mut word);
+                out.push(Output::Send(PeerMessage::from_raft(&word)));
+            }
+        }
+    }
+
+    fn hearsay(&self, needs_old_copies: bool) -> Hearsay {
+        let mut acknowledged = self.acknowledged().clone();
+        if let Some(own) = self.committed_up_to(self.raw.raft.raft_log.persisted) {
+            acknowledged.note(self.config.id.0, own);
+        }
+        Hearsay {
+            acknowledged,
+            needs_old_copies,
         }
     }
 
     /// Adds what is known of the members to a message that may be the first which one gets after its start.
     pub(super) fn tell_acknowledged(&self, message: &mut Message) {
-        let raft = &self.raw.raft;
+        let members = self.raw.raft.prs();
         let is_probed = || {
-            raft.prs()
+            members
                 .get(message.to)
                 .is_some_and(|progress| progress.state == ProgressState::Probe)
         };
@@ -149,89 +228,125 @@ impl<R: LogReader> Core<R> {
             MessageType::MsgHeartbeat => false,
             MessageType::MsgAppend if is_probed() => false,
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
-                let sound = raft
-                    .prs()
+                let sound = members
                     .iter()
                     .map(|(id, _)| *id)
                     .filter(|id| !self.old_copies.is_one(*id));
-                !raft.prs().has_quorum(&sound.collect())
+                !members.has_quorum(&sound.collect())
             }
             _ => return,
         };
-        let mut acknowledged = self.old_copies.acknowledged.clone();
-        let own = raft.raft_log.committed.min(raft.raft_log.persisted);
-        acknowledged.insert(self.config.id, LogIndex(own));
-        message.mut_snapshot().data = Hearsay {
-            acknowledged,
-            needs_old_copies,
-        }
-        .encode();
+        self.hearsay(needs_old_copies).put(message);
     }
 
-    /// Takes in what a leader says of the members, with a heartbeat or with entries.
-    pub(super) fn hear_leader(&mut self, message: &mut Message, out: &mut Vec<Output>) {
-        let mut said = Hearsay::take(message).acknowledged;
-        let mut had = said.remove(&self.config.id).map_or(0, |index| index.0);
-        let log = &self.raw.raft.raft_log;
-        // A heartbeat names what this member acknowledged to that leader, who sends none of it again until it is told.
-        let is_counted_on =
-            message.get_msg_type() == MessageType::MsgHeartbeat && message.commit > log.last_index();
-        if is_counted_on {
-            had = had.max(std::mem::replace(&mut message.commit, log.committed));
+    /// Takes in what a message says of old copies. Answers whether raft is to get it.
+    pub(super) fn hear_of_old_copies(&mut self, message: &mut Message, out: &mut Vec<Output>) -> bool {
+        let kind = message.get_msg_type();
+        if kind == MessageType::MsgSnapshot {
+            return true;
         }
-        if message.term < self.raw.raft.term {
-            return;
+        let said = Hearsay::take(message);
+        if let Some(said) = &said {
+            self.check_memory(said.acknowledged.of(message.to));
         }
-        if !said.is_empty() {
-            self.old_copies
-                .acknowledged
-                .retain(|id, _| *id == self.config.id || said.contains_key(id));
+        match kind {
+            MessageType::MsgHeartbeat | MessageType::MsgAppend if message.term >= self.raw.raft.term => {
+                self.hear_leader(message, said, out);
+                true
+            }
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => self.may_vote(message, said, out),
+            MessageType::MsgAppendResponse if message.reject && message.context == OLD_COPY => {
+                self.told_of_old_copy(message);
+                false
+            }
+            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
+                said.is_none() && !self.is_ahead(message)
+            }
+            _ => true,
         }
-        for (id, index) in said {
-            self.old_copies.note(id.0, index.0);
+    }
+
+    fn hear_leader(&mut self, message: &mut Message, said: Option<Hearsay>, out: &mut Vec<Output>) {
+        let (mut had, me) = (Entry::default(), message.to);
+        if let Some(Hearsay {
+            acknowledged: Acknowledged(mut said),
+            ..
+        }) = said
+        {
+            had = said.remove(&me).unwrap_or_default();
+            let known = &mut self.old_copies.acknowledged.0;
+            known.retain(|id, _| [me, message.from].contains(id));
+            known.append(&mut said);
         }
-        self.check_memory(had);
+        // A heartbeat names what this member acknowledged to that leader, who sends none of it again until it is told. raft-rs
+        // would take whatever lies there for committed.
+        let mut is_counted_on = false;
+        if message.get_msg_type() == MessageType::MsgHeartbeat {
+            let (last, commit) = (self.last_entry(), LogIndex(message.commit));
+            is_counted_on = commit > last.1 || had > last && commit >= had.1;
+            if is_counted_on {
+                self.check_memory((Term(message.term), commit));
+                message.commit = self.raw.raft.raft_log.committed;
+            }
+        }
         if is_counted_on || self.is_old_copy() && self.old_copies.told_in < message.term {
             self.old_copies.told_in = message.term;
             self.own_up(message, out);
         }
     }
 
-    /// Takes in what a candidate says of this member. Answers whether raft may decide on the vote.
-    pub(super) fn hear_candidate(&mut self, request: &mut Message, out: &mut Vec<Output>) -> bool {
-        let said = Hearsay::take(request);
-        if !self.is_leader() && request.term >= self.raw.raft.term {
-            self.check_memory(said.acknowledged.get(&self.config.id).map_or(0, |index| index.0));
-        }
-        if self.is_old_copy() && !said.needs_old_copies {
+    fn may_vote(&self, request: &Message, said: Option<Hearsay>, out: &mut Vec<Output>) -> bool {
+        match said {
+            Some(said) if self.is_old_copy() && !said.needs_old_copies => self.own_up(request, out),
             // A release that says nothing of the members would take the answer for one of a later term.
-            if !said.acknowledged.is_empty() {
-                self.own_up(request, out);
+            None if self.is_old_copy() => {}
+            _ => {
+                let had = self
+                    .acknowledged()
+                    .of(request.from)
+                    .max(self.acknowledged().of(request.to));
+                return (Term(request.log_term), LogIndex(request.index)) >= had;
             }
-            return false;
         }
-        request.index
-            >= self
-                .old_copies
-                .had(request.from)
-                .max(self.old_copies.had(request.to))
+        false
     }
 
     /// Somebody knows that this member had this entry.
-    fn check_memory(&mut self, had: u64) {
-        let last = self.raw.raft.raft_log.last_index();
+    fn check_memory(&mut self, had: Entry) {
+        let last = self.last_entry();
         if had <= last {
             return;
         }
         if !self.is_old_copy() {
             tracing::error!(
-                acknowledged = had,
-                last,
+                acknowledged = %had.1,
+                last = %last.1,
                 "this server's data directory is an old copy: entries are missing that it has acknowledged. It votes again once a \
                  leader has sent them. If nobody leads, start the other servers, or go on with `lictor recover`"
             );
         }
-        self.old_copies.note(self.config.id.0, had);
+        self.old_copies.acknowledged.note(self.config.id.0, had);
+        let raft = &mut self.raw.raft;
+        if raft.state != raft::StateRole::Follower {
+            let term = raft.term;
+            raft.become_follower(term, raft::INVALID_ID);
+        }
+    }
+
+    /// Whether an answer to this leader comes from a member with another history. It says that it has whatever it is sent.
+    fn is_ahead(&mut self, answer: &Message) -> bool {
+        let raft = &self.raw.raft;
+        if !self.is_leader() || answer.term != raft.term {
+            return false;
+        }
+        if answer.commit > raft.raft_log.last_index() && self.old_copies.ahead.insert(answer.from) {
+            tracing::error!(
+                member = answer.from,
+                "a member has committed entries that this leader lacks, and is not counted on: servers were started on old copies of \
+                 their data. Save what it has (`lictor snapshot save -stale`), then empty its data directory"
+            );
+        }
+        self.old_copies.ahead.contains(&answer.from)
     }
 
     fn own_up(&self, to: &Message, out: &mut Vec<Output>) {
@@ -248,14 +363,11 @@ impl<R: LogReader> Core<R> {
         out.push(Output::Send(PeerMessage::from_raft(&answer)));
     }
 
-    /// Takes a member's word that it lacks entries. Answers whether the message was one.
-    pub(super) fn told_of_old_copy(&mut self, answer: &Message) -> bool {
-        if !answer.reject || answer.context != OLD_COPY {
-            return false;
-        }
+    /// Takes a member's word that it lacks entries.
+    fn told_of_old_copy(&mut self, answer: &Message) {
         let raft = &mut self.raw.raft;
         if raft.state == raft::StateRole::Follower || answer.term < raft.term {
-            return true;
+            return;
         }
         if raft.prs().conf().voters().contains(answer.from) && self.old_copies.others.insert(answer.from) {
             tracing::warn!(member = answer.from, "the log of a member is an old copy");
@@ -269,7 +381,6 @@ impl<R: LogReader> Core<R> {
             }
             raft.send_append(answer.from);
         }
-        true
     }
 }
 
@@ -395,5 +506,80 @@ mod tests {
         cluster.tick_until(|cluster| cluster.leader().is_some());
 
         assert_eq!(cluster.leader(), Some(1));
+    }
+
+    #[test]
+    fn old_copies_that_would_elect_each_other_first_are_told_before() {
+        let mut cluster = Cluster::led(3);
+        cluster.propose(1, 0..20);
+        cluster.ticks(10);
+        for id in [1, 2] {
+            cluster.start(config(id, 2), SimDisk::default());
+        }
+        restart(&mut cluster, 3);
+
+        cluster.tick_until(|cluster| cluster.leader().is_some());
+
+        assert_eq!(cluster.leader(), Some(3));
+    }
+
+    #[test]
+    fn an_old_copy_does_not_apply_a_long_tail_that_was_never_committed() {
+        let mut cluster = Cluster::led(3);
+        cluster.cut_off = [1].into();
+        cluster.propose(1, 100..140);
+        cluster.tick_until(|cluster| cluster.leader() == Some(2));
+        let copy = cluster.node(1).disk.image();
+        cluster.cut_off.clear();
+        cluster.propose(2, 0..20);
+        cluster.ticks(20);
+
+        cluster.start(config(1, 2), copy);
+        cluster.ticks(20);
+
+        let [one, other] = [1, 2].map(|id| {
+            cluster
+                .node(id)
+                .applied
+                .iter()
+                .map(|entry| entry.data.clone())
+                .collect::<Vec<_>>()
+        });
+        assert_eq!(one, other);
+    }
+
+    #[test]
+    fn a_member_of_a_history_that_was_lost_makes_no_quorum() {
+        let mut cluster = Cluster::led(3);
+        cluster.propose(1, 0..20);
+        cluster.ticks(10);
+        cluster.cut_off = [3].into();
+        for id in [1, 2] {
+            cluster.start(config(id, 2), SimDisk::default());
+        }
+        cluster.ticks(60);
+        restart(&mut cluster, 1);
+        cluster.tick_until(|cluster| cluster.leader().is_some());
+        let leader = cluster.leader().unwrap();
+        cluster.cut_off.clear();
+        cluster.ticks(10);
+        let commit = cluster.node(leader).core.status().commit;
+
+        cluster.cut_off = [3 - leader].into();
+        cluster.propose(leader, 100..105);
+        cluster.ticks(5);
+
+        assert_eq!(cluster.node(leader).core.status().commit, commit);
+    }
+
+    #[test]
+    fn an_old_copy_gives_up_a_leader_that_is_silent() {
+        let mut cluster = restored();
+        cluster.cut_links.insert((3, 1));
+        cluster.tick_until(|cluster| cluster.node(3).core.is_old_copy());
+
+        cluster.cut_off = [3].into();
+
+        cluster.tick_until(|cluster| cluster.node(3).core.status().leader.is_none());
     }
 }
