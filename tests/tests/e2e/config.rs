@@ -279,3 +279,26 @@ fn flags_may_have_one_dash_or_two() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn networks_of_ipv4_alone_are_refused_where_others_could_join_over_ipv6() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return crate::skip("Consul keeps them out");
+    }
+    let file = tempfile::Builder::new().suffix(".hcl").tempfile()?;
+    for (bind, more, is_valid) in [
+        ("127.0.0.1", "", true),
+        ("::1", "", false),
+        ("::1", r#""::/0""#, true),
+    ] {
+        let keys = format!(
+            r#"server = true data_dir = "d" bind_addr = "{bind}" serf_lan_allowed_cidrs = ["0.0.0.0/0", {more}]"#
+        );
+        std::fs::write(&file, &keys)?;
+
+        let ran = lictor_tests::run(&["validate", &file.path().to_string_lossy()])?;
+
+        assert_eq!(ran.status.success(), is_valid, "{keys}: {ran:?}");
+    }
+    Ok(())
+}

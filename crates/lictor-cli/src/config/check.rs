@@ -24,6 +24,8 @@ pub(crate) struct Notes {
     pub(crate) absent: Vec<String>,
     /// What is overlooked for other reasons, a line each.
     pub(crate) warnings: Vec<String>,
+    /// A key that lets in all of IPv4 and not all of IPv6.
+    pub(crate) ipv4_only: Option<String>,
     /// Where keys were set last, by their dotted names.
     places: BTreeMap<String, Spot>,
 }
@@ -140,10 +142,16 @@ impl Checker<'_> {
                 let at = value.at;
                 let value = hcl::json(value.kind);
                 // A list of networks that has all of them keeps nobody out.
-                let is_for_all = value
-                    .as_array()
-                    .is_some_and(|all| all.iter().any(|one| one == "0.0.0.0/0"));
-                if asks_for_something(&value) && !is_for_all {
+                let has = |network: &str| {
+                    value
+                        .as_array()
+                        .is_some_and(|all| all.iter().any(|one| one == network))
+                };
+                if has("0.0.0.0/0") {
+                    if !has("::/0") {
+                        self.notes.ipv4_only = Some(path);
+                    }
+                } else if asks_for_something(&value) {
                     match key.usage {
                         Use::Refused(why) => return Err(self.mistake(at, format!("{path}: {why}"))),
                         _ if self.notes.absent.contains(&path) => {}

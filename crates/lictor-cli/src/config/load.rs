@@ -71,7 +71,17 @@ impl Sources {
             merged.entry(name).or_insert(value);
         }
         let (absent, warnings) = (notes.absent.clone(), notes.warnings.clone());
-        resolve::resolve(merged, absent, warnings, self.dev).map_err(|error| notes.with_place(error))
+        let config =
+            resolve::resolve(merged, absent, warnings, self.dev).map_err(|error| notes.with_place(error))?;
+        let is_on_ipv6 =
+            config.bind_addr.is_ipv6() || config.join_addrs.iter().any(std::net::IpAddr::is_ipv6);
+        match notes.ipv4_only.filter(|_| is_on_ipv6) {
+            Some(key) => Err(ConfigError::Invalid(format!(
+                "{key}: {}",
+                super::schema::WHO_MAY_JOIN
+            ))),
+            None => Ok(config),
+        }
     }
 
     /// The services that the files define, in the form of the API, whether or not these make up a whole configuration.

@@ -148,7 +148,7 @@ const fn silent(name: &'static str) -> Key {
 
 use Kind::{Bool, Definitions, Duration, Int, Map as MapOf, Named, Number, Object, Objects, Text, Texts};
 
-const WHO_MAY_JOIN: &str = "agents of every network could still join: protect the cluster with a key (encrypt) or \
+pub(super) const WHO_MAY_JOIN: &str = "agents of every network could still join: protect the cluster with a key (encrypt) or \
     certificates, and its ports with a firewall, then leave this out";
 
 /// The keys of the top level.
