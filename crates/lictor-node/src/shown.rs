@@ -181,7 +181,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let open = || Shown::open(file.path(), None).unwrap();
         for members in [3, 2] {
-            let acknowledged = Acknowledged::decode(&Vec::from_iter(0..24 * members));
+            let acknowledged = Acknowledged::decode(&(0..24 * members).collect::<Vec<_>>());
             let shown = open();
             shown.note_acknowledged(&acknowledged, RaftId(1));
             shown.keep_acknowledged();

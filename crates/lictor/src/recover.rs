@@ -74,7 +74,25 @@ fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result
     {
         bail!("these servers are of different clusters: name those of one; nothing was changed");
     }
-    let (old, sound): (Vec<_>, Vec<_>) = found.iter().partition(|survivor| survivor.is_old_copy(&found));
+    tell_losses(most, &found, out)?;
+    if dry_run {
+        writeln!(out, "Nothing was changed (-dry-run).")?;
+        return Ok(());
+    }
+    most.go_on_alone(&Uuid::new_v4().to_string())
+        .context("the recovery was not finished; do it again")?;
+    writeln!(
+        out,
+        "\n{} is the only member of the cluster now. Start it as before. Empty the data directories of all other servers before \
+         they are started: they join it and get its data.",
+        most.server.name
+    )?;
+    Ok(())
+}
+
+/// Says what is missing, or may be, when the cluster goes on from `most`.
+fn tell_losses(most: &Survivor<'_>, found: &[Survivor<'_>], out: &mut dyn Write) -> std::io::Result<()> {
+    let (old, sound): (Vec<_>, Vec<_>) = found.iter().partition(|survivor| survivor.is_old_copy(found));
     for survivor in old {
         writeln!(
             out,
@@ -109,20 +127,7 @@ fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result
     writeln!(
         out,
         "Sessions that were made through the other servers end, and their locks are released."
-    )?;
-    if dry_run {
-        writeln!(out, "Nothing was changed (-dry-run).")?;
-        return Ok(());
-    }
-    most.go_on_alone(&Uuid::new_v4().to_string())
-        .context("the recovery was not finished; do it again")?;
-    writeln!(
-        out,
-        "\n{} is the only member of the cluster now. Start it as before. Empty the data directories of all other servers before \
-         they are started: they join it and get its data.",
-        most.server.name
-    )?;
-    Ok(())
+    )
 }
 
 fn names<'a>(servers: impl Iterator<Item = &'a ServerRow>) -> String {

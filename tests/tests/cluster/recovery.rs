@@ -205,14 +205,21 @@ fn a_server_with_an_old_copy_of_its_data_votes_again_once_it_has_caught_up() -> 
                 cluster.server_mut(number).kill()?;
                 cluster.server_mut(number).relaunch()?;
             }
-            let leader = cluster.leader(&others)?;
+            cluster.leader(&others)?;
+            let demotions = |cluster: &Cluster| -> usize {
+                let logs = others.iter().map(|&number| cluster.server(number).log());
+                logs.map(|log| log.matches("it votes again once it has caught up").count())
+                    .sum()
+            };
+            let before = demotions(cluster);
 
             cluster.server_mut(restored).relaunch()?;
 
             await_words(cluster, restored, "server's data directory is an old copy")?;
-            until("the server to be without a vote", LONG, || {
-                Ok((!voters(cluster, leader)?.contains(&restored)).then_some(()))
+            until("the server to lose its vote", LONG, || {
+                Ok((demotions(cluster) > before).then_some(()))
             })?;
+            write(cluster, restored, "behind")?;
             await_voters(cluster, &[0, 1, 2])?;
             cluster.same(&[0, 1, 2])?;
         }

@@ -116,7 +116,7 @@ fn frames(
         let fields = lens.map(|len| 1 + encoded_len_varint(len as u64) + len);
         // The number of the table is below 128.
         add(Table::Kv, 2 + fields[0] + fields[1], &|plain| {
-            put_kv_record(row, lens[1], plain)
+            put_kv_record(row, lens[1], plain);
         })?;
     }
     let mut rest = state.clone();
@@ -129,7 +129,7 @@ fn frames(
         };
         let record = record.encode_to_vec();
         add(row.table(), record.len(), &|plain| {
-            plain.extend_from_slice(&record)
+            plain.extend_from_slice(&record);
         })?;
     }
     if wanted {
