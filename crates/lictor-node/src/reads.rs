@@ -96,13 +96,26 @@ impl Node {
         if let Some(index) = shared.progress.shows_from() {
             return shared.progress.applied(index).await;
         }
-        self.become_fresh(Consistency::Default).await?;
-        shared.progress.show_from(LogIndex(0));
-        shared.note_shown(self.view().applied());
+        self.become_fresh(Consistency::Default).await
+    }
+
+    /// Waits until this server is as new as its leader. From then on it shows its state to stale reads, whatever becomes of
+    /// the others.
+    async fn become_fresh(&self, consistency: Consistency) -> Result<(), ReadError> {
+        let shared = self.shared();
+        shared
+            .progress
+            .applied(self.fresh_index(consistency).await?)
+            .await?;
+        if shared.progress.shows_from().is_none() {
+            shared.progress.show_from(LogIndex(0));
+            shared.note_shown(self.view().applied());
+        }
         Ok(())
     }
 
-    async fn become_fresh(&self, consistency: Consistency) -> Result<(), ReadError> {
+    /// What a read that begins now must have applied.
+    async fn fresh_index(&self, consistency: Consistency) -> Result<LogIndex, ReadError> {
         let progress = &self.shared().progress;
         let mut roles = progress.roles();
         let proof = match consistency {
@@ -121,10 +134,10 @@ impl Node {
                         && progress.is_serving()
                         && progress.has_lease(|| self.shared().clock.now());
                     if has_lease {
-                        return progress.applied(commit).await;
+                        return Ok(commit);
                     }
                     if let Ok(index) = self.read_index(proof).await {
-                        return progress.applied(index).await;
+                        return Ok(index);
                     }
                     // No leader, or no contact to a quorum: the caller's time bounds how often.
                     let _ = tokio::time::timeout(RETRY_PAUSE, roles.changed()).await;

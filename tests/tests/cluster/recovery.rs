@@ -258,3 +258,19 @@ fn a_restored_server_and_one_that_was_away_wait_for_the_server_that_has_all_writ
         await_voters(cluster, &[0, 1, 2])
     })
 }
+
+#[test]
+fn a_follower_that_is_left_alone_serves_its_first_stale_read() -> Result<()> {
+    trial(3, |cluster| {
+        let left = cluster.others(cluster.leader(&[0, 1, 2])?)[0];
+        write(cluster, left, "k")?;
+
+        for number in cluster.others(left) {
+            cluster.server_mut(number).kill()?;
+        }
+
+        let read = cluster.server(left).get("/v1/kv/k/49?raw&stale")?.text();
+        ensure!(read == "v", "{read}");
+        Ok(())
+    })
+}
