@@ -311,3 +311,39 @@ fn locks_of_a_server_that_came_with_a_snapshot_are_not_held_for_ever() -> Result
         Ok(())
     })
 }
+
+#[test]
+fn a_server_comes_back_under_a_leader_that_joined_while_it_was_away() -> Result<()> {
+    trial(3, |cluster| {
+        let settings =
+            r#"{"CleanupDeadServers": false, "LastContactThreshold": "1s", "MaxTrailingLogs": 250}"#;
+        until("autopilot to be set", LONG, || {
+            Ok((cluster
+                .server(1)
+                .put("/v1/operator/autopilot/configuration", settings)?
+                .status
+                == 200)
+                .then_some(()))
+        })?;
+        cluster.server_mut(0).kill()?;
+        let new = cluster.add()?;
+        cluster.launch(new)?;
+        until("the new server to lead", LONG, || {
+            let id = cluster.server(new).get("/v1/agent/self")?.json()?["Config"]["NodeID"].take();
+            cluster.server(1).client().call(
+                "POST",
+                &format!(
+                    "/v1/operator/raft/transfer-leader?id={}",
+                    id.as_str().unwrap_or_default()
+                ),
+                &[],
+                b"",
+            )?;
+            Ok((cluster.leader(&[1, 2, new])? == new).then_some(()))
+        })?;
+
+        cluster.server_mut(0).relaunch()?;
+
+        await_voters(cluster, &[0, 1, 2, new])
+    })
+}

@@ -30,8 +30,10 @@ impl Node {
         let (mut lost, mut asked) = (Instant::now(), None::<Instant>);
         let mut told = String::new();
         while !self.shared().progress.is_stopping() {
-            if let Some(leader) = self.leader() {
-                self.leader_changed(Some(leader)).await;
+            let leader = self.leader();
+            // One that joined while this server was away cannot be answered until it is known where it is.
+            if leader.is_some_and(|leader| self.roster().get(leader).is_some()) {
+                self.leader_changed(leader).await;
                 lost = Instant::now();
                 continue;
             }
@@ -47,7 +49,7 @@ impl Node {
                 }
             }
             // Cut short when a leader is found; that none was is looked at again.
-            let _ = tokio::time::timeout(GREET_EVERY, self.leader_changed(None)).await;
+            let _ = tokio::time::timeout(GREET_EVERY, self.leader_changed(leader)).await;
         }
     }
 
