@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_proto::limits::{LOCK_WAIT_TTL, QUEUE_WAIT_TTL};
+use lictor_proto::limits::LOCK_WAIT_TTL;
 use lictor_proto::v1::{KvLock, KvLockEnter, QueueDrop, QueueEnter};
 use lictor_proto::{Command, ConsulIndex, LogIndex, SessionId};
 use lictor_state::{ApplyError, Area, Explained, Outcome, QueueAnswer, State};
@@ -29,6 +29,9 @@ use crate::{Consistency, Node, ProposeError, TooManyWaiters, Topic, Waiter};
 
 /// How long somebody who gives up a fair lock waits until that is done.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
+
+/// The pause between two attempts to find out what became of a request.
+const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
 /// What a client stands in line for.
 #[derive(Debug)]
@@ -70,14 +73,12 @@ impl Node {
         let node = self.clone();
         // Goes on if the client goes: a command that was sent stands, and somebody has to leave the line for it.
         self.shared().spawn(async move {
-            let attempt = node.enter(ask, || tell.is_closed()).await;
-            // What nobody is there to take is dropped, and that leaves the line.
-            let _ = tell.send(attempt);
+            node.enter(ask, tell).await;
         });
         told.await.unwrap_or(Err(ProposeError::Stopping))
     }
 
-    async fn enter(&self, ask: Ask, is_given_up: impl Fn() -> bool) -> Result<Attempt, ProposeError> {
+    async fn enter(&self, ask: Ask, tell: oneshot::Sender<Result<Attempt, ProposeError>>) {
         let shared = self.shared();
         let (name, session, ttl_ms) = match &ask {
             Ask::Fair(enter) => (&enter.name, None, enter.ttl_ms),
@@ -107,62 +108,78 @@ impl Node {
                 Command::KvLockEnter(KvLockEnter { lock, request })
             }
         };
-        match self.propose_until_known(&command, &attempt, is_given_up).await {
-            Err(ProposeError::OutcomeUnknown) => {
-                attempt.answer = Some(attempt.granted().ok_or(ProposeError::OutcomeUnknown)?);
+        let outcome = match self.propose_until_known(&command, || tell.is_closed()).await {
+            Err(ProposeError::OutcomeUnknown) => attempt.granted().ok_or(ProposeError::OutcomeUnknown),
+            outcome => outcome,
+        };
+        match outcome {
+            Ok(Outcome::Queue(QueueAnswer::Granted { index } | QueueAnswer::Waits { index })) => {
+                attempt.stand(index, ttl_ms)
             }
-            outcome => match outcome? {
-                Outcome::Queue(QueueAnswer::Granted { index } | QueueAnswer::Waits { index }) => {
-                    shared.callers.add(&attempt.name, index, ttl_ms, &self.view());
-                    (attempt.index, attempt.stands) = (index, true);
+            Ok(outcome) => attempt.answer = Some(outcome),
+            Err(error) => {
+                let may_stand = matches!(error, ProposeError::OutcomeUnknown);
+                drop((tell.send(Err(error)), command));
+                if may_stand && let Some(index) = self.find_place(&attempt).await {
+                    attempt.stand(index, ttl_ms);
                 }
-                outcome => attempt.answer = Some(outcome),
-            },
+                // To drop the attempt leaves the line.
+                return;
+            }
         }
-        Ok(attempt)
+        // So it does where nobody is there to take it.
+        let _ = tell.send(Ok(attempt));
     }
 
     /// Proposes a command that finds what it did before, and so may be proposed again where that is not known.
     ///
     /// Once its client has given up it is not sent any more: the client may have asked again elsewhere, and this would put an
-    /// older TTL or value in the place of a newer one. An empty command goes instead, behind which the state shows whether the
-    /// request has got a place.
+    /// older TTL or value in the place of a newer one.
     async fn propose_until_known(
         &self,
         command: &Command,
-        attempt: &Attempt,
         is_given_up: impl Fn() -> bool,
     ) -> Result<Outcome, ProposeError> {
         let is_given_up = &is_given_up;
         let ask = |leader, deadline| async move {
-            if !is_given_up() {
-                return self.propose_at(leader, command, Telling::Whether, deadline).await;
+            if is_given_up() {
+                return Err(ProposeError::Stopping);
             }
-            let empty = Command::QueueDrop(QueueDrop::default());
-            self.propose_at(leader, &empty, Telling::Whether, deadline)
-                .await?;
-            // A server that lags may not show that command yet.
-            while self.read(Consistency::Default).await.is_err() && now() < deadline + QUEUE_WAIT_TTL {
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-            let place = self.view().place_of(&attempt.name, &attempt.request);
-            Ok(Outcome::Queue(place.map_or(QueueAnswer::NoEntry, |index| {
-                QueueAnswer::Waits { index }
-            })))
+            self.propose_at(leader, command, Telling::Whether, deadline).await
         };
         let deadline = now() + LEADER_WAIT;
-        loop {
-            match self.at_leader(ask).await {
-                Err(ProposeError::OutcomeUnknown) if now() < deadline => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
-                answer => return answer,
-            }
+        let mut answer = self.at_leader(ask).await;
+        while matches!(answer, Err(ProposeError::OutcomeUnknown)) && now() < deadline && !is_given_up() {
+            tokio::time::sleep(RETRY_PAUSE).await;
+            // Whatever refuses it now, the first may stand.
+            answer = self.at_leader(ask).await.or(Err(ProposeError::OutcomeUnknown));
         }
+        answer
+    }
+
+    /// The place of a request whose outcome is not known, however long it takes until somebody leads: behind an empty command
+    /// the state shows it. No such requests are added while nobody leads.
+    async fn find_place(&self, attempt: &Attempt) -> Option<u64> {
+        while !self.shared().progress.is_stopping() && !self.was_removed() {
+            let empty = Command::QueueDrop(QueueDrop::default());
+            // A server that lags answers a command before it shows it.
+            if self.propose(empty).await.is_ok() && self.read(Consistency::Default).await.is_ok() {
+                return self.view().place_of(&attempt.name, &attempt.request);
+            }
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+        None
     }
 }
 
 impl Attempt {
+    fn stand(&mut self, index: u64, ttl_ms: u64) {
+        self.shared
+            .callers
+            .add(&self.name, index, ttl_ms, &self.shared.view.load());
+        (self.index, self.stands) = (index, true);
+    }
+
     /// What became of it, as this server sees it; `None` while it waits. The client is told, and keeps by itself what it has.
     ///
     /// A fair lock is [`QueueAnswer::Granted`] or [`QueueAnswer::Held`], else it was not to be had at once or the place is gone.

@@ -362,3 +362,20 @@ fn a_request_that_was_given_up_while_nobody_led_does_not_shorten_a_lease() -> Re
         Ok(())
     })
 }
+
+/// Else it would hold the lock for ever.
+#[test]
+fn a_request_that_failed_in_a_long_outage_and_is_committed_after_it_leaves_the_line() -> Result<()> {
+    trial(|cluster| {
+        let leader = cluster.leader(&[0, 1, 2])?;
+        let others = cluster.others(leader);
+        for &number in &others {
+            cluster.server(number).pause()?;
+        }
+        ensure!(ask(cluster.server(leader), "POST", "l?ttl=0")?.status == 500);
+
+        cluster.server(others[0]).signal(Signal::CONT)?;
+
+        await_line(cluster.server(leader), &[])
+    })
+}
