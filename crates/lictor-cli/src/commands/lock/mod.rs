@@ -272,6 +272,11 @@ impl Held {
         lost(&mut self.watcher, &self.session).await;
     }
 
+    /// Returns when a server that has a leader answers.
+    pub(in crate::commands) async fn await_server(&mut self) {
+        self.session.await_server(&mut self.client).await;
+    }
+
     /// Gives the lock back. Should that fail, the session ends by itself.
     pub(in crate::commands) async fn give_back(mut self) {
         let given_back = async {

@@ -62,6 +62,18 @@ impl Session {
         let _ = self.renewal.alive.clone().changed().await;
     }
 
+    /// Returns when a server tells of the session, or refuses this client.
+    pub(super) async fn await_server(&self, client: &mut Client) {
+        let path = format!("session/info/{}", self.id);
+        loop {
+            match timeout(TTL, client.send(Call::get(&path))).await {
+                Ok(Ok(_)) => return,
+                Ok(Err(ClientError::Refused { status, .. })) if status.is_client_error() => return,
+                _ => sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+
     /// Ends the session. If that fails it ends by itself.
     pub(super) async fn destroy(&self, client: &mut Client) {
         let path = format!("session/destroy/{}", self.id);

@@ -63,12 +63,16 @@ pub(super) async fn run(args: AgentArgs, ui: &mut Ui<'_>) -> Outcome {
                 {
                     ui.warn(failure.0)?;
                 }
-                // One that is lost by this clock alone is free at once, for whoever comes next.
-                held.give_back().await;
                 if !matches!(done, Ok(ControlFlow::Continue(()))) {
+                    held.give_back().await;
                     return done.map(|_| ());
                 }
                 ui.tell("The lock is lost: waiting for it")?;
+                // One that is lost by this clock alone is free as soon as a server answers, for whoever comes next.
+                tokio::select! {
+                    () = held.await_server() => held.give_back().await,
+                    _ = stops.next() => return Ok(()),
+                }
             }
             Err(failure) if failure.0.contains("response code: 403") => return Err(failure),
             Err(failure) => {
