@@ -114,7 +114,7 @@ impl Node {
         };
         match outcome {
             Ok(Outcome::Queue(QueueAnswer::Granted { index } | QueueAnswer::Waits { index })) => {
-                attempt.stand(index, ttl_ms)
+                attempt.stand(index, ttl_ms);
             }
             Ok(outcome) => attempt.answer = Some(outcome),
             Err(error) => {

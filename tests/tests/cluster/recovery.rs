@@ -153,8 +153,8 @@ fn write(cluster: &Cluster, through: usize, name: &str) -> Result<()> {
     })
 }
 
-/// Copies the data directory of a server, and has the cluster go on until all know that it has got more since.
-fn back_up(cluster: &mut Cluster, number: usize) -> Result<()> {
+/// Copies the data directory of a server between two of its lives.
+fn copy(cluster: &mut Cluster, number: usize) -> Result<()> {
     cluster.server_mut(number).kill()?;
     let dir = cluster.server(number).data_dir();
     ensure!(
@@ -165,7 +165,12 @@ fn back_up(cluster: &mut Cluster, number: usize) -> Result<()> {
             .success()
     );
     cluster.server_mut(number).relaunch()?;
-    cluster.await_ready()?;
+    cluster.await_ready()
+}
+
+/// The same, and the cluster goes on until all know that the server has got more since.
+fn back_up(cluster: &mut Cluster, number: usize) -> Result<()> {
+    copy(cluster, number)?;
     write(cluster, number, "later")?;
     // Word of it goes round with the heartbeats, and nothing shows when it has.
     for _ in 0..10 {
@@ -272,5 +277,53 @@ fn a_follower_that_is_left_alone_serves_its_first_stale_read() -> Result<()> {
         let read = cluster.server(left).get("/v1/kv/k/49?raw&stale")?.text();
         ensure!(read == "v", "{read}");
         Ok(())
+    })
+}
+
+/// It needs nobody to lead, and would give out the same locks as the others.
+#[test]
+fn a_copy_from_when_a_server_was_alone_does_not_lead_beside_its_cluster() -> Result<()> {
+    trial(1, |cluster| {
+        copy(cluster, 0)?;
+        for _ in 0..2 {
+            let new = cluster.add()?;
+            cluster.seat_mut(new).expect = 0;
+        }
+        cluster.start()?;
+        await_voters(cluster, &[0, 1, 2])?;
+        write(cluster, 0, "later")?;
+        put_back(cluster, 0)?;
+        cluster.leader(&[1, 2])?;
+
+        cluster.server_mut(0).relaunch()?;
+
+        until("the server to find out", LONG, || {
+            Ok(cluster.server(0).log().contains("old cop").then_some(()))
+        })?;
+        ensure!(
+            !cluster
+                .server(0)
+                .put("/v1/kv/k", "v")
+                .is_ok_and(|answer| answer.is_true())
+                || cluster.server(1).get("/v1/kv/k")?.status == 200
+        );
+        Ok(())
+    })
+}
+
+/// Its durable state still says that it is alone.
+#[test]
+fn the_first_server_waits_for_others_that_had_only_just_joined() -> Result<()> {
+    grown(|cluster| {
+        for number in [0, 1, 2] {
+            cluster.server_mut(number).kill()?;
+        }
+
+        cluster.server_mut(0).relaunch()?;
+
+        until("it to serve", LONG, || {
+            cluster.server(0).get("/v1/status/leader").map(Some)
+        })
+        .map(drop)
     })
 }

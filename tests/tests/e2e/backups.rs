@@ -120,6 +120,34 @@ fn now() -> Result<String> {
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
+#[test]
+fn an_agent_does_not_wait_behind_its_own_lock_after_an_outage() -> Result<()> {
+    let (mut server, folder) = (Server::start()?, tempfile::tempdir()?);
+    let (path, said) = (
+        format!("-local-path={}", folder.path().display()),
+        server.temp_dir().join("said"),
+    );
+    let file = fs::File::create(&said)?;
+    let _agent = Agent(
+        snapshot(&server, &["agent", &path])?
+            .stdout(file.try_clone()?)
+            .stderr(file)
+            .spawn()?,
+    );
+    let has = |count| Ok((names(folder.path(), ".snap")?.len() >= count).then_some(()));
+    until("the first archive", LIMIT, || has(1))?;
+    server.kill()?;
+    until("the lock to be lost", LIMIT, || {
+        Ok(fs::read_to_string(&said)?.contains("is lost").then_some(()))
+    })?;
+
+    server.relaunch()?;
+    server.await_ready()?;
+
+    // Its session and the lock-delay would last 45 seconds.
+    until("the next archive", LIMIT / 2, || has(2))
+}
+
 /// What the agent says is written by the thread that saves, and stands still here as a disk may.
 #[test]
 fn an_agent_that_stands_still_keeps_its_lock() -> Result<()> {

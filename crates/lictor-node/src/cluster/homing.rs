@@ -55,6 +55,27 @@ impl Node {
 
     /// Asks the leader, wherever it is found, to take this member in if it is none any more. Answers what the log is to say.
     async fn ask_to_come_back(&self, contacts: &[String]) -> Option<String> {
+        let reply = self.ask_to_join(contacts).await?;
+        if reply.outcome() == Outcome::Refused {
+            return Some(reply.text);
+        }
+        // It may be led by one that it has never heard of.
+        for server in &reply.servers {
+            self.shared().net.get()?.note_stranger(&self.roster(), server);
+        }
+        let words = "this server was removed from its cluster while it was away, since another had taken its place; it joins it \
+                     again, and votes once it has caught up";
+        reply.is_new.then(|| words.to_owned())
+    }
+
+    /// Whether another server leads this cluster, as far as the members and the configured servers say within a second.
+    pub async fn is_led_elsewhere(&self, contacts: &[String]) -> bool {
+        let reply = tokio::time::timeout(Duration::from_secs(1), self.ask_to_join(contacts)).await;
+        matches!(reply, Ok(Some(reply)) if reply.outcome() == Outcome::Joined)
+    }
+
+    /// The first answer that takes this server in or refuses it.
+    async fn ask_to_join(&self, contacts: &[String]) -> Option<JoinReply> {
         let (peers, roster) = (self.peers()?, self.roster());
         let others = roster
             .servers()
@@ -71,18 +92,7 @@ impl Node {
                 continue;
             };
             match reply.outcome() {
-                Outcome::Joined => {
-                    // It may be led by one that it has never heard of.
-                    for server in &reply.servers {
-                        if let Some(net) = self.shared().net.get() {
-                            net.note_stranger(&roster, server);
-                        }
-                    }
-                    let words = "this server was removed from its cluster while it was away, since another had taken its \
-                                 place; it joins it again, and votes once it has caught up";
-                    return reply.is_new.then(|| words.to_owned());
-                }
-                Outcome::Refused => return Some(reply.text),
+                Outcome::Joined | Outcome::Refused => return Some(reply),
                 Outcome::NotLeader => to.extend(reply.leader.as_ref().map(address)),
                 Outcome::Later | Outcome::Unspecified => {}
             }

@@ -13,6 +13,9 @@
 //!
 //! Where so many are old copies that the rest is no quorum, as after all machines were restored, they vote for a candidate
 //! who has all that they are known to have had.
+//!
+//! Old copies that nobody told in time may have gone on by themselves. Raft cannot join two histories: a member that meets the
+//! leader of another one takes no part any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,6 +116,8 @@ pub(super) struct OldCopies {
     others: BTreeSet<u64>,
     /// While it leads: those who know of committed entries beyond its log.
     ahead: BTreeSet<u64>,
+    /// This member has committed other entries than a leader.
+    pub(super) has_forked: bool,
 }
 
 impl OldCopies {
@@ -144,9 +149,9 @@ impl<R: LogReader> Core<R> {
         &self.old_copies.acknowledged
     }
 
-    /// Whether this member may lack entries that it had.
+    /// Whether this member may lack entries that it had, or has others in their place.
     pub(super) fn is_old_copy(&self) -> bool {
-        self.acknowledged().names(self.config.id)
+        self.old_copies.has_forked || self.acknowledged().names(self.config.id)
     }
 
     fn last_entry(&self) -> Entry {
@@ -162,6 +167,9 @@ impl<R: LogReader> Core<R> {
 
     /// A leader counts what the others have, an old copy looks whether it is one still, and where nobody leads all are told.
     pub(super) fn tick_old_copies(&mut self, out: &mut Vec<Output>) {
+        if self.old_copies.has_forked {
+            return;
+        }
         let (raft, log) = (&self.raw.raft, &self.raw.raft.raft_log);
         let others = raft.prs().iter().filter(|(id, _)| **id != raft.id);
         if self.is_leader() {
@@ -242,13 +250,26 @@ impl<R: LogReader> Core<R> {
     /// Takes in what a message says of old copies. Answers whether raft is to get it.
     pub(super) fn hear_of_old_copies(&mut self, message: &mut Message, out: &mut Vec<Output>) -> bool {
         let kind = message.get_msg_type();
-        if kind == MessageType::MsgSnapshot {
-            return true;
+        if kind == MessageType::MsgSnapshot || self.old_copies.has_forked {
+            return !self.old_copies.has_forked;
         }
         let said = Hearsay::take(message);
-        if let Some(said) = &said {
-            self.check_memory(said.acknowledged.of(message.to));
+        let had = said
+            .as_ref()
+            .map(|said| said.acknowledged.of(message.to))
+            .unwrap_or_default();
+        if self.is_of_another_history(message, had) {
+            tracing::error!(
+                member = message.from,
+                "this server has another history than its cluster, since servers were started on old copies of their data. It takes \
+                 no part any more. Save what it has (`lictor snapshot save -stale`), then stop it and empty its data directory; if \
+                 nobody leads, go on with `lictor recover`"
+            );
+            self.old_copies.has_forked = true;
+            self.step_back();
+            return false;
         }
+        self.check_memory(had);
         match kind {
             MessageType::MsgHeartbeat | MessageType::MsgAppend if message.term >= self.raw.raft.term => {
                 self.hear_leader(message, said, out);
@@ -326,11 +347,36 @@ impl<R: LogReader> Core<R> {
             );
         }
         self.old_copies.acknowledged.note(self.config.id.0, had);
-        let raft = &mut self.raw.raft;
-        if raft.state != raft::StateRole::Follower {
-            let term = raft.term;
-            raft.become_follower(term, raft::INVALID_ID);
+        if self.raw.raft.state != raft::StateRole::Follower {
+            self.step_back();
         }
+    }
+
+    fn step_back(&mut self) {
+        let term = self.raw.raft.term;
+        self.raw.raft.become_follower(term, raft::INVALID_ID);
+    }
+
+    /// Whether a leader has committed an entry that cannot be in one log with those committed here. A sole voter needs nobody to
+    /// go on, and so listens to everybody.
+    fn is_of_another_history(&self, message: &Message, had: Entry) -> bool {
+        let (log, kind) = (&self.raw.raft.raft_log, message.get_msg_type());
+        let contradicts = |term: u64, index: u64| match log.term(index.min(log.committed)) {
+            // Cut from one of the logs.
+            Ok(0) | Err(_) => false,
+            _ if term == 0 => false,
+            Ok(here) if index <= log.committed => here != term,
+            Ok(here) => here > term,
+        };
+        if self.is_sole_voter() {
+            return had > self.last_entry() || contradicts(had.0.0, had.1.0);
+        }
+        let entries = message.entries.iter().map(|entry| (entry.term, entry.index));
+        let mut entries = [(message.log_term, message.index)].into_iter().chain(entries);
+        let both = message.commit.min(log.committed);
+        let sent = entries.rfind(|(_, index)| *index <= both).unwrap_or_default();
+        matches!(kind, MessageType::MsgHeartbeat | MessageType::MsgAppend)
+            && (contradicts(sent.0, sent.1) || contradicts(had.0.0, had.1.0))
     }
 
     /// Whether an answer to this leader comes from a member with another history. It says that it has whatever it is sent.
@@ -550,6 +596,12 @@ mod tests {
 
     #[test]
     fn a_member_of_a_history_that_was_lost_makes_no_quorum() {
+        for written in [1, 60] {
+            comes_back_after(written);
+        }
+    }
+
+    fn comes_back_after(written: u64) {
         let mut cluster = Cluster::led(3);
         cluster.propose(1, 0..20);
         cluster.ticks(10);
@@ -561,6 +613,8 @@ mod tests {
         restart(&mut cluster, 1);
         cluster.tick_until(|cluster| cluster.leader().is_some());
         let leader = cluster.leader().unwrap();
+        cluster.propose(leader, 200..200 + written);
+        cluster.ticks(10);
         cluster.cut_off.clear();
         cluster.ticks(10);
         let commit = cluster.node(leader).core.status().commit;
@@ -570,6 +624,8 @@ mod tests {
         cluster.ticks(5);
 
         assert_eq!(cluster.node(leader).core.status().commit, commit);
+        let is_known = cluster.node(3).core.old_copies.has_forked;
+        assert!(is_known || cluster.node(leader).core.old_copies.ahead.contains(&3));
     }
 
     #[test]

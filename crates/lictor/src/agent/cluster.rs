@@ -272,7 +272,7 @@ fn autopilot(config: &RuntimeConfig) -> Autopilot {
     }
 }
 
-fn contacts(config: &RuntimeConfig) -> Vec<String> {
+pub(super) fn contacts(config: &RuntimeConfig) -> Vec<String> {
     let port = config.ports.serf_lan.unwrap_or(JOIN_PORT);
     let addresses = config.retry_join.addresses.iter();
     addresses.map(|address| with_port(address, port)).collect()

@@ -52,9 +52,7 @@ pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
         let node = node.clone();
         tokio::spawn(async move { node.make_http_address_known().await });
     }
-    let alone = node.roster().members().is_sole_voter(node.raft_id());
-    if alone {
-        node.read(Consistency::Default).await?;
+    if leads_alone(&node, config).await? {
         agent.register_self().await?;
     } else {
         tokio::spawn(register(node.clone(), agent.clone()));
@@ -87,6 +85,26 @@ pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
         peers.stop().await;
     }
     stopped.map(drop)
+}
+
+/// Whether this server is the only voter. Then it leads, and has applied all of its log.
+async fn leads_alone(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool> {
+    let is_alone = || node.roster().members().is_sole_voter(node.raft_id());
+    if !is_alone() {
+        return Ok(false);
+    }
+    let read = node.read(Consistency::Default).await;
+    // Its log may have more members than its durable state.
+    if !is_alone() {
+        return Ok(false);
+    }
+    anyhow::ensure!(
+        !node.is_led_elsewhere(&cluster::contacts(config)).await,
+        "the data directory is an old copy, from when this server was alone, and another leads its cluster: empty the directory, \
+         and start this server again"
+    );
+    read?;
+    Ok(true)
 }
 
 /// Runs an agent that has no server: it holds services and checks of this host, and passes all else on.
