@@ -143,9 +143,10 @@ impl Checker<'_> {
                 let value = hcl::json(value.kind);
                 // A list of networks that has all of them keeps nobody out.
                 let has = |network: &str| {
-                    value
-                        .as_array()
-                        .is_some_and(|all| all.iter().any(|one| one == network))
+                    value == network
+                        || value
+                            .as_array()
+                            .is_some_and(|all| all.iter().any(|one| one == network))
                 };
                 if has("0.0.0.0/0") {
                     if !has("::/0") {
