@@ -64,8 +64,8 @@ pub enum StoreError {
     },
     /// What is there is not what was written.
     #[error(
-        "data directory {path}: damaged ({what}); nothing was changed. Restore it from a backup, or move it away to \
-         start empty"
+        "data directory {path}: damaged ({what}); nothing was changed. Move it away and keep it; the data then come from \
+         other servers, or from a backup by `lictor snapshot restore`"
     )]
     Damaged {
         /// The file or directory.

@@ -27,12 +27,7 @@ use crate::{DataDir, StoreError};
 pub enum RecoverError {
     /// The directory or the state in it cannot be used.
     #[error(transparent)]
-    Store(StoreError),
-    /// What is there is not what was written.
-    #[error(
-        "it is damaged ({0}); nothing was changed. Keep it, and go on from another server or from a snapshot"
-    )]
-    Damaged(String),
+    Store(#[from] StoreError),
     /// The log cannot be used.
     #[error(transparent)]
     Log(#[from] LogError),
@@ -45,16 +40,6 @@ pub enum RecoverError {
     /// There is nothing to go on from.
     #[error("it holds no state of a cluster of which it is a member")]
     Empty,
-}
-
-impl From<StoreError> for RecoverError {
-    fn from(error: StoreError) -> Self {
-        match error {
-            // A server is told to start empty, since others have its data. This may be the last that has them.
-            StoreError::Damaged { what, .. } => Self::Damaged(what),
-            error => Self::Store(error),
-        }
-    }
 }
 
 /// What the data directory of a stopped server holds.

@@ -269,7 +269,8 @@ fn refuse_loss(path: &Path, found: &Recovered, proven: LogIndex) -> Result<(), L
     }
     Err(LogError::Corrupt(format!(
         "{} can be read up to entry {last}, but entries up to {reached} were acknowledged. Nothing was changed; \
-         restore the data directory from a backup, or move it away to start empty",
+         move the data directory away and keep it; the data then come from other servers, or from a backup by \
+         `lictor snapshot restore`",
         path.display()
     )))
 }
