@@ -73,6 +73,19 @@ impl Shown {
             .unwrap_or_default()
     }
 
+    /// Has the file of a stopped server forget that: it goes on with what it has.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub fn forget_acknowledged(path: &Path) -> io::Result<()> {
+        if Self::acknowledged_in(path) == Acknowledged::default() {
+            return Ok(());
+        }
+        let file = File::options().write(true).open(path)?;
+        file.set_len(BYTES as u64)?;
+        file.sync_all()
+    }
+
     /// What the next life of a server without a file would find: that of a simulation.
     #[must_use]
     pub fn recalled(&self) -> Self {

@@ -35,7 +35,7 @@ pub enum RecoverError {
     #[error("the state: {0}")]
     State(#[from] CheckpointError),
     /// A file could not be read or written.
-    #[error("the file CLUSTER cannot be used")]
+    #[error("the file CLUSTER or SHOWN cannot be used")]
     Vow(#[from] io::Error),
     /// There is nothing to go on from.
     #[error("it holds no state of a cluster of which it is a member")]
@@ -117,6 +117,7 @@ impl<'a> Survivor<'a> {
             servers: vec![self.server.clone()],
             formed: true,
         }))?;
+        Shown::forget_acknowledged(&self.dir.shown())?;
         log.forget_member_changes(self.applied)?;
         let (found, _, mut writer) = log.split();
         if found.last.index < self.last.index {

@@ -327,3 +327,26 @@ fn the_first_server_waits_for_others_that_had_only_just_joined() -> Result<()> {
         .map(drop)
     })
 }
+
+#[test]
+fn a_cluster_can_go_on_from_a_server_that_knows_it_is_an_old_copy() -> Result<()> {
+    trial(3, |cluster| {
+        back_up(cluster, 2)?;
+        cluster.server_mut(0).kill()?;
+        put_back(cluster, 2)?;
+        cluster.server_mut(1).kill()?;
+        for number in [1, 2] {
+            cluster.server_mut(number).relaunch()?;
+        }
+        await_words(cluster, 2, "data directory is an old copy")?;
+        // Answered when the wait for a leader is over: by then it is on the disk.
+        until("an answer", LONG, || cluster.server(2).get("/v1/kv/k").map(Some))?;
+        cluster.server_mut(2).kill()?;
+
+        let (_, said) = recover(&[&cluster.server(2).data_dir().display().to_string()])?;
+
+        ensure!(said.contains("is an old copy"), "{said}");
+        cluster.server_mut(2).relaunch()?;
+        cluster.server_mut(2).await_ready()
+    })
+}

@@ -9,9 +9,11 @@
 
 use std::time::{Duration, Instant};
 
+use lictor_proto::RaftId;
 use lictor_proto::v1::{Join, JoinReply, join_reply::Outcome};
 
 use super::form::ask;
+use super::keeper::TAKEN_OUT;
 use super::{Forming, address, kind};
 use crate::Node;
 
@@ -71,7 +73,15 @@ impl Node {
     /// Whether another server leads this cluster, as far as the members and the configured servers say within a second.
     pub async fn is_led_elsewhere(&self, contacts: &[String]) -> bool {
         let reply = tokio::time::timeout(Duration::from_secs(1), self.ask_to_join(contacts)).await;
-        matches!(reply, Ok(Some(reply)) if reply.outcome() == Outcome::Joined)
+        let (Ok(Some(reply)), roster) = (reply, self.roster()) else {
+            return false;
+        };
+        // Who still counts on servers that were taken out here is the older one.
+        let is_older = reply
+            .servers
+            .iter()
+            .any(|server| roster.was_taken_out(RaftId(server.raft_id)));
+        reply.outcome() == Outcome::Joined && !is_older || reply.text == TAKEN_OUT
     }
 
     /// The first answer that takes this server in or refuses it.

@@ -37,7 +37,7 @@ pub(super) const ALIVE_WITHIN: Duration = Duration::from_secs(1);
 /// For so long the node of a server that is no member may stay healthy: it may be about to join.
 const FORMER_DEAD_AFTER: Duration = Duration::from_secs(30);
 /// What a server hears that asks to be taken in again.
-const TAKEN_OUT: &str = "this server was taken out of its cluster (leave, force-leave, remove-peer, or a new server of its \
+pub(super) const TAKEN_OUT: &str = "this server was taken out of its cluster (leave, force-leave, remove-peer, or a new server of its \
                          name) and stays out; to bring it back, stop it, empty its data directory and start it again";
 /// The check that tells whether a node is alive (Consul: its gossip's).
 pub(super) const HEALTH_CHECK: &str = "serfHealth";

@@ -308,7 +308,7 @@ impl<R: LogReader> Core<R> {
     /// A sole voter has nobody to wait for. raft-rs refuses while a conf change is not applied yet, so this is
     /// tried again at each applied one.
     fn campaign_alone(&mut self) {
-        if self.votes_alone() && !self.is_leader() && self.writing.is_empty() && !self.old_copies.has_forked {
+        if self.votes_alone() && !self.is_leader() && self.writing.is_empty() && !self.is_old_copy() {
             // Stepping a local message that needs no quorum has no error to report.
             let _ = self.raw.campaign();
         }

@@ -29,6 +29,11 @@ use crate::{LogPosition, LogReader, Output, PeerMessage};
 /// The context of the member's answer.
 const OLD_COPY: &[u8] = b"old copy";
 
+/// Nobody here can tell which of two histories is to count.
+const TWO_HISTORIES: &str = "servers were started on old copies of their data, and the cluster has two histories. Save each server \
+                             (`lictor snapshot save -stale`), then empty the data directories of those that were restored, and \
+                             restart the others; if nobody leads then, go on with `lictor recover`";
+
 /// An entry. In this order, as in an election, a log that holds it ends with no lower one.
 type Entry = (Term, LogIndex);
 
@@ -117,7 +122,7 @@ pub(super) struct OldCopies {
     /// While it leads: those who know of committed entries beyond its log.
     ahead: BTreeSet<u64>,
     /// This member has committed other entries than a leader.
-    pub(super) has_forked: bool,
+    has_forked: bool,
 }
 
 impl OldCopies {
@@ -259,14 +264,7 @@ impl<R: LogReader> Core<R> {
             .map(|said| said.acknowledged.of(message.to))
             .unwrap_or_default();
         if self.is_of_another_history(message, had) {
-            tracing::error!(
-                member = message.from,
-                "this server has another history than its cluster, since servers were started on old copies of their data. It takes \
-                 no part any more. Save what it has (`lictor snapshot save -stale`), then stop it and empty its data directory; if \
-                 nobody leads, go on with `lictor recover`"
-            );
-            self.old_copies.has_forked = true;
-            self.step_back();
+            self.take_no_part(message.from);
             return false;
         }
         self.check_memory(had);
@@ -352,6 +350,21 @@ impl<R: LogReader> Core<R> {
         }
     }
 
+    fn take_no_part(&mut self, other: u64) {
+        tracing::error!(
+            member = other,
+            "this server takes no part any more: {TWO_HISTORIES}"
+        );
+        if self.votes_alone() {
+            // Else it would lead again at its next start.
+            self.old_copies
+                .acknowledged
+                .note(self.config.id.0, (Term(u64::MAX), LogIndex(u64::MAX)));
+        }
+        self.old_copies.has_forked = true;
+        self.step_back();
+    }
+
     fn step_back(&mut self) {
         let term = self.raw.raft.term;
         self.raw.raft.become_follower(term, raft::INVALID_ID);
@@ -386,11 +399,14 @@ impl<R: LogReader> Core<R> {
             return false;
         }
         if answer.commit > raft.raft_log.last_index() && self.old_copies.ahead.insert(answer.from) {
-            tracing::error!(
-                member = answer.from,
-                "a member has committed entries that this leader lacks, and is not counted on: servers were started on old copies of \
-                 their data. Save what it has (`lictor snapshot save -stale`), then empty its data directory"
-            );
+            if self.votes_alone() {
+                self.take_no_part(answer.from);
+            } else {
+                tracing::error!(
+                    member = answer.from,
+                    "a member has entries that this leader lacks: {TWO_HISTORIES}"
+                );
+            }
         }
         self.old_copies.ahead.contains(&answer.from)
     }
@@ -434,6 +450,7 @@ impl<R: LogReader> Core<R> {
 mod tests {
     use lictor_proto::RaftId;
 
+    use super::{MessageType, PeerMessage};
     use crate::core::harness::{Cluster, config};
     use crate::{Config, Input, MemberChange, ProposalId, SimDisk};
 
@@ -637,5 +654,27 @@ mod tests {
         cluster.cut_off = [3].into();
 
         cluster.tick_until(|cluster| cluster.node(3).core.status().leader.is_none());
+    }
+
+    #[test]
+    fn a_sole_voter_that_has_met_its_later_cluster_does_not_lead_again() {
+        let mut cluster = Cluster::led(1);
+        let mut later = Cluster::led(3);
+        later.propose(1, 0..20);
+        later.ticks(10);
+        later.cut_off = [1].into();
+        later.tick_until(|later| later.leader() == Some(2));
+        later.ticks(10);
+        let heartbeat = later
+            .sent(MessageType::MsgHeartbeat)
+            .into_iter()
+            .rfind(|sent| sent.to == 1)
+            .unwrap();
+
+        cluster.input(1, Input::Peer(PeerMessage::from_raft(heartbeat)));
+        restart(&mut cluster, 1);
+        cluster.ticks(100);
+
+        assert_eq!(cluster.leader(), None);
     }
 }

@@ -87,7 +87,7 @@ pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
     stopped.map(drop)
 }
 
-/// Whether this server is the only voter. Then it leads, and has applied all of its log.
+/// Whether this server is the only voter, leads, and has applied all of its log.
 async fn leads_alone(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool> {
     let is_alone = || node.roster().members().is_sole_voter(node.raft_id());
     if !is_alone() {
@@ -100,11 +100,10 @@ async fn leads_alone(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool
     }
     anyhow::ensure!(
         !node.is_led_elsewhere(&cluster::contacts(config)).await,
-        "the data directory is an old copy, from when this server was alone, and another leads its cluster: empty the directory, \
+        "the data directory is an old copy, from when this server was alone, and another leads its cluster: move it away, \
          and start this server again"
     );
-    read?;
-    Ok(true)
+    Ok(read.is_ok())
 }
 
 /// Runs an agent that has no server: it holds services and checks of this host, and passes all else on.
