@@ -102,27 +102,13 @@ impl Node {
     /// Waits until this server is as new as its leader. From then on it shows its state to stale reads, whatever becomes of
     /// the others.
     async fn become_fresh(&self, consistency: Consistency) -> Result<(), ReadError> {
-        let shared = self.shared();
-        shared
-            .progress
-            .applied(self.fresh_index(consistency).await?)
-            .await?;
-        if shared.progress.shows_from().is_none() {
-            shared.progress.show_from(LogIndex(0));
-            shared.note_shown(self.view().applied());
-        }
-        Ok(())
-    }
-
-    /// What a read that begins now must have applied.
-    async fn fresh_index(&self, consistency: Consistency) -> Result<LogIndex, ReadError> {
         let progress = &self.shared().progress;
         let mut roles = progress.roles();
         let proof = match consistency {
             Consistency::Consistent => Proof::Quorum,
             Consistency::Default | Consistency::Stale => Proof::Lease,
         };
-        loop {
+        let index = loop {
             let role = *roles.borrow_and_update();
             match role {
                 Role::Stopping => return Err(ReadError::Stopping),
@@ -134,10 +120,10 @@ impl Node {
                         && progress.is_serving()
                         && progress.has_lease(|| self.shared().clock.now());
                     if has_lease {
-                        return Ok(commit);
+                        break commit;
                     }
                     if let Ok(index) = self.read_index(proof).await {
-                        return Ok(index);
+                        break index;
                     }
                     // No leader, or no contact to a quorum: the caller's time bounds how often.
                     let _ = tokio::time::timeout(RETRY_PAUSE, roles.changed()).await;
@@ -147,7 +133,13 @@ impl Node {
             if roles.changed().await.is_err() {
                 return Err(ReadError::Stopping);
             }
+        };
+        progress.applied(index).await?;
+        if progress.shows_from().is_none() {
+            progress.show_from(LogIndex(0));
+            self.shared().note_shown(self.view().applied());
         }
+        Ok(())
     }
 
     /// Joins the next round with the voters; answers the index that a linearizable read must have applied.
