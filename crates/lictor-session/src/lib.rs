@@ -51,16 +51,16 @@
 //!   way, and one that was answered by a server of which nobody hears, keep the entry, whoever leads
 //!   (`an_entry_goes_when_all_who_came_are_known_to_have_left`).
 
+mod agenda;
 mod bins;
-mod delays;
 mod feed;
+mod keys;
 mod manager;
 mod queues;
 mod sessions;
 mod stall;
 #[cfg(test)]
 mod tests;
-mod ttls;
 
 pub use manager::{Armed, SessionManager, TimesLeft};
 pub use sessions::{Renewal, Ttl};

@@ -7,10 +7,9 @@ use lictor_proto::{ConsulIndex, MonoTime, RaftId, SessionId};
 use lictor_state::QueueLease;
 
 use crate::bins::Bins;
-use crate::delays::Delays;
+use crate::keys::Keys;
 use crate::queues::Queues;
 use crate::sessions::Sessions;
-use crate::ttls::Ttls;
 use crate::{Renewal, Ttl};
 
 /// What a new leader finds in the state, all of it at one applied index.
@@ -44,8 +43,8 @@ pub struct SessionManager {
 #[derive(Debug)]
 struct Leading {
     sessions: Sessions,
-    delays: Delays,
-    ttls: Ttls,
+    delays: Keys,
+    ttls: Keys,
     tombstones: Bins,
     queues: Queues,
     free_queues: Bins,
@@ -83,10 +82,14 @@ impl SessionManager {
     /// Arms all that the state holds: sessions, lock-delays and leases in fair queues with their full
     /// length, since when they began is not known here (rules R15, R16).
     pub fn become_leader(&mut self, now: MonoTime, found: Armed) {
-        let mut delays = Delays::default();
-        for row in found.delays {
-            delays.set(row.key, ConsulIndex(row.set_index), row.delay_ms, now);
-        }
+        let delays = found
+            .delays
+            .into_iter()
+            .map(|row| (row.key, row.set_index, row.delay_ms));
+        let ttls = found
+            .ttls
+            .into_iter()
+            .map(|row| (row.key, row.set_index, row.ttl_ms));
         let mut tombstones = Bins::new(TOMBSTONE_TTL, TOMBSTONE_BIN);
         if let Some(index) = found.tombstone {
             tombstones.add(index, now);
@@ -98,8 +101,8 @@ impl SessionManager {
         let sessions = Sessions::armed(now, found.sessions);
         self.leading = Some(Leading {
             sessions,
-            delays,
-            ttls: Ttls::armed(now, found.ttls),
+            delays: Keys::armed(now, delays),
+            ttls: Keys::armed(now, ttls),
             tombstones,
             queues: Queues::armed(now, found.queues),
             free_queues,
@@ -126,10 +129,11 @@ impl SessionManager {
         }
     }
 
-    /// Apply set a lock-delay.
+    /// Apply set a lock-delay. The later of two ends on one key counts (rule R15).
     pub fn lock_delay_set(&mut self, key: Bytes, set_index: ConsulIndex, delay_ms: u64, now: MonoTime) {
         if let Some(leading) = &mut self.leading {
-            leading.delays.set(key, set_index, delay_ms, now);
+            let delay_ms = delay_ms.max(leading.delays.left_ms(&key, now));
+            leading.delays.set(key, set_index, now.plus_ms(delay_ms));
         }
     }
 
@@ -143,7 +147,7 @@ impl SessionManager {
     /// Apply set the TTL of a key.
     pub fn kv_ttl_set(&mut self, key: Bytes, set_index: ConsulIndex, ttl_ms: u64, now: MonoTime) {
         if let Some(leading) = &mut self.leading {
-            leading.ttls.set(key, set_index, ttl_ms, now);
+            leading.ttls.set(key, set_index, now.plus_ms(ttl_ms));
         }
     }
 
@@ -218,7 +222,7 @@ impl SessionManager {
     /// `None` while a delay runs, and on a server that does not lead (rule R15).
     pub fn check_lock(&self, key: &[u8], now: MonoTime) -> Option<ConsulIndex> {
         let leading = self.leading.as_ref()?;
-        (!leading.delays.runs(key, now)).then_some(leading.folded_through)
+        (leading.delays.left_ms(key, now) == 0).then_some(leading.folded_through)
     }
 
     /// For how many milliseconds the lock-delay of a key still runs; 0 where none does, and on a server that does not
@@ -255,9 +259,11 @@ impl SessionManager {
     /// does not impose them again. They are answered again after 2 s unless [`Self::lock_delay_gone`] was
     /// called.
     pub fn delays_over(&mut self, now: MonoTime, max: usize) -> Vec<LockDelayRef> {
-        self.leading
-            .as_mut()
-            .map_or_else(Vec::new, |leading| leading.delays.over(now, max))
+        self.leading.as_mut().map_or_else(Vec::new, |leading| {
+            leading
+                .delays
+                .over(now, max, |key, set_index| LockDelayRef { key, set_index })
+        })
     }
 
     /// At most `max` entries of fair queues that lapsed or that nobody waits for; a `QueueDrop` is to be proposed.
@@ -282,9 +288,11 @@ impl SessionManager {
     /// At most `max` keys whose TTL ran out; a `KvTtlOver` is to be proposed. They are answered again after 2 s unless
     /// [`Self::kv_ttl_gone`] was called.
     pub fn kv_ttls_over(&mut self, now: MonoTime, max: usize) -> Vec<KvTtlRef> {
-        self.leading
-            .as_mut()
-            .map_or_else(Vec::new, |leading| leading.ttls.over(now, max))
+        self.leading.as_mut().map_or_else(Vec::new, |leading| {
+            leading
+                .ttls
+                .over(now, max, |key, set_index| KvTtlRef { key, set_index })
+        })
     }
 
     /// The index through which tombstones are to be reaped now, answered once.

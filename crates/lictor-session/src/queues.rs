@@ -6,25 +6,20 @@
 //! left without having been told that they have the lock. Once those are all, nobody can be there or believe to hold the
 //! lock, and the entry ends at once, whoever leads by then.
 
-use std::collections::{BTreeSet, HashMap};
-
 use lictor_proto::limits::QUEUE_WAIT_TTL;
 use lictor_proto::v1::QueueDropRef;
 use lictor_proto::{MonoTime, RaftId};
 use lictor_state::QueueLease;
 
+use crate::agenda::{Agenda, NEVER};
 use crate::stall::Stall;
 use crate::{NAMES_MAX_BYTES, PROPOSE_AGAIN_MS, slot};
-
-/// Deadlines looked at in one turn, so that many renewed leases cannot hold the caller up.
-const STEPS_PER_TURN_MAX: usize = 4_096;
-const NEVER: MonoTime = MonoTime(u64::MAX);
 
 /// All entries of fair queues.
 #[derive(Debug)]
 pub(crate) struct Queues {
-    entries: HashMap<u64, Entry>,
-    due: BTreeSet<(MonoTime, u64)>,
+    /// Each is looked at by its deadline at the latest.
+    entries: Agenda<u64, Entry>,
     stall: Stall,
 }
 
@@ -35,8 +30,6 @@ struct Entry {
     left: Vec<(RaftId, u64)>,
     /// When it lapses.
     deadline: MonoTime,
-    /// Where it stands in `due`, at the deadline or earlier; [`NEVER`] if it does not.
-    armed: MonoTime,
 }
 
 impl Entry {
@@ -73,8 +66,7 @@ impl Queues {
     /// Entries whose leases began at times unknown here begin them anew.
     pub(crate) fn armed(now: MonoTime, leases: impl IntoIterator<Item = QueueLease>) -> Self {
         let mut queues = Self {
-            entries: HashMap::new(),
-            due: BTreeSet::new(),
+            entries: Agenda::of([]),
             stall: Stall::new(now),
         };
         for lease in leases {
@@ -85,25 +77,23 @@ impl Queues {
 
     /// Apply began a lease.
     pub(crate) fn lease(&mut self, lease: &QueueLease, now: MonoTime) {
-        let index = lease.index;
-        let entry = self.entries.entry(index).or_insert_with(|| Entry {
-            lease: lease.clone(),
-            left: Vec::new(),
-            deadline: NEVER,
-            armed: NEVER,
-        });
-        entry.lease.clone_from(lease);
+        let known = self.entries.remove(&lease.index);
+        let (left, deadline) = known.map_or((Vec::new(), NEVER), |entry| (entry.left, entry.deadline));
+        let lease = lease.clone();
+        let mut entry = Entry {
+            lease,
+            left,
+            deadline,
+        };
         if !entry.is_abandoned() {
             entry.deadline = entry.full(now);
         }
-        self.arm(index);
+        self.arm(entry);
     }
 
     /// Apply took an entry out.
     pub(crate) fn gone(&mut self, index: u64) {
-        if let Some(entry) = self.entries.remove(&index) {
-            self.due.remove(&(entry.armed, index));
-        }
+        self.entries.remove(&index);
     }
 
     /// Somebody's clients wait for these entries.
@@ -111,7 +101,7 @@ impl Queues {
         for index in indexes {
             let found = self.entries.get_mut(&index);
             if let Some(entry) = found.filter(|entry| !entry.lease.holds && !entry.is_abandoned()) {
-                // Its place in `due` is put right when it comes up.
+                // Its place in the agenda is put right when it comes up.
                 entry.deadline = entry.full(now);
             }
         }
@@ -120,7 +110,7 @@ impl Queues {
     /// The clients of a server that came for an entry have all left, `callers` of them until now, and none of them was told
     /// that it has the lock. Answers whether that ends it.
     pub(crate) fn left(&mut self, server: RaftId, index: u64, callers: u64, now: MonoTime) -> bool {
-        let Some(entry) = self.entries.get_mut(&index) else {
+        let Some(mut entry) = self.entries.remove(&index) else {
             return false;
         };
         // What a server said before may come late, and then says less.
@@ -131,13 +121,13 @@ impl Queues {
         let is_going = entry.is_abandoned();
         if is_going {
             entry.deadline = now;
-            self.arm(index);
         }
+        self.arm(entry);
         is_going
     }
 
     pub(crate) fn awake(&mut self, now: MonoTime) {
-        self.stall.notice(self.due.first().map(|(at, _)| *at), now);
+        self.stall.notice(self.entries.first(), now);
     }
 
     /// At most `max` entries that lapsed, which are to be taken out. `is_waited_for` says whether a client of this
@@ -150,28 +140,20 @@ impl Queues {
     ) -> Vec<QueueDropRef> {
         let (mut expired, mut names_bytes) = (Vec::new(), 0);
         self.awake(now);
-        for _ in 0..STEPS_PER_TURN_MAX {
-            let first = self.due.first().filter(|(at, _)| *at <= now);
-            let Some(&(armed, index)) = first else { break };
+        self.entries.go_through(now, |index, entry| {
             if self.stall.held_until() > now || expired.len() == max || names_bytes > NAMES_MAX_BYTES {
-                break;
+                return None;
             }
-            self.due.remove(&(armed, index));
-            let Some(entry) = self.entries.get_mut(&index) else {
-                continue;
-            };
-            if !entry.lease.holds && !entry.is_abandoned() && is_waited_for(index) {
+            if !entry.lease.holds && !entry.is_abandoned() && is_waited_for(*index) {
                 entry.deadline = entry.full(now);
             }
-            entry.armed = if entry.deadline <= now {
-                names_bytes += entry.lease.name.len();
-                expired.push(entry.to_drop());
-                slot(now.plus_ms(PROPOSE_AGAIN_MS))
-            } else {
-                slot(entry.deadline)
-            };
-            self.due.insert((entry.armed, index));
-        }
+            if entry.deadline > now {
+                return Some(slot(entry.deadline));
+            }
+            names_bytes += entry.lease.name.len();
+            expired.push(entry.to_drop());
+            Some(slot(now.plus_ms(PROPOSE_AGAIN_MS)))
+        });
         expired
     }
 
@@ -183,22 +165,16 @@ impl Queues {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
-        self.due.first().map(|(at, _)| (*at).max(self.stall.held_until()))
+        self.entries.first().map(|at| at.max(self.stall.held_until()))
     }
 
     /// Puts an entry where it is due. One that is to go at once does not wait for the others of its slot.
-    fn arm(&mut self, index: u64) {
-        let Some(entry) = self.entries.get_mut(&index) else {
-            return;
+    fn arm(&mut self, entry: Entry) {
+        let at = if entry.is_abandoned() {
+            entry.deadline
+        } else {
+            slot(entry.deadline)
         };
-        self.due.remove(&(entry.armed, index));
-        entry.armed = match entry.deadline {
-            NEVER => NEVER,
-            deadline if entry.is_abandoned() => deadline,
-            deadline => slot(deadline),
-        };
-        if entry.armed != NEVER {
-            self.due.insert((entry.armed, index));
-        }
+        self.entries.put(entry.lease.index, at, entry);
     }
 }

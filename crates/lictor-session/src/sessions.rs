@@ -1,15 +1,11 @@
 //! TTLs and renewals.
 
-use std::collections::{BTreeSet, HashMap};
-
 use lictor_proto::limits::SESSION_TTL_MULTIPLIER;
 use lictor_proto::{MonoTime, SessionId};
 
+use crate::agenda::Agenda;
 use crate::stall::Stall;
 use crate::{PROPOSE_AGAIN_MS, slot};
-
-/// Deadlines looked at in one turn, so that a million renewed sessions cannot hold the caller up.
-const STEPS_PER_TURN_MAX: usize = 4_096;
 
 /// The answer to a renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,8 +47,8 @@ impl Ttl {
 /// The sessions that have a TTL.
 #[derive(Debug)]
 pub(crate) struct Sessions {
-    by_id: HashMap<SessionId, Session>,
-    due: BTreeSet<(MonoTime, SessionId)>,
+    /// Each is looked at by its deadline at the latest.
+    by_id: Agenda<SessionId, Session>,
     stall: Stall,
 }
 
@@ -61,8 +57,6 @@ struct Session {
     ttl: Ttl,
     /// When it ends unless it is renewed.
     deadline: MonoTime,
-    /// Where it stands in `due`: at the deadline or earlier.
-    armed: MonoTime,
     ending: bool,
 }
 
@@ -70,32 +64,21 @@ impl Sessions {
     /// Arms sessions whose last renewal is not known as if they had been renewed just now. Clients that count on two TTLs
     /// may be silent for longer than one: Patroni is, with its defaults.
     pub(crate) fn armed(now: MonoTime, sessions: impl IntoIterator<Item = (SessionId, Ttl)>) -> Self {
-        let by_id: HashMap<_, _> = sessions
-            .into_iter()
-            .filter(|(_, ttl)| ttl.ms > 0)
-            .map(|(id, ttl)| (id, Session::new(ttl, ttl.full(now))))
-            .collect();
-        // Collected at once, which sorts and builds in bulk.
-        let due = by_id.iter().map(|(id, session)| (session.armed, *id)).collect();
+        let timed = sessions.into_iter().filter(|(_, ttl)| ttl.ms > 0);
         Self {
-            by_id,
-            due,
+            by_id: Agenda::of(timed.map(|(id, ttl)| (id, (slot(ttl.full(now)), Session::new(ttl, now))))),
             stall: Stall::new(now),
         }
     }
 
     pub(crate) fn created(&mut self, id: SessionId, ttl: Ttl, now: MonoTime) {
-        if ttl.ms > 0 && !self.by_id.contains_key(&id) {
-            let session = Session::new(ttl, ttl.full(now));
-            self.due.insert((session.armed, id));
-            self.by_id.insert(id, session);
+        if ttl.ms > 0 && self.by_id.get(&id).is_none() {
+            self.by_id.put(id, slot(ttl.full(now)), Session::new(ttl, now));
         }
     }
 
     pub(crate) fn gone(&mut self, id: SessionId) {
-        if let Some(session) = self.by_id.remove(&id) {
-            self.due.remove(&(session.armed, id));
-        }
+        self.by_id.remove(&id);
     }
 
     pub(crate) fn renew(&mut self, id: SessionId, now: MonoTime) -> Renewal {
@@ -110,41 +93,28 @@ impl Sessions {
     }
 
     pub(crate) fn awake(&mut self, now: MonoTime) {
-        self.stall.notice(self.due.first().map(|(at, _)| *at), now);
+        self.stall.notice(self.by_id.first(), now);
     }
 
     pub(crate) fn expired(&mut self, now: MonoTime, max: usize) -> Vec<SessionId> {
         let mut expired = Vec::new();
         self.awake(now);
-        for _ in 0..STEPS_PER_TURN_MAX {
-            let Some(&(armed, id)) = self
-                .due
-                .first()
-                .filter(|(at, _)| *at <= now && self.stall.held_until() <= now)
-            else {
-                break;
-            };
-            if expired.len() == max {
-                break;
+        self.by_id.go_through(now, |id, session| {
+            if self.stall.held_until() > now || expired.len() == max {
+                return None;
             }
-            self.due.remove(&(armed, id));
-            let Some(session) = self.by_id.get_mut(&id) else {
-                continue;
-            };
-            session.armed = if session.deadline <= now {
-                session.ending = true;
-                expired.push(id);
-                slot(now.plus_ms(PROPOSE_AGAIN_MS))
-            } else {
-                slot(session.deadline)
-            };
-            self.due.insert((session.armed, id));
-        }
+            if session.deadline > now {
+                return Some(slot(session.deadline));
+            }
+            session.ending = true;
+            expired.push(*id);
+            Some(slot(now.plus_ms(PROPOSE_AGAIN_MS)))
+        });
         expired
     }
 
     pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
-        self.due.first().map(|(at, _)| (*at).max(self.stall.held_until()))
+        self.by_id.first().map(|at| at.max(self.stall.held_until()))
     }
 
     /// For how many milliseconds a session still lives, 0 if its end is due; `None` for one without a timer.
@@ -158,11 +128,10 @@ impl Sessions {
 }
 
 impl Session {
-    fn new(ttl: Ttl, deadline: MonoTime) -> Self {
+    fn new(ttl: Ttl, now: MonoTime) -> Self {
         Self {
             ttl,
-            deadline,
-            armed: slot(deadline),
+            deadline: ttl.full(now),
             ending: false,
         }
     }
