@@ -6,6 +6,8 @@ use lictor_proto::MonoTime;
 const LATE_MS: u64 = 500;
 /// After a stall nothing is reported for this time, so that renewals that waited in sockets come first.
 const GRACE_MS: u64 = 500;
+/// So often in a row. Whoever is late every time is slow, and would never end anything.
+const GRACES_MAX: u32 = 2;
 
 /// Notices stalls by the times at which the caller asks.
 #[derive(Debug)]
@@ -13,6 +15,7 @@ pub(crate) struct Stall {
     /// When the caller last asked what is due.
     asked: MonoTime,
     held_until: MonoTime,
+    graces: u32,
 }
 
 impl Stall {
@@ -20,6 +23,7 @@ impl Stall {
         Self {
             asked: now,
             held_until: now,
+            graces: 0,
         }
     }
 
@@ -28,8 +32,12 @@ impl Stall {
     pub(crate) fn notice(&mut self, first_due: Option<MonoTime>, now: MonoTime) {
         if let Some(due) = first_due
             && now.ms_since(self.asked.max(due)) > LATE_MS
+            && self.graces < GRACES_MAX
         {
             self.held_until = now.plus_ms(GRACE_MS);
+            self.graces += 1;
+        } else if now >= self.held_until {
+            self.graces = 0;
         }
         self.asked = now;
     }

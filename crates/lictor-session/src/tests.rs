@@ -196,6 +196,23 @@ fn r16_after_a_stall_renewals_come_before_expiries() {
 }
 
 #[test]
+fn a_server_that_is_late_every_time_ends_sessions_all_the_same() {
+    let mut manager = leader();
+    manager.session_created(id(1), TTL, at(0));
+
+    let turns = [21_000, 22_000, 23_000].map(|now| manager.expired(at(now), BATCH).len());
+
+    assert_eq!(turns, [0, 0, 1]);
+    manager.session_gone(id(1));
+    manager.session_created(id(2), TTL, at(23_000));
+    assert_eq!(
+        manager.expired(at(60_000), BATCH),
+        [],
+        "the next stall counts again"
+    );
+}
+
+#[test]
 fn a_quiet_time_is_no_stall() {
     let mut manager = leader();
     manager.session_created(id(1), 3_600_000, at(0));
