@@ -17,6 +17,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("lictor-state", &["lictor-proto"]),
     ("lictor-raft", &["lictor-proto"]),
     ("lictor-session", &["lictor-proto", "lictor-state"]),
+    (
+        "lictor-core",
+        &["lictor-proto", "lictor-state", "lictor-raft", "lictor-session"],
+    ),
     ("lictor-peer", &["lictor-proto"]),
     ("lictor-archive", &["lictor-acl", "lictor-proto", "lictor-state"]),
     ("lictor-watch", &["lictor-state"]),
@@ -38,6 +42,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "lictor-state",
             "lictor-raft",
             "lictor-session",
+            "lictor-core",
             "lictor-watch",
             "lictor-peer",
             "lictor-archive",
@@ -104,6 +109,7 @@ const PURE: &[&str] = &[
     "lictor-state",
     "lictor-raft",
     "lictor-session",
+    "lictor-core",
 ];
 const IMPURE: &[&str] = &["tokio", "hyper", "rand", "rustls", "socket2"];
 
@@ -326,6 +332,24 @@ fn the_simulation_drives_no_consensus_itself() {
         let mut words = text.split(|letter: char| !letter.is_alphanumeric());
         let word = words.find(|word| ["Core", "Input", "MemberChange", "Proposal"].contains(word))?;
         name.starts_with("crates/lictor-sim/").then(|| word.to_owned())
+    });
+
+    assert_eq!(found, "");
+}
+
+/// Else there are two places that decide.
+#[test]
+fn the_core_alone_drives_consensus_and_ends_things_by_the_clock() {
+    let found = complaints(|name, text| {
+        let marks = [
+            "Core<",
+            "Input::Tick",
+            "Input::Propose",
+            "Input::ReadIndex",
+            ".next_deadline(",
+        ];
+        let mark = marks.into_iter().find(|mark| text.contains(mark))?;
+        name.starts_with("crates/lictor-node/").then(|| mark.to_owned())
     });
 
     assert_eq!(found, "");

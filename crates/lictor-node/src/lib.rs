@@ -1,4 +1,5 @@
-//! The runtime of a Lictor server: pipeline threads, read gate, watch registry and session timers.
+//! The runtime of a Lictor server: the threads and tasks that carry out what `lictor-core` decides, and the handle that
+//! requests use.
 //!
 //! It speaks to its disk through the `LogStore` of `lictor-raft` and the [`Checkpoint`] trait, so that it builds
 //! and tests without RocksDB; the binary plugs `lictor-store` in. It knows nothing of HTTP.
@@ -9,7 +10,6 @@
 //!                            └───┼────────────────────────┘
 //!                                └─> [mailbox] ─> apply thread ─> publish the view, wake watchers, answer proposers
 //!                                                    └─> [mailbox] ─> checkpoint thread (durable copy, no fsync a batch)
-//! timers thread: session expiries, lock-delays, tombstones, leases of fair queues ─> propose
 //! ```
 //! Reads take no hop: they look at the published [`lictor_state::State`] on the caller's own thread.
 
@@ -32,15 +32,14 @@ mod restore;
 mod seeking;
 mod session_ttl;
 mod shown;
-mod timers;
 mod types;
 
 pub use cluster::{
-    AgentGuard, Autopilot, Comparison, EnlistError, Foreigner, FormError, Formed, Forming, JoinPace,
-    KeyringChange, Keys, Link, Newcomer, PeerHandler, Roster, ServerKeys, Strangers, TIMES_MAX, Tunnel,
-    VowStore,
+    AgentGuard, Comparison, EnlistError, Foreigner, FormError, Formed, Forming, JoinPace, KeyringChange,
+    Keys, Link, Newcomer, PeerHandler, ServerKeys, Strangers, TIMES_MAX, Tunnel, VowStore,
 };
 pub use follow::{LogFollower, LogGone};
+pub use lictor_core::{Autopilot, ProposeError, Roster, Survey};
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
 pub use lines::{Ask, Attempt};
 pub use linger::Linger;
@@ -48,10 +47,7 @@ pub use memory::MemCheckpoint;
 pub use metrics::Queue;
 pub use node::{Begin, Node, Options, StartError};
 pub use passage::Passage;
-pub use pipeline::Survey;
 pub use played::Played;
 pub use restore::{RestoreError, Upload};
 pub use shown::Shown;
-pub use types::{
-    Checkpoint, CheckpointError, Consistency, Identity, ProposeError, ReadError, ReadMeta, Status, WriteSet,
-};
+pub use types::{Checkpoint, CheckpointError, Consistency, Identity, ReadError, ReadMeta, Status, WriteSet};

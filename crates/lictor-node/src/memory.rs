@@ -33,6 +33,18 @@ impl Checkpoint for MemCheckpoint {
 }
 
 impl Node {
+    /// One whose pipeline has not begun.
+    #[cfg(test)]
+    pub(crate) fn of_a_test() -> Self {
+        let options = Options {
+            identity: Identity::of_a_test(),
+            raft_id: RaftId(1),
+            limit_watches: 10,
+            staging: std::env::temp_dir().join("lictor-unused"),
+        };
+        Self::new(options).unwrap()
+    }
+
     /// A sole voter on a log in memory, with the whole pipeline but no disk, except for archives while they are on their
     /// way. What it holds is gone with it.
     ///

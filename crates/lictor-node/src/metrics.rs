@@ -538,7 +538,7 @@ impl Node {
         page.gauge(
             "consul.session_ttl.active",
             "Sessions with a TTL that this leader watches over.",
-            shared.timers.timed_sessions() as u64,
+            shared.timers.with(|timers| timers.timed_sessions()).unwrap_or(0) as u64,
         );
         page.counter(
             "lictor.watches.registered_total",

@@ -1,6 +1,5 @@
 //! The handle of a running server: proposals, renewals.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -9,11 +8,12 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use lictor_core::{Asker, Autopilot, Event, Role, Roster, Server, Survey, Timers};
 use lictor_peer::{Dropped, Peers};
 use lictor_proto::limits::SESSION_TTL_MIN;
 use lictor_proto::v1::{KvLock, MembersContext, ServerRow, SessionCreate, SessionRow, SessionTtlMinSet};
 use lictor_proto::{Command, LogIndex, RaftId, SessionId, Term};
-use lictor_raft::{LogPosition, LogStore, MemberChange, PeerMessage, Proposal, ProposalId, StateMark};
+use lictor_raft::{Input, LogPosition, LogStore, MemberChange, PeerMessage, Proposal, ProposalId, StateMark};
 use lictor_session::Renewal;
 use lictor_state::{Area, Explained, KvRow, Outcome, Refused, State};
 use lictor_telemetry::journey;
@@ -24,23 +24,22 @@ use tokio::sync::{broadcast, oneshot};
 
 use crate::cluster::snapshots::Pinned;
 use crate::cluster::{
-    Agents, Autopilot, Digests, Forming, Gate, Link, Net, PeerHandler, Roster, Upstream, Wan, keep, kind,
-    look_abroad, report, watch_over,
+    Agents, Digests, Forming, Gate, Link, Net, PeerHandler, Upstream, Wan, kind, look_abroad, report,
+    watch_over,
 };
 use crate::follow::Followed;
 use crate::mailbox::Mailbox;
 use crate::metrics::{Metrics, Stages};
-use crate::pending::{Answer, Pending, Room, Telling, Told};
+use crate::pending::{Answer, Pending, Room, Telling};
 use crate::pipeline::{
-    ApplyWork, ApplyWorker, BACKLOG_BYTES, CheckpointThread, Clock, Convoy, Event, LogWork, LogWorker,
-    RaftThread, Relief, Stage, Survey, now,
+    ApplyWork, ApplyWorker, BACKLOG_BYTES, CheckpointThread, Clock, LogWork, LogWorker, RaftThread, Relief,
+    Stage, now,
 };
-use crate::progress::{Progress, Role};
+use crate::progress::Progress;
 use crate::queues::Callers;
 use crate::restore::Staging;
 use crate::session_ttl;
 use crate::shown::Shown;
-use crate::timers::Timers;
 use crate::{Checkpoint, Consistency, Identity, ProposeError, Registry, Status, Topic};
 
 /// How long a proposal waits for room in the queue before it is refused.
@@ -75,7 +74,7 @@ pub(crate) struct Shared {
     pub(crate) metrics: Metrics,
     /// The stages of the pipeline, once it has begun.
     pub(crate) stages: OnceLock<Stages>,
-    pub(crate) timers: Timers,
+    pub(crate) timers: Arc<Timers>,
     pub(crate) callers: Callers,
     /// The log, for those who keep it elsewhere.
     pub(crate) followed: Followed,
@@ -103,14 +102,17 @@ pub(crate) struct Shared {
     pub(crate) autopilot: ArcSwap<Autopilot>,
     /// The shortest TTL of a session as configured here; all servers go by that of the leader, which is in the state.
     session_ttl_min: Mutex<Duration>,
-    /// While this server leads: since when each server is healthy without a break.
-    pub(crate) healthy_since: Mutex<BTreeMap<RaftId, Instant>>,
     /// What other servers have broadcast.
     pub(crate) heard: broadcast::Sender<Bytes>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Shared {
+    /// Tells the server what happened, unless it has ended.
+    pub(crate) fn tell(&self, event: impl Into<Event>) {
+        let _ = self.raft.push(event.into());
+    }
+
     /// Sends a raft message; one that cannot be sent is reported to raft.
     pub(crate) fn send(&self, message: PeerMessage) {
         let to = message.to;
@@ -126,8 +128,7 @@ impl Shared {
             );
         }
         if !matches!(sent, Some(Ok(()))) {
-            // Refused only while stopping.
-            let _ = self.raft.push(Event::Unreachable(to));
+            self.tell(Input::Unreachable(to));
         }
     }
 
@@ -152,7 +153,8 @@ impl Shared {
         if let Some(net) = self.net.get() {
             net.follow(self, &roster);
         }
-        self.roster.store(roster);
+        self.roster.store(Arc::clone(&roster));
+        self.tell(Event::Roster(roster));
     }
 
     /// Whether there are other servers in the cluster.
@@ -161,21 +163,6 @@ impl Shared {
             .load()
             .servers()
             .any(|server| server.raft_id != self.me.0)
-    }
-
-    /// Proposes a command that follows from what this leader knew in this term. Nobody waits for its outcome.
-    pub(crate) fn propose_unheard(&self, term: Term, command: Command) -> Result<(), ProposeError> {
-        self.progress.check_disk()?;
-        let data = command.to_entry_bytes();
-        let permit = self.pending.try_reserve(Room::Leader, data.len())?;
-        let (id, _) = self.pending.enter(permit, Telling::Whether);
-        let proposal = Event::ProposeIn(term, Proposal { id, data });
-        let refused = self.raft.push(proposal).is_err();
-        if refused {
-            self.pending.answer(id, Err(ProposeError::Stopping));
-            return Err(ProposeError::Stopping);
-        }
-        Ok(())
     }
 }
 
@@ -264,7 +251,7 @@ impl Node {
             shown: OnceLock::new(),
             metrics: Metrics::new(Instant::now()),
             stages: OnceLock::new(),
-            timers: Timers::new(clock),
+            timers: Arc::default(),
             callers: Callers::default(),
             followed: Followed::default(),
             staging: Staging::new(options.staging),
@@ -281,7 +268,6 @@ impl Node {
             upstream: OnceLock::new(),
             autopilot: ArcSwap::default(),
             session_ttl_min: Mutex::new(SESSION_TTL_MIN),
-            healthy_since: Mutex::default(),
             heard: broadcast::Sender::new(HEARD_MAX),
             threads: Mutex::default(),
         })))
@@ -305,7 +291,6 @@ impl Node {
         // A second transport is never used.
         let _ = self.0.link.set(Arc::<Net>::clone(&net));
         let _ = self.0.net.set(net);
-        tokio::spawn(keep(Arc::downgrade(&self.0)));
         tokio::spawn(watch_over(Arc::downgrade(&self.0)));
         tokio::spawn(report(Arc::downgrade(&self.0)));
         tokio::spawn(look_abroad(Arc::downgrade(&self.0)));
@@ -342,7 +327,7 @@ impl Node {
             copy,
         } = self.pipeline(begin, log, checkpoint)?;
         let [raft, relief] = raft.begin();
-        let (shared, inbox) = (Arc::clone(&self.0), copy.inbox());
+        let inbox = copy.inbox();
         let threads = [
             spawn("checkpoint", move || copy.run())?,
             spawn("apply", move || {
@@ -350,7 +335,6 @@ impl Node {
                 inbox.close();
             })?,
             spawn("log", move || log.run())?,
-            spawn("timers", move || Timers::run(&shared))?,
             spawn("raft", raft)?,
             spawn("raft", relief)?,
         ];
@@ -394,7 +378,12 @@ impl Node {
         shared.progress.set_applied(index);
         let checkpoint_inbox = Arc::new(Mailbox::new(BACKLOG_BYTES));
         let copy = CheckpointThread::new(Arc::clone(shared), Arc::clone(&checkpoint_inbox), checkpoint);
-        let apply = ApplyWorker::new(Arc::clone(shared), Arc::clone(&checkpoint_inbox), state, roster);
+        let apply = ApplyWorker::new(
+            Arc::clone(shared),
+            Arc::clone(&checkpoint_inbox),
+            state,
+            Arc::clone(&roster),
+        );
         let apply = Arc::new(Stage::new(apply));
         let log = Arc::new(Stage::new(LogWorker {
             shared: Arc::clone(shared),
@@ -402,18 +391,19 @@ impl Node {
         }));
         let raft = RaftThread {
             shared: Arc::clone(shared),
-            core,
-            clock: shared.clock,
-            tick,
+            server: Server::new(
+                core,
+                tick,
+                roster,
+                Arc::clone(&shared.timers),
+                shared.clock.elapsed(),
+            ),
             log: Arc::clone(&log),
             apply: Arc::clone(&apply),
             checkpoint: Arc::clone(&checkpoint_inbox),
-            convoy: Convoy::default(),
             sync_here_from: now(),
-            next_tick: now() + tick,
-            lull: None,
-            stopping: None,
-            look_at_pinned: now(),
+            note_at: now(),
+            actions: Vec::new(),
         };
         // The pipeline begins once.
         let _ = shared.stages.set(Stages {
@@ -535,28 +525,36 @@ impl Node {
             session_ttl::check(row, self.view().session_ttl_min())?;
         }
         shared.progress.check_disk()?;
-        if let Err(refused) = shared.timers.check_locks(&mut command) {
-            if let (Command::KvLock(lock), Telling::Why) = (&command, telling)
-                && let remaining_ms @ 1.. = shared.timers.lock_delay_left_ms(&lock.key)
-            {
-                let why = Refused::LockDelay { remaining_ms };
-                return Ok(Outcome::Explained(Explained::refused(Some(why))));
-            }
-            // Who has just stepped down knows of no delays, and refuses all locks.
-            return Err(if shared.progress.is_serving() {
-                refused
-            } else {
-                ProposeError::NoLeader
-            });
+        if matches!(
+            command,
+            Command::KvLock(_) | Command::KvLockEnter(_) | Command::Txn(_)
+        ) && let Some(refused) = self.check_delays(&mut command, telling)
+        {
+            return refused;
         }
         let data = command.to_entry_bytes();
         if !Command::fits(data.len()) {
             return Err(ProposeError::TooLarge(data.len()));
         }
-        let permit = shared.pending.reserve(Room::Clients, data.len()).await?;
-        let (id, answer) = shared.pending.enter(permit, telling);
-        self.ask_raft(Event::Propose(Proposal { id, data }), id, answer)
-            .await
+        self.ask(Room::Clients, data.len(), telling, |id| {
+            Event::Propose(Proposal { id, data })
+        })
+        .await
+    }
+
+    /// Notes in a command up to where lock-delays were known (rule R15), or answers it if one of them refuses it.
+    fn check_delays(&self, command: &mut Command, telling: Telling) -> Option<Answer> {
+        let checked = self.0.timers.with(|timers| {
+            let now = self.0.clock.now();
+            let refused = timers.check_command(command, now).err()?;
+            let (Command::KvLock(lock), Telling::Why) = (command, telling) else {
+                return Some(Err(ProposeError::LockDelay(refused)));
+            };
+            let remaining_ms = timers.lock_delay_left_ms(&lock.key, now);
+            let why = Some(Refused::LockDelay { remaining_ms });
+            Some(Ok(Outcome::Explained(Explained::refused(why))))
+        });
+        checked.unwrap_or(Some(Err(ProposeError::NoLeader)))
     }
 
     /// Refuses what some members could not read.
@@ -586,16 +584,24 @@ impl Node {
         let shared = &self.0;
         shared.progress.check_disk()?;
         let data = command.to_entry_bytes();
-        let permit = shared.pending.reserve(Room::Leader, data.len()).await?;
-        let (id, answer) = shared.pending.enter(permit, Telling::Whether);
-        self.ask_raft(Event::ProposeIn(term, Proposal { id, data }), id, answer)
-            .await
+        self.ask(Room::Leader, data.len(), Telling::Whether, |id| {
+            Event::ProposeIn(term, Proposal { id, data })
+        })
+        .await
     }
 
-    /// Tells the raft thread, and waits for what becomes of it.
-    async fn ask_raft(&self, event: Event, id: ProposalId, answer: oneshot::Receiver<Told>) -> Answer {
+    /// Waits for room for so many bytes, tells the server, and waits for what becomes of it.
+    pub(crate) async fn ask(
+        &self,
+        room: Room,
+        bytes: usize,
+        telling: Telling,
+        event: impl FnOnce(ProposalId) -> Event,
+    ) -> Answer {
         let shared = &self.0;
-        if shared.raft.push(event).is_err() {
+        let permit = shared.pending.reserve(room, bytes).await?;
+        let (id, answer) = shared.pending.enter(permit, telling);
+        if shared.raft.push(event(id)).is_err() {
             shared.pending.answer(id, Err(ProposeError::Stopping));
         }
         let (index, answer) = answer.await.map_err(|_| ProposeError::OutcomeUnknown)?;
@@ -646,12 +652,12 @@ impl Node {
         if self.view().session(id).is_none() {
             return Ok(false);
         }
-        match self.0.timers.renew(id) {
+        let renewal = self.0.timers.with(|timers| timers.renew(id, self.0.clock.now()));
+        match renewal.ok_or(ProposeError::NoLeader)? {
             Renewal::Renewed | Renewal::Untimed => {
                 self.0.metrics.sessions_renewed.one();
                 Ok(true)
             }
-            Renewal::NotLeading => Err(ProposeError::NoLeader),
             Renewal::Ending => {
                 // On a full disk the end cannot be recorded, and nobody knows how long that lasts.
                 self.0.progress.check_disk()?;
@@ -689,15 +695,12 @@ impl Node {
             servers,
             ..MembersContext::default()
         };
-        self.change_members_with(None, changes, &context)
-            .await
-            .map(|_| ())
+        self.change_members_with(changes, &context).await.map(|_| ())
     }
 
-    /// See [`Self::change_members`]. With a term only in that. The outcome is whether all of the context took effect.
+    /// See [`Self::change_members`]. The outcome is whether all of the context took effect.
     pub(crate) async fn change_members_with(
         &self,
-        term: Option<Term>,
         changes: Vec<MemberChange>,
         context: &MembersContext,
     ) -> Result<Outcome, ProposeError> {
@@ -705,28 +708,24 @@ impl Node {
             return Err(ProposeError::NoLeader);
         }
         let context = context.encode_to_vec();
-        let permit = self.0.pending.reserve(Room::Leader, context.len()).await?;
-        let (id, answer) = self.0.pending.enter(permit, Telling::Whether);
-        let event = Event::ChangeMembers {
-            id,
-            term,
-            changes,
-            context,
-        };
-        self.ask_raft(event, id, answer).await
+        self.ask(Room::Leader, context.len(), Telling::Whether, |id| {
+            Input::ChangeMembers { id, changes, context }.into()
+        })
+        .await
     }
 
     /// Hands the leadership over, if this server leads: to `to`, or to the most caught-up voter. Does not wait.
     pub fn transfer_leadership(&self, to: Option<RaftId>) {
-        // Refused only while stopping.
-        let _ = self.0.raft.push(Event::Transfer(to));
+        self.0.tell(Event::Transfer(to));
     }
 
     /// What this server knows of the other members now; `None` while it belongs to no cluster.
     pub async fn survey(&self) -> Option<Survey> {
         self.0.stages.get()?;
         let (asked, answer) = oneshot::channel();
-        self.0.raft.push(Event::Survey(asked)).ok()?;
+        // Whoever asked may have gone.
+        self.0
+            .tell(Event::Survey(Asker(Box::new(|survey| drop(asked.send(survey))))));
         answer.await.ok()
     }
 
@@ -786,10 +785,8 @@ impl Node {
     /// flushed, all threads are joined. Blocks; proposals made from now on are refused.
     pub fn stop(&self) {
         let shared = &self.0;
-        shared.progress.set_stopping();
-        shared.timers.stop();
-        // Refused when the pipeline has ended already.
-        let _ = shared.raft.push(Event::Stop);
+        shared.progress.set_role(Role::Stopping);
+        shared.tell(Event::Stop);
         let threads = std::mem::take(&mut *shared.threads.lock());
         for thread in threads {
             if thread.join().is_err() {

@@ -21,8 +21,7 @@ const LIMIT_ENTRIES: usize = 8192;
 const LIMIT_BYTES: usize = 32 * 1024 * 1024;
 /// What one permit stands for, so that a single semaphore holds both bounds.
 const UNIT_BYTES: usize = LIMIT_BYTES / LIMIT_ENTRIES;
-/// The same for what the leader proposes itself. Above the ends of sessions that come in one turn of the timers, which are
-/// proposed again if there is no room.
+/// The same for [`Room::Leader`].
 const OWN_ENTRIES: usize = 1024;
 
 pub(crate) type Answer = Result<Outcome, ProposeError>;
@@ -44,8 +43,7 @@ pub(crate) enum Telling {
 pub(crate) enum Room {
     /// Those of clients, which wait or are refused when there are too many.
     Clients,
-    /// Those of the leader itself: ends of sessions, of lock-delays and of leases, changes of the members. However busy the
-    /// clients are, these must not be late: others wait for the locks.
+    /// Those that keep the cluster going, such as changes of the members. Busy clients must not hold them up.
     Leader,
 }
 
@@ -110,11 +108,6 @@ impl Pending {
                 Err(ProposeError::Overloaded)
             }
         }
-    }
-
-    /// As [`Self::reserve`], without waiting.
-    pub(crate) fn try_reserve(&self, room: Room, bytes: usize) -> Result<OwnedSemaphorePermit, ProposeError> {
-        self.take(room, bytes).inspect_err(|_| self.refused.one())
     }
 
     fn take(&self, room: Room, bytes: usize) -> Result<OwnedSemaphorePermit, ProposeError> {
@@ -194,7 +187,7 @@ fn units(room: Room, bytes: usize) -> Result<u32, ProposeError> {
     let units = bytes.div_ceil(UNIT_BYTES).max(1);
     let units = match room {
         Room::Clients => units,
-        // A long list of what is over goes alone; it must not wait for room that never is.
+        // A large one goes alone; it must not wait for room that never is.
         Room::Leader => units.min(OWN_ENTRIES),
     };
     u32::try_from(units).map_err(|_| ProposeError::TooLarge(bytes))
@@ -224,13 +217,13 @@ mod tests {
         let pending = Pending::new();
         let _held = pending.reserve(Room::Clients, LIMIT_BYTES).await.unwrap();
 
-        let end = pending.try_reserve(Room::Leader, 30);
-        let long_list = pending.try_reserve(Room::Leader, 2 * LIMIT_BYTES);
+        let end = pending.take(Room::Leader, 30);
+        let long_list = pending.take(Room::Leader, 2 * LIMIT_BYTES);
 
         assert!(end.is_ok());
         assert!(matches!(long_list, Err(ProposeError::Overloaded)));
         drop(end);
-        assert!(pending.try_reserve(Room::Leader, 2 * LIMIT_BYTES).is_ok());
+        assert!(pending.take(Room::Leader, 2 * LIMIT_BYTES).is_ok());
     }
 
     #[tokio::test]

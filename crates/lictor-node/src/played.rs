@@ -9,17 +9,16 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use lictor_core::Event;
 use lictor_peer::{Handler as _, Identity as PeerIdentity, Remote, Role as PeerRole};
-use lictor_proto::v1::{ServerRow, SnapshotDescriptor, Vow};
+use lictor_proto::v1::{ServerRow, Vow};
 use lictor_proto::{LEVEL_MAX, RaftId};
-use lictor_raft::{LogStore, LogWriter as _, Output, Status};
-use prost::Message as _;
+use lictor_raft::{LogStore, LogWriter as _, Status};
 use uuid::Uuid;
 
-use crate::cluster::{keep, report, snapshots, take_in_here};
+use crate::cluster::{report, snapshots};
 use crate::node::Pipeline;
-use crate::pipeline::{ApplyWork, Clock, Event, LogWork, Worker as _, now};
-use crate::timers::Turn;
+use crate::pipeline::{ApplyWork, Clock, LogWork, Worker as _, now};
 use crate::{Begin, Checkpoint, Forming, Link, Node, Options, PeerHandler, Shown, StartError, VowStore};
 
 /// A server that is played.
@@ -28,11 +27,9 @@ pub struct Played<S: LogStore, C> {
     handler: PeerHandler,
     stages: Pipeline<S, C>,
     events: Vec<Event>,
-    outputs: Vec<Output>,
     /// What the log thread and the apply thread have begun with.
     writing: Vec<LogWork>,
     applying: Vec<ApplyWork>,
-    turn: Option<Turn>,
 }
 
 impl<S: LogStore, C> fmt::Debug for Played<S, C> {
@@ -73,9 +70,7 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         // Set once.
         let _ = shared.link.set(link);
         shared.spawn(report(Arc::downgrade(&shared)));
-        shared.spawn(keep(Arc::downgrade(&shared)));
         let mut stages = node.pipeline(begin, log, checkpoint)?;
-        stages.raft.tick = stages.raft.tick * 100 / percent;
         stages.raft.start();
         Ok(Self {
             handler: PeerHandler {
@@ -85,10 +80,8 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
             node,
             stages,
             events: Vec::new(),
-            outputs: Vec::new(),
             writing: Vec::new(),
             applying: Vec::new(),
-            turn: None,
         })
     }
 
@@ -99,7 +92,7 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
 
     /// Where consensus stands.
     pub fn status(&self) -> Status {
-        self.stages.raft.core.status()
+        self.stages.raft.server.raft().status()
     }
 
     /// Whether reads are served here without asking anybody.
@@ -119,7 +112,7 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
     }
 
     /// When the raft thread has its next turn: at once if there is mail for it.
-    pub fn turns_at(&mut self) -> Option<Instant> {
+    pub fn turns_at(&self) -> Option<Instant> {
         match self.node.shared().raft.depth().0 {
             0 => self.stages.raft.wakes_at(),
             _ => Some(now()),
@@ -137,7 +130,7 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
             self.stages.apply.hold();
         }
         let raft = &mut self.stages.raft;
-        let mut held = raft.turn(&mut self.events, &mut self.outputs, now());
+        let mut held = raft.turn(&mut self.events);
         match self.stages.log.idle().filter(|_| is_quick) {
             Some(mut writer) => writer.work(&mut held),
             None => raft.leave_to_log(held),
@@ -181,17 +174,6 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         self.stages.copy.flush();
     }
 
-    /// The timers' thread looks whether something is due, and does it.
-    pub fn act(&mut self) {
-        let shared = self.node.shared();
-        if self.turn.is_none() && shared.timers.is_due() {
-            self.turn = Some(Turn::default());
-        }
-        if self.turn.as_mut().is_some_and(|turn| turn.step(shared).is_none()) {
-            self.turn = None;
-        }
-    }
-
     /// A raft message came.
     pub fn hear(&self, from: RaftId, message: Bytes) {
         self.handler.raft(from, message);
@@ -222,25 +204,21 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         let node = self.node.clone();
         Box::pin(async move {
             // It asks again.
-            let _ = take_in_here(&node, server).await;
+            let _ = node.take_in_here(server).await;
         })
     }
 
-    /// The rows of the view that is pinned for a server; `None` if there is none any more.
-    pub fn rows_for(&self, to: RaftId, head: &[u8]) -> Option<Vec<u8>> {
-        let id = SnapshotDescriptor::decode(head).ok()?.id;
-        let pinned = &self.node.shared().pinned;
-        let (state, members) = pinned.take(id, to)?;
-        pinned.let_go(id);
+    /// The number and the rows of the view that is pinned for a server; `None` if there is none any more.
+    pub fn rows_for(&self, to: RaftId, head: &[u8]) -> Option<(u64, Vec<u8>)> {
+        let (view, state, members) = snapshots::asked_for(self.node.shared(), to, head)?;
         let mut rows = Vec::new();
         snapshots::write(&state, members, &mut rows).ok()?;
-        Some(rows)
+        Some((view, rows))
     }
 
-    /// They were sent, or not.
-    pub fn sent_rows(&self, to: RaftId, ok: bool) {
-        // Refused only while stopping.
-        let _ = self.node.shared().raft.push(Event::SnapshotSent { to, ok });
+    /// They were sent.
+    pub fn sent_rows(&self, view: u64) {
+        self.node.shared().tell(Event::Fetched(view, true));
     }
 
     /// The process dies. What the log thread had begun with may be in the file, but was not synced.

@@ -3,25 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use lictor_proto::{LogIndex, MonoTime, RaftId, Term};
-use lictor_raft::RoleChange;
+use lictor_core::Role;
+use lictor_proto::{LogIndex, MonoTime, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::{ProposeError, ReadError};
-
-/// Who decides, as this server sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    /// No leader is known, or the leader is this server and its first entry of its term is not applied yet.
-    NoLeader,
-    /// Another server leads.
-    Follows(RaftId),
-    /// This server leads and has applied an entry of its term.
-    Leads,
-    /// The pipeline has ended or is about to.
-    Stopping,
-}
 
 /// A time that never comes, and an index that is never applied.
 const NEVER: u64 = u64::MAX;
@@ -35,10 +22,6 @@ pub(crate) struct Progress {
     /// Whether the role is [`Role::Leads`], for the path of each request.
     is_serving: AtomicBool,
     disk_full: AtomicBool,
-    /// The leader's no-op: once it is applied this server serves. [`NEVER`] while it does not lead. Changed with
-    /// `turn` held, so that a leader that steps down while apply makes it serve never serves.
-    lead_from: AtomicU64,
-    turn: Mutex<()>,
     /// Nothing is served, since the state is wrong.
     barred: AtomicBool,
     unbarred: Notify,
@@ -108,8 +91,6 @@ impl Progress {
             role: watch::Sender::new(Role::NoLeader),
             is_serving: AtomicBool::new(false),
             disk_full: AtomicBool::new(false),
-            lead_from: AtomicU64::new(NEVER),
-            turn: Mutex::new(()),
             barred: AtomicBool::new(false),
             unbarred: Notify::new(),
             lease_until: AtomicU64::new(0),
@@ -142,50 +123,12 @@ impl Progress {
         self.role.subscribe()
     }
 
-    /// Told by the raft thread.
-    pub(crate) fn set_role(&self, role: &RoleChange) {
-        let _turn = self.turn.lock();
-        let no_op = if role.is_leader { role.no_op.0 } else { NEVER };
-        if self.lead_from.swap(no_op, Ordering::AcqRel) == no_op && role.is_leader {
-            return;
-        }
-        self.publish(match role.leader {
-            Some(leader) if !role.is_leader => Role::Follows(leader),
-            _ => Role::NoLeader,
-        });
-    }
-
-    /// Told by the apply thread after each batch: if it made this server a leader that may serve, `arm` is run first.
-    pub(crate) fn serve_from(&self, applied: LogIndex, arm: impl FnOnce()) {
-        if self.is_serving() || applied.0 < self.lead_from.load(Ordering::Acquire) {
-            return;
-        }
-        let _turn = self.turn.lock();
-        if !self.is_barred() && applied.0 >= self.lead_from.load(Ordering::Acquire) {
-            arm();
-            self.show_from(LogIndex(0));
-            self.publish(Role::Leads);
-        }
-    }
-
-    /// Runs `arm` if this server leads and serves; it goes on doing so until that has ended.
-    pub(crate) fn while_serving(&self, arm: impl FnOnce()) {
-        let _turn = self.turn.lock();
-        if self.is_serving() {
-            arm();
-        }
-    }
-
-    /// Serves nothing from now on, the leader's part included. Answers whether that is news.
+    /// Serves no reads from now on. Answers whether that is news.
     pub(crate) fn bar(&self) -> bool {
-        let _turn = self.turn.lock();
-        if self.role() == Role::Leads {
-            self.publish(Role::NoLeader);
-        }
         !self.barred.swap(true, Ordering::SeqCst)
     }
 
-    /// Serves again; as a leader, if it is one, when apply says so next.
+    /// Serves reads again.
     pub(crate) fn unbar(&self) {
         self.barred.store(false, Ordering::SeqCst);
         self.unbarred.notify_waiters();
@@ -210,11 +153,11 @@ impl Progress {
         self.role() == Role::Stopping
     }
 
-    pub(crate) fn set_stopping(&self) {
-        self.publish(Role::Stopping);
-    }
-
-    fn publish(&self, next: Role) {
+    /// Told by the raft thread, and by whoever stops the node. Nothing comes after [`Role::Stopping`].
+    pub(crate) fn set_role(&self, next: Role) {
+        if next == Role::Leads {
+            self.show_from(LogIndex(0));
+        }
         self.role.send_if_modified(|now| {
             let changes = *now != next && *now != Role::Stopping;
             if changes {
@@ -324,10 +267,7 @@ impl Progress {
     /// Refuses proposals while the disk is nearly full, before writes to it begin to fail.
     pub(crate) fn check_disk(&self) -> Result<(), ProposeError> {
         if self.is_disk_full() {
-            return Err(ProposeError::Storage(
-                "the disk of the data directory is nearly full: writes are refused until there is room"
-                    .to_owned(),
-            ));
+            return Err(ProposeError::disk_full());
         }
         Ok(())
     }
@@ -376,60 +316,12 @@ mod tests {
 
     use super::*;
 
-    fn leads(no_op: u64) -> RoleChange {
-        RoleChange {
-            leader: Some(RaftId(1)),
-            term: Term(2),
-            is_leader: true,
-            no_op: LogIndex(no_op),
-        }
-    }
-
-    fn follows(leader: u64) -> RoleChange {
-        RoleChange {
-            leader: Some(RaftId(leader)),
-            term: Term(3),
-            is_leader: false,
-            no_op: LogIndex(0),
-        }
-    }
-
-    #[tokio::test]
-    async fn a_leader_serves_once_its_no_op_is_applied_and_whoever_waits_learns_it() {
-        let progress = Arc::new(Progress::new());
-        let waiting = tokio::spawn({
-            let mut roles = progress.roles();
-            async move { roles.wait_for(|role| *role == Role::Leads).await.is_ok() }
-        });
-        progress.set_role(&leads(7));
-
-        progress.serve_from(LogIndex(6), || panic!("too early"));
-        assert!(!progress.is_serving());
-        let mut armed = false;
-        progress.serve_from(LogIndex(7), || armed = true);
-
-        assert!(armed && progress.is_serving());
-        assert!(waiting.await.unwrap());
-    }
-
-    #[tokio::test]
-    async fn a_leader_that_stepped_down_meanwhile_does_not_serve() {
-        let progress = Progress::new();
-        progress.set_role(&leads(7));
-        progress.set_role(&follows(2));
-
-        progress.serve_from(LogIndex(7), || panic!("it does not lead"));
-
-        assert_eq!(progress.role(), Role::Follows(RaftId(2)));
-    }
-
     #[tokio::test]
     async fn a_stopping_server_never_serves_again() {
         let progress = Progress::new();
-        progress.set_role(&leads(1));
-        progress.set_stopping();
+        progress.set_role(Role::Stopping);
 
-        progress.serve_from(LogIndex(1), || {});
+        progress.set_role(Role::Leads);
 
         assert!(!progress.is_serving());
         assert_eq!(progress.role(), Role::Stopping);

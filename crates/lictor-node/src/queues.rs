@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use lictor_core::Event;
 use lictor_proto::RaftId;
 use lictor_proto::limits::QUEUE_WAIT_TTL;
 use lictor_proto::v1::QueueReport;
@@ -256,7 +257,7 @@ impl Shared {
     pub(crate) fn leave_line(&self, index: u64) -> oneshot::Receiver<bool> {
         let (tell, told) = oneshot::channel();
         if let Some(came) = self.callers.left(index, tell) {
-            match self.timers.queue_left(self.me, index, came) {
+            match self.left_line(self.me, index, came) {
                 Some(is_going) => self.callers.noted(index, came, is_going),
                 None => self.callers.changed.notify_one(),
             }
@@ -266,10 +267,25 @@ impl Shared {
 
     /// What another server says of its clients. `None` unless this server leads.
     pub(crate) fn take_queue_report(&self, from: RaftId, report: &QueueReport) -> Option<Vec<u64>> {
-        self.progress
-            .is_serving()
-            .then(|| self.timers.queue_report(from, report))
-            .flatten()
+        let waiting = report.waiting.iter().copied();
+        self.timers
+            .with(|timers| timers.queue_waited_for(waiting, self.clock.now()))?;
+        let mut going = Vec::new();
+        for (&index, &callers) in report.left.iter().zip(&report.left_callers) {
+            going.extend(self.left_line(from, index, callers)?.then_some(index));
+        }
+        Some(going)
+    }
+
+    /// So many clients of a server came to a place, and all have left: whether that ends it. `None` unless this server leads.
+    fn left_line(&self, of: RaftId, index: u64, callers: u64) -> Option<bool> {
+        let is_going = self
+            .timers
+            .with(|timers| timers.queue_left(of, index, callers, self.clock.now()))?;
+        if is_going {
+            self.tell(Event::Due);
+        }
+        Some(is_going)
     }
 }
 

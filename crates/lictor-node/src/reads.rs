@@ -2,14 +2,13 @@
 
 use std::time::Instant;
 
+use lictor_core::{Event, Proof, Role};
 use lictor_proto::LogIndex;
-use lictor_raft::LogPosition;
+use lictor_raft::{Input, LogPosition};
 use lictor_telemetry::journey;
 
-use crate::cluster::Proof;
 use crate::node::{LEADER_WAIT, Node, RETRY_PAUSE};
-use crate::pipeline::{Event, now};
-use crate::progress::Role;
+use crate::pipeline::now;
 use crate::{Consistency, ReadError, ReadMeta};
 
 /// What an answer says that is as fresh as can be.
@@ -122,7 +121,7 @@ impl Node {
                     if has_lease {
                         break commit;
                     }
-                    if let Ok(index) = self.read_index(proof).await {
+                    if let Some(index) = self.read_index(proof).await {
                         break index;
                     }
                     // No leader, or no contact to a quorum: the caller's time bounds how often.
@@ -143,13 +142,13 @@ impl Node {
     }
 
     /// Joins the next round with the voters; answers the index that a linearizable read must have applied.
-    async fn read_index(&self, proof: Proof) -> Result<LogIndex, ReadError> {
+    async fn read_index(&self, proof: Proof) -> Option<LogIndex> {
         self.shared().metrics.reads_joined.one();
         let (answer, begins) = self.shared().gate.join(proof);
-        if begins && self.shared().raft.push(Event::Read).is_err() {
-            return Err(ReadError::Stopping);
+        if begins {
+            self.shared().tell(Event::Read(proof));
         }
-        answer.await.unwrap_or(Err(ReadError::Stopping))
+        answer.await.ok()?
     }
 
     /// Waits until what a leader has done shows here too. `false` when that takes too long; a server that is none of the
@@ -166,9 +165,29 @@ impl Node {
     /// until raft tells it so.
     pub(crate) async fn caught_up_with(&self, entry: LogPosition, deadline: Instant) -> bool {
         if self.shared().progress.commit_index() < entry.index {
-            // Refused only while stopping.
-            let _ = self.shared().raft.push(Event::Committed(entry));
+            self.shared().tell(Input::Committed(entry));
         }
         self.caught_up(entry.index, deadline).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::pipeline::SUSPENDED;
+
+    #[test]
+    fn a_lease_does_not_outlive_a_time_in_which_the_machine_was_suspended() {
+        let node = Node::of_a_test();
+        let (progress, now) = (&node.shared().progress, node.shared().clock.now());
+        progress.set_role(Role::Leads);
+        progress.set_lease(Some(now.plus_ms(100_000)));
+        assert!(node.try_read(Consistency::Default).is_some());
+
+        SUSPENDED.set(Duration::from_secs(101));
+
+        assert!(node.try_read(Consistency::Default).is_none());
     }
 }

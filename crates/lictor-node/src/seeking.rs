@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use lictor_core::Role;
 use lictor_proto::RaftId;
 use lictor_telemetry::journey;
 use tokio::sync::watch;
 
 use crate::node::{LEADER_WAIT, RETRY_PAUSE};
 use crate::pipeline::now;
-use crate::progress::Role;
 use crate::{Node, ProposeError};
 
 impl Node {

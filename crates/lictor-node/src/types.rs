@@ -25,45 +25,6 @@ pub struct ReadMeta {
     pub last_contact_ms: u64,
 }
 
-/// Why a proposal did not produce an applied entry.
-#[derive(Debug, Clone, thiserror::Error)]
-#[non_exhaustive]
-pub enum ProposeError {
-    /// Nobody leads, and nobody did within the bounded wait.
-    #[error("No cluster leader")]
-    NoLeader,
-    /// The queue is at its bound; nothing was proposed.
-    #[error("too many proposals in flight")]
-    Overloaded,
-    /// The entry may or may not be committed. Never retried on the caller's behalf.
-    #[error("outcome unknown: leadership changed")]
-    OutcomeUnknown,
-    /// The disk is full or failing; nothing was proposed.
-    #[error("{0}")]
-    Storage(String),
-    /// The encoded command is over its bound.
-    #[error("command of {0} bytes is over the limit")]
-    TooLarge(usize),
-    /// The transaction was carried out, but its results, of about so many bytes, cannot be sent from the leader to here.
-    #[error(
-        "the transaction was carried out, but its results of {0} bytes are too large to be sent from the leader: read \
-         the keys"
-    )]
-    ResultsTooLarge(usize),
-    /// The leader does not take this command, in Consul's words; nothing was proposed.
-    #[error("{0}")]
-    Refused(String),
-    /// A lock verb met a lock-delay before anything was proposed; for a transaction the failed operations.
-    #[error("lock-delay")]
-    LockDelay(Vec<usize>),
-    /// Another change of the members is under way; nothing was proposed.
-    #[error("another change of the members is under way; try again")]
-    ChangePending,
-    /// The node is stopping.
-    #[error("the server is shutting down")]
-    Stopping,
-}
-
 /// Why a read cannot be served now.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]

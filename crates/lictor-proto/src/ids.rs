@@ -43,6 +43,11 @@ number! {
 }
 
 impl MonoTime {
+    /// The whole milliseconds of a time since the clock's zero.
+    pub fn of(elapsed: std::time::Duration) -> Self {
+        Self(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
+    }
+
     /// The time `ms` milliseconds later.
     #[must_use]
     pub fn plus_ms(self, ms: u64) -> Self {

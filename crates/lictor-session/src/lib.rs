@@ -2,7 +2,7 @@
 //! leases of fair queues lapse.
 //!
 //! It reads no clock (time is a parameter), owns no thread, proposes nothing and holds no row: it turns what
-//! apply reports into deadlines and answers what is due. A follower keeps it empty.
+//! apply reports into deadlines and answers what is due. A follower has none.
 //!
 //! ```text
 //! apply ──session created/gone, delay set/gone, tombstone> ┌────────────────┐ ──expired───> SessionDestroy
@@ -17,8 +17,7 @@
 //! use lictor_proto::{ConsulIndex, MonoTime, SessionId};
 //! use lictor_session::{Armed, Renewal, SessionManager};
 //!
-//! let (mut manager, id) = (SessionManager::default(), SessionId([7; 16]));
-//! manager.become_leader(MonoTime(0), Armed::default());
+//! let (mut manager, id) = (SessionManager::new(MonoTime(0), Armed::default()), SessionId([7; 16]));
 //! manager.session_created(id, 10_000, MonoTime(1_000));
 //! assert_eq!(manager.renew(id, MonoTime(9_000)), Renewal::Renewed);
 //! assert_eq!(manager.next_deadline(), Some(MonoTime(21_000)));

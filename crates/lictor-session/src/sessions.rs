@@ -16,8 +16,6 @@ pub enum Renewal {
     Untimed,
     /// It ran out and its end is being proposed: wait for that, then answer as for one that does not exist.
     Ending,
-    /// This server does not lead, so it cannot vouch for any session.
-    NotLeading,
 }
 
 /// The TTL of a session.

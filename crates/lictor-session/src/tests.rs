@@ -21,9 +21,7 @@ fn id(n: u8) -> SessionId {
 }
 
 fn leader() -> SessionManager {
-    let mut manager = SessionManager::default();
-    manager.become_leader(at(0), Armed::default());
-    manager
+    SessionManager::new(at(0), Armed::default())
 }
 
 /// Asks for what expired at each 100 ms of `from..=to`, as the caller's loop does, and answers when each
@@ -66,7 +64,7 @@ fn what_sessions_and_lock_delays_still_last_is_told() {
     manager.session_created(id(3), 0, at(0));
     manager.lock_delay_set("k".into(), ConsulIndex(7), 5_000, at(0));
 
-    let times = manager.times_left(at(1_000)).unwrap();
+    let times = manager.times_left(at(1_000));
     assert_eq!(times.session_ms(id(1)), Some(2 * TTL - 1_000));
     assert_eq!(times.session_ms(id(2)), Some(TTL - 1_000));
     assert_eq!((times.session_ms(id(3)), times.session_ms(id(4))), (None, None));
@@ -77,20 +75,10 @@ fn what_sessions_and_lock_delays_still_last_is_told() {
 
     manager.renew(id(1), at(9_000));
     assert_eq!(manager.expired(at(TTL), BATCH), [id(2)]);
-    let times = manager.times_left(at(TTL)).unwrap();
+    let times = manager.times_left(at(TTL));
     assert_eq!(times.session_ms(id(1)), Some(2 * TTL - 1_000));
     assert_eq!(times.session_ms(id(2)), Some(0), "its end is under way");
     assert_eq!(times.lock_delay_ms(b"k"), None, "it is over");
-}
-
-#[test]
-fn who_does_not_lead_tells_no_times() {
-    let mut manager = leader();
-    manager.session_created(id(1), TTL, at(0));
-
-    manager.step_down();
-
-    assert!(manager.times_left(at(1)).is_none());
 }
 
 #[test]
@@ -126,10 +114,9 @@ fn an_ended_session_has_no_timer() {
 
 #[test]
 fn r16_a_new_leader_arms_sessions_as_if_just_renewed() {
-    let mut manager = SessionManager::default();
     let sessions = vec![(id(1), TTL.into()), (id(2), TTL.into()), (id(3), 0.into())];
 
-    manager.become_leader(
+    let mut manager = SessionManager::new(
         at(500),
         Armed {
             sessions,
@@ -139,19 +126,6 @@ fn r16_a_new_leader_arms_sessions_as_if_just_renewed() {
     assert_eq!(manager.renew(id(2), at(700)), Renewal::Renewed);
 
     assert_eq!(run(&mut manager, 600, 60_000), [(id(1), 20_500), (id(2), 20_700)]);
-}
-
-#[test]
-fn r16_a_server_that_does_not_lead_renews_and_expires_nothing() {
-    let mut manager = leader();
-    manager.session_created(id(1), TTL, at(0));
-
-    manager.step_down();
-    manager.session_created(id(2), TTL, at(0));
-
-    assert_eq!(manager.renew(id(1), at(1)), Renewal::NotLeading);
-    assert_eq!((manager.next_deadline(), manager.timed_sessions()), (None, 0));
-    assert_eq!(manager.expired(at(100_000), BATCH), []);
 }
 
 #[test]
@@ -222,11 +196,10 @@ fn a_quiet_time_is_no_stall() {
 
 #[test]
 fn a_mass_expiry_comes_in_batches_and_is_no_stall() {
-    let mut manager = SessionManager::default();
     let sessions = (0..10_000_u128)
         .map(|n| (SessionId(n.to_be_bytes()), TTL.into()))
         .collect();
-    manager.become_leader(
+    let mut manager = SessionManager::new(
         at(0),
         Armed {
             sessions,
@@ -290,7 +263,6 @@ fn a_later_ttl_of_a_key_counts_even_where_it_is_shorter() {
 
 #[test]
 fn a_new_leader_gives_keys_their_whole_ttl() {
-    let mut manager = SessionManager::default();
     let row = KvTtlRow {
         key: "k".into(),
         set_index: 7,
@@ -300,7 +272,7 @@ fn a_new_leader_gives_keys_their_whole_ttl() {
         ttls: vec![row],
         ..Armed::default()
     };
-    manager.become_leader(at(5_000), found);
+    let mut manager = SessionManager::new(at(5_000), found);
 
     assert_eq!(ttls_over(&mut manager, 5_900), []);
     assert_eq!(ttls_over(&mut manager, 6_000), [("k".into(), 7)]);
@@ -308,9 +280,8 @@ fn a_new_leader_gives_keys_their_whole_ttl() {
 
 #[test]
 fn a_turn_is_bounded_when_all_were_renewed() {
-    let mut manager = SessionManager::default();
     let ids: Vec<_> = (0..10_000_u128).map(|n| SessionId(n.to_be_bytes())).collect();
-    manager.become_leader(
+    let mut manager = SessionManager::new(
         at(0),
         Armed {
             sessions: ids.iter().map(|id| (*id, TTL.into())).collect(),
@@ -332,10 +303,7 @@ fn a_turn_is_bounded_when_all_were_renewed() {
 
 #[test]
 fn r15_a_lock_carries_the_index_up_to_which_delays_are_known() {
-    let mut manager = SessionManager::default();
-    assert_eq!(manager.check_lock(b"k", at(0)), None, "it does not lead");
-
-    manager.become_leader(
+    let mut manager = SessionManager::new(
         at(0),
         Armed {
             index: ConsulIndex(7),
@@ -360,9 +328,7 @@ fn r15_a_lock_is_refused_until_its_delay_ends() {
 
 #[test]
 fn r15_a_new_leader_imposes_delays_in_full() {
-    let mut manager = SessionManager::default();
-
-    manager.become_leader(
+    let manager = SessionManager::new(
         at(500),
         Armed {
             delays: vec![delay("k", 5, 1_000)],
@@ -458,9 +424,7 @@ fn tombstones_are_reaped_in_bins_after_their_time() {
 
 #[test]
 fn a_new_leader_reaps_the_tombstones_it_found() {
-    let mut manager = SessionManager::default();
-
-    manager.become_leader(
+    let mut manager = SessionManager::new(
         at(0),
         Armed {
             tombstone: Some(ConsulIndex(9)),
@@ -540,7 +504,7 @@ proptest! {
                 }
                 Step::Elect => {
                     let sessions = model.iter().map(|(n, e)| (id(*n), e.ttl)).collect();
-                    manager.become_leader(at(now), Armed { sessions, ..Armed::default() });
+                    manager = SessionManager::new(at(now), Armed { sessions, ..Armed::default() });
                     for expected in model.values_mut() {
                         expected.deadline = Expected::full(expected.ttl, now);
                     }

@@ -39,8 +39,6 @@ const NEVER: Micros = u64::MAX;
 const SLEEPERS_MAX: usize = 16;
 /// How long a new server is healthy before it votes.
 const STABLE: Duration = Duration::from_secs(1);
-/// How often the timers' thread looks whether something is due.
-const ACT_EVERY: Micros = 25_000;
 
 /// What happens inside a server.
 #[derive(Debug, Clone)]
@@ -51,14 +49,12 @@ pub(crate) enum Inner {
     Written,
     /// The apply thread has applied.
     Applied,
-    /// The timers' thread looks around.
-    Act,
     /// The checkpoint thread flushes.
     Checkpoint,
     /// Requests go on.
     Poll,
-    /// The rows of a snapshot have left.
-    Sent(RaftId),
+    /// The rows of the snapshot of this number have left.
+    Sent(u64),
     Packet {
         from: u64,
         /// The cluster level that the sender reads; none if the network itself says that nobody is there.
@@ -315,7 +311,6 @@ impl Server {
             applied,
             seen: [0; 3],
         });
-        context.later(Inner::Act, ACT_EVERY);
         let pause = 200_000 + context.random.below(1_500_000);
         context.later(Inner::Checkpoint, pause);
         self.settle(context)
@@ -336,10 +331,6 @@ impl Server {
             }
             Inner::Written => process.played.written(),
             Inner::Applied => process.played.applied(),
-            Inner::Act => {
-                context.later(Inner::Act, ACT_EVERY);
-                process.played.act();
-            }
             Inner::Checkpoint => {
                 let pause = 200_000 + context.random.below(1_500_000);
                 context.later(Inner::Checkpoint, pause);
@@ -350,9 +341,9 @@ impl Server {
                 process.polls = false;
                 process.tasks.poll();
             }
-            Inner::Sent(to) => {
+            Inner::Sent(view) => {
                 context.counts.snapshots += 1;
-                process.played.sent_rows(to, true);
+                process.played.sent_rows(view);
             }
             Inner::Packet { from, reads, body } => {
                 if let Some(reads) = reads {
@@ -616,10 +607,10 @@ impl Process {
             }
             Body::Fetch { call, head } => {
                 let answer = self.played.rows_for(RaftId(from), &head);
-                if answer.is_some() {
-                    context.later(Inner::Sent(RaftId(from)), 1000);
+                if let Some((view, _)) = answer {
+                    context.later(Inner::Sent(view), 1000);
                 }
-                let answer = answer.map(Into::into);
+                let answer = answer.map(|(_, rows)| rows.into());
                 self.wire.send(from, Body::Answer { call, answer });
             }
             Body::Answer { call, answer } => self.wire.answered(call, answer),

@@ -3,7 +3,7 @@
 use lictor_sim::{Counts, run, seeds};
 
 /// Each takes a second in a build without optimisation.
-const RUNS: u64 = 12;
+const RUNS: u64 = 30;
 
 fn survive(seeds: impl Iterator<Item = u64>) -> Counts {
     let mut total = Counts::default();

@@ -1,7 +1,7 @@
 //! Client agents as servers see them: hosts that run no server, and register their services through one.
 //!
 //! An agent tells the server of its choice every second that it lives ([`kind::ATTEND`]); that server tells the leader,
-//! which alone judges. An agent that the leader has not heard of for [`DEAD_AFTER`] gets a critical `serfHealth`, which
+//! which alone judges. An agent that the leader has not heard of for ten seconds gets a critical `serfHealth`, which
 //! ends the sessions of its node; a new leader gives everybody as long before it judges. What is known of an agent beyond
 //! its life is its node's row in the catalog.
 
@@ -11,28 +11,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lictor_core::{HEALTH_CHECK, client_agents};
 use lictor_peer::RawStream;
-use lictor_proto::v1::{
-    AclTokenRow, Attend, AttendReply, Deregister, DoneReply, Granted, NodeRow, NodeRows, Register,
-};
+use lictor_proto::v1::{AclTokenRow, Attend, AttendReply, DoneReply, Granted, NodeRow, NodeRows, Register};
 use lictor_proto::{Command, RaftId};
 use lictor_state::{State, fold_name};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
-use super::keeper::{HEALTH_CHECK, health_change};
 use super::keyring::AgentKeys;
-use super::{Forming, Roster, kind};
+use super::{Forming, kind};
 use crate::{Node, ProposeError};
 
-/// An agent is taken for dead after so long a silence. Longer than for servers: an agent whose server is gone needs some
-/// seconds to find another, and its sessions are not to end for that.
-const DEAD_AFTER: Duration = Duration::from_secs(10);
-/// An agent that was heard of within this time is alive.
-const ALIVE_WITHIN: Duration = Duration::from_secs(3);
-/// The node of an agent that is gone for so long is removed (Consul: `reconnect_timeout`).
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(72 * 60 * 60);
 /// How long the leader may take to hear of an agent.
 const TELL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Agents that the leader keeps apart; further ones are not heard of.
@@ -104,8 +95,13 @@ impl Agents {
     }
 
     /// Forgets who was heard of: this server does not lead.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.heard.lock().clear();
+    }
+
+    /// How long ago this leader heard of an agent.
+    pub(super) fn silence(&self, name: &str) -> Option<Duration> {
+        self.heard.lock().get(&fold_name(name)).map(Instant::elapsed)
     }
 
     fn hear(&self, name: &str) -> bool {
@@ -185,7 +181,7 @@ impl Node {
             Command::Deregister(gone) => is_mine(&gone.node),
             _ => false,
         };
-        is_about && !self.roster().servers().any(|server| is_mine(&server.name))
+        is_about && !self.roster().has_name(agent)
     }
 
     /// Whether a node that lives has this id under another name: to register the id would rename that one, which ends its
@@ -238,11 +234,7 @@ impl Node {
     /// # Errors
     /// As for [`Node::propose`].
     pub async fn remove_agent(&self, node: NodeRow) -> Result<(), ProposeError> {
-        let gone = Deregister {
-            node: node.node.clone(),
-            ..Deregister::default()
-        };
-        self.propose(Command::Deregister(gone)).await?;
+        self.deregister(&node.node).await?;
         let body = node.encode_to_vec().into();
         self.shared().agents.note_left(node);
         self.tell_all(kind::LEFT, &body);
@@ -358,53 +350,10 @@ fn rows(state: &State, node: &str) -> NodeRows {
     }
 }
 
-/// The client agents in the catalog.
-fn all<'a>(state: &'a State, roster: &Roster) -> impl Iterator<Item = &'a Arc<NodeRow>> {
-    let is_server = |node: &NodeRow| {
-        let mut servers = roster.servers();
-        servers.any(|server| server.name.eq_ignore_ascii_case(&node.node))
-    };
-    state
-        .nodes()
-        .filter(move |node| node.client.is_some() && !is_server(node))
-}
-
-/// What must be written of the agents' health, by a leader that leads since `leads_since`.
-pub(super) fn health_changes(
-    node: &Node,
-    roster: &Roster,
-    leads_since: Instant,
-    now: Instant,
-) -> Vec<Command> {
-    let state = node.view();
-    let heard = node.shared().agents.heard.lock();
-    let changes = all(&state, roster).filter_map(|agent| {
-        let last = heard.get(&fold_name(&agent.node));
-        let silence = now.duration_since(*last.unwrap_or(&leads_since));
-        // Who did not listen, because it stood still, did not hear silence.
-        let listened = now.duration_since(leads_since);
-        verdict(&state, agent, silence.min(listened), last.is_some())
-    });
-    changes.collect()
-}
-
-fn verdict(state: &State, agent: &NodeRow, silence: Duration, was_heard: bool) -> Option<Command> {
-    if silence > FORGOTTEN_AFTER {
-        let gone = Deregister {
-            node: agent.node.clone(),
-            ..Deregister::default()
-        };
-        return Some(Command::Deregister(gone));
-    }
-    state.check(&agent.node, HEALTH_CHECK)?;
-    let (dead, alive) = (silence > DEAD_AFTER, was_heard && silence < ALIVE_WITHIN);
-    health_change(state, &agent.node, dead, alive).map(Command::Register)
-}
-
 impl Node {
     /// The client agents of the catalog that are no servers.
     pub fn client_agents(&self) -> Vec<Arc<NodeRow>> {
-        all(&self.view(), &self.roster()).cloned().collect()
+        client_agents(&self.view(), &self.roster()).cloned().collect()
     }
 
     /// Tells all other servers something that needs no answer.
@@ -427,60 +376,9 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use lictor_proto::v1::{CheckRow, ClientAgent, Register};
-    use lictor_proto::{LogIndex, Term};
-    use lictor_state::Effects;
+    use lictor_proto::v1::{CheckRow, Deregister};
 
     use super::*;
-
-    fn agent(status: &str) -> (State, NodeRow) {
-        let node = NodeRow {
-            node: "web-1".to_owned(),
-            client: Some(ClientAgent::default()),
-            ..NodeRow::default()
-        };
-        let check = CheckRow {
-            node: node.node.clone(),
-            check_id: HEALTH_CHECK.to_owned(),
-            status: status.to_owned(),
-            ..CheckRow::default()
-        };
-        let register = Register {
-            node: Some(node.clone()),
-            checks: vec![check],
-            ..Register::default()
-        };
-        let mut state = State::default();
-        state.apply(
-            LogIndex(1),
-            Term(1),
-            &Command::Register(register),
-            &mut Effects::default(),
-        );
-        (state, node)
-    }
-
-    fn status_after(before: &str, silence_secs: u64, was_heard: bool) -> Option<String> {
-        let (state, node) = agent(before);
-        match verdict(&state, &node, Duration::from_secs(silence_secs), was_heard)? {
-            Command::Register(register) => Some(register.checks[0].status.clone()),
-            _ => Some("removed".to_owned()),
-        }
-    }
-
-    #[test]
-    fn an_agent_is_dead_after_its_silence_and_alive_when_it_was_heard() {
-        assert_eq!(status_after("passing", 9, true), None);
-        assert_eq!(status_after("passing", 11, true).as_deref(), Some("critical"));
-        assert_eq!(status_after("passing", 11, false).as_deref(), Some("critical"));
-        assert_eq!(status_after("critical", 1, true).as_deref(), Some("passing"));
-        assert_eq!(status_after("critical", 1, false), None, "only the leader is new");
-        assert_eq!(status_after("critical", 11, true), None);
-        assert_eq!(
-            status_after("critical", 72 * 3600 + 1, false).as_deref(),
-            Some("removed")
-        );
-    }
 
     #[test]
     fn few_of_those_who_left_are_remembered_each_once() {
@@ -503,14 +401,7 @@ mod tests {
 
     #[test]
     fn an_agent_speaks_for_its_own_node_alone() {
-        let dir = tempfile::tempdir().unwrap();
-        let node = Node::new(crate::Options {
-            identity: crate::Identity::of_a_test(),
-            raft_id: RaftId(1),
-            limit_watches: 1,
-            staging: dir.path().to_owned(),
-        })
-        .unwrap();
+        let node = Node::of_a_test();
         let of = |name: &str| NodeRow {
             node: name.to_owned(),
             ..NodeRow::default()

@@ -19,6 +19,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lictor_core::Event;
 use lictor_peer::BulkStream;
 use lictor_proto::v1::{CompareStates, DigestOf, DigestReply};
 use lictor_proto::{Command, LEVEL_MAX, LogIndex, RaftId};
@@ -28,7 +29,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::{kind, snapshots};
 use crate::node::Shared;
-use crate::pipeline::{ApplyWork, Event};
+use crate::pipeline::ApplyWork;
 use crate::{Node, ProposeError};
 
 /// How often servers are compared at most.
@@ -295,8 +296,7 @@ impl Node {
             index = wrong.index,
             "the state of this server is not that of the others: it serves nothing until it has fetched it anew"
         );
-        // Refused only while stopping.
-        let _ = shared.raft.push(Event::Rebuild);
+        shared.tell(Event::Wrong);
     }
 }
 

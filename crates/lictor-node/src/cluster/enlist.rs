@@ -19,7 +19,6 @@ use lictor_raft::MemberChange;
 use prost::Message as _;
 
 use super::form::ask;
-use super::keeper::{self, NotTakenIn};
 use super::{address, kind};
 use crate::{Node, ProposeError};
 
@@ -66,16 +65,6 @@ pub enum EnlistError {
     /// The members could not be changed.
     #[error(transparent)]
     Propose(#[from] ProposeError),
-}
-
-impl From<NotTakenIn> for EnlistError {
-    fn from(error: NotTakenIn) -> Self {
-        match error {
-            NotTakenIn::Refused(text) => Self::Refused(text),
-            NotTakenIn::Later(ProposeError::NoLeader) => Self::NotLeader,
-            NotTakenIn::Later(error) => Self::Propose(error),
-        }
-    }
 }
 
 impl Node {
@@ -163,10 +152,12 @@ impl Node {
     async fn make_room_for(&self, server: &ServerRow) -> Result<(), EnlistError> {
         let begun = Instant::now();
         loop {
-            match keeper::take_in_here(self, server.clone()).await {
+            match self.take_in_here(server.clone()).await {
                 Ok(()) => return Ok(()),
-                Err(NotTakenIn::Refused(_) | NotTakenIn::Later(ProposeError::ChangePending))
+                Err(ProposeError::Refused(_) | ProposeError::ChangePending)
                     if begun.elapsed() < MAKE_ROOM => {}
+                Err(ProposeError::Refused(text)) => return Err(EnlistError::Refused(text)),
+                Err(ProposeError::NoLeader) => return Err(EnlistError::NotLeader),
                 Err(error) => return Err(error.into()),
             }
             tokio::time::sleep(LOOK_AGAIN).await;
@@ -208,9 +199,8 @@ impl Node {
         let Some(survey) = self.survey().await else {
             return false;
         };
-        let peer = survey.peers.iter().find(|peer| peer.id == id);
-        peer.and_then(|peer| keeper::silence(peer, &survey))
-            .is_some_and(|silence| silence < REACH)
+        let silence = survey.peer(id).and_then(|peer| survey.silence(peer));
+        silence.is_some_and(|silence| silence < REACH)
     }
 
     /// Says hello, so that the server there knows this one.
@@ -232,7 +222,7 @@ impl Node {
         while !self.shared().progress.is_stopping() {
             let (roster, leader) = (self.roster(), self.leader());
             match roster.get(self.raft_id()) {
-                Some(listed) if keeper::renewed(listed, &me).is_none() => return,
+                Some(listed) if lictor_core::renewed(listed, &me).is_none() => return,
                 // A leader's own keeper sees to it.
                 Some(_) if leader != Some(self.raft_id()) => self.tell_leader(leader, me.clone()).await,
                 // One that is no member must not become one by this.

@@ -7,14 +7,13 @@ use futures_util::future::BoxFuture;
 use lictor_peer::{BulkStream, Handler, Remote, Role};
 use lictor_proto::v1::{AgentProposal, Hello};
 use lictor_proto::{LEVEL_MAX, RaftId};
-use lictor_raft::PeerMessage;
+use lictor_raft::{Input, PeerMessage};
 use prost::Message as _;
 
-use super::{Forming, archives, compare, keeper, kind, snapshots, waits};
+use super::{Forming, archives, compare, kind, members, snapshots, waits};
 use crate::Node;
 use crate::node::Shared;
 use crate::pending::Telling;
-use crate::pipeline::Event;
 
 /// Raft messages that may wait for the raft thread; more are dropped, and raft sends them again.
 pub(crate) const INBOX_MAX: usize = 16 * 1024;
@@ -27,11 +26,11 @@ pub struct PeerHandler {
 }
 
 impl PeerHandler {
-    fn tell(&self, event: Event) {
+    fn tell(&self, input: Input) {
         let Some(shared) = self.shared.upgrade() else {
             return;
         };
-        if shared.raft.push_if_below(INBOX_MAX, event).is_err() {
+        if shared.raft.push_if_below(INBOX_MAX, input.into()).is_err() {
             // A full or closed mailbox loses a message, which raft expects of networks.
             shared.metrics.inbox_refused.one();
         }
@@ -75,7 +74,7 @@ impl Handler for PeerHandler {
             return;
         };
         shared.metrics.messages_received.one();
-        self.tell(Event::Peer(PeerMessage {
+        self.tell(Input::Peer(PeerMessage {
             from,
             to: shared.me,
             urgent: false,
@@ -113,7 +112,7 @@ impl Handler for PeerHandler {
             }
             kind::JOIN => {
                 let forming = Arc::clone(&self.forming);
-                Box::pin(async move { keeper::join(&node, &forming, body).await })
+                Box::pin(async move { members::join(&node, &forming, body).await })
             }
             kind::OPERATE => Box::pin(async move { node.take_order(body).await }),
             kind::KEYRING => Box::pin(async move { node.take_keyring_order(body).await }),
@@ -145,7 +144,7 @@ impl Handler for PeerHandler {
                 let reply = waits::take(node.shared(), from.identity.raft_id, body);
                 Box::pin(std::future::ready(reply))
             }
-            kind::LEAVE => Box::pin(async move { keeper::leave(&node, body).await }),
+            kind::LEAVE => Box::pin(async move { members::leave(&node, body).await }),
             kind::DIGEST => Box::pin(async move { node.take_digest_of(body).await }),
             kind::REBUILD => Box::pin(std::future::ready(node.take_rebuild(body))),
             kind::BROADCAST => {
@@ -188,6 +187,6 @@ impl Handler for PeerHandler {
     fn connected(&self, _peer: RaftId) {}
 
     fn unreachable(&self, peer: RaftId) {
-        self.tell(Event::Unreachable(peer));
+        self.tell(Input::Unreachable(peer));
     }
 }

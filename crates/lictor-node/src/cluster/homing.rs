@@ -13,7 +13,7 @@ use lictor_proto::RaftId;
 use lictor_proto::v1::{Join, JoinReply, join_reply::Outcome};
 
 use super::form::ask;
-use super::keeper::TAKEN_OUT;
+use super::members::TAKEN_OUT;
 use super::{Forming, address, kind};
 use crate::Node;
 

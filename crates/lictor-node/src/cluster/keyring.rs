@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use lictor_core::HEALTH_CHECK;
 use lictor_peer::{KEYS_MAX, Peers, SecurityError};
 use lictor_proto::RaftId;
 use lictor_proto::v1::keyring_order::Order;
@@ -17,7 +18,6 @@ use lictor_state::{State, fold_name};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::keeper::HEALTH_CHECK;
 use super::kind;
 use crate::Node;
 

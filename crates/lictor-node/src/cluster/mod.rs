@@ -19,11 +19,10 @@ mod forward;
 mod gate;
 mod handler;
 mod homing;
-mod keeper;
 mod keyring;
 mod link;
+mod members;
 mod operate;
-mod roster;
 pub(crate) mod snapshots;
 mod stall;
 mod times;
@@ -33,6 +32,7 @@ mod wan;
 
 use std::collections::BTreeMap;
 
+use lictor_core::{Roster, address};
 use lictor_peer::{Peers, Remote};
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
@@ -45,15 +45,12 @@ pub use compare::Comparison;
 pub(crate) use compare::{Digests, watch_over};
 pub use enlist::{EnlistError, Newcomer};
 pub use form::{FormError, Formed, Forming, JoinPace, Strangers, VowStore};
-pub(crate) use gate::{Gate, Proof};
+pub(crate) use gate::Gate;
 pub(crate) use handler::INBOX_MAX;
 pub use handler::PeerHandler;
-pub use keeper::Autopilot;
-pub(crate) use keeper::{keep, take_in_here};
 pub use keyring::{KeyringChange, Keys, ServerKeys};
 pub use link::Link;
-pub use roster::Roster;
-pub(crate) use roster::address;
+pub(crate) use members::look;
 pub use times::TIMES_MAX;
 pub(crate) use upstream::Upstream;
 pub(crate) use waits::report;
@@ -140,17 +137,6 @@ pub(crate) struct Net {
     releases: Mutex<BTreeMap<RaftId, (String, String, u32)>>,
 }
 
-/// Refuses a server that cannot read what the members write.
-fn check_level(roster: &Roster, name: &str, level: u32) -> Result<(), String> {
-    if level >= roster.level() {
-        return Ok(());
-    }
-    Err(format!(
-        "the release that {name} runs reads up to cluster level {level}, and the cluster is at {}: start a newer one there",
-        roster.level()
-    ))
-}
-
 /// Where a server said it is, when it connected last.
 #[derive(Debug)]
 struct Moved {
@@ -175,7 +161,7 @@ impl Net {
         if roster.get(identity.raft_id).is_none() {
             return Ok(());
         }
-        check_level(roster, &identity.name, remote.level)?;
+        roster.check_level(&identity.name, remote.level)?;
         let release = (identity.name.clone(), identity.version.clone(), remote.level);
         self.releases.lock().insert(identity.raft_id, release);
         Ok(())

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lictor_core::{ALIVE_WITHIN, Autopilot, DEAD_AFTER};
 use lictor_proto::v1::operate::Order;
 use lictor_proto::v1::operate_reply::Result as Done;
 use lictor_proto::v1::{Census, MembersContext, Operate, OperateReply, ServerHealth, SetAutopilot};
@@ -11,7 +12,7 @@ use lictor_raft::MemberChange;
 use lictor_state::Outcome;
 use prost::Message as _;
 
-use super::{Autopilot, keeper, kind};
+use super::kind;
 use crate::{Node, ProposeError};
 
 /// How long a leader waits until another has taken over.
@@ -50,7 +51,7 @@ impl Node {
             if silence.is_some_and(|silence| silence < asked) {
                 return Ok(true);
             }
-            if asked > keeper::ALIVE_WITHIN {
+            if asked > ALIVE_WITHIN {
                 return Ok(false);
             }
             tokio::time::sleep(LOOK_AGAIN).await;
@@ -146,8 +147,8 @@ impl Node {
     async fn census_here(&self) -> Option<Census> {
         let survey = self.survey().await?;
         let autopilot = self.autopilot();
-        let healthy_since = self.shared().healthy_since.lock().clone();
-        let stable_ms = |id| healthy_since.get(&id).map_or(0, |since| ms(since.elapsed()));
+        let heard = self.silences();
+        let stable_ms = |id| survey.stable.get(&id).copied().map_or(0, ms);
         let me = ServerHealth {
             raft_id: self.raft_id().0,
             alive: true,
@@ -157,11 +158,13 @@ impl Node {
             last_index: survey.status.last.0,
         };
         let others = survey.peers.iter().map(|peer| {
-            let silence = keeper::silence(peer, &survey);
+            let silence = survey.silence(peer);
             ServerHealth {
                 raft_id: peer.id.0,
-                alive: keeper::quiet(self, peer, &survey).is_some_and(|quiet| quiet <= keeper::DEAD_AFTER),
-                healthy: keeper::is_healthy(peer, &survey, &autopilot),
+                alive: survey
+                    .quiet(peer, &heard)
+                    .is_some_and(|quiet| quiet <= DEAD_AFTER),
+                healthy: survey.is_healthy(peer, &autopilot),
                 stable_ms: stable_ms(peer.id),
                 silence_ms: silence.map(ms),
                 last_index: peer.matched.0,
@@ -203,7 +206,7 @@ impl Node {
         };
         // The members stay as they are: the leader votes already.
         let changes = vec![MemberChange::AddVoter(self.raft_id())];
-        match self.change_members_with(None, changes, &context).await {
+        match self.change_members_with(changes, &context).await {
             Ok(outcome) => Done::Done(matches!(outcome, Outcome::Bool(true))),
             Err(ProposeError::NoLeader | ProposeError::ChangePending) => Done::NotNow(true),
             Err(error) => Done::Refused(error.to_string()),

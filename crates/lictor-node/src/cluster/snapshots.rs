@@ -8,18 +8,20 @@
 //! SnapshotSent ─> raft                              Installed ─> raft
 //! ```
 //! A view is pinned by cloning the state, which shares all rows; writes go on. It is let go when it was fetched, when it
-//! was not fetched for [`FETCH_WITHIN`] or its stream stands still, and when this server leads no more. A follower gives
+//! was not fetched for a minute or its stream stands still, and when this server leads no more. A follower gives
 //! up a stream that stands still too: while it installs it takes no entries, and with it the cluster may stand.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lictor_core::Event;
 use lictor_peer::{BulkReader, BulkStream, BulkWriter, Peers};
 use lictor_proto::v1::SnapshotDescriptor;
 use lictor_proto::{LogIndex, RaftId};
-use lictor_raft::LogPosition;
+use lictor_raft::{Input, LogPosition};
 use lictor_state::State;
 use lictor_state::snapshot::{self, Received, Receiver};
 use parking_lot::Mutex;
@@ -29,10 +31,8 @@ use tokio::sync::mpsc;
 use super::stall::moving;
 use super::{Roster, kind};
 use crate::node::Shared;
-use crate::pipeline::{ApplyWork, Event, now};
+use crate::pipeline::ApplyWork;
 
-/// A follower that was told of a snapshot and does not come for it has gone, or another leads.
-const FETCH_WITHIN: Duration = Duration::from_secs(60);
 /// The longest rest between two pieces of a snapshot, far below what a follower takes for a stream that stands still.
 const REST_MAX: Duration = Duration::from_millis(100);
 /// Pieces of a stream between the thread that packs or unpacks and the one that sends or receives.
@@ -40,15 +40,8 @@ const PIECES: usize = 4;
 /// The most that a snapshot may hold, unpacked.
 const SNAPSHOT_MAX_BYTES: u64 = 64 << 30;
 
-/// Views that followers may fetch.
-#[derive(Debug, Default)]
-pub(crate) struct Pinned(Mutex<Views>);
-
-#[derive(Debug, Default)]
-struct Views {
-    views: Vec<View>,
-    last: u64,
-}
+/// Views that followers may fetch, by their numbers: for whom, the state, and its encoded members.
+pub(crate) type Pinned = Mutex<BTreeMap<u64, (RaftId, State, Vec<u8>)>>;
 
 /// How fast rows are sent: as fast as they are taken, and a quarter of the time while clients write. Whatever is scarce, be it
 /// network, disk or processor, writes keep their share of it.
@@ -85,75 +78,23 @@ impl Pace {
     }
 }
 
-#[derive(Debug)]
-struct View {
-    id: u64,
-    to: RaftId,
-    state: State,
-    members: Vec<u8>,
-    since: Instant,
-    is_fetched: bool,
-}
-
-impl Pinned {
-    /// Pins a view for a follower, in the place of an earlier one. Answers what the follower names it by.
-    pub(crate) fn pin(&self, to: RaftId, state: State, members: Vec<u8>) -> Vec<u8> {
-        let mut views = self.0.lock();
-        views.views.retain(|view| view.to != to);
-        views.last += 1;
-        let id = views.last;
-        views.views.push(View {
-            id,
-            to,
-            state,
-            members,
-            since: now(),
-            is_fetched: false,
-        });
-        SnapshotDescriptor { id }.encode_to_vec()
-    }
-
-    /// Those who were not fetched in time; they are let go.
-    pub(crate) fn expire(&self, now: Instant) -> Vec<RaftId> {
-        let mut views = self.0.lock();
-        let is_late = |view: &View| !view.is_fetched && now.duration_since(view.since) > FETCH_WITHIN;
-        let late = views
-            .views
-            .iter()
-            .filter(|view| is_late(view))
-            .map(|view| view.to)
-            .collect();
-        views.views.retain(|view| !is_late(view));
-        late
-    }
-
-    /// Lets all go.
-    pub(crate) fn clear(&self) {
-        self.0.lock().views.clear();
-    }
-
-    pub(crate) fn take(&self, id: u64, to: RaftId) -> Option<(State, Vec<u8>)> {
-        let mut views = self.0.lock();
-        let view = views
-            .views
-            .iter_mut()
-            .find(|view| view.id == id && view.to == to)?;
-        view.is_fetched = true;
-        Some((view.state.clone(), view.members.clone()))
-    }
-
-    pub(crate) fn let_go(&self, id: u64) {
-        self.0.lock().views.retain(|view| view.id != id);
-    }
+/// The view that a follower asks for by the head of a stream: its number, the state and the members.
+pub(crate) fn asked_for(shared: &Shared, by: RaftId, head: &[u8]) -> Option<(u64, State, Vec<u8>)> {
+    let view = SnapshotDescriptor::decode(head).ok()?.id;
+    let (_, state, members) = shared
+        .pinned
+        .lock()
+        .get(&view)
+        .filter(|(to, ..)| *to == by)?
+        .clone();
+    shared.tell(Event::Fetching(view));
+    Some((view, state, members))
 }
 
 /// Sends a pinned view to the follower that asks for it.
 pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: BulkStream) {
-    let Ok(SnapshotDescriptor { id }) = SnapshotDescriptor::decode(head) else {
-        return;
-    };
     // Closing the stream tells the follower that there is none.
-    let Some((state, members)) = shared.pinned.take(id, to) else {
+    let Some((view, state, members)) = asked_for(&shared, to, &head) else {
         return;
     };
     let started = Instant::now();
@@ -163,9 +104,10 @@ pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: B
         Err(error) => tracing::warn!(%to, %error, "a snapshot could not be sent"),
     }
     shared.metrics.snapshots_sent.one(sent.is_ok());
-    shared.pinned.let_go(id);
-    // Refused only while stopping.
-    let _ = shared.raft.push(Event::SnapshotSent { to, ok: sent.is_ok() });
+    // Freed here: it may be all that is left of many rows.
+    let kept = shared.pinned.lock().remove(&view);
+    shared.tell(Event::Fetched(view, sent.is_ok()));
+    drop(kept);
 }
 
 /// Sends all rows. Answers how many bytes that were.
@@ -252,7 +194,10 @@ pub(crate) async fn install(
         }
         Err(why) => {
             tracing::warn!(%from, %position, why, "a snapshot could not be fetched");
-            shared.raft.push(Event::Installed { position, ok: false }).is_ok()
+            shared
+                .raft
+                .push(Input::Installed { position, ok: false }.into())
+                .is_ok()
         }
     };
     if !delivered {

@@ -72,7 +72,8 @@ impl Node {
             .iter()
             .map(|name| view.queue_holder(name).map(|entry| entry.index));
         let holders: Vec<_> = holders.collect();
-        self.shared().timers.times_left(|times| {
+        self.shared().timers.with(|timers| {
+            let times = timers.times_left(self.shared().clock.now());
             let session = |id: &Bytes| TimeLeft {
                 ms: SessionId::from_slice(id).and_then(|id| times.session_ms(id)),
             };

@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use lictor_core::Role;
 use lictor_proto::RaftId;
 use lictor_proto::v1::{QueueReport, QueueReportReply};
 use prost::Message as _;
@@ -11,7 +12,6 @@ use prost::Message as _;
 use super::kind;
 use crate::node::Shared;
 use crate::pipeline::now;
-use crate::progress::Role;
 
 /// How long a report may take.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -108,14 +108,12 @@ mod tests {
     use futures_util::future::BoxFuture;
     use lictor_peer::{CallError, Dropped};
     use lictor_proto::v1::ServerRow;
-    use lictor_proto::{LogIndex, Term};
-    use lictor_raft::RoleChange;
     use lictor_state::State;
     use lictor_state::snapshot::Received;
     use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
     use super::*;
-    use crate::{Identity, Link, Node, Options};
+    use crate::{Link, Node};
 
     /// A leader that takes all reports in.
     #[derive(Debug)]
@@ -157,23 +155,14 @@ mod tests {
     }
 
     fn follow(shared: &Shared, leader: Option<RaftId>) {
-        shared.progress.set_role(&RoleChange {
-            leader,
-            term: Term(1),
-            is_leader: false,
-            no_op: LogIndex(0),
-        });
+        shared
+            .progress
+            .set_role(leader.map_or(Role::NoLeader, Role::Follows));
     }
 
     #[tokio::test]
     async fn a_server_that_leads_again_is_told_again_who_has_left() {
-        let options = Options {
-            identity: Identity::of_a_test(),
-            raft_id: RaftId(1),
-            limit_watches: 10,
-            staging: std::env::temp_dir().join("lictor-unused"),
-        };
-        let node = Node::new(options).unwrap();
+        let node = Node::of_a_test();
         let (shared, (told, mut reports)) = (node.shared(), unbounded_channel());
         shared.link.set(Arc::new(Leader(told))).unwrap();
         let leader = Some(RaftId(2));

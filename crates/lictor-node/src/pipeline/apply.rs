@@ -11,14 +11,16 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lictor_core::{Event, Reign};
 use lictor_proto::{Command, LogIndex, RaftId, Term};
-use lictor_raft::{Committed, LogPosition, Membership, ProposalId};
+use lictor_raft::{Committed, ConfEcho, Input, LogPosition, Membership, ProposalId};
+use lictor_session::{Armed, SessionManager};
 use lictor_state::{Dirty, Effects, Outcome, State};
 use tokio::sync::oneshot;
 
 use super::checkpoint::{CheckpointWork, Install, Installation, weight};
 use super::stage::Worker;
-use super::{Event, Shared, fatal};
+use super::{Shared, fatal};
 use crate::cluster::Digests;
 use crate::cluster::archives::{self, Fetched};
 use crate::mailbox::Mailbox;
@@ -49,11 +51,10 @@ pub(crate) enum ApplyWork {
         /// The members from there on.
         members: Membership,
     },
-    /// A follower needs a view of the state.
-    Pin {
-        /// The follower.
-        to: RaftId,
-    },
+    /// A view of the state is to be kept under this number for a follower.
+    Pin(u64, RaftId),
+    /// This server is about to serve as the leader.
+    Arm(Reign),
     /// The whole state is another now.
     Install {
         /// What it is.
@@ -156,7 +157,8 @@ impl ApplyWorker {
                 }
                 ApplyWork::ConfChange(entry) => self.stop_at(entry),
                 ApplyWork::Members { index, members } => self.go_on(index, members),
-                ApplyWork::Pin { to } => self.pin(to),
+                ApplyWork::Pin(view, to) => self.pin(view, to),
+                ApplyWork::Arm(reign) => self.arm(reign),
                 ApplyWork::Install {
                     state,
                     roster,
@@ -169,7 +171,7 @@ impl ApplyWorker {
                     // raft hears of it when the copy is durable.
                     (self.consumed, self.reported) = (position.index, position.index);
                     self.install(*state, Installation::Snapshot(position));
-                    self.shared.progress.unbar();
+                    self.mended();
                 }
                 ApplyWork::Hold(held) => {
                     self.hold(held);
@@ -273,9 +275,10 @@ impl ApplyWorker {
         let applied = self.state.applied();
         let shared = &self.shared;
         shared.metrics.took_effect(&self.effects.events);
+        let through = self.state.visible(applied.0);
         shared
             .timers
-            .fold(&self.effects.events, self.state.visible(applied.0));
+            .with(|timers| timers.take_in(&self.effects.events, through, shared.clock.now()));
         shared.callers.note(&self.effects.events);
         self.effects.events.clear();
         shared.note_shown(applied);
@@ -284,9 +287,6 @@ impl ApplyWorker {
             self.checkpoint_takes(CheckpointWork::Drop(old), 1);
         }
         shared.progress.set_applied(applied.0);
-        shared
-            .progress
-            .serve_from(applied.0, || shared.timers.lead(&self.state));
         self.end(applied.0);
         let shared = &self.shared;
         // Few are woken here, and have waited longer; many are left to the wake thread.
@@ -295,8 +295,10 @@ impl ApplyWorker {
         shared.pending.answer_all(self.answers.drain(..));
         if self.consumed > self.reported {
             self.reported = self.consumed;
-            // Refused only while stopping.
-            let _ = shared.raft.push(Event::Applied(self.consumed));
+            shared.tell(Input::Applied {
+                index: self.consumed,
+                conf: None,
+            });
         }
         let writes = std::mem::take(&mut self.effects.writes);
         // While it is rebuilt the whole copy is about to be replaced.
@@ -397,8 +399,7 @@ impl ApplyWorker {
         self.effects.clear();
         self.effects.dirty.push(Dirty::All);
         // Before the view is published, so that whoever asks for a lock next meets the delays.
-        let progress = &self.shared.progress;
-        progress.while_serving(|| self.shared.timers.lead(&self.state));
+        self.arm_anew();
         let is_snapshot = matches!(from, Installation::Snapshot(_));
         let install = Install {
             state: self.state.clone(),
@@ -416,8 +417,10 @@ impl ApplyWorker {
         self.publish();
         let index = entry.index;
         self.stopped_at = Some(entry);
-        // Refused only while stopping.
-        let _ = self.shared.raft.push(Event::AtConfChange(index));
+        self.shared.tell(Input::Applied {
+            index,
+            conf: Some(ConfEcho::Accept),
+        });
     }
 
     fn go_on(&mut self, index: LogIndex, members: Membership) {
@@ -442,19 +445,33 @@ impl ApplyWorker {
     }
 
     /// Keeps the state as it is now for a follower.
-    fn pin(&mut self, to: RaftId) {
+    fn pin(&mut self, view: u64, to: RaftId) {
         self.publish();
         let (index, term) = self.state.applied();
-        let descriptor = self
-            .shared
-            .pinned
-            .pin(to, self.state.clone(), self.roster.encode());
-        // Refused only while stopping.
-        let _ = self.shared.raft.push(Event::SnapshotReady {
-            to,
-            position: LogPosition { index, term },
-            members: self.roster.members().clone(),
-            descriptor,
-        });
+        let pinned = (to, self.state.clone(), self.roster.encode());
+        self.shared.pinned.lock().insert(view, pinned);
+        let members = self.roster.members().clone();
+        self.shared
+            .tell(Event::Pinned(view, LogPosition { index, term }, members));
+    }
+
+    fn arm(&mut self, reign: Reign) {
+        self.publish();
+        self.shared
+            .timers
+            .arm(reign, &self.state, self.shared.clock.now());
+        self.shared.tell(Event::Armed(reign));
+    }
+
+    /// A leader has timers for the state that was there before.
+    fn arm_anew(&self) {
+        let anew = || SessionManager::new(self.shared.clock.now(), Armed::of(&self.state));
+        self.shared.timers.with(|timers| *timers = anew());
+    }
+
+    /// Told before reads are let in: only then can the state be found wrong again.
+    fn mended(&self) {
+        self.shared.tell(Event::Mended);
+        self.shared.progress.unbar();
     }
 }

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lictor_raft::LogPosition;
+use lictor_raft::{Input, LogPosition};
 use lictor_state::{State, TableRow, Write};
 
-use super::{Event, Shared, fatal};
+use super::{Shared, fatal};
 use crate::mailbox::{Drained, Mailbox};
 use crate::restore::Digest;
 use crate::{Checkpoint, CheckpointError, WriteSet};
@@ -206,16 +206,15 @@ impl<C: Checkpoint> CheckpointThread<C> {
             Installation::Archive(Some(digest)) => self.shared.staging.forget(&digest),
             Installation::Archive(None) | Installation::Copy => {}
             Installation::Snapshot(position) => {
-                // Refused only while stopping.
-                let _ = self.shared.raft.push(Event::Installed { position, ok: true });
+                self.shared.tell(Input::Installed { position, ok: true });
             }
         }
         let durable = match install.from {
-            Installation::Archive(_) => Event::Restored(applied),
-            Installation::Copy | Installation::Snapshot(_) => Event::Flushed(applied),
+            Installation::Archive(_) => Input::Restored(applied),
+            Installation::Copy | Installation::Snapshot(_) => Input::Flushed(applied),
         };
         // As in `flush`.
-        let _ = self.shared.raft.push(durable);
+        self.shared.tell(durable);
     }
 
     /// Does work on the copy, again and again while the disk is full; `None` once that was given up.
@@ -259,8 +258,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
                 self.shared.metrics.checkpoint_flush.take(from.elapsed());
                 self.unflushed = Unflushed::default();
                 let needless = self.shared.followed.needless(applied);
-                // Refused only while stopping, when the next start cuts the log.
-                let _ = self.shared.raft.push(Event::Flushed(needless));
+                self.shared.tell(Input::Flushed(needless));
             }
             Err(CheckpointError::Full(error)) => {
                 tracing::warn!("the state is flushed later, when the disk has room: {error}");

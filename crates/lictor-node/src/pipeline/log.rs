@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use lictor_raft::{LogPosition, LogTask, LogWriter};
+use lictor_raft::{Input, LogPosition, LogTask, LogWriter};
 
 use super::stage::Worker;
-use super::{Event, Shared, fatal};
+use super::{Shared, fatal};
 
 /// What waits is synced in parts that are full with this, so that raft sees a busy disk get on.
 const SYNC_BYTES: usize = 4 << 20;
@@ -74,8 +74,7 @@ impl<W: LogWriter> LogWorker<W> {
             fatal("writing the raft log failed", &error);
         }
         self.measure(tasks, from);
-        // Refused only while stopping, when nobody waits for the answer any more.
-        let _ = self.shared.raft.push(Event::Persisted(last));
+        self.shared.tell(Input::Persisted(last));
         for message in tasks.drain(..).flat_map(|task| task.messages) {
             self.shared.send(message);
         }

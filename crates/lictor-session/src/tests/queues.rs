@@ -125,9 +125,9 @@ fn an_entry_goes_when_all_who_came_are_known_to_have_left() {
     manager.queue_lease(&waiting, at(0));
     manager.queue_lease(&joined(&waiting, 3), at(10));
 
-    assert_eq!(manager.queue_left(ME, 1, 1, at(20)), Some(false), "others came");
+    assert!(!manager.queue_left(ME, 1, 1, at(20)), "others came");
     assert_eq!(dropped(&mut manager, 20), []);
-    assert_eq!(manager.queue_left(OTHER, 1, 2, at(31)), Some(true));
+    assert!(manager.queue_left(OTHER, 1, 2, at(31)));
     assert_eq!(manager.next_deadline(), Some(at(31)));
 
     let gone = dropped(&mut manager, 31);
@@ -142,13 +142,9 @@ fn one_who_is_on_the_way_keeps_the_entry() {
     manager.queue_lease(&waiting, at(0));
     manager.queue_lease(&joined(&waiting, 2), at(10));
 
-    assert_eq!(manager.queue_left(ME, 1, 1, at(11)), Some(false));
+    assert!(!manager.queue_left(ME, 1, 1, at(11)));
     assert_eq!(run(&mut manager, 12, 50_000), []);
-    assert_eq!(
-        manager.queue_left(ME, 1, 2, at(50_000)),
-        Some(true),
-        "both are gone"
-    );
+    assert!(manager.queue_left(ME, 1, 2, at(50_000)), "both are gone");
 }
 
 #[test]
@@ -159,10 +155,10 @@ fn an_old_report_says_nothing_of_those_who_came_since() {
     manager.queue_left(OTHER, 1, 1, at(5));
     manager.queue_lease(&joined(&waiting, 2), at(10));
 
-    assert_eq!(manager.queue_left(OTHER, 1, 1, at(11)), Some(false));
+    assert!(!manager.queue_left(OTHER, 1, 1, at(11)));
     assert_eq!(dropped(&mut manager, 11), []);
-    assert_eq!(manager.queue_left(OTHER, 1, 2, at(12)), Some(true));
-    assert_eq!(manager.queue_left(OTHER, 1, 1, at(13)), Some(true), "late");
+    assert!(manager.queue_left(OTHER, 1, 2, at(12)));
+    assert!(manager.queue_left(OTHER, 1, 1, at(13)), "late");
 }
 
 #[test]
@@ -193,8 +189,7 @@ fn somebody_who_comes_meanwhile_keeps_it() {
 #[test]
 fn a_new_leader_ends_a_lock_that_nobody_was_told_of() {
     let held = |index, callers| joined(&lease(index, 0, true), callers);
-    let mut manager = SessionManager::default();
-    manager.become_leader(
+    let mut manager = SessionManager::new(
         at(0),
         Armed {
             queues: vec![held(1, 1), held(2, 2), lease(3, 60_000, false)],
@@ -202,28 +197,26 @@ fn a_new_leader_ends_a_lock_that_nobody_was_told_of() {
         },
     );
 
-    assert_eq!(manager.queue_left(ME, 1, 1, at(100)), Some(true));
-    assert_eq!(
-        manager.queue_left(ME, 2, 1, at(100)),
-        Some(false),
+    assert!(manager.queue_left(ME, 1, 1, at(100)));
+    assert!(
+        !manager.queue_left(ME, 2, 1, at(100)),
         "another may have been told that it has the lock"
     );
-    assert_eq!(manager.queue_left(ME, 3, 1, at(100)), Some(true));
+    assert!(manager.queue_left(ME, 3, 1, at(100)));
 
     let gone = run(&mut manager, 100, 50_000);
     assert_eq!(gone, [(1, 100), (3, 100)]);
-    assert_eq!(manager.queue_left(OTHER, 2, 1, at(60_000)), Some(true));
+    assert!(manager.queue_left(OTHER, 2, 1, at(60_000)));
     assert_eq!(run(&mut manager, 60_000, 60_100), [(2, 60_000)]);
 }
 
 #[test]
 fn a_new_leader_begins_every_lease_anew() {
-    let mut manager = SessionManager::default();
     let found = Armed {
         queues: vec![lease(1, 2_000, true)],
         ..Armed::default()
     };
-    manager.become_leader(at(5_000), found);
+    let mut manager = SessionManager::new(at(5_000), found);
 
     assert_eq!(run(&mut manager, 5_000, 20_000), [(1, 7_000)]);
 }
@@ -273,8 +266,7 @@ fn what_a_lease_still_lasts_is_told_of_whoever_holds() {
     manager.queue_lease(&granted, at(100));
     manager.queue_lease(&lease(2, 5_000, false), at(100));
     manager.queue_lease(&lease(3, 0, true), at(100));
-    let left_ms =
-        |manager: &SessionManager, index, now| manager.times_left(at(now)).unwrap().fair_lock_ms(index);
+    let left_ms = |manager: &SessionManager, index, now| manager.times_left(at(now)).fair_lock_ms(index);
 
     assert_eq!(left_ms(&manager, 1, 600), Some(4_500));
     assert_eq!(left_ms(&manager, 2, 600), None, "waits");

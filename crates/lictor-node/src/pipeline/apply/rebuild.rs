@@ -44,9 +44,8 @@ impl ApplyWorker {
     /// Puts work aside while a state is fetched; gives back what is to be done all the same.
     pub(super) fn put_aside(&mut self, work: ApplyWork) -> Option<ApplyWork> {
         match (&mut self.rebuild, work) {
-            (Rebuild::Held(_) | Rebuild::Skipping(_), ApplyWork::Pin { to }) => {
-                // Refused only while stopping.
-                let _ = self.shared.raft.push(Event::SnapshotSent { to, ok: false });
+            (Rebuild::Held(_) | Rebuild::Skipping(_), ApplyWork::Pin(view, _)) => {
+                self.shared.tell(Event::Fetched(view, false));
                 None
             }
             (Rebuild::Held(_), work @ (ApplyWork::Rebuilt(_) | ApplyWork::Install { .. })) => Some(work),
@@ -80,9 +79,7 @@ impl ApplyWorker {
         tracing::info!(index = at.0, keys = state.kv_len(), "the state was fetched anew");
         self.state = state.installed(at);
         self.effects.clear();
-        // A leader that serves has timers for the old one.
-        let progress = &self.shared.progress;
-        progress.while_serving(|| self.shared.timers.lead(&self.state));
+        self.arm_anew();
         self.rebuild = Rebuild::Skipping(at);
     }
 
@@ -114,7 +111,7 @@ impl ApplyWorker {
         self.checkpoint_takes(CheckpointWork::Install(Box::new(install)), 1);
         // Served again only after the wrong state is out of sight.
         self.shared.view.store(Arc::new(self.state.clone()));
-        self.shared.progress.unbar();
+        self.mended();
         self.publish();
         tracing::info!(
             index = self.consumed.0,

@@ -4,7 +4,7 @@
 //! keep the servers busy, batches that leave as soon as something is there are small ones, many under way at a time.
 //! Fewer and larger ones cost less and so are sooner done. With few writers there is nothing to gain: they never wait.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lictor_proto::Term;
 use lictor_raft::Proposal;
@@ -22,7 +22,7 @@ pub(crate) type Bound = (Option<Term>, Proposal);
 #[derive(Debug, Default)]
 pub(crate) struct Convoy {
     waiting: Vec<Bound>,
-    leaves_at: Option<Instant>,
+    leaves_at: Option<Duration>,
 }
 
 /// What a leader has proposed before.
@@ -36,28 +36,23 @@ pub(crate) struct Ahead {
 
 impl Convoy {
     /// Joins those that wait.
-    pub(crate) fn join(&mut self, proposal: Bound, now: Instant) {
+    pub(crate) fn join(&mut self, proposal: Bound, now: Duration) {
         self.leaves_at.get_or_insert(now + WAIT);
         self.waiting.push(proposal);
     }
 
     /// What goes now: all or nothing.
-    pub(crate) fn leave(&mut self, ahead: Ahead, now: Instant) -> Vec<Bound> {
+    pub(crate) fn leave(&mut self, ahead: Ahead, now: Duration) -> Vec<Bound> {
         let is_crowd = ahead.under_way >= CROWD && !ahead.is_committed;
         if is_crowd && self.leaves_at.is_some_and(|at| now < at) {
             return Vec::new();
         }
-        self.disband()
-    }
-
-    /// Takes out all that wait.
-    pub(crate) fn disband(&mut self) -> Vec<Bound> {
         self.leaves_at = None;
         std::mem::take(&mut self.waiting)
     }
 
     /// When it goes at the latest, if somebody waits.
-    pub(crate) fn leaves_at(&self) -> Option<Instant> {
+    pub(crate) fn leaves_at(&self) -> Option<Duration> {
         self.leaves_at
     }
 }
@@ -83,7 +78,7 @@ mod tests {
 
     #[test]
     fn few_never_wait() {
-        let (mut convoy, now) = (Convoy::default(), Instant::now());
+        let (mut convoy, now) = (Convoy::default(), Duration::ZERO);
         for ahead in [
             Ahead {
                 under_way: CROWD - 1,
@@ -103,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_crowd_waits_for_the_commit_of_those_before_and_goes_together_in_order() {
-        let (mut convoy, now) = (Convoy::default(), Instant::now());
+        let (mut convoy, now) = (Convoy::default(), Duration::ZERO);
         convoy.join(proposal(1), now);
         assert_eq!(convoy.leave(CROWDED, now), []);
         convoy.join(proposal(2), now);
@@ -123,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_first_to_wait_says_how_long_all_wait() {
-        let (mut convoy, now) = (Convoy::default(), Instant::now());
+        let (mut convoy, now) = (Convoy::default(), Duration::ZERO);
         convoy.join(proposal(1), now);
         convoy.join(proposal(2), now + WAIT / 2);
 

@@ -120,6 +120,26 @@ impl Roster {
         self.level
     }
 
+    /// Refuses the server of this name if it reads up to a level below the cluster's.
+    ///
+    /// # Errors
+    /// One line with what to do.
+    pub fn check_level(&self, name: &str, level: u32) -> Result<(), String> {
+        if level >= self.level {
+            return Ok(());
+        }
+        Err(format!(
+            "the release that {name} runs reads up to cluster level {level}, and the cluster is at {}: start a newer one there",
+            self.level
+        ))
+    }
+
+    /// Whether a server has this node name, in whatever case.
+    pub fn has_name(&self, name: &str) -> bool {
+        self.servers()
+            .any(|server| server.name.eq_ignore_ascii_case(name))
+    }
+
     /// How the group looks after itself, if that was ever set.
     pub fn autopilot(&self) -> Option<&AutopilotRow> {
         self.autopilot.as_ref()
@@ -133,7 +153,7 @@ impl Roster {
 
     /// The roster after an entry that changed the members, whose context is `context`; and whether all of it took
     /// effect: autopilot is only set if it is what the entry expects.
-    pub(crate) fn changed(&self, members: Membership, index: LogIndex, context: &[u8]) -> (Self, bool) {
+    pub fn changed(&self, members: Membership, index: LogIndex, context: &[u8]) -> (Self, bool) {
         let mut servers = self.servers.clone();
         let mut autopilot = self.autopilot;
         let mut taken_out = self.taken_out.clone();
@@ -179,7 +199,7 @@ fn set_autopilot(autopilot: &mut Option<AutopilotRow>, set: SetAutopilot, index:
 }
 
 /// Where a server is reached.
-pub(crate) fn address(server: &ServerRow) -> String {
+pub fn address(server: &ServerRow) -> String {
     if server.address.contains(':') {
         format!("[{}]:{}", server.address, server.port)
     } else {

@@ -1,0 +1,258 @@
+//! Requests to take servers in and out, and the signs of life by which the leader looks after the members.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lictor_core::{Autopilot, Event, Heard, Nodes, Reign, Signs, deregistration, former_servers, renewed};
+use lictor_proto::RaftId;
+use lictor_proto::v1::{
+    Join, JoinReply, Leave, LeaveReply, MembersContext, ServerRow, join_reply::Outcome as Joining,
+};
+use lictor_raft::MemberChange;
+use prost::Message as _;
+
+use super::{Forming, kind};
+use crate::node::Shared;
+use crate::pending::{Room, Telling};
+use crate::{Node, ProposeError};
+
+/// What a server hears that asks to be taken in again.
+pub(super) const TAKEN_OUT: &str = "this server was taken out of its cluster (leave, force-leave, remove-peer, or a new server of its \
+                         name) and stays out; to bring it back, stop it, empty its data directory and start it again";
+
+/// Has a task gather the signs. A server without a way to others has nobody to look after.
+pub(crate) fn look(shared: &Arc<Shared>, reign: Reign) {
+    let Some(link) = shared.link.get().cloned() else {
+        return;
+    };
+    let node = Node::of(Arc::clone(shared));
+    shared.spawn(async move {
+        let roster = node.roster();
+        let me = ServerRow {
+            level: link.level(),
+            ..node.identity().server(node.raft_id())
+        };
+        let said = |listed: &ServerRow| {
+            if listed.raft_id == me.raft_id {
+                renewed(listed, &me)
+            } else {
+                link.as_it_said(listed)
+            }
+        };
+        let signs = Signs {
+            nodes: Nodes::of(&node.view(), &roster, |name| node.shared().agents.silence(name)),
+            heard: node.silences(),
+            said: roster.servers().filter_map(said).collect(),
+            autopilot: node.autopilot(),
+            roster,
+        };
+        node.shared().tell(Event::Seen(reign, Box::new(signs)));
+    });
+}
+
+/// Answers a server that wants to join.
+pub(super) async fn join(node: &Node, forming: &Forming, body: Bytes) -> Bytes {
+    let reply = match Join::decode(body).ok().and_then(|join| join.server) {
+        Some(server) => take_in(node, forming, server).await,
+        None => refused("the request cannot be read".to_owned()),
+    };
+    reply.encode_to_vec().into()
+}
+
+fn refused(text: String) -> JoinReply {
+    JoinReply {
+        outcome: Joining::Refused.into(),
+        text,
+        ..JoinReply::default()
+    }
+}
+
+async fn take_in(node: &Node, forming: &Forming, server: ServerRow) -> JoinReply {
+    let Some(formed) = forming.formed() else {
+        return refused("this server belongs to no cluster itself".to_owned());
+    };
+    if server.raft_id == 0 || server.name.is_empty() {
+        return refused("it says nothing of itself".to_owned());
+    }
+    let (roster, id) = (node.roster(), RaftId(server.raft_id));
+    if roster.was_taken_out(id) {
+        return refused(TAKEN_OUT.to_owned());
+    }
+    match node.take_in_here(server).await {
+        Ok(()) => JoinReply {
+            is_new: !roster.members().names(id),
+            outcome: Joining::Joined.into(),
+            cluster_id: formed.cluster_id().to_owned(),
+            servers: node.roster().servers().cloned().collect(),
+            ..JoinReply::default()
+        },
+        Err(ProposeError::Refused(text)) => refused(text),
+        Err(ProposeError::NoLeader) => JoinReply {
+            outcome: Joining::NotLeader.into(),
+            leader: node
+                .leader()
+                .and_then(|leader| node.roster().get(leader).cloned()),
+            ..JoinReply::default()
+        },
+        Err(error) => JoinReply {
+            outcome: Joining::Later.into(),
+            text: error.to_string(),
+            ..JoinReply::default()
+        },
+    }
+}
+
+/// Answers a request to remove a member.
+pub(super) async fn leave(node: &Node, body: Bytes) -> Bytes {
+    let reply = match Leave::decode(body) {
+        Ok(leave) => match node.remove_here(RaftId(leave.raft_id)).await {
+            Ok(()) => LeaveReply {
+                left: true,
+                ..LeaveReply::default()
+            },
+            Err(error) => LeaveReply {
+                not_leader: matches!(error, ProposeError::NoLeader),
+                text: error.to_string(),
+                ..LeaveReply::default()
+            },
+        },
+        Err(_) => LeaveReply {
+            text: "the request cannot be read".to_owned(),
+            ..LeaveReply::default()
+        },
+    };
+    reply.encode_to_vec().into()
+}
+
+impl Node {
+    /// Makes a server a learner, if this one leads. Of one that is a member already, takes over where it says it is.
+    /// [`ProposeError::Refused`] if somebody else is in its place, or its release is too old.
+    pub(crate) async fn take_in_here(&self, server: ServerRow) -> Result<(), ProposeError> {
+        if !self.shared().progress.is_serving() {
+            return Err(ProposeError::NoLeader);
+        }
+        let bytes = server.encoded_len();
+        let event = |id| Event::TakeIn(id, Box::new(server), self.silences());
+        self.ask(Room::Leader, bytes, Telling::Whether, event)
+            .await
+            .map(drop)
+    }
+
+    pub(super) fn silences(&self) -> Heard {
+        let silence = |id| Some((id, self.shared().link.get()?.silence(id)?));
+        self.roster()
+            .servers()
+            .filter_map(|server| silence(RaftId(server.raft_id)))
+            .collect()
+    }
+
+    /// Removes a member, whoever leads, and its node from the catalog. Nothing to do for one that is none.
+    ///
+    /// # Errors
+    /// As for [`Node::change_members`] and [`Node::check_removal`]; [`ProposeError::NoLeader`] when it could not be done in time.
+    pub async fn remove_member(&self, id: RaftId) -> Result<(), ProposeError> {
+        if id == self.raft_id() && self.was_removed() {
+            return Ok(());
+        }
+        self.check_removal(id).await?;
+        self.at_leader(|leader, deadline| async move {
+            match leader {
+                None => match self.remove_here(id).await {
+                    Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
+                    done => done,
+                },
+                Some(leader) => {
+                    let body = Leave { raft_id: id.0 }.encode_to_vec().into();
+                    let answer = self.call_leader(leader, kind::LEAVE, body, deadline).await;
+                    match answer.ok().and_then(|answer| LeaveReply::decode(answer).ok()) {
+                        Some(reply) if reply.left => Ok(()),
+                        Some(reply) if !reply.not_leader => Err(ProposeError::Storage(reply.text)),
+                        _ => Err(ProposeError::NoLeader),
+                    }
+                }
+            }
+        })
+        .await
+    }
+
+    /// Whether most of the other voters live. Else the cluster could never decide anything again without this one.
+    ///
+    /// # Errors
+    /// [`ProposeError::Refused`] with what to do first; [`ProposeError::NoLeader`].
+    pub async fn check_removal(&self, id: RaftId) -> Result<(), ProposeError> {
+        let roster = self.roster();
+        let (it, others): (Vec<_>, Vec<_>) = roster.members().voters().partition(|voter| *voter == id);
+        if it.is_empty() || others.is_empty() {
+            return Ok(());
+        }
+        let mut dead = Vec::new();
+        for other in &others {
+            if !self.lives(*other).await? {
+                dead.extend(roster.get(*other).map(|server| &*server.name));
+            }
+        }
+        if dead.len() * 2 < others.len() {
+            return Ok(());
+        }
+        Err(ProposeError::Refused(format!(
+            "without this server the cluster would have no quorum: first start {0} again, or force-leave {0}",
+            dead.join(", ")
+        )))
+    }
+
+    /// The names of the servers in the catalog that are no members: they were replaced, or came with a snapshot.
+    pub fn former_servers(&self) -> Vec<String> {
+        former_servers(&self.view(), &self.roster())
+            .map(|node| node.node.clone())
+            .collect()
+    }
+
+    /// Takes a node out of the catalog, and with it its sessions.
+    ///
+    /// # Errors
+    /// As for [`Node::propose`].
+    pub async fn deregister(&self, node: &str) -> Result<(), ProposeError> {
+        self.propose(deregistration(node)).await.map(drop)
+    }
+
+    /// Removes a member, if this server leads.
+    async fn remove_here(&self, id: RaftId) -> Result<(), ProposeError> {
+        let roster = self.roster();
+        if !self.shared().progress.is_serving() {
+            return Err(ProposeError::NoLeader);
+        }
+        let Some(server) = roster.get(id) else {
+            return Ok(());
+        };
+        if id == self.raft_id() {
+            if self.shared().progress.votes_alone() {
+                let text = "the last server of a cluster cannot leave it".to_owned();
+                return Err(ProposeError::Storage(text));
+            }
+            // Whoever leads next removes this one. If nobody takes over it is tried again.
+            let _ = self.transfer(RaftId(0)).await;
+            return Err(ProposeError::NoLeader);
+        }
+        let context = MembersContext {
+            taken_out: vec![id.0],
+            ..MembersContext::default()
+        };
+        self.change_members_with(vec![MemberChange::Remove(id)], &context)
+            .await?;
+        self.deregister(&server.name).await
+    }
+
+    /// How the group of servers looks after itself.
+    pub fn autopilot(&self) -> Arc<Autopilot> {
+        match self.roster().autopilot() {
+            Some(row) => Arc::new(row.into()),
+            None => self.shared().autopilot.load_full(),
+        }
+    }
+
+    /// How the group of servers is to look after itself until that is set for all of them, by
+    /// [`Self::set_autopilot`]: this server's configuration.
+    pub fn configure_autopilot(&self, autopilot: Autopilot) {
+        self.shared().autopilot.store(Arc::new(autopilot));
+    }
+}
