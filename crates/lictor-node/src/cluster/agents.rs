@@ -324,13 +324,13 @@ impl Node {
         if self.shared().progress.is_serving() {
             return self.shared().agents.hear(agent);
         }
-        let (Some(leader), Some(peers)) = (self.leader(), self.peers()) else {
+        let Some(leader) = self.leader() else {
             return false;
         };
         let deadline = Instant::now() + TELL_TIMEOUT;
         let name = Bytes::copy_from_slice(agent.as_bytes());
-        let answer = peers.call(leader, kind::HEARD, name, deadline).await;
-        answer.is_ok_and(|body| DoneReply::decode(body).is_ok_and(|reply| reply.done))
+        let answer = self.call_leader::<DoneReply>(leader, kind::HEARD, name, deadline);
+        answer.await.is_ok()
     }
 }
 

@@ -235,14 +235,13 @@ impl Node {
 
     /// Tells a leader where this member is.
     async fn tell_leader(&self, leader: Option<RaftId>, me: ServerRow) {
-        let (Some(leader), Some(peers)) = (leader, self.peers()) else {
+        let Some(leader) = leader else {
             return;
         };
         let body = Join { server: Some(me) }.encode_to_vec();
         let deadline = Instant::now() + TELL_AGAIN;
-        let answer = peers.call(leader, kind::JOIN, body.into(), deadline).await;
-        let reply = answer.ok().and_then(|answer| JoinReply::decode(answer).ok());
-        if let Some(reply) = reply.filter(|reply| !reply.text.is_empty()) {
+        let reply = self.call_leader::<JoinReply>(leader, kind::JOIN, body.into(), deadline);
+        if let Some(reply) = reply.await.ok().filter(|reply| !reply.text.is_empty()) {
             tracing::debug!(reply.text, "the leader does not take over where this server is");
         }
     }

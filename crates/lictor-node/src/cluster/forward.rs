@@ -4,10 +4,9 @@
 //! had applied, and the server that was asked waits until it has applied as much, so that whoever writes through it
 //! reads its own write there.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
-use lictor_peer::CallError;
 use lictor_proto::v1::{
     AgentProposal, ProposeReply, Refusal, RefusalKind, RenewOutcome, RenewReply, propose_reply,
 };
@@ -19,15 +18,8 @@ use prost::Message as _;
 
 use super::kind;
 use crate::pending::Telling;
-use crate::pipeline::now;
 use crate::{Consistency, Node, ProposeError};
 
-/// How long an answer of a leader may come after another has taken over, if nothing else is heard of it.
-const LAST_WORDS: Duration = Duration::from_millis(200);
-/// The same if it lives: it learns from the new leader what became of its last entries, or gives up before this.
-const LAST_WORDS_ALIVE: Duration = Duration::from_secs(3);
-/// A server that was heard of within this time lives. Above the time between two signs of life.
-const ALIVE_WITHIN: Duration = Duration::from_millis(700);
 /// What the results of a transaction may take on their way from the leader. Below the bound of a call's answer.
 const RESULTS_MAX_BYTES: usize = 15 * 1024 * 1024;
 
@@ -52,41 +44,6 @@ impl Node {
         // Where it cannot be waited for the write stands all the same.
         let _ = self.caught_up_with(applied, deadline).await;
         Ok(outcome)
-    }
-
-    /// Calls the server that leads. [`ProposeError::NoLeader`]: it was not reached.
-    pub(super) async fn call_leader(
-        &self,
-        leader: RaftId,
-        kind: u16,
-        body: Bytes,
-        deadline: Instant,
-    ) -> Result<Bytes, ProposeError> {
-        let link = self.shared().link.get().ok_or(ProposeError::NoLeader)?;
-        tokio::select! {
-            biased;
-            answer = link.call(leader, kind, body, deadline) => match answer {
-                Ok(answer) => Ok(answer),
-                Err(CallError::NotSent(_)) => Err(ProposeError::NoLeader),
-                Err(CallError::OutcomeUnknown(_)) => Err(ProposeError::OutcomeUnknown),
-            },
-            // A leader that was deposed, or stands still, may never answer; whoever asked is better told so now.
-            () = self.replaced(leader) => Err(ProposeError::OutcomeUnknown),
-        }
-    }
-
-    /// Resolves when `leader` leads no more, as far as this server knows, and has had the time to say what it did.
-    async fn replaced(&self, leader: RaftId) {
-        self.leader_changed(Some(leader)).await;
-        let since = now();
-        loop {
-            tokio::time::sleep(LAST_WORDS).await;
-            let heard = self.shared().link.get().and_then(|link| link.silence(leader));
-            let lives = heard.is_some_and(|silence| silence < ALIVE_WITHIN);
-            if !lives || now() - since > LAST_WORDS_ALIVE {
-                return;
-            }
-        }
     }
 
     /// Answers [`Self::forward`] of another server.
@@ -156,8 +113,7 @@ impl Node {
         let body = Bytes::copy_from_slice(&id.0);
         let answer = self.call_leader(leader, kind::RENEW, body, deadline).await;
         // Renewing twice does no harm: what may have been lost is asked again.
-        let reply = answer.ok().and_then(|body| RenewReply::decode(body).ok());
-        let reply = reply.ok_or(ProposeError::NoLeader)?;
+        let reply: RenewReply = answer.or(Err(ProposeError::NoLeader))?;
         let renewed = match reply.outcome() {
             RenewOutcome::Renewed => true,
             RenewOutcome::Unknown => false,
@@ -200,8 +156,7 @@ impl Node {
 
 /// What a server said to a command: how far it had applied the log, the command's entry or 0, and the outcome. A refusal
 /// that had no effect and never will is [`ProposeError::NoLeader`].
-pub(super) fn read_reply(body: Bytes) -> Result<(LogPosition, LogIndex, Outcome), ProposeError> {
-    let reply = ProposeReply::decode(body).map_err(|_| ProposeError::OutcomeUnknown)?;
+pub(super) fn read_reply(reply: ProposeReply) -> Result<(LogPosition, LogIndex, Outcome), ProposeError> {
     match reply.result {
         Some(propose_reply::Result::Outcome(outcome)) => Outcome::from_message(outcome)
             .map(|outcome| {

@@ -1,5 +1,6 @@
 //! What other servers ask of this one.
 
+use std::future::ready;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use lictor_peer::{BulkStream, Handler, Remote, Role};
 use lictor_proto::v1::{AgentProposal, Hello};
 use lictor_proto::{LEVEL_MAX, RaftId};
 use lictor_raft::{Input, PeerMessage};
-use prost::Message as _;
+use prost::Message;
 
 use super::{Forming, archives, compare, kind, members, snapshots, waits};
 use crate::Node;
@@ -52,6 +53,22 @@ fn note_leader(node: &Node, hello: &Bytes) {
     }
 }
 
+/// The answer to a call that needs none, is not known or cannot be read.
+fn nothing() -> BoxFuture<'static, Bytes> {
+    Box::pin(ready(Bytes::new()))
+}
+
+/// Reads a question, and writes its reply.
+fn answer<Q: Message + Default, R>(body: Bytes, reply: impl FnOnce(Q) -> R) -> BoxFuture<'static, Bytes>
+where
+    R: Future<Output: Message> + Send + 'static,
+{
+    match Q::decode(body).map(reply) {
+        Ok(reply) => Box::pin(async move { reply.await.encode_to_vec().into() }),
+        Err(_) => nothing(),
+    }
+}
+
 impl Handler for PeerHandler {
     fn admit(&self, remote: &Remote) -> Result<(), String> {
         let Some(shared) = self.shared.upgrade() else {
@@ -84,37 +101,38 @@ impl Handler for PeerHandler {
 
     fn call(&self, from: &Arc<Remote>, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
         let Some(node) = self.shared.upgrade().map(Node::of) else {
-            return Box::pin(std::future::ready(Bytes::new()));
+            return nothing();
         };
         if from.role == Role::Agent && !kind::OF_AGENTS.contains(&kind) {
-            return Box::pin(std::future::ready(Bytes::new()));
+            return nothing();
         }
         if kind == kind::WAN {
-            return Box::pin(std::future::ready(node.take_wan_hello(from, body)));
+            return Box::pin(ready(node.take_wan_hello(from, body)));
         }
         if from.identity.datacenter != node.identity().datacenter {
-            return Box::pin(std::future::ready(Bytes::new()));
+            return nothing();
         }
         match kind {
             // Of another release, whose states may be written in another way.
-            kind::DIGEST | kind::REBUILD if from.level != LEVEL_MAX => {
-                Box::pin(std::future::ready(Bytes::new()))
-            }
+            kind::DIGEST | kind::REBUILD if from.level != LEVEL_MAX => nothing(),
             kind::PROPOSE => Box::pin(async move { node.take_forwarded(body, Telling::Whether).await }),
             kind::PROPOSE_EXPLAINED => Box::pin(async move { node.take_forwarded(body, Telling::Why).await }),
             kind::RENEW => Box::pin(async move { node.take_forwarded_renewal(&body).await }),
-            kind::TIMES => Box::pin(async move { node.take_times_of(body).await }),
+            kind::TIMES => answer(body, |of| async move { node.times_here(&of).await }),
             kind::HELLO | kind::PROMISE => {
                 if kind == kind::HELLO {
                     note_leader(&node, &body);
                 }
-                Box::pin(std::future::ready(self.forming.answer(kind, body)))
+                Box::pin(ready(self.forming.answer(kind, body)))
             }
             kind::JOIN => {
                 let forming = Arc::clone(&self.forming);
-                Box::pin(async move { members::join(&node, &forming, body).await })
+                answer(
+                    body,
+                    |join| async move { members::join(&node, &forming, join).await },
+                )
             }
-            kind::OPERATE => Box::pin(async move { node.take_order(body).await }),
+            kind::OPERATE => answer(body, |order| async move { node.take_order(order).await }),
             kind::KEYRING => Box::pin(async move { node.take_keyring_order(body).await }),
             kind::ATTEND => {
                 let (forming, agent) = (Arc::clone(&self.forming), Arc::clone(from));
@@ -130,36 +148,35 @@ impl Handler for PeerHandler {
                 };
                 Box::pin(async move { node.take_for_agent(&agent.identity.name, proposal).await })
             }
-            kind::GRANTED => Box::pin(std::future::ready(node.tell_granted(&body))),
-            kind::HEARD => Box::pin(std::future::ready(node.take_sign_of_life(&body))),
+            kind::GRANTED => Box::pin(ready(node.tell_granted(&body))),
+            kind::HEARD => Box::pin(ready(node.take_sign_of_life(&body))),
             kind::DEPART => {
                 let agent = Arc::clone(from);
                 Box::pin(async move { node.take_departure(&agent.identity.name, body).await })
             }
             kind::LEFT => {
                 node.take_left(body);
-                Box::pin(std::future::ready(Bytes::new()))
+                nothing()
             }
-            kind::QUEUE_REPORT => {
-                let reply = waits::take(node.shared(), from.identity.raft_id, body);
-                Box::pin(std::future::ready(reply))
-            }
-            kind::LEAVE => Box::pin(async move { members::leave(&node, body).await }),
+            kind::QUEUE_REPORT => answer(body, |report| {
+                ready(waits::take(node.shared(), from.identity.raft_id, &report))
+            }),
+            kind::LEAVE => answer(body, |leave| async move { members::leave(&node, leave).await }),
             kind::DIGEST => Box::pin(async move { node.take_digest_of(body).await }),
-            kind::REBUILD => Box::pin(std::future::ready(node.take_rebuild(body))),
+            kind::REBUILD => Box::pin(ready(node.take_rebuild(body))),
             kind::BROADCAST => {
                 node.shared().agents.note_event(body.clone());
                 // Nobody may listen.
                 let _ = node.shared().heard.send(body);
-                Box::pin(std::future::ready(Bytes::new()))
+                nothing()
             }
-            _ => Box::pin(std::future::ready(Bytes::new())),
+            _ => nothing(),
         }
     }
 
     fn bulk(&self, from: &Arc<Remote>, kind: u16, head: Bytes, stream: BulkStream) -> BoxFuture<'static, ()> {
         if from.role == Role::Agent && !kind::OF_AGENTS.contains(&kind) {
-            return Box::pin(std::future::ready(()));
+            return Box::pin(ready(()));
         }
         match self.shared.upgrade() {
             Some(shared) if kind == kind::SNAPSHOT => {
@@ -180,7 +197,7 @@ impl Handler for PeerHandler {
                 let agent = from.identity.name.clone();
                 Box::pin(async move { shared.agents.tunnel(&agent, stream.into_raw()).await })
             }
-            _ => Box::pin(std::future::ready(())),
+            _ => Box::pin(ready(())),
         }
     }
 

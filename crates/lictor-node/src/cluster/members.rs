@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use lictor_core::{Autopilot, Event, Heard, Nodes, Reign, Signs, deregistration, former_servers, renewed};
 use lictor_proto::RaftId;
 use lictor_proto::v1::{
@@ -14,6 +13,7 @@ use prost::Message as _;
 use super::{Forming, kind};
 use crate::node::Shared;
 use crate::pending::{Room, Telling};
+use crate::seeking::Unanswered;
 use crate::{Node, ProposeError};
 
 /// What a server hears that asks to be taken in again.
@@ -50,15 +50,6 @@ pub(crate) fn look(shared: &Arc<Shared>, reign: Reign) {
     });
 }
 
-/// Answers a server that wants to join.
-pub(super) async fn join(node: &Node, forming: &Forming, body: Bytes) -> Bytes {
-    let reply = match Join::decode(body).ok().and_then(|join| join.server) {
-        Some(server) => take_in(node, forming, server).await,
-        None => refused("the request cannot be read".to_owned()),
-    };
-    reply.encode_to_vec().into()
-}
-
 fn refused(text: String) -> JoinReply {
     JoinReply {
         outcome: Joining::Refused.into(),
@@ -67,7 +58,9 @@ fn refused(text: String) -> JoinReply {
     }
 }
 
-async fn take_in(node: &Node, forming: &Forming, server: ServerRow) -> JoinReply {
+/// Answers a server that wants to join.
+pub(super) async fn join(node: &Node, forming: &Forming, join: Join) -> JoinReply {
+    let server = join.server.unwrap_or_default();
     let Some(formed) = forming.formed() else {
         return refused("this server belongs to no cluster itself".to_owned());
     };
@@ -103,25 +96,13 @@ async fn take_in(node: &Node, forming: &Forming, server: ServerRow) -> JoinReply
 }
 
 /// Answers a request to remove a member.
-pub(super) async fn leave(node: &Node, body: Bytes) -> Bytes {
-    let reply = match Leave::decode(body) {
-        Ok(leave) => match node.remove_here(RaftId(leave.raft_id)).await {
-            Ok(()) => LeaveReply {
-                left: true,
-                ..LeaveReply::default()
-            },
-            Err(error) => LeaveReply {
-                not_leader: matches!(error, ProposeError::NoLeader),
-                text: error.to_string(),
-                ..LeaveReply::default()
-            },
-        },
-        Err(_) => LeaveReply {
-            text: "the request cannot be read".to_owned(),
-            ..LeaveReply::default()
-        },
-    };
-    reply.encode_to_vec().into()
+pub(super) async fn leave(node: &Node, leave: Leave) -> LeaveReply {
+    let error = node.remove_here(RaftId(leave.raft_id)).await.err();
+    LeaveReply {
+        left: error.is_none(),
+        not_leader: matches!(error, Some(ProposeError::NoLeader | ProposeError::ChangePending)),
+        text: error.map(|error| error.to_string()).unwrap_or_default(),
+    }
 }
 
 impl Node {
@@ -155,24 +136,11 @@ impl Node {
             return Ok(());
         }
         self.check_removal(id).await?;
-        self.at_leader(|leader, deadline| async move {
-            match leader {
-                None => match self.remove_here(id).await {
-                    Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
-                    done => done,
-                },
-                Some(leader) => {
-                    let body = Leave { raft_id: id.0 }.encode_to_vec().into();
-                    let answer = self.call_leader(leader, kind::LEAVE, body, deadline).await;
-                    match answer.ok().and_then(|answer| LeaveReply::decode(answer).ok()) {
-                        Some(reply) if reply.left => Ok(()),
-                        Some(reply) if !reply.not_leader => Err(ProposeError::Storage(reply.text)),
-                        _ => Err(ProposeError::NoLeader),
-                    }
-                }
-            }
-        })
-        .await
+        let asked = Leave { raft_id: id.0 };
+        let reply = self
+            .ask_leader(kind::LEAVE, &asked, Unanswered::AskAgain, || leave(self, asked))
+            .await?;
+        reply.left.then_some(()).ok_or(ProposeError::Storage(reply.text))
     }
 
     /// Whether most of the other voters live. Else the cluster could never decide anything again without this one.

@@ -1,8 +1,7 @@
 //! What operators ask of the group of servers, at any of them: the leader answers.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
 use lictor_core::{ALIVE_WITHIN, Autopilot, DEAD_AFTER};
 use lictor_proto::v1::operate::Order;
 use lictor_proto::v1::operate_reply::Result as Done;
@@ -10,9 +9,11 @@ use lictor_proto::v1::{Census, MembersContext, Operate, OperateReply, ServerHeal
 use lictor_proto::{LogIndex, RaftId};
 use lictor_raft::MemberChange;
 use lictor_state::Outcome;
-use prost::Message as _;
 
 use super::kind;
+use crate::node::LEADER_WAIT;
+use crate::pipeline::now;
+use crate::seeking::Unanswered;
 use crate::{Node, ProposeError};
 
 /// How long a leader waits until another has taken over.
@@ -84,63 +85,35 @@ impl Node {
 
     /// Has the leader carry out an order.
     async fn order(&self, order: Order) -> Result<Done, ProposeError> {
-        self.at_leader(|leader, deadline| async move {
-            let done = match leader {
-                None => self.carry_out(order).await,
-                Some(leader) => self.order_at(leader, order, deadline).await?,
-            };
-            match done {
-                Done::NotNow(_) => Err(ProposeError::NoLeader),
-                Done::Refused(text) => Err(ProposeError::Storage(text)),
-                done => Ok(done),
-            }
-        })
-        .await
-    }
-
-    async fn order_at(&self, leader: RaftId, order: Order, deadline: Instant) -> Result<Done, ProposeError> {
-        let body = Operate { order: Some(order) }.encode_to_vec().into();
-        let answer = self.call_leader(leader, kind::OPERATE, body, deadline).await;
-        if answer.is_err() && matches!(order, Order::Census(_)) {
-            return Err(ProposeError::NoLeader);
-        }
-        match OperateReply::decode(answer?) {
-            Ok(OperateReply {
-                result: Some(done),
-                applied,
-            }) => {
-                // Where it cannot be waited for what was done stands all the same.
-                let _ = self.caught_up(LogIndex(applied), deadline).await;
-                Ok(done)
-            }
-            _ => Err(ProposeError::OutcomeUnknown),
-        }
-    }
-
-    /// Answers [`Self::order`] of another server.
-    pub(super) async fn take_order(&self, body: Bytes) -> Bytes {
-        let order = Operate::decode(body).ok().and_then(|operate| operate.order);
-        let done = match order {
-            Some(order) => self.carry_out(order).await,
-            None => Done::Refused("the request cannot be read".to_owned()),
+        let unanswered = match order {
+            Order::Census(_) => Unanswered::AskAgain,
+            Order::TransferTo(_) | Order::SetAutopilot(_) => Unanswered::GiveUp,
         };
-        OperateReply {
-            applied: self.shared().progress.applied_index().0,
-            result: Some(done),
+        let (order, deadline) = (Operate { order: Some(order) }, now() + LEADER_WAIT);
+        let reply = self
+            .ask_leader(kind::OPERATE, &order, unanswered, || self.take_order(order))
+            .await?;
+        // Where it cannot be waited for what was done stands all the same.
+        let _ = self.caught_up(LogIndex(reply.applied), deadline).await;
+        match reply.result.ok_or(ProposeError::OutcomeUnknown)? {
+            Done::Refused(text) => Err(ProposeError::Storage(text)),
+            done => Ok(done),
         }
-        .encode_to_vec()
-        .into()
     }
 
     /// Carries out an order, if this server leads.
-    async fn carry_out(&self, order: Order) -> Done {
-        if !self.shared().progress.is_serving() {
-            return Done::NotNow(true);
-        }
-        match order {
-            Order::Census(_) => self.census_here().await.map_or(Done::NotNow(true), Done::Census),
-            Order::TransferTo(to) => self.transfer(RaftId(to)).await,
-            Order::SetAutopilot(set) => self.set_autopilot_here(set).await,
+    pub(super) async fn take_order(&self, operate: Operate) -> OperateReply {
+        let progress = &self.shared().progress;
+        let done = match operate.order {
+            None => Done::Refused("the request cannot be read".to_owned()),
+            _ if !progress.is_serving() => Done::NotNow(true),
+            Some(Order::Census(_)) => self.census_here().await.map_or(Done::NotNow(true), Done::Census),
+            Some(Order::TransferTo(to)) => self.transfer(RaftId(to)).await,
+            Some(Order::SetAutopilot(set)) => self.set_autopilot_here(set).await,
+        };
+        OperateReply {
+            applied: progress.applied_index().0,
+            result: Some(done),
         }
     }
 

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use lictor_proto::SessionId;
 use lictor_proto::v1::times_reply::Result as Told;
 use lictor_proto::v1::{TimeLeft, TimesLeft, TimesOf, TimesReply};
-use prost::Message as _;
 
 use super::kind;
+use crate::seeking::Unanswered;
 use crate::{Consistency, Node, ProposeError};
 
 /// The most that one question may name, all together: the leader's timers are locked while they are looked up.
@@ -20,36 +20,15 @@ impl Node {
     /// # Errors
     /// [`ProposeError::NoLeader`] when no leader can say it; [`ProposeError::Stopping`].
     pub async fn times_left(&self, of: TimesOf) -> Result<Option<TimesLeft>, ProposeError> {
-        let of = &of;
-        self.at_leader(|leader, deadline| async move {
-            let reply = match leader {
-                None => self.times_here(of).await,
-                Some(leader) => {
-                    let body = of.encode_to_vec().into();
-                    let answer = self.call_leader(leader, kind::TIMES, body, deadline).await;
-                    let reply = answer.ok().and_then(|answer| TimesReply::decode(answer).ok());
-                    reply.ok_or(ProposeError::NoLeader)?
-                }
-            };
-            match reply.result {
-                Some(Told::Left(left)) => Ok(Some(left)),
-                None => Ok(None),
-                Some(Told::NotLeader(_)) => Err(ProposeError::NoLeader),
-            }
+        let reply = self.ask_leader(kind::TIMES, &of, Unanswered::AskAgain, || self.times_here(&of));
+        Ok(match reply.await?.result {
+            Some(Told::Left(left)) => Some(left),
+            _ => None,
         })
-        .await
-    }
-
-    /// Answers [`Self::times_left`] of another server.
-    pub(super) async fn take_times_of(&self, body: Bytes) -> Bytes {
-        match TimesOf::decode(body) {
-            Ok(of) => self.times_here(&of).await.encode_to_vec().into(),
-            Err(_) => Bytes::new(),
-        }
     }
 
     /// As this server knows it, if it leads and nobody else can (rule R16).
-    async fn times_here(&self, of: &TimesOf) -> TimesReply {
+    pub(super) async fn times_here(&self, of: &TimesOf) -> TimesReply {
         let leads = self.shared().progress.is_serving() && self.read(Consistency::Default).await.is_ok();
         let left = leads.then(|| self.look_at_times(of)).flatten();
         TimesReply {
@@ -94,6 +73,8 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
+
     use super::*;
     use crate::Identity;
 
@@ -111,9 +92,9 @@ mod tests {
             fair_locks: vec!["f".into()],
         };
 
-        let body = node.take_times_of(most.encode_to_vec().into()).await;
+        let reply = node.times_here(&most).await;
 
-        let Some(Told::Left(left)) = TimesReply::decode(body).unwrap().result else {
+        let Some(Told::Left(left)) = reply.result else {
             panic!("it leads");
         };
         let told = [left.sessions, left.lock_delays, left.fair_locks].map(|list| list.len());

@@ -14,7 +14,8 @@ use lictor_peer::{
     BulkStream, CallError, ClusterId, Handler, NotSent, Peers, RawStream, Remote, SecurityError,
 };
 use lictor_proto::v1::{
-    AgentProposal, Attend, AttendReply, DoneReply, Granted, NodeRow, NodeRows, Register, ServerRow,
+    AgentProposal, Attend, AttendReply, DoneReply, Granted, NodeRow, NodeRows, ProposeReply, Register,
+    ServerRow,
 };
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_state::{Dirty, Effects, Outcome, State};
@@ -527,7 +528,7 @@ impl Upstream {
             if let Some(server) = server {
                 let call = self.peers.call(server, kind, body.clone(), deadline);
                 match call.await {
-                    Ok(body) => match read_reply(body) {
+                    Ok(body) => match read_reply(ProposeReply::decode(body).unwrap_or_default()) {
                         Err(ProposeError::NoLeader) => {}
                         Ok((applied, _, outcome)) => {
                             self.note(node, applied.index, command);

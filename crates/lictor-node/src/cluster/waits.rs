@@ -3,13 +3,13 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use lictor_core::Role;
 use lictor_proto::RaftId;
 use lictor_proto::v1::{QueueReport, QueueReportReply};
 use prost::Message as _;
 
 use super::kind;
+use crate::Node;
 use crate::node::Shared;
 use crate::pipeline::now;
 
@@ -78,26 +78,18 @@ async fn send(shared: &Arc<Shared>, leader: RaftId, report: &QueueReport) -> Opt
     if report.waiting.is_empty() && report.left.is_empty() {
         return Some(Vec::new());
     }
-    let link = shared.link.get()?;
-    let body = Bytes::from(report.encode_to_vec());
-    let deadline = now() + REPORT_TIMEOUT;
-    let reply = link.call(leader, kind::QUEUE_REPORT, body, deadline).await;
-    let reply = QueueReportReply::decode(reply.ok()?).ok()?;
-    reply.leads.then_some(reply.going)
+    let (node, body) = (Node::of(Arc::clone(shared)), report.encode_to_vec().into());
+    let reply = node.call_leader(leader, kind::QUEUE_REPORT, body, now() + REPORT_TIMEOUT);
+    reply.await.ok().map(|reply: QueueReportReply| reply.going)
 }
 
 /// Answers [`send`] of another server.
-pub(super) fn take(shared: &Shared, from: RaftId, body: Bytes) -> Bytes {
-    let Ok(report) = QueueReport::decode(body) else {
-        return Bytes::new();
-    };
-    let going = shared.take_queue_report(from, &report);
+pub(super) fn take(shared: &Shared, from: RaftId, report: &QueueReport) -> QueueReportReply {
+    let going = shared.take_queue_report(from, report);
     QueueReportReply {
         leads: going.is_some(),
         going: going.unwrap_or_default(),
     }
-    .encode_to_vec()
-    .into()
 }
 
 #[cfg(test)]
@@ -105,6 +97,7 @@ mod tests {
     use std::future::ready;
     use std::time::Instant;
 
+    use bytes::Bytes;
     use futures_util::future::BoxFuture;
     use lictor_peer::{CallError, Dropped};
     use lictor_proto::v1::ServerRow;
@@ -113,7 +106,7 @@ mod tests {
     use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
     use super::*;
-    use crate::{Link, Node};
+    use crate::Link;
 
     /// A leader that takes all reports in.
     #[derive(Debug)]

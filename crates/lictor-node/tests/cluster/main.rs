@@ -243,6 +243,40 @@ fn roles(servers: &[Server]) -> (usize, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_that_are_removed_at_once_through_a_follower_go_one_after_the_other() {
+    let folder = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(folder.path()).await;
+    for id in 4..9 {
+        let row = place(folder.path(), id).await.0.row();
+        let add = || vec![lictor_raft::MemberChange::AddLearner(RaftId(id))];
+        let added = async {
+            // Whoever leads.
+            for server in servers.iter().cycle() {
+                if server.node.change_members(add(), vec![row.clone()]).await.is_ok() {
+                    break;
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, added).await.unwrap();
+    }
+    let node = &servers
+        .iter()
+        .find(|server| !server.node.status().is_leader)
+        .unwrap()
+        .node;
+
+    let removals = (4..9).map(|id| node.remove_member(RaftId(id)));
+    futures_util::future::try_join_all(removals).await.unwrap();
+
+    node.read(Consistency::Default).await.unwrap();
+    assert_eq!(node.roster().servers().count(), 3);
+    for server in servers {
+        server.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_through_a_follower_is_explained_by_the_leader() {
     let folder = tempfile::tempdir().unwrap();
     let (_, _, servers) = cluster(folder.path()).await;
