@@ -4,11 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_proto::v1::ServerRow;
 use lictor_proto::{LogIndex, RaftId, Term};
 use lictor_raft::{Input, LogPosition, Membership, Output, Proposal, ProposalId, ReadId};
+use lictor_session::SessionManager;
 
-use crate::{Heard, Proof, Roster, Signs, Survey};
+use crate::{Joiner, Proof, Roster, Signs, Survey};
 
 /// What happened.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub enum Event {
     /// The same for a command that follows from what a leader knew in this term, and is proposed in no other.
     ProposeIn(Term, Proposal),
     /// A server is to become a learner, or has moved. Answered like a command.
-    TakeIn(ProposalId, Box<ServerRow>, Heard),
+    TakeIn(ProposalId, Box<Joiner>),
     /// Reads have begun to gather for an [`Action::Round`].
     Read(Proof),
     /// Apply has changed the members. Told before the entry is told to be applied.
@@ -80,6 +80,10 @@ pub enum Action {
     Rebuild,
     /// Answer [`Event::Survey`].
     Tell(Asker, Box<Survey>),
+    /// Drop the timers of a reign that is over, where that holds nobody up.
+    Free(Arc<SessionManager>),
+    /// For the log, where that holds nobody up: nodes whose health is to change, each with its new status.
+    Judged(Vec<(String, String)>),
     /// For the metrics: so many commands were proposed at once.
     Proposed(usize),
     /// For the metrics: the ends of so many sessions were proposed.

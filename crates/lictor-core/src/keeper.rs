@@ -21,9 +21,12 @@ const FORMER_DEAD_AFTER: Duration = Duration::from_secs(30);
 /// seconds to find another, and its sessions are not to end for that.
 const AGENT_DEAD_AFTER: Duration = Duration::from_secs(10);
 /// An agent that was heard of within this time is alive.
-const AGENT_ALIVE_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const AGENT_ALIVE_WITHIN: Duration = Duration::from_secs(3);
 /// The node of an agent that is gone for so long is removed (Consul: `reconnect_timeout`).
 const AGENT_FORGOTTEN_AFTER: Duration = Duration::from_secs(72 * 60 * 60);
+/// What a server hears that asks to be taken in again.
+pub const TAKEN_OUT: &str = "this server was taken out of its cluster (leave, force-leave, remove-peer, or a new server of its \
+                         name) and stays out; to bring it back, stop it, empty its data directory and start it again";
 /// Changes of health that one look proposes; the next ones see to the rest.
 const VERDICTS_MAX: usize = 1024;
 
@@ -81,6 +84,17 @@ impl From<&Autopilot> for AutopilotRow {
     }
 }
 
+/// A server that is to become a learner, or a member that says where it is.
+#[derive(Debug)]
+pub struct Joiner {
+    /// What it says of itself.
+    pub server: ServerRow,
+    /// Whether a person asks for it. Else one that a person took out stays out.
+    pub is_invited: bool,
+    /// By this a member of the same name is found to live.
+    pub heard: Heard,
+}
+
 /// What is to be proposed: commands, and behind them one change of the members at most.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
@@ -119,13 +133,18 @@ impl Keeper {
             .collect()
     }
 
-    /// What follows from what a leader sees now.
-    pub(crate) fn look(&mut self, survey: &Survey, signs: &Signs, now: Duration) -> Plan {
+    /// Told at the begin and the end of each look.
+    pub(crate) fn awake(&mut self, now: Duration) {
         match self.looked.map(|looked| now.saturating_sub(looked)) {
             Some(pause) if pause <= STALL => self.listened += pause,
             _ => *self = Self::default(),
         }
         self.looked = Some(now);
+    }
+
+    /// What follows from what a leader sees now.
+    pub(crate) fn look(&mut self, survey: &Survey, signs: &Signs, now: Duration) -> Plan {
+        self.awake(now);
         let healthy = survey
             .peers
             .iter()
@@ -250,12 +269,11 @@ fn since<K: Ord>(
 }
 
 /// What makes a server a learner. Of one that is a member already, takes over where it says it is. The error is why not.
-pub(crate) fn take_in(
-    server: ServerRow,
-    roster: &Roster,
-    survey: &Survey,
-    heard: &Heard,
-) -> Result<Plan, String> {
+pub(crate) fn take_in(joiner: Joiner, roster: &Roster, survey: &Survey) -> Result<Plan, String> {
+    let Joiner { server, heard, .. } = joiner;
+    if !joiner.is_invited && roster.was_taken_out(RaftId(server.raft_id)) {
+        return Err(TAKEN_OUT.to_owned());
+    }
     roster.check_level(&server.name, server.level)?;
     let (id, mut plan) = (RaftId(server.raft_id), Plan::default());
     let server = if roster.members().names(id) {
@@ -266,7 +284,7 @@ pub(crate) fn take_in(
         plan.changes.push(staying(roster, id));
         new
     } else {
-        if let Some(old) = predecessor(&server, roster, survey, heard)? {
+        if let Some(old) = predecessor(&server, roster, survey, &heard)? {
             plan.changes.push(MemberChange::Remove(RaftId(old.raft_id)));
             // Should it still run, it is not to take its place back when the new one restarts.
             plan.context.taken_out.push(old.raft_id);
@@ -349,7 +367,6 @@ fn health_change(node: &NodeRow, check: &CheckRow, life: Life) -> Option<Command
         ("critical", Life::Alive) => ("passing", "Agent alive and reachable"),
         _ => return None,
     };
-    tracing::warn!(node = node.node, status, "the health of a node changed");
     let check = CheckRow {
         status: status.to_owned(),
         output: output.to_owned(),
@@ -358,6 +375,7 @@ fn health_change(node: &NodeRow, check: &CheckRow, life: Life) -> Option<Command
     Some(Command::Register(Register {
         node: Some(node.clone()),
         checks: vec![check],
+        skip_node_update: true,
         ..Register::default()
     }))
 }

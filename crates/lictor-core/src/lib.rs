@@ -27,7 +27,7 @@ mod timers;
 
 pub use gate::Proof;
 pub use io::{Action, Asker, Event, Moment, ProposeError, Reign, Role};
-pub use keeper::{Autopilot, deregistration, renewed};
+pub use keeper::{Autopilot, Joiner, TAKEN_OUT, deregistration, renewed};
 pub use roster::{Roster, address};
 pub use server::Server;
 pub use signs::{

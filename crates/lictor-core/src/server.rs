@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_proto::v1::{ServerRow, SnapshotDescriptor};
+use lictor_proto::v1::SnapshotDescriptor;
 use lictor_proto::{Command, LogIndex, MonoTime, RaftId};
 use lictor_raft::{Core, Input, LogReader, Output, Proposal, ProposalId, ReadId, RoleChange, Why};
 use prost::Message as _;
@@ -18,7 +18,7 @@ use crate::convoy::{Ahead, Convoy};
 use crate::gate::Gate;
 use crate::keeper::{self, Keeper, Plan};
 use crate::pins::Pins;
-use crate::{Action, Event, Heard, Moment, Proof, ProposeError, Reign, Role, Roster, Signs, Survey, Timers};
+use crate::{Action, Event, Joiner, Moment, Proof, ProposeError, Reign, Role, Roster, Signs, Survey, Timers};
 
 /// A leader tells the others of a commit after this time. Above that in which a client that has its answer sends the next
 /// write, which the word can go with.
@@ -225,7 +225,7 @@ impl<R: LogReader> Server<R> {
             }
             Event::Propose(proposal) => self.convoy.join((None, proposal), self.now),
             Event::ProposeIn(term, proposal) => self.convoy.join((Some(term), proposal), self.now),
-            Event::TakeIn(id, server, heard) => self.take_in(id, *server, &heard),
+            Event::TakeIn(id, joiner) => self.take_in(id, *joiner),
             Event::Read(proof) => self.gate.want(proof),
             Event::Roster(roster) => self.roster = roster,
             Event::Armed(reign) if reign == self.reign => {
@@ -313,7 +313,8 @@ impl<R: LogReader> Server<R> {
     /// Ends a reign, if there is one.
     fn resign(&mut self, role: Role) {
         self.reign.0 += 1;
-        self.timers.clear_for(self.reign);
+        let timers = self.timers.clear_for(self.reign);
+        self.actions.extend(timers.map(Arc::new).map(Action::Free));
         self.duties = Duties::default();
         self.serve(role);
     }
@@ -366,6 +367,7 @@ impl<R: LogReader> Server<R> {
             .is_some_and(|(at, after)| at <= self.now && after <= applied);
         if is_to_look && is_sure {
             duties.look = None;
+            duties.keeper.awake(self.now);
             self.actions.push(Action::Look(self.reign));
         }
         duties.own.retain(|(last, _)| *last > applied);
@@ -412,11 +414,11 @@ impl<R: LogReader> Server<R> {
         self.duties.look = Some((self.now + LOOK_EVERY, proposed.unwrap_or_default()));
     }
 
-    fn take_in(&mut self, id: ProposalId, server: ServerRow, heard: &Heard) {
+    fn take_in(&mut self, id: ProposalId, joiner: Joiner) {
         if self.role != Role::Leads {
             return self.refuse(id, ProposeError::NoLeader);
         }
-        match keeper::take_in(server, &self.roster, &self.survey(), heard) {
+        match keeper::take_in(joiner, &self.roster, &self.survey()) {
             Err(why) => self.refuse(id, ProposeError::Refused(why)),
             Ok(plan) if plan.changes.is_empty() => self.actions.push(Action::Answer(id, Ok(()))),
             Ok(plan) => self.follow(plan, id),
@@ -427,6 +429,16 @@ impl<R: LogReader> Server<R> {
     fn follow(&mut self, plan: Plan, id: ProposalId) {
         if self.is_disk_full && !plan.commands.is_empty() {
             return self.refuse(id, ProposeError::disk_full());
+        }
+        let checks = plan.commands.iter().filter_map(|command| match command {
+            Command::Register(register) => register.checks.first(),
+            _ => None,
+        });
+        let judged: Vec<_> = checks
+            .map(|check| (check.node.clone(), check.status.clone()))
+            .collect();
+        if !judged.is_empty() {
+            self.actions.push(Action::Judged(judged));
         }
         self.propose_own(plan.commands);
         if !plan.changes.is_empty() {

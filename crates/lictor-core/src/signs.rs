@@ -9,6 +9,7 @@ use lictor_proto::{MonoTime, RaftId};
 use lictor_raft::{PeerProgress, Status};
 use lictor_state::State;
 
+use crate::keeper::AGENT_ALIVE_WITHIN;
 use crate::{Autopilot, Roster};
 
 /// A server is taken for dead after so long a silence. Far above an election timeout: its sessions end with it, and a
@@ -105,17 +106,14 @@ impl Nodes {
             })
             .map(|node| (Whose::Former, node));
         let agents = client_agents(state, roster).map(|node| (Whose::Agent(silence(&node.node)), node));
-        let all = members.chain(former).chain(agents);
-        Self(
-            all.map(|(whose, node)| {
-                (
-                    whose,
-                    Arc::clone(node),
-                    state.check(&node.node, HEALTH_CHECK).cloned(),
-                )
-            })
-            .collect(),
-        )
+        let judged = members.chain(former).chain(agents).filter_map(|(whose, node)| {
+            let check = state.check(&node.node, HEALTH_CHECK);
+            // As most of them are, and there may be thousands.
+            let is_well = matches!(whose, Whose::Agent(Some(quiet)) if quiet < AGENT_ALIVE_WITHIN)
+                && check.is_some_and(|check| check.status == "passing");
+            (!is_well).then(|| (whose, Arc::clone(node), check.cloned()))
+        });
+        Self(judged.collect())
     }
 }
 

@@ -42,9 +42,9 @@ impl Timers {
         self.0.lock().manager.as_mut().map(work)
     }
 
-    /// Forgets all timers. They may be armed for this reign only.
-    pub(crate) fn clear_for(&self, reign: Reign) {
-        *self.0.lock() = Guarded { reign, manager: None };
+    /// Takes all timers away. They may be armed for this reign only.
+    pub(crate) fn clear_for(&self, reign: Reign) -> Option<SessionManager> {
+        std::mem::replace(&mut *self.0.lock(), Guarded { reign, manager: None }).manager
     }
 
     /// What is due, if it `may` be proposed now, and the next deadline. Never waits for whoever uses the manager.

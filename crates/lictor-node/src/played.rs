@@ -204,7 +204,7 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         let node = self.node.clone();
         Box::pin(async move {
             // It asks again.
-            let _ = node.take_in_here(server).await;
+            let _ = node.take_in_here(server, false).await;
         })
     }
 

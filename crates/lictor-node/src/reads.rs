@@ -25,7 +25,10 @@ impl Node {
     /// only after the view that shows it was published.
     pub(crate) fn is_fresh(&self) -> bool {
         let progress = &self.shared().progress;
-        progress.is_serving() && progress.has_lease(|| self.shared().clock.now()) && progress.shows_all()
+        progress.is_serving()
+            && !progress.is_barred()
+            && progress.has_lease(|| self.shared().clock.now())
+            && progress.shows_all()
     }
 
     /// Answers at once where no waiting is needed, which is the usual case on a leader.

@@ -67,7 +67,7 @@ pub(crate) enum Unanswered {
 
 impl Node {
     /// Asks whoever leads: another server by a call of this kind, this one by `here`.
-    pub(crate) async fn ask_leader<R: Reply, Here: Future<Output = R>>(
+    pub(crate) async fn ask_leader<R: Reply, Here: Future<Output = Result<R, ProposeError>>>(
         &self,
         kind: u16,
         question: &impl prost::Message,
@@ -77,7 +77,7 @@ impl Node {
         let here = &here;
         self.at_leader(|leader, deadline| async move {
             let Some(leader) = leader else {
-                return of_leader(here().await);
+                return of_leader(here().await?);
             };
             match self
                 .call_leader(leader, kind, question.encode_to_vec().into(), deadline)

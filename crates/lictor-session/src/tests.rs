@@ -187,6 +187,16 @@ fn a_server_that_is_late_every_time_ends_sessions_all_the_same() {
 }
 
 #[test]
+fn a_slow_server_that_stands_still_owes_its_clients_a_moment_too() {
+    let mut manager = leader();
+    manager.session_created(id(1), TTL, at(0));
+
+    let turns = [21_000, 22_000, 50_000, 51_000].map(|now| manager.expired(at(now), BATCH).len());
+
+    assert_eq!(turns, [0, 0, 0, 1]);
+}
+
+#[test]
 fn a_quiet_time_is_no_stall() {
     let mut manager = leader();
     manager.session_created(id(1), 3_600_000, at(0));

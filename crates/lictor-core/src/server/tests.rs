@@ -1,18 +1,19 @@
 //! A leader and a follower whose actions are carried out at once, unless the test holds them back.
 
-use lictor_proto::v1::{NodeRow, Register, SessionCreate, SessionRow};
+use lictor_proto::v1::{MembersContext, NodeRow, Register, ServerRow, SessionCreate, SessionRow};
 use lictor_proto::{SessionId, Term};
 use lictor_raft::{Config, LogWriter as _, MemLog, MemReader, MemWriter, StateMark};
 use lictor_state::{Effects, State};
 
 use super::*;
-use crate::Nodes;
+use crate::{Heard, Nodes};
 
 const TICK: Duration = Duration::from_millis(20);
 
 struct Pair {
     servers: [(Server<MemReader>, MemWriter); 2],
     now: Duration,
+    is_disk_full: bool,
     /// What the leader finds when it arms its timers. Nothing is applied to it.
     state: State,
     holds: fn(&Action) -> bool,
@@ -77,6 +78,7 @@ impl Pair {
         let mut pair = Self {
             servers,
             now,
+            is_disk_full: false,
             state,
             holds,
             held: Vec::new(),
@@ -104,7 +106,7 @@ impl Pair {
         while let Some((who, event)) = events.pop_front() {
             let moment = Moment {
                 now: self.now,
-                is_disk_full: false,
+                is_disk_full: who == 0 && self.is_disk_full,
                 is_waited_for: &|_| false,
             };
             let mut actions = Vec::new();
@@ -150,6 +152,18 @@ impl Pair {
                 self.tell(who, event);
             }
         }
+    }
+
+    fn show(&mut self, roster: Arc<Roster>, said: Vec<ServerRow>) {
+        let heard = Heard::from([(RaftId(2), Duration::ZERO)]);
+        let signs = Signs {
+            roster,
+            autopilot: Arc::default(),
+            heard,
+            said,
+            nodes: Nodes::default(),
+        };
+        self.tell(0, Event::Seen(self.leader().reign, Box::new(signs)));
     }
 
     fn count(&self, action: &str) -> usize {
@@ -300,17 +314,10 @@ fn reads_gather_while_enough_rounds_of_their_proof_are_under_way() {
 #[test]
 fn nothing_follows_from_signs_of_members_that_have_changed_since() {
     let mut pair = Pair::elected(0, nothing);
-    let (reign, roster) = (pair.leader().reign, Arc::clone(&pair.leader().roster));
+    let roster = Arc::clone(&pair.leader().roster);
 
     for (roster, changes) in [(Arc::new((*roster).clone()), 0), (roster, 1)] {
-        let signs = Signs {
-            roster,
-            autopilot: Arc::default(),
-            heard: Heard::from([(RaftId(2), Duration::ZERO)]),
-            said: vec![ServerRow { port: 9, ..row(2) }],
-            nodes: Nodes::default(),
-        };
-        pair.tell(0, Event::Seen(reign, Box::new(signs)));
+        pair.show(roster, vec![ServerRow { port: 9, ..row(2) }]);
 
         assert_eq!(pair.count("Raft(ApplyConf"), changes);
     }
@@ -330,4 +337,57 @@ fn a_view_is_let_go_when_another_takes_its_place_when_nobody_comes_for_it_and_wi
     assert_eq!((pair.count("Unpin(2)"), pair.count("Unpin(3)")), (1, 0));
     pair.tell(0, Event::Transfer(None));
     assert_eq!(pair.count("Unpin(3)"), 1);
+}
+
+/// Each look takes long here, though not so long that the server stood still.
+#[test]
+fn a_leader_with_a_full_disk_proposes_nothing_and_hands_over() {
+    let mut pair = Pair::elected(1, nothing);
+    pair.is_disk_full = true;
+
+    for _ in 0..5 {
+        assert_eq!(pair.leader().role, Role::Leads);
+        pair.show(Arc::clone(&pair.leader().roster), Vec::new());
+        pair.pass(2100);
+    }
+
+    assert_eq!(
+        (pair.count("Proposed"), pair.leader().role),
+        (0, Role::Follows(RaftId(2)))
+    );
+}
+
+#[test]
+fn who_was_taken_out_while_it_asked_to_join_comes_back_by_invitation_only() {
+    let mut pair = Pair::elected(0, nothing);
+    let context = MembersContext {
+        taken_out: vec![3],
+        ..MembersContext::default()
+    };
+    let roster = &pair.leader().roster;
+    let (roster, _) = roster.changed(roster.members().clone(), LogIndex(2), &context.encode_to_vec());
+    pair.tell(0, Event::Roster(Arc::new(roster)));
+
+    for (is_invited, changes) in [(false, 0), (true, 1)] {
+        let (server, heard) = (row(3), Heard::new());
+        pair.tell(
+            0,
+            Event::TakeIn(
+                ProposalId(1),
+                Box::new(Joiner {
+                    server,
+                    is_invited,
+                    heard,
+                }),
+            ),
+        );
+
+        assert_eq!(
+            (
+                pair.count("Answer(ProposalId(1), Err(Refused"),
+                pair.count("Raft(ApplyConf")
+            ),
+            (1, changes)
+        );
+    }
 }

@@ -152,7 +152,7 @@ impl Node {
     async fn make_room_for(&self, server: &ServerRow) -> Result<(), EnlistError> {
         let begun = Instant::now();
         loop {
-            match self.take_in_here(server.clone()).await {
+            match self.take_in_here(server.clone(), true).await {
                 Ok(()) => return Ok(()),
                 Err(ProposeError::Refused(_) | ProposeError::ChangePending)
                     if begun.elapsed() < MAKE_ROOM => {}

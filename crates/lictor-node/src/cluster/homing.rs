@@ -9,11 +9,11 @@
 
 use std::time::{Duration, Instant};
 
+use lictor_core::TAKEN_OUT;
 use lictor_proto::RaftId;
 use lictor_proto::v1::{Join, JoinReply, join_reply::Outcome};
 
 use super::form::ask;
-use super::members::TAKEN_OUT;
 use super::{Forming, address, kind};
 use crate::Node;
 

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use lictor_core::{Autopilot, Event, Heard, Nodes, Reign, Signs, deregistration, former_servers, renewed};
+use futures_util::TryFutureExt as _;
+use lictor_core::{
+    Autopilot, Event, Heard, Joiner, Nodes, Reign, Signs, TAKEN_OUT, deregistration, former_servers, renewed,
+};
 use lictor_proto::RaftId;
 use lictor_proto::v1::{
     Join, JoinReply, Leave, LeaveReply, MembersContext, ServerRow, join_reply::Outcome as Joining,
@@ -16,10 +19,6 @@ use crate::pending::{Room, Telling};
 use crate::seeking::Unanswered;
 use crate::{Node, ProposeError};
 
-/// What a server hears that asks to be taken in again.
-pub(super) const TAKEN_OUT: &str = "this server was taken out of its cluster (leave, force-leave, remove-peer, or a new server of its \
-                         name) and stays out; to bring it back, stop it, empty its data directory and start it again";
-
 /// Has a task gather the signs. A server without a way to others has nobody to look after.
 pub(crate) fn look(shared: &Arc<Shared>, reign: Reign) {
     let Some(link) = shared.link.get().cloned() else {
@@ -27,6 +26,9 @@ pub(crate) fn look(shared: &Arc<Shared>, reign: Reign) {
     };
     let node = Node::of(Arc::clone(shared));
     shared.spawn(async move {
+        // Else a verdict could bring back a node whose removal is committed. Fails only at the end.
+        let progress = &node.shared().progress;
+        let _ = progress.applied(progress.commit_index()).await;
         let roster = node.roster();
         let me = ServerRow {
             level: link.level(),
@@ -71,7 +73,7 @@ pub(super) async fn join(node: &Node, forming: &Forming, join: Join) -> JoinRepl
     if roster.was_taken_out(id) {
         return refused(TAKEN_OUT.to_owned());
     }
-    match node.take_in_here(server).await {
+    match node.take_in_here(server, false).await {
         Ok(()) => JoinReply {
             is_new: !roster.members().names(id),
             outcome: Joining::Joined.into(),
@@ -100,7 +102,7 @@ pub(super) async fn leave(node: &Node, leave: Leave) -> LeaveReply {
     let error = node.remove_here(RaftId(leave.raft_id)).await.err();
     LeaveReply {
         left: error.is_none(),
-        not_leader: matches!(error, Some(ProposeError::NoLeader | ProposeError::ChangePending)),
+        not_leader: matches!(error, Some(ProposeError::NoLeader)),
         text: error.map(|error| error.to_string()).unwrap_or_default(),
     }
 }
@@ -108,12 +110,21 @@ pub(super) async fn leave(node: &Node, leave: Leave) -> LeaveReply {
 impl Node {
     /// Makes a server a learner, if this one leads. Of one that is a member already, takes over where it says it is.
     /// [`ProposeError::Refused`] if somebody else is in its place, or its release is too old.
-    pub(crate) async fn take_in_here(&self, server: ServerRow) -> Result<(), ProposeError> {
+    pub(crate) async fn take_in_here(&self, server: ServerRow, is_invited: bool) -> Result<(), ProposeError> {
         if !self.shared().progress.is_serving() {
             return Err(ProposeError::NoLeader);
         }
-        let bytes = server.encoded_len();
-        let event = |id| Event::TakeIn(id, Box::new(server), self.silences());
+        let (bytes, heard) = (server.encoded_len(), self.silences());
+        let event = |id| {
+            Event::TakeIn(
+                id,
+                Box::new(Joiner {
+                    server,
+                    is_invited,
+                    heard,
+                }),
+            )
+        };
         self.ask(Room::Leader, bytes, Telling::Whether, event)
             .await
             .map(drop)
@@ -137,8 +148,13 @@ impl Node {
         }
         self.check_removal(id).await?;
         let asked = Leave { raft_id: id.0 };
+        let left = |()| LeaveReply {
+            left: true,
+            ..LeaveReply::default()
+        };
+        let here = || self.remove_here(id).map_ok(left);
         let reply = self
-            .ask_leader(kind::LEAVE, &asked, Unanswered::AskAgain, || leave(self, asked))
+            .ask_leader(kind::LEAVE, &asked, Unanswered::AskAgain, here)
             .await?;
         reply.left.then_some(()).ok_or(ProposeError::Storage(reply.text))
     }
@@ -205,9 +221,15 @@ impl Node {
             taken_out: vec![id.0],
             ..MembersContext::default()
         };
-        self.change_members_with(vec![MemberChange::Remove(id)], &context)
-            .await?;
-        self.deregister(&server.name).await
+        match self
+            .change_members_with(vec![MemberChange::Remove(id)], &context)
+            .await
+        {
+            Ok(_) => self.deregister(&server.name).await,
+            // So it is asked again.
+            Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
+            Err(error) => Err(error),
+        }
     }
 
     /// How the group of servers looks after itself.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use lictor_core::{ALIVE_WITHIN, Autopilot, DEAD_AFTER};
 use lictor_proto::v1::operate::Order;
 use lictor_proto::v1::operate_reply::Result as Done;
@@ -91,7 +92,9 @@ impl Node {
         };
         let (order, deadline) = (Operate { order: Some(order) }, now() + LEADER_WAIT);
         let reply = self
-            .ask_leader(kind::OPERATE, &order, unanswered, || self.take_order(order))
+            .ask_leader(kind::OPERATE, &order, unanswered, || {
+                self.take_order(order).map(Ok)
+            })
             .await?;
         // Where it cannot be waited for what was done stands all the same.
         let _ = self.caught_up(LogIndex(reply.applied), deadline).await;

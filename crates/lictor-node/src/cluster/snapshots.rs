@@ -104,10 +104,7 @@ pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: B
         Err(error) => tracing::warn!(%to, %error, "a snapshot could not be sent"),
     }
     shared.metrics.snapshots_sent.one(sent.is_ok());
-    // Freed here: it may be all that is left of many rows.
-    let kept = shared.pinned.lock().remove(&view);
     shared.tell(Event::Fetched(view, sent.is_ok()));
-    drop(kept);
 }
 
 /// Sends all rows. Answers how many bytes that were.

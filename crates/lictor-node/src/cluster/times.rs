@@ -2,6 +2,7 @@
 //! who was renewed, is in its memory and in no log.
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use lictor_proto::SessionId;
 use lictor_proto::v1::times_reply::Result as Told;
 use lictor_proto::v1::{TimeLeft, TimesLeft, TimesOf, TimesReply};
@@ -20,7 +21,9 @@ impl Node {
     /// # Errors
     /// [`ProposeError::NoLeader`] when no leader can say it; [`ProposeError::Stopping`].
     pub async fn times_left(&self, of: TimesOf) -> Result<Option<TimesLeft>, ProposeError> {
-        let reply = self.ask_leader(kind::TIMES, &of, Unanswered::AskAgain, || self.times_here(&of));
+        let reply = self.ask_leader(kind::TIMES, &of, Unanswered::AskAgain, || {
+            self.times_here(&of).map(Ok)
+        });
         Ok(match reply.await?.result {
             Some(Told::Left(left)) => Some(left),
             _ => None,

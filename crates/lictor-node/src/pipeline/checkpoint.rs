@@ -41,7 +41,7 @@ pub(crate) enum CheckpointWork {
     /// All rows are others now.
     Install(Box<Install>),
     /// An old state with many rows that are no more: to free them takes a while.
-    Drop(Arc<State>),
+    Drop(Arc<dyn std::fmt::Debug + Send + Sync>),
     /// There is news of what the members have acknowledged, which cannot wait for the next write.
     Wake,
 }

@@ -186,7 +186,13 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             Action::Arm(reign) => taken(self.apply.send(ApplyWork::Arm(reign))),
             Action::Look(reign) => look(shared, reign),
             Action::Pin(view, to) => taken(self.apply.send(ApplyWork::Pin(view, to))),
-            Action::Unpin(view) => drop(shared.pinned.lock().remove(&view)),
+            Action::Unpin(view) => self.free(Arc::new(shared.pinned.lock().remove(&view))),
+            Action::Free(timers) => self.free(timers),
+            Action::Judged(nodes) => shared.spawn(async move {
+                for (node, status) in nodes {
+                    tracing::warn!(node, status, "the health of a node changed");
+                }
+            }),
             Action::Rebuild => {
                 let (hold, held) = oneshot::channel();
                 taken(self.apply.send(ApplyWork::Hold(hold)));
@@ -249,6 +255,11 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 &format_args!("{other:?}"),
             ),
         }
+    }
+
+    /// Has another thread drop what may be large.
+    fn free(&self, garbage: Arc<dyn std::fmt::Debug + Send + Sync>) {
+        taken(self.checkpoint.push(CheckpointWork::Drop(garbage)));
     }
 
     /// How a task hands apply what it has fetched; says whether apply takes work still.
