@@ -4,7 +4,7 @@
 //! whatever goes wrong can be replayed.
 //!
 //! ```text
-//! seed ─> scheduler ─┬─ servers: lictor-node, whose threads are played, over a simulated disk
+//! seed ─> scheduler ─┬─ servers: lictor-core in lictor-node, whose threads are played, over a simulated disk
 //!                    ├─ network: delay, loss, doubles, reordering, partitions (one-way too)
 //!                    ├─ faults: power cuts, kills, pauses, slow disks, clocks that drift, lost machines
 //!                    ├─ clients: registers, counters, transfers, locks, fair locks, keys with a TTL, blocking queries
