@@ -110,7 +110,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         self.shared.clock.instant(self.server.wakes_at()?)
     }
 
-    /// Gives the server a turn, and carries out what it wants done. Answers what this thread is to write to the log, after all else.
+    /// Gives the server a turn, and carries out what it wants done. Answers what this thread is to write to the log then.
     pub(crate) fn turn(&mut self, events: &mut Vec<Event>) -> Vec<LogWork> {
         let (shared, began) = (&self.shared, super::now());
         let moment = Moment {
