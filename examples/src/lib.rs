@@ -30,7 +30,7 @@ pub async fn recipe<F: Future<Output = Result<()>>>(run: impl FnOnce(Client) -> 
     let client = Client::new(base.as_deref().unwrap_or("http://127.0.0.1:8500"))?;
     tokio::time::timeout(RECIPE_LIMIT, run(client))
         .await
-        .context("took too long")?
+        .context("the example timed out")?
 }
 
 /// A name that no other run uses.
@@ -74,7 +74,7 @@ impl Client {
     pub fn new(base: &str) -> Result<Self> {
         let authority = base
             .strip_prefix("http://")
-            .context("the address must begin with http://")?;
+            .context("the server address must start with http://")?;
         Ok(Self {
             authority: authority.trim_end_matches('/').to_owned(),
         })
@@ -96,7 +96,7 @@ impl Client {
         };
         Ok(Found {
             entries,
-            index: index.context("no X-Consul-Index")?,
+            index: index.context("the response has no X-Consul-Index header")?,
         })
     }
 
@@ -130,7 +130,10 @@ impl Client {
         let created = self
             .call(Method::PUT, "session/create", Bytes::from(body.to_string()))
             .await?;
-        Ok(created["ID"].as_str().context("no ID")?.to_owned())
+        Ok(created["ID"]
+            .as_str()
+            .context("the response has no ID field")?
+            .to_owned())
     }
 
     /// Keeps a session alive for another TTL; to be called every few seconds by its owner.
@@ -197,10 +200,15 @@ fn entries(body: &[u8]) -> Result<Vec<Entry>> {
         .map(|entry| {
             let value = STANDARD.decode(entry["Value"].as_str().unwrap_or_default())?;
             Ok(Entry {
-                key: entry["Key"].as_str().context("no Key")?.to_owned(),
+                key: entry["Key"]
+                    .as_str()
+                    .context("the response has no Key field")?
+                    .to_owned(),
                 value: String::from_utf8(value)?,
                 session: entry["Session"].as_str().map(str::to_owned),
-                modify_index: entry["ModifyIndex"].as_u64().context("no ModifyIndex")?,
+                modify_index: entry["ModifyIndex"]
+                    .as_u64()
+                    .context("the response has no ModifyIndex field")?,
             })
         })
         .collect()
@@ -214,7 +222,7 @@ mod tests {
     fn entries_are_decoded() {
         let body = br#"[{"Key":"a","Value":"YmFy","ModifyIndex":7},{"Key":"b","Value":null,"ModifyIndex":8,"Session":"s"}]"#;
 
-        let entries = entries(body).expect("well-formed");
+        let entries = entries(body).expect("the test body is a valid KV response");
 
         assert_eq!((entries[0].value.as_str(), entries[0].modify_index), ("bar", 7));
         assert_eq!(

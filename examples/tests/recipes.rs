@@ -18,7 +18,11 @@ fn run(recipe: &str) -> Result<()> {
     );
     ensure!(output.status.success(), "{recipe}: {out}{err}");
     let left = server.get("/v1/kv/examples/?keys")?;
-    ensure!(left.status == 404, "keys were left behind: {}", left.text());
+    ensure!(
+        left.status == 404,
+        "the example did not delete its keys: {}",
+        left.text()
+    );
     Ok(())
 }
 
@@ -51,7 +55,7 @@ fn the_curl_lines_on_fair_locks_print_what_they_say() -> Result<()> {
 /// `least` times or more.
 fn runs_as_written(page: &str, least: usize) -> Result<()> {
     if Command::new("curl").arg("--version").output().is_err() {
-        eprintln!("left out: there is no curl here");
+        eprintln!("skipped: curl is not installed");
         return Ok(());
     }
     let server = Server::start()?;
@@ -71,7 +75,7 @@ fn runs_as_written(page: &str, least: usize) -> Result<()> {
         .collect();
     ensure!(
         expected.iter().flatten().count() >= least,
-        "the page lost its lines"
+        "the page has too few commands with expected output"
     );
 
     // Each line's output ends with a mark, so that they can be told apart.
@@ -103,17 +107,21 @@ fn runs_as_written(page: &str, least: usize) -> Result<()> {
     for ((line, expected), printed) in lines.iter().zip(expected).zip(printed.split('\u{1e}')) {
         ensure!(
             expected.is_none_or(|expected| printed.trim() == expected),
-            "{line} printed {printed}"
+            "the command `{line}` printed unexpected output: {printed}"
         );
         ensure!(
             !line.starts_with("curl") || !printed.contains("rror"),
-            "{line} printed {printed}"
+            "the command `{line}` printed unexpected output: {printed}"
         );
     }
     let count = printed.matches('\u{1e}').count();
-    ensure!(count == lines.len(), "{count} of {} lines ran", lines.len());
+    ensure!(
+        count == lines.len(),
+        "only {count} of {} commands ran",
+        lines.len()
+    );
     server
         .get("/v1/status/leader")
         .map(drop)
-        .context("the server did not outlive them")
+        .context("the server stopped responding after the documented commands")
 }

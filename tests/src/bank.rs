@@ -48,7 +48,9 @@ impl Bank {
     /// # Errors
     /// When the accounts cannot be opened.
     pub fn open(servers: &[SocketAddr]) -> Result<Self> {
-        let first = *servers.first().context("no server")?;
+        let first = *servers
+            .first()
+            .context("the bank workload needs at least one server")?;
         let mut client = Client::new(first).with_timeout(ANSWER_LIMIT);
         let open = |n: usize| set(&format!("bank/{n}"), BALANCE, 0);
         let opened = client.put(
@@ -85,7 +87,7 @@ impl Bank {
     /// When they do not come, for instance because money came or went.
     pub fn await_more(&self, transfers: u64) -> Result<()> {
         let wanted = self.transfers.load(Ordering::Relaxed) + transfers;
-        until("transfers", PROGRESS_LIMIT, || {
+        until("more transfers to be acknowledged", PROGRESS_LIMIT, || {
             let ended = self.clients.iter().any(JoinHandle::is_finished);
             Ok((ended || self.transfers.load(Ordering::Relaxed) >= wanted).then_some(()))
         })
@@ -98,7 +100,7 @@ impl Bank {
     pub fn close(mut self) -> Result<(u64, u64)> {
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients.drain(..) {
-            client.join().map_err(|_| anyhow!("a client panicked"))??;
+            client.join().map_err(|_| anyhow!("a client thread panicked"))??;
         }
         Ok((
             self.transfers.load(Ordering::Relaxed),
@@ -163,7 +165,7 @@ fn add_up_until(stop: &AtomicBool, server: SocketAddr, sums: &AtomicU64) -> Resu
         let wanted = ACCOUNTS as u64 * BALANCE;
         ensure!(
             sum == wanted,
-            "{mode} at {server}: the accounts hold {sum}, not {wanted}"
+            "{mode} read on {server}: total balance is {sum}, expected {wanted}"
         );
         sums.fetch_add(1, Ordering::Relaxed);
     }
@@ -176,19 +178,28 @@ fn accounts(client: &mut Client, mode: &str) -> Result<Vec<Account>> {
     ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
     let rows = answer.json()?;
     let account = |row: &Value| {
-        let value = STANDARD.decode(row["Value"].as_str().context("no value")?)?;
+        let value = STANDARD.decode(row["Value"].as_str().context("the response has no Value field")?)?;
         Ok(Account {
-            key: row["Key"].as_str().context("no key")?.to_owned(),
+            key: row["Key"]
+                .as_str()
+                .context("the response has no Key field")?
+                .to_owned(),
             balance: String::from_utf8(value)?.parse()?,
-            index: row["ModifyIndex"].as_u64().context("no index")?,
+            index: row["ModifyIndex"]
+                .as_u64()
+                .context("the index is missing or not a number")?,
         })
     };
     let accounts: Vec<_> = rows
         .as_array()
-        .context("no list")?
+        .context("the response is not a JSON array")?
         .iter()
         .map(account)
         .collect::<Result<_>>()?;
-    ensure!(accounts.len() == ACCOUNTS, "{} accounts", accounts.len());
+    ensure!(
+        accounts.len() == ACCOUNTS,
+        "unexpected number of accounts: {}",
+        accounts.len()
+    );
     Ok(accounts)
 }

@@ -42,7 +42,7 @@ impl Response {
     /// When it is none.
     pub fn json(&self) -> Result<Value> {
         serde_json::from_slice(&self.body)
-            .with_context(|| format!("not JSON: {} {:?}", self.status, self.text()))
+            .with_context(|| format!("response body is not JSON: {} {:?}", self.status, self.text()))
     }
 
     /// The one entry of a list, as most reads of one thing answer.
@@ -52,7 +52,7 @@ impl Response {
     pub fn entry(&self) -> Result<Value> {
         match self.json()? {
             Value::Array(mut list) if list.len() == 1 => Ok(list.remove(0)),
-            other => bail!("not a list of one: {} {other}", self.status),
+            other => bail!("expected a JSON array with one element: {} {other}", self.status),
         }
     }
 
@@ -63,7 +63,7 @@ impl Response {
     pub fn index(&self) -> Result<u64> {
         let text = self
             .header("X-Consul-Index")
-            .with_context(|| format!("no index in {:?}", self.headers))?;
+            .with_context(|| format!("no X-Consul-Index header in {:?}", self.headers))?;
         Ok(text.parse()?)
     }
 
@@ -85,7 +85,7 @@ impl Response {
         let entry = self.entry()?;
         let text = entry["Value"]
             .as_str()
-            .with_context(|| format!("no value in {entry}"))?;
+            .with_context(|| format!("KV entry has no Value field: {entry}"))?;
         Ok(base64::engine::general_purpose::STANDARD.decode(text)?)
     }
 }
@@ -224,7 +224,7 @@ fn read_response(stream: &mut impl Read, without_body: bool) -> Result<Response>
     let status = status_line
         .strip_prefix("HTTP/1.")
         .and_then(|rest| rest.split(' ').nth(1)?.parse().ok())
-        .with_context(|| format!("not an HTTP answer: {status_line:?}"))?;
+        .with_context(|| format!("invalid HTTP status line: {status_line:?}"))?;
     let headers: Vec<(String, String)> = lines
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name.to_owned(), value.trim().to_owned()))
@@ -270,7 +270,7 @@ impl<S: Read> Reader<'_, S> {
             let seen = String::from_utf8_lossy(&self.bytes).into_owned();
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                format!("the connection ended after {seen:?}"),
+                format!("the connection closed after receiving {seen:?}"),
             )
             .into());
         }

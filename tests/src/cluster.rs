@@ -181,18 +181,28 @@ impl Cluster {
     ///
     /// # Panics
     /// When it was not launched.
-    #[expect(clippy::expect_used, reason = "a mistake of the test")]
+    #[expect(
+        clippy::expect_used,
+        reason = "using a server before launch is a bug in the test"
+    )]
     pub fn server(&self, number: usize) -> &Server {
-        self.servers[number].as_ref().expect("the server was launched")
+        self.servers[number]
+            .as_ref()
+            .expect("the server must be launched before it is used")
     }
 
     /// One server.
     ///
     /// # Panics
     /// When it was not launched.
-    #[expect(clippy::expect_used, reason = "a mistake of the test")]
+    #[expect(
+        clippy::expect_used,
+        reason = "using a server before launch is a bug in the test"
+    )]
     pub fn server_mut(&mut self, number: usize) -> &mut Server {
-        self.servers[number].as_mut().expect("the server was launched")
+        self.servers[number]
+            .as_mut()
+            .expect("the server must be launched before it is used")
     }
 
     /// HTTP addresses of some servers.
@@ -205,7 +215,7 @@ impl Cluster {
     /// # Errors
     /// When they do not.
     pub fn leader(&self, among: &[usize]) -> Result<usize> {
-        until("one leader", AGREE_LIMIT, || {
+        until("the servers to agree on a leader", AGREE_LIMIT, || {
             let mut found = None;
             for &number in among {
                 let answer = self.server(number).get("/v1/status/leader")?.json()?;
@@ -214,7 +224,7 @@ impl Cluster {
                     answer == json!(format!("{}:{}", seat.address, seat.server))
                 });
                 if named.is_none() || found.is_some() && found != named {
-                    bail!("server {number} names {answer}");
+                    bail!("server {number} reports the leader as {answer}");
                 }
                 found = named;
             }
@@ -228,14 +238,14 @@ impl Cluster {
     /// # Errors
     /// When they go on to differ.
     pub fn same(&self, among: &[usize]) -> Result<BTreeMap<String, String>> {
-        let dump = until("the servers to hold the same", AGREE_LIMIT, || {
+        let dump = until("the servers to converge", AGREE_LIMIT, || {
             let mut first: Option<(usize, Value)> = None;
             for &number in among {
                 let dump = dump(self.server(number))?;
                 match &first {
                     Some((other, expected)) if *expected != dump => {
                         bail!(
-                            "server {number} differs from {other}: {}",
+                            "state of server {number} differs from server {other}: {}",
                             difference(expected, &dump)
                         )
                     }
@@ -324,11 +334,18 @@ fn dump(server: &Server) -> Result<Value> {
 }
 
 fn rows(list: &Value) -> Result<BTreeMap<String, String>> {
-    let rows = list.as_array().context("no list of keys")?.iter().map(|row| {
-        let key = row["Key"].as_str().context("no key")?.to_owned();
-        let value = STANDARD.decode(row["Value"].as_str().unwrap_or_default())?;
-        Ok((key, String::from_utf8_lossy(&value).into_owned()))
-    });
+    let rows = list
+        .as_array()
+        .context("the response has no JSON array of keys")?
+        .iter()
+        .map(|row| {
+            let key = row["Key"]
+                .as_str()
+                .context("the response has no Key field")?
+                .to_owned();
+            let value = STANDARD.decode(row["Value"].as_str().unwrap_or_default())?;
+            Ok((key, String::from_utf8_lossy(&value).into_owned()))
+        });
     rows.collect()
 }
 
@@ -352,5 +369,5 @@ fn difference(expected: &Value, found: &Value) -> String {
 /// # Errors
 /// When it cannot be removed.
 pub fn wipe(server: &Server) -> Result<()> {
-    fs::remove_dir_all(server.data_dir()).context("wiping a server")
+    fs::remove_dir_all(server.data_dir()).context("failed to delete the server's data directory")
 }

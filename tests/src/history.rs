@@ -52,7 +52,10 @@ impl History {
 
     /// A request with this effect is about to be sent.
     pub fn begin(&mut self, effect: Effect) {
-        debug_assert!(self.undecided.is_none(), "one request at a time");
+        debug_assert!(
+            self.undecided.is_none(),
+            "a client may have only one request in flight"
+        );
         self.undecided = Some(effect);
     }
 
@@ -94,7 +97,8 @@ impl History {
             }
         }
         bail!(
-            "stored: {}\nsessions missing {:?}, not asked for {:?}\nundecided: {undecided:?}",
+            "stored state does not match the history: {}\nmissing sessions: {:?}, unexpected \
+             sessions: {:?}\nin flight: {undecided:?}",
             differences(&self.rows, rows),
             self.sessions.difference(sessions).collect::<Vec<_>>(),
             sessions.difference(&self.sessions).collect::<Vec<_>>(),
@@ -154,18 +158,21 @@ impl Claim {
             .collect();
         ensure!(
             held.len() <= 1,
-            "several were told that they hold the lock: {held:?}"
+            "the lock was granted to several sessions at once: {held:?}"
         );
         if let Some(&id) = held.first() {
             ensure!(
                 holder == Some(id),
-                "{id} was told that it holds the lock, but the holder is {holder:?}"
+                "the lock was granted to session {id}, but the holder is {holder:?}"
             );
         } else if let Some(holder) = holder {
             let may = claims
                 .iter()
                 .any(|(id, claim)| id == holder && *claim == Self::Undecided);
-            ensure!(may, "{holder} holds the lock, but has released it or never asked");
+            ensure!(
+                may,
+                "session {holder} holds the lock, but has released it or never requested it"
+            );
         }
         Ok(())
     }
@@ -179,7 +186,7 @@ pub fn check_counter(value: u64, acknowledged: u64, undecided: u64) -> Result<()
     let may = acknowledged..=acknowledged + undecided;
     ensure!(
         may.contains(&value),
-        "the counter is at {value}, but {may:?} were its steps"
+        "the counter is {value}, outside the allowed range {may:?}"
     );
     Ok(())
 }
@@ -292,11 +299,11 @@ mod tests {
         history.acknowledged(Some("s".to_owned()));
         assert!(
             history.clone().settle(&Rows::new(), &ids(&[])).is_err(),
-            "an acknowledged session is lost"
+            "a lost acknowledged session should be detected"
         );
         assert!(
             history.clone().settle(&Rows::new(), &ids(&["s", "t"])).is_err(),
-            "a session nobody asked for"
+            "an unexpected session should be detected"
         );
 
         history.begin(Effect {
@@ -305,7 +312,7 @@ mod tests {
         });
         assert!(
             history.clone().settle(&Rows::new(), &ids(&["s", "t"])).is_ok(),
-            "the undecided one"
+            "a session from an in-flight create should be accepted"
         );
 
         history.acknowledged(Some("t".to_owned()));
@@ -316,7 +323,7 @@ mod tests {
         history.acknowledged(None);
         assert!(
             history.settle(&Rows::new(), &ids(&["s", "t"])).is_err(),
-            "a session came back"
+            "a destroyed session that reappears should be detected"
         );
     }
 
@@ -329,19 +336,19 @@ mod tests {
         assert!(Claim::check(&claims(Claim::None, Claim::Undecided), None).is_ok());
         assert!(
             Claim::check(&claims(Claim::Held, Claim::None), None).is_err(),
-            "an acknowledged lock is lost"
+            "a lost acknowledged lock should be detected"
         );
         assert!(
             Claim::check(&claims(Claim::Held, Claim::Undecided), Some("b")).is_err(),
-            "it passed to another"
+            "a lock that moved to another session should be detected"
         );
         assert!(
             Claim::check(&claims(Claim::Held, Claim::Held), Some("a")).is_err(),
-            "two leaders"
+            "two simultaneous holders should be detected"
         );
         assert!(
             Claim::check(&claims(Claim::None, Claim::None), Some("a")).is_err(),
-            "a released lock is back"
+            "a released lock that is held again should be detected"
         );
     }
 

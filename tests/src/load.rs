@@ -66,7 +66,7 @@ impl Load {
     /// When they do not come, for instance because a worker found something wrong.
     pub fn await_more(&self, writes: u64) -> Result<()> {
         let wanted = self.acknowledged.load(Ordering::Relaxed) + writes;
-        until("writes to be acknowledged", PROGRESS_LIMIT, || {
+        until("more writes to be acknowledged", PROGRESS_LIMIT, || {
             let ended = self.workers.iter().any(JoinHandle::is_finished);
             let enough = self.acknowledged.load(Ordering::Relaxed) >= wanted;
             Ok((enough || ended).then_some(()))
@@ -81,7 +81,7 @@ impl Load {
         self.stop.store(true, Ordering::Relaxed);
         self.workers
             .drain(..)
-            .map(|worker| worker.join().map_err(|_| anyhow!("a worker panicked"))?)
+            .map(|worker| worker.join().map_err(|_| anyhow!("a worker thread panicked"))?)
             .collect()
     }
 }
@@ -119,14 +119,17 @@ impl Told {
     pub fn check(&self, stored: &BTreeMap<String, String>) -> Result<()> {
         for (key, (value, acknowledged)) in &self.once {
             match stored.get(key) {
-                Some(found) => ensure!(found == value, "{key} holds {found:?}, written was {value:?}"),
-                None => ensure!(!acknowledged, "{key} was acknowledged and is lost"),
+                Some(found) => ensure!(
+                    found == value,
+                    "{key} has the value {found:?}, but {value:?} was written"
+                ),
+                None => ensure!(!acknowledged, "acknowledged write to {key} was lost"),
             }
         }
         let number = match stored.get(&self.register) {
             Some(text) => text
                 .parse()
-                .with_context(|| format!("{} holds {text:?}", self.register))?,
+                .with_context(|| format!("register {} has the non-numeric value {text:?}", self.register))?,
             None => 0,
         };
         self.check_register(number)
@@ -143,7 +146,7 @@ impl Told {
     fn check_register(&self, number: u64) -> Result<()> {
         ensure!(
             (self.acknowledged..=self.sent).contains(&number),
-            "{} shows {number}; acknowledged {}, sent {}",
+            "register {} is {number}, outside the range from {} (acknowledged) to {} (sent)",
             self.register,
             self.acknowledged,
             self.sent
@@ -227,7 +230,7 @@ impl Worker {
                 // The register was read by a consistent read: only a write of which nothing was heard can be between.
                 ensure!(
                     self.told.unclear > 0,
-                    "{} changed, though nobody writes it",
+                    "register {} changed without a write from its worker",
                     self.told.register
                 );
                 Ok(false)
@@ -252,7 +255,7 @@ impl Worker {
         };
         self.told
             .check_register(number)
-            .with_context(|| format!("a {mode} read"))?;
+            .with_context(|| format!("{mode} read returned an invalid register value"))?;
         self.told.acknowledged = number;
         self.index = Some(index);
         Ok(())
@@ -262,7 +265,7 @@ impl Worker {
 fn entry(answer: &Response) -> Result<(u64, u64)> {
     let index = answer.entry()?["ModifyIndex"]
         .as_u64()
-        .context("no ModifyIndex")?;
+        .context("the response has no ModifyIndex field")?;
     Ok((String::from_utf8(answer.value()?)?.parse()?, index))
 }
 

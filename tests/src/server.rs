@@ -33,14 +33,15 @@ pub(crate) const NODE: &str = "node-under-test";
 /// When it was not built.
 pub fn binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("LICTOR_BIN") {
-        return fs::canonicalize(&path).with_context(|| format!("LICTOR_BIN names {}", path.display()));
+        return fs::canonicalize(&path)
+            .with_context(|| format!("failed to resolve LICTOR_BIN={}", path.display()));
     }
     // The test runs in target/PROFILE/deps.
     let test = std::env::current_exe()?;
     let path = test
         .parent()
         .and_then(Path::parent)
-        .context("odd test path")?
+        .context("the test executable is not in a Cargo target directory")?
         .join("lictor");
     ensure!(
         path.exists(),
@@ -100,7 +101,7 @@ pub fn free_port() -> Result<u16> {
             return Ok(port);
         }
     }
-    bail!("no free port")
+    bail!("no free port in the range of this test process")
 }
 
 /// The first of the ports that belong to this process while it lives: a server that was killed may be started again on
@@ -126,7 +127,7 @@ fn first_port() -> Result<u16> {
             Err(TryLockError::Error(error)) => return Err(error).with_context(|| path.display().to_string()),
         }
     }
-    bail!("{PROCESSES} test processes run already")
+    bail!("no free port range: {PROCESSES} test processes are already running")
 }
 
 /// Where a server is, and among whom.
@@ -262,7 +263,7 @@ impl Server {
     /// When the process ends first, or takes too long.
     pub fn await_ready(&mut self) -> Result<()> {
         let mut client = self.client().with_timeout(Duration::from_secs(5));
-        let leader = until("a leader", START_LIMIT, || {
+        let leader = until("the server to become ready", START_LIMIT, || {
             if let Some(status) = self.child.try_wait()? {
                 return Ok(Some(Err(status)));
             }
@@ -274,7 +275,7 @@ impl Server {
             Ok((leads && health.text().contains("serfHealth")).then_some(Ok(())))
         })
         .with_context(|| self.log_tail())?;
-        leader.map_err(|status| anyhow::anyhow!("the server ended with {status}: {}", self.log_tail()))
+        leader.map_err(|status| anyhow::anyhow!("the server exited with {status}: {}", self.log_tail()))
     }
 
     /// Where HTTP is served.
@@ -343,7 +344,10 @@ impl Server {
     pub fn session(&self, body: &str) -> Result<String> {
         let response = self.put("/v1/session/create", body)?;
         ensure!(response.status == 200, "{} {}", response.status, response.text());
-        Ok(response.json()?["ID"].as_str().context("no ID")?.to_owned())
+        Ok(response.json()?["ID"]
+            .as_str()
+            .context("the response has no ID field")?
+            .to_owned())
     }
 
     /// Sends a GET on a connection of its own and leaves the answer where it is.
@@ -367,9 +371,11 @@ impl Server {
     /// # Errors
     /// When they do not arrive.
     pub fn await_open_connections(&self, count: usize) -> Result<()> {
-        until("connections to be open", Duration::from_secs(10), || {
-            Ok((self.open_connections()? >= count).then_some(()))
-        })
+        until(
+            "the HTTP connections to be established",
+            Duration::from_secs(10),
+            || Ok((self.open_connections()? >= count).then_some(())),
+        )
     }
 
     /// Waits until the server says that `count` queries wait in it, beside the one of its own agent.
@@ -382,11 +388,15 @@ impl Server {
             let depth = lines.find_map(|line| line.strip_prefix("lictor_queue_depth{queue=\"watches\"} "));
             depth.and_then(|depth| depth.parse::<usize>().ok())
         };
-        until("queries to wait", Duration::from_secs(60), || {
-            let target = format!("/v1/agent/metrics?format=prometheus&token={}", self.options.token);
-            let page = self.get(&target)?.text();
-            Ok(waiting(&page).filter(|&found| found > count).map(|_| ()))
-        })
+        until(
+            "the blocking queries to be registered",
+            Duration::from_secs(60),
+            || {
+                let target = format!("/v1/agent/metrics?format=prometheus&token={}", self.options.token);
+                let page = self.get(&target)?.text();
+                Ok(waiting(&page).filter(|&found| found > count).map(|_| ()))
+            },
+        )
     }
 
     /// TCP connections established at the HTTP port, as the kernel lists them for the server's side.
@@ -425,7 +435,7 @@ impl Server {
     /// When they do not.
     pub fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)?;
-        until("the process to stand still", STOP_LIMIT, || {
+        until("all threads to stop after SIGSTOP", STOP_LIMIT, || {
             for task in fs::read_dir(format!("/proc/{}/task", self.id()))? {
                 let stat = fs::read_to_string(task?.path().join("stat"))?;
                 // The state follows the name, which stands in parentheses.
@@ -452,7 +462,8 @@ impl Server {
     /// # Errors
     /// When it does not.
     pub fn await_exit(&mut self) -> Result<ExitStatus> {
-        until("the server to end", STOP_LIMIT, || Ok(self.child.try_wait()?)).with_context(|| self.log_tail())
+        until("the server to exit", STOP_LIMIT, || Ok(self.child.try_wait()?))
+            .with_context(|| self.log_tail())
     }
 
     /// Starts the ended server again, with the same arguments and data, and waits for nothing.
@@ -527,7 +538,10 @@ impl Server {
         let status = fs::read_to_string(format!("/proc/{}/status", self.id()))?;
         let line = status.lines().find_map(|line| line.strip_prefix(kind));
         let number = line.and_then(|line| line.trim().strip_suffix(" kB"));
-        Ok(number.with_context(|| format!("no {kind}"))?.trim().parse()?)
+        Ok(number
+            .with_context(|| format!("the process status has no {kind} line"))?
+            .trim()
+            .parse()?)
     }
 
     /// Everything the server wrote to standard output and error.
@@ -542,7 +556,7 @@ impl Server {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         format!(
-            "the server's last words:\n{}",
+            "last lines of the server log:\n{}",
             lines[lines.len().saturating_sub(20)..].join("\n")
         )
     }
@@ -570,7 +584,12 @@ fn arguments(seat: &Seat, options: &Options, data_dir: &Path) -> Result<Vec<Stri
             args.push(format!("-bootstrap-expect={}", seat.expect));
         }
         args.push("-data-dir".to_owned());
-        args.push(data_dir.to_str().context("odd temporary directory")?.to_owned());
+        args.push(
+            data_dir
+                .to_str()
+                .context("the data directory path is not valid UTF-8")?
+                .to_owned(),
+        );
     }
     args.extend(["-hcl".to_owned(), seat.hcl()?]);
     for other in &seat.join {
@@ -605,5 +624,5 @@ fn spawn(args: &[String], seat: &Seat, options: &Options, dir: &Path) -> Result<
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .with_context(|| format!("cannot start {}", binary.display()))
+        .with_context(|| format!("failed to spawn {}", binary.display()))
 }

@@ -133,8 +133,8 @@ impl Request {
         }
         let mut words = first.split_whitespace();
         let (method, target) = (
-            words.next().context("a method")?,
-            words.next().context("a target")?,
+            words.next().context("the request line has no method")?,
+            words.next().context("the request line has no target")?,
         );
         let mut headers = BTreeMap::new();
         loop {
@@ -180,13 +180,17 @@ impl Request {
 
     /// What the signature must be.
     fn signature(&self) -> Result<String> {
-        let value = |name| self.query.get(name).context("no signature");
+        let value = |name| {
+            self.query
+                .get(name)
+                .context("a signature query parameter is missing")
+        };
         let (date, signed) = (value("X-Amz-Date")?, value("X-Amz-SignedHeaders")?);
         let scope = value("X-Amz-Credential")?.replace("%2F", "/");
-        let (_, scope) = scope.split_once('/').context("a scope")?;
+        let (_, scope) = scope.split_once('/').context("X-Amz-Credential has no scope")?;
         ensure!(
             scope.ends_with(&format!("/{}/s3/aws4_request", Store::REGION)),
-            "another region"
+            "the request is signed for another region"
         );
         let mut canonical = format!("{}\n{}\n", self.method, self.path);
         let query = self.query.iter().filter(|(name, _)| *name != "X-Amz-Signature");
@@ -194,7 +198,7 @@ impl Request {
         canonical.push_str(&query.join("&"));
         let signed = signed.replace("%3B", ";");
         for name in signed.split(';') {
-            let value = self.headers.get(name).context("a header that was signed")?;
+            let value = self.headers.get(name).context("a signed header is missing")?;
             write!(canonical, "\n{name}:{value}")?;
         }
         write!(canonical, "\n\n{signed}\nUNSIGNED-PAYLOAD")?;
@@ -241,9 +245,12 @@ impl Request {
                     let etag = hex(&Md5::digest(part));
                     ensure!(
                         body.contains(&format!("<PartNumber>{number}</PartNumber>")),
-                        "part {number}"
+                        "the completion request does not list part {number}"
                     );
-                    ensure!(body.contains(&etag), "the ETag of part {number}");
+                    ensure!(
+                        body.contains(&etag),
+                        "the completion request lacks the ETag of part {number}"
+                    );
                 }
                 let whole = parts.into_values().flatten().collect();
                 contents.objects.insert(key.to_owned(), whole);

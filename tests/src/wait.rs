@@ -21,8 +21,10 @@ pub fn until<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Resu
         }
         if Instant::now() >= deadline {
             return match seen {
-                Err(error) => Err(error).with_context(|| format!("waited {limit:?} for {what}")),
-                Ok(_) => bail!("waited {limit:?} for {what}"),
+                Err(error) => {
+                    Err(error).with_context(|| format!("timed out after {limit:?} waiting for {what}"))
+                }
+                Ok(_) => bail!("timed out after {limit:?} waiting for {what}"),
             };
         }
         std::thread::sleep(pause);

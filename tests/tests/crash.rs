@@ -52,7 +52,10 @@ struct Shared {
 
 impl Shared {
     fn saw(&self, index: u64) -> Result<()> {
-        let mut highest = self.index.lock().map_err(|_| anyhow!("a worker panicked"))?;
+        let mut highest = self
+            .index
+            .lock()
+            .map_err(|_| anyhow!("a worker thread panicked"))?;
         *highest = (*highest).max(index);
         Ok(())
     }
@@ -160,7 +163,7 @@ impl Worker {
         };
         ensure!(
             self.attempt(client, &format!("/v1/kv/{key}"), &value, effect)?,
-            "a plain write was refused"
+            "an unconditional write returned false"
         );
         Ok(())
     }
@@ -185,7 +188,7 @@ impl Worker {
             rows,
             ..Effect::default()
         });
-        ensure!(client.delete(&target)?.is_true(), "a delete was refused");
+        ensure!(client.delete(&target)?.is_true(), "a delete did not return true");
         self.history.acknowledged(None);
         Ok(())
     }
@@ -239,7 +242,10 @@ impl Worker {
         let body = format!("{{\"Name\":\"crash-{}\",\"LockDelay\":\"0s\"}}", self.number);
         let response = client.put("/v1/session/create", body)?;
         ensure!(response.status == 200, "{} {}", response.status, response.text());
-        let id = response.json()?["ID"].as_str().context("no ID")?.to_owned();
+        let id = response.json()?["ID"]
+            .as_str()
+            .context("the response has no ID field")?
+            .to_owned();
         self.history.acknowledged(Some(id));
         Ok(())
     }
@@ -272,7 +278,7 @@ impl Worker {
         };
         ensure!(
             self.attempt(client, &format!("/v1/session/destroy/{id}"), "", effect)?,
-            "a destroy was refused"
+            "a session destroy returned false"
         );
         Ok(())
     }
@@ -294,7 +300,7 @@ impl Worker {
             ..Effect::default()
         };
         let done = self.attempt(client, &format!("/v1/kv/{key}?{verb}={session}"), &value, effect)?;
-        ensure!(done, "{verb} of an own key was refused");
+        ensure!(done, "{verb} on an uncontended key returned false");
         Ok(())
     }
 
@@ -304,10 +310,17 @@ impl Worker {
         let (index, value) = if seen.status == 404 {
             (0, 0)
         } else {
-            let index = seen.entry()?["ModifyIndex"].as_u64().context("no ModifyIndex")?;
+            let index = seen.entry()?["ModifyIndex"]
+                .as_u64()
+                .context("the response has no ModifyIndex field")?;
             (index, String::from_utf8(seen.value()?)?.parse::<u64>()?)
         };
-        let steps = || shared.counter.lock().map_err(|_| anyhow!("a worker panicked"));
+        let steps = || {
+            shared
+                .counter
+                .lock()
+                .map_err(|_| anyhow!("a worker thread panicked"))
+        };
         steps()?.1 += 1;
         let response = client.put(&format!("{COUNTER}?cas={index}"), (value + 1).to_string())?;
         ensure!(
@@ -362,14 +375,14 @@ impl Worker {
         let list = client.get("/v1/session/list?consistent")?.json()?;
         let sessions: BTreeSet<String> = list
             .as_array()
-            .context("no list of sessions")?
+            .context("the response has no JSON array of sessions")?
             .iter()
             .filter(|session| session["Name"] == name.as_str())
             .filter_map(|session| Some(session["ID"].as_str()?.to_owned()))
             .collect();
         self.history
             .settle(&rows, &sessions)
-            .with_context(|| format!("worker {}", self.number))
+            .with_context(|| format!("history check failed for worker {}", self.number))
     }
 }
 
@@ -380,14 +393,17 @@ fn stored(client: &mut Client, prefix: &str) -> Result<Rows> {
     }
     let list = response.json()?;
     list.as_array()
-        .context("no list of keys")?
+        .context("the response has no JSON array of keys")?
         .iter()
         .map(row)
         .collect()
 }
 
 fn row(entry: &serde_json::Value) -> Result<(String, Row)> {
-    let key = entry["Key"].as_str().context("no key")?.to_owned();
+    let key = entry["Key"]
+        .as_str()
+        .context("the response has no Key field")?
+        .to_owned();
     let value = String::from_utf8(STANDARD.decode(entry["Value"].as_str().unwrap_or_default())?)?;
     let session = entry["Session"].as_str().map(str::to_owned);
     Ok((key, Row { value, session }))
@@ -405,7 +421,10 @@ fn settle(server: &Server, workers: &mut [Worker], shared: &Shared) -> Result<()
     } else {
         String::from_utf8(counter.value()?)?.parse()?
     };
-    let mut steps = shared.counter.lock().map_err(|_| anyhow!("a worker panicked"))?;
+    let mut steps = shared
+        .counter
+        .lock()
+        .map_err(|_| anyhow!("a worker thread panicked"))?;
     check_counter(value, steps.0, steps.1)?;
     *steps = (value, 0);
     let lock = client.get(&format!("{LOCK}?consistent"))?;
@@ -420,21 +439,27 @@ fn settle(server: &Server, workers: &mut [Worker], shared: &Shared) -> Result<()
         let holds = holder.as_ref() == Some(&worker.claim.0);
         worker.claim.1 = if holds { Claim::Held } else { Claim::None };
     }
-    let highest = *shared.index.lock().map_err(|_| anyhow!("a worker panicked"))?;
+    let highest = *shared
+        .index
+        .lock()
+        .map_err(|_| anyhow!("a worker thread panicked"))?;
     let after = client.get("/v1/kv/?keys&consistent")?.index()?;
-    ensure!(after >= highest, "the index went back from {highest} to {after}");
+    ensure!(
+        after >= highest,
+        "the index decreased from {highest} to {after} across the restart"
+    );
     ensure!(
         client
             .put("/v1/kv/crash-shared/probe", after.to_string())?
             .is_true(),
-        "no write after a restart"
+        "a write after the restart failed"
     );
     let probe = client.get("/v1/kv/crash-shared/probe")?.entry()?["ModifyIndex"]
         .as_u64()
-        .context("no index")?;
+        .context("the index is missing or not a number")?;
     ensure!(
         probe > highest,
-        "a new write got index {probe}, but {highest} was seen before"
+        "a new write got index {probe}, but index {highest} was seen before the restart"
     );
     shared.saw(probe)
 }
@@ -462,7 +487,7 @@ fn load_then_kill(
         server.kill()?;
         running
             .into_iter()
-            .try_for_each(|worker| worker.join().map_err(|_| anyhow!("a worker panicked"))?)
+            .try_for_each(|worker| worker.join().map_err(|_| anyhow!("a worker thread panicked"))?)
     })
 }
 
@@ -489,21 +514,26 @@ fn nothing_acknowledged_is_lost_by_kill_9() -> Result<()> {
         }
         server
             .await_ready()
-            .with_context(|| format!("start after kill {kill} (CRASH_SEED={seed})"))?;
+            .with_context(|| format!("failed to restart after kill {kill} (CRASH_SEED={seed})"))?;
         settle(&server, &mut workers, &shared)
-            .with_context(|| format!("after kill {kill} (CRASH_SEED={seed})"))?;
+            .with_context(|| format!("verification failed after kill {kill} (CRASH_SEED={seed})"))?;
     }
 
     let acknowledged: u64 = workers.iter().map(|worker| worker.acknowledged).sum();
-    let steps = shared.counter.lock().map_err(|_| anyhow!("a worker panicked"))?.0;
+    let steps = shared
+        .counter
+        .lock()
+        .map_err(|_| anyhow!("a worker thread panicked"))?
+        .0;
     writeln!(
         out,
-        "{kills} kills in {:.1?}: {acknowledged} answers, {steps} counter steps, nothing lost",
+        "{kills} kills in {:.1?}: {acknowledged} requests acknowledged, {steps} counter increments, \
+         no writes lost",
         begun.elapsed()
     )?;
     ensure!(
         acknowledged > kills * 10 && steps > 0,
-        "the load was too small to prove anything"
+        "too few requests succeeded for the test to be meaningful"
     );
     Ok(())
 }

@@ -29,7 +29,9 @@ const GROWTH_KIB: u64 = 48 * 1024;
 
 fn length() -> Result<Duration> {
     let seconds = std::env::var("SOAK_SECONDS").map_or(Ok(60), |text| text.parse());
-    Ok(Duration::from_secs(seconds.context("SOAK_SECONDS")?))
+    Ok(Duration::from_secs(
+        seconds.context("SOAK_SECONDS must be a whole number")?,
+    ))
 }
 
 fn fill(server: &Server) -> Result<()> {
@@ -65,11 +67,15 @@ fn hold(server: &Server, number: usize, course: &Course) -> Result<()> {
     while course.goes_on() {
         let began = Instant::now();
         let renewed = client.put(&format!("/v1/session/renew/{session}"), "")?;
-        ensure!(renewed.status == 200, "holder {number}: {}", renewed.text());
+        ensure!(
+            renewed.status == 200,
+            "lock holder {number} failed to renew its session: {}",
+            renewed.text()
+        );
         let mut longest = course
             .longest_renewal
             .lock()
-            .map_err(|_| anyhow!("a holder panicked"))?;
+            .map_err(|_| anyhow!("a holder thread panicked"))?;
         *longest = (*longest).max(began.elapsed());
         drop(longest);
         while course.goes_on() && began.elapsed() < TTL / 3 {
@@ -104,7 +110,7 @@ fn watch(client: &mut Client, number: usize, server: &Server, course: &Course) -
     let index = client.get(&key)?.index()?;
     let told = server.watch(format!("{key}?index={index}&wait=60s"));
     ensure!(client.put(&key, "new")?.is_true());
-    let told = told.join().map_err(|_| anyhow!("a watcher panicked"))??;
+    let told = told.join().map_err(|_| anyhow!("a watcher thread panicked"))??;
     ensure!(told.value()? == b"new", "{}", told.text());
     course.wakes.fetch_add(1, Ordering::Relaxed);
     Ok(())
@@ -136,7 +142,7 @@ fn round(server: &Server, length: Duration, course: &Course) -> Result<()> {
                 .push(scope.spawn(move || again(server, length, |client| watch(client, at, server, course))));
         }
         for client in clients {
-            client.join().map_err(|_| anyhow!("a client panicked"))??;
+            client.join().map_err(|_| anyhow!("a client thread panicked"))??;
         }
         anyhow::Ok(())
     })?;
@@ -146,13 +152,17 @@ fn round(server: &Server, length: Duration, course: &Course) -> Result<()> {
 
 /// What the server holds once its clients are gone: it may take a moment to notice.
 fn memory_at_rest(server: &Server, bound_kib: u64) -> Result<u64> {
-    until("the clients to be gone", Duration::from_secs(60), || {
-        Ok((server.open_connections()? <= HOLDERS).then_some(()))
-    })?;
+    until(
+        "the round's connections to close",
+        Duration::from_secs(60),
+        || Ok((server.open_connections()? <= HOLDERS).then_some(())),
+    )?;
     // One that grows past the bound is told by its figure.
-    let low = until("memory to be given back", Duration::from_secs(30), || {
-        Ok(Some(server.anonymous_kib()?).filter(|&kib| kib <= bound_kib))
-    });
+    let low = until(
+        "memory usage to drop below the bound",
+        Duration::from_secs(30),
+        || Ok(Some(server.anonymous_kib()?).filter(|&kib| kib <= bound_kib)),
+    );
     low.or_else(|_| server.anonymous_kib())
 }
 
@@ -182,7 +192,7 @@ fn nobody_loses_a_lock_and_memory_ends_where_it_began() -> Result<()> {
         });
         course.is_over.store(true, Ordering::Relaxed);
         for holder in holders {
-            holder.join().map_err(|_| anyhow!("a holder panicked"))??;
+            holder.join().map_err(|_| anyhow!("a holder thread panicked"))??;
         }
         rounds.map(|()| memory)
     })?;
@@ -190,16 +200,20 @@ fn nobody_loses_a_lock_and_memory_ends_where_it_began() -> Result<()> {
     let longest = *course
         .longest_renewal
         .lock()
-        .map_err(|_| anyhow!("a holder panicked"))?;
+        .map_err(|_| anyhow!("a holder thread panicked"))?;
     writeln!(
         stderr(),
-        "{} lists, {} wakes; longest renewal {longest:?}; KiB after each round: {memory:?}",
+        "{} lists, {} query wake-ups; slowest renewal {longest:?}; memory in KiB after each round: \
+         {memory:?}",
         course.lists.load(Ordering::Relaxed),
         course.wakes.load(Ordering::Relaxed),
     )?;
     ensure!(course.lists.into_inner() > 0 && course.wakes.into_inner() > 0);
-    ensure!(longest < TTL / 4, "a renewal took {longest:?}");
+    ensure!(longest < TTL / 4, "the slowest session renewal took {longest:?}");
     let (first, last) = (memory[0], memory[memory.len() - 1]);
-    ensure!(last <= first + GROWTH_KIB, "memory goes on growing: {memory:?}");
+    ensure!(
+        last <= first + GROWTH_KIB,
+        "memory usage keeps growing: {memory:?}"
+    );
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! What a token with 50 rules costs: `cargo bench -p lictor-acl`.
 
-#![allow(clippy::print_stdout, reason = "its result")]
+#![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -32,11 +32,11 @@ fn main() {
     for key in ["team-3/app-24/config/name", "team-3/app-x/config/name", "z"] {
         measure(key, 5_000_000, || token.key_read(black_box(key.as_bytes())));
     }
-    measure("all below one of the prefixes", 1_000_000, || {
+    measure("recursive write check on one prefix", 1_000_000, || {
         token.key_write_prefix(black_box(b"team-3/app-24/"))
     });
-    measure("making the authorizer", 10_000, || {
+    measure("build authorizer", 10_000, || {
         Authorizer::new([black_box(&policy)], Otherwise::Deny)
     });
-    measure("reading the rules", 2_000, || Policy::parse(black_box(&text)));
+    measure("parse rules", 2_000, || Policy::parse(black_box(&text)));
 }

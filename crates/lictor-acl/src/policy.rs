@@ -187,7 +187,9 @@ impl Display for Policy {
 #[non_exhaustive]
 pub enum RulesError {
     /// More than [`RULES_BYTES_MAX`].
-    #[error("Failed to parse ACL rules: {bytes} bytes, and a policy may have {RULES_BYTES_MAX}")]
+    #[error(
+        "Failed to parse ACL rules: {bytes} bytes exceeds the limit of {RULES_BYTES_MAX} bytes per policy"
+    )]
     TooLarge {
         /// Their length.
         bytes: usize,
@@ -196,7 +198,7 @@ pub enum RulesError {
     #[error("Failed to parse ACL rules: {0}")]
     Syntax(#[from] lictor_hcl::Error),
     /// An access that there is not, or not of this resource.
-    #[error("Invalid {rule} policy: line {}, column {}: {given:?} is none of deny, read, write, for keys also list",
+    #[error("Invalid {rule} policy: line {}, column {}: {given:?} is not deny, read, write or (for keys) list",
         .at.line, .at.column)]
     Access {
         /// The rule's first word.
@@ -283,7 +285,7 @@ fn lacks(value: &Value, expected: &str) -> lictor_hcl::Error {
     lictor_hcl::Error {
         at: value.at,
         expected: expected.to_owned(),
-        found: "another value".to_owned(),
+        found: "a value of another type".to_owned(),
     }
 }
 
@@ -319,7 +321,7 @@ fn access(rule: &str, resource: Resource, value: &Value) -> Result<Option<Access
         Kind::Text(text) if text.is_empty() => return Ok(None),
         Kind::Text(text) => text.clone(),
         Kind::Integer(number) => number.to_string(),
-        _ => return Err(lacks(value, "an access such as \"read\"").into()),
+        _ => return Err(lacks(value, "an access level such as \"read\"").into()),
     };
     let known = |access: &Access| {
         access.word().eq_ignore_ascii_case(&given) && (*access != Access::List || resource == Resource::Key)

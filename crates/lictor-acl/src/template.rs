@@ -59,12 +59,12 @@ impl Template {
     /// What it is for, in a line for people.
     pub fn description(self) -> &'static str {
         match self {
-            Self::Service => "Be a service and its proxy, and find others",
-            Self::Node => "Be a node, and find services",
-            Self::Dns => "Answer DNS queries",
-            Self::NomadServer => "Be a server of Nomad",
-            Self::NomadClient => "Be a client of Nomad",
-            Self::ApiGateway => "Be an API gateway",
+            Self::Service => "Register a service and its sidecar proxy, and discover other services",
+            Self::Node => "Register a node and discover services",
+            Self::Dns => "Serve DNS queries",
+            Self::NomadServer => "Run a Nomad server",
+            Self::NomadClient => "Run a Nomad client",
+            Self::ApiGateway => "Run an API gateway",
         }
     }
 

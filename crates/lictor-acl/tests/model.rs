@@ -121,12 +121,12 @@ proptest! {
         let mut last = Last::default();
         for (name, wanted) in in_order {
             let is_allowed = token.allows_next(resource, access, name.as_bytes(), &mut last);
-            prop_assert_eq!(is_allowed, *wanted, "{} after those before it", name);
+            prop_assert_eq!(is_allowed, *wanted, "{} in a sorted scan", name);
         }
         for prefix in names.iter().filter(|name| name.len() < 4) {
             let below = names.iter().zip(&wanted).filter(|(name, _)| name.starts_with(prefix.as_str()));
             let mut below = below.map(|(_, wanted)| *wanted);
-            let first = below.next().expect("the prefix itself");
+            let first = below.next().expect("a prefix should match itself");
             let uniform = below.all(|wanted| wanted == first).then_some(first);
             prop_assert_eq!(token.allows_below(resource, access, prefix.as_bytes()), uniform, "{}", prefix);
             let answer = token.explain_below(resource, access, prefix.as_bytes());

@@ -15,7 +15,7 @@ fn every_kind_of_rule_is_taken() {
         event_prefix "" { policy = "read" } query "q" { policy = "read" } query_prefix "" { policy = "write" }
         operator = "read" keyring = "read" acl = "read" mesh = "read" peering = "read""#;
 
-    let policy = Policy::parse(text).expect("rules");
+    let policy = Policy::parse(text).expect("rules should parse");
 
     assert_eq!((policy.rules.len(), policy.unknown.len()), (19, 0));
     let words = |text: &str| {
@@ -47,36 +47,41 @@ fn what_is_wrong_is_refused_in_consuls_words() {
     for (text, expected) in [
         (
             "junk",
-            "Failed to parse ACL rules: line 1, column 5: expected \"=\" or \"{\", found the end of the text",
+            "Failed to parse ACL rules: line 1, column 5: expected \"=\" or \"{\", found end of input",
         ),
         (
             r#"key "a" { policy = "junk" }"#,
-            "Invalid key policy: line 1, column 20: \"junk\" is none of deny, read, write, for keys also list",
+            "Invalid key policy: line 1, column 20: \"junk\" is not deny, read, write or (for keys) list",
         ),
         (
             r#"key_prefix "a" { }"#,
-            "Invalid key_prefix policy: line 1, column 12: \"\" is none of deny, read, write, for keys also list",
+            "Invalid key_prefix policy: line 1, column 12: \"\" is not deny, read, write or (for \
+             keys) list",
         ),
         (
             r#"service "a" { policy = "list" }"#,
-            "Invalid service policy: line 1, column 24: \"list\" is none of deny, read, write, for keys also list",
+            "Invalid service policy: line 1, column 24: \"list\" is not deny, read, write or (for \
+             keys) list",
         ),
         (
             r#"keyring = "all""#,
-            "Invalid keyring policy: line 1, column 11: \"all\" is none of deny, read, write, for keys also list",
+            "Invalid keyring policy: line 1, column 11: \"all\" is not deny, read, write or (for \
+             keys) list",
         ),
         (
             r#"service "a" { policy = "read" intentions = "x" }"#,
-            "Invalid service intentions policy: line 1, column 44: \"x\" is none of deny, read, write, for keys also list",
+            "Invalid service intentions policy: line 1, column 44: \"x\" is not deny, read, write or \
+             (for keys) list",
         ),
         (
             r#"acl { policy = "read" }"#,
-            "Failed to parse ACL rules: line 1, column 5: expected an access such as \"read\", found another value",
+            "Failed to parse ACL rules: line 1, column 5: expected an access level such as \"read\", \
+             found a value of another type",
         ),
         (
             r#"key = "read""#,
-            "Failed to parse ACL rules: line 1, column 7: expected a block such as key \"a\" { policy = \"read\" }, \
-             found another value",
+            "Failed to parse ACL rules: line 1, column 7: expected a block such as key \"a\" { \
+             policy = \"read\" }, found a value of another type",
         ),
     ] {
         assert_eq!(said(text), expected, "{text}");
@@ -94,14 +99,15 @@ fn names_that_are_no_resource_are_taken_and_told() {
         r#"nothing "a" { policy = "read" } kye_prefix "b" { policy = "deny" } acl_prefix "" {}"#,
     );
 
-    let policy = policy.expect("taken");
+    let policy = policy.expect("unknown resources should be accepted");
     assert_eq!(policy.unknown, ["nothing", "kye_prefix", "acl_prefix"]);
     assert_eq!(policy.rules, []);
 }
 
 #[test]
 fn a_legacy_name_stands_for_all_that_begin_with_it() {
-    let policy = Policy::parse_legacy(r#"key "a/" { policy = "write" } operator = "read""#).expect("rules");
+    let policy = Policy::parse_legacy(r#"key "a/" { policy = "write" } operator = "read""#)
+        .expect("legacy rules should parse");
 
     assert_eq!(
         policy.to_string(),

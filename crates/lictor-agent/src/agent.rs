@@ -40,7 +40,7 @@ pub enum Error {
     #[error(transparent)]
     Local(#[from] LocalError),
     /// Its files cannot be read or written.
-    #[error("the agent's files: {0}")]
+    #[error("failed to access agent state files: {0}")]
     Disk(#[from] io::Error),
 }
 
@@ -198,7 +198,7 @@ impl Agent {
             };
             let id = definition.id.clone();
             if let Err(error) = put_check(&mut local, definition, Source::Api, Some(restored), now) {
-                tracing::warn!(check = id, %error, "a check on disk was left out");
+                tracing::warn!(check = id, %error, "failed to restore persisted check; skipping it");
             }
         }
         let shared = Arc::new(Shared {
@@ -412,7 +412,7 @@ impl Agent {
             .shared
             .on_disk(move |store| gone.iter().try_for_each(|id| store.remove_check(id)));
         if let Err(error) = removed.await {
-            tracing::warn!(%error, "files of checks that are gone stay behind");
+            tracing::warn!(%error, "failed to delete state files of checks removed from the configuration");
         }
         self.describe_node(node_meta);
         Ok(())

@@ -54,7 +54,7 @@ impl CertificateAuthority {
         match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
                 let text = format!(
-                    "{} is damaged ({error}); move it away to have a new one made",
+                    "CA file {} is corrupt ({error}); move it away to generate a new CA",
                     path.display()
                 );
                 io::Error::new(io::ErrorKind::InvalidData, text)
@@ -148,7 +148,7 @@ mod tests {
 
         let error = CertificateAuthority::open(Some(dir.path())).unwrap_err();
 
-        assert!(error.to_string().contains("is damaged"), "{error}");
+        assert!(error.to_string().contains("is corrupt"), "{error}");
         assert_eq!(fs::read(dir.path().join("agent/ca.json")).unwrap(), b"{");
     }
 }

@@ -131,7 +131,7 @@ impl Object {
             }
             #[expect(
                 clippy::cast_possible_truncation,
-                reason = "fractions of a nanosecond are cut off"
+                reason = "fractions of a nanosecond are truncated on purpose"
             )]
             Some(Value::Number(number)) => Ok(number
                 .as_i64()

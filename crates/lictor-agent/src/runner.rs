@@ -67,7 +67,10 @@ async fn act(shared: &Shared, runs: &mut JoinSet<Ran>, action: Action) {
             runs.spawn(one(id, generation, definition, shared.output_max_bytes));
         }
         Action::Removed { service, checks } => {
-            tracing::info!(service, "a service was critical for too long and was removed");
+            tracing::info!(
+                service,
+                "deregistered service: check was critical for longer than DeregisterCriticalServiceAfter"
+            );
             let _turn = shared.registrations.lock().await;
             shared.services_changed();
             // It may have been registered again meanwhile; then its files are those of the new registration.
@@ -75,7 +78,7 @@ async fn act(shared: &Shared, runs: &mut JoinSet<Ran>, action: Action) {
                 return;
             }
             if let Err(error) = shared.forget_service(service, checks).await {
-                tracing::error!(%error, "the files of a removed service could not be removed");
+                tracing::error!(%error, "failed to delete state files of deregistered service");
             }
         }
     }

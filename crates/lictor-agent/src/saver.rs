@@ -40,7 +40,7 @@ async fn save(shared: &Shared) {
         .on_disk(move |store| unsaved.iter().try_for_each(|check| store.save_check(check)))
         .await;
     if let Err(error) = saved {
-        tracing::error!(%error, "the health of checks could not be written");
+        tracing::error!(%error, "failed to persist check status");
     }
 }
 
@@ -50,6 +50,6 @@ async fn save_alive(shared: &Shared) {
     }
     let saved = shared.on_disk(crate::store::Store::save_alive).await;
     if let Err(error) = saved {
-        tracing::error!(%error, "the sign of life could not be written");
+        tracing::error!(%error, "failed to persist timestamp of the last TTL check update");
     }
 }

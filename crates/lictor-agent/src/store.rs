@@ -198,7 +198,7 @@ fn read_all<T: DeserializeOwned>(dir: &Path) -> Vec<(T, SystemTime)> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) => {
-            tracing::error!(dir = %dir.display(), %error, "the agent's files cannot be read");
+            tracing::error!(dir = %dir.display(), %error, "failed to read agent state directory");
             return Vec::new();
         }
     };
@@ -212,7 +212,7 @@ fn read_all<T: DeserializeOwned>(dir: &Path) -> Vec<(T, SystemTime)> {
     let logged = |path: &PathBuf| {
         let result = read(path);
         result.inspect_err(|error| {
-            tracing::error!(path = %path.display(), %error, "a file of the agent is damaged and was left out");
+            tracing::error!(path = %path.display(), %error, "skipping corrupt or unreadable agent state file");
         })
     };
     paths.iter().filter_map(|path| logged(path).ok()).collect()

@@ -49,7 +49,7 @@ pub(crate) async fn run(shared: &Shared) {
             Ok(()) => {}
             Err(ProposeError::Stopping) => return,
             Err(error) => {
-                tracing::debug!(%error, ?retry, "the catalog could not be brought up to date");
+                tracing::debug!(%error, ?retry, "failed to sync local services and checks to the catalog; will retry");
                 full_at = Instant::now() + retry;
                 retry = (retry * 2).min(RETRY_MAX);
             }
@@ -74,7 +74,7 @@ pub(crate) async fn register_own(shared: &Shared) -> Result<(), ProposeError> {
     loop {
         match propose_own(shared).await {
             Err(error) if !matches!(error, ProposeError::Stopping) => {
-                tracing::debug!(%error, ?retry, "this server could not be registered");
+                tracing::debug!(%error, ?retry, "failed to register this node in the catalog; will retry");
             }
             done => return done,
         }
@@ -162,8 +162,10 @@ fn described(command: &Command) -> String {
             (None, Some(check)) => format!("check {}", check.check_id),
             (None, None) => "node".to_owned(),
         },
-        Command::Deregister(gone) if !gone.check_id.is_empty() => format!("no check {}", gone.check_id),
-        Command::Deregister(gone) => format!("no service {}", gone.service_id),
+        Command::Deregister(gone) if !gone.check_id.is_empty() => {
+            format!("deregister check {}", gone.check_id)
+        }
+        Command::Deregister(gone) => format!("deregister service {}", gone.service_id),
         _ => String::new(),
     }
 }

@@ -93,8 +93,9 @@ impl Tokens {
             return Ok(Held::default());
         };
         match fs::read(file) {
-            Ok(text) => serde_json::from_slice(&text)
-                .map_err(|error| io::Error::other(format!("{}: {error}", file.display()))),
+            Ok(text) => serde_json::from_slice(&text).map_err(|error| {
+                io::Error::other(format!("failed to parse token file {}: {error}", file.display()))
+            }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Held::default()),
             Err(error) => Err(error),
         }

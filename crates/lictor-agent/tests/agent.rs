@@ -3,7 +3,7 @@
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "a test that cannot go on fails"
+    reason = "a panic is the intended way to fail a test"
 )]
 
 use std::collections::BTreeMap;
@@ -60,7 +60,7 @@ async fn until(node: &Node, wanted: impl Fn(&State) -> bool) {
     };
     tokio::time::timeout(PATIENCE, reached)
         .await
-        .expect("the state did not become what it should");
+        .expect("timed out waiting for the expected catalog state");
 }
 
 fn status(state: &State, check: &str) -> Option<String> {

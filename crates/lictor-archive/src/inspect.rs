@@ -119,7 +119,7 @@ impl Counts<'_> {
                 Some(LICTOR_RECORD) if progress == Progress::More => {}
                 None if progress != Progress::More => return Ok(()),
                 None => return Err(SnapshotError::CutOff.into()),
-                Some(_) => return Err(consul::damaged("something follows its end")),
+                Some(_) => return Err(consul::damaged("unexpected data after the last record")),
             }
         }
     }

@@ -115,7 +115,7 @@ impl Record {
 
 /// The bytes are no log, or not any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is no log of a Lictor server, or a damaged one")]
+#[error("not a Lictor backup log, or the log is corrupt")]
 pub struct NoLog;
 
 /// Reads a log piece by piece.
@@ -136,7 +136,10 @@ impl Decoder {
     ///
     /// # Errors
     /// [`NoLog`]. The reader is of no use after it.
-    #[expect(clippy::should_implement_trait, reason = "none now does not mean none later")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "unlike an iterator, the decoder can return more records after `None`"
+    )]
     pub fn next(&mut self) -> Result<Option<Record>, NoLog> {
         if !self.has_head {
             let len = self.bytes.len().min(HEAD.len());

@@ -73,14 +73,14 @@ impl<'a> Source<'a> {
                 let len = self.number(4)?;
                 self.fill(len, into)
             }
-            _ => Err(malformed("a record that is no binary string")),
+            _ => Err(malformed("record is not a binary string")),
         }
     }
 
     fn nested(&mut self, depth: u32) -> Result<Value, ArchiveError> {
         self.charge(ELEMENT_BYTES)?;
         if depth > DEPTH_MAX {
-            return Err(malformed("values nested too deeply"));
+            return Err(malformed("values are nested too deeply"));
         }
         let [tag] = self.array()?;
         Ok(match tag {
@@ -109,7 +109,7 @@ impl<'a> Source<'a> {
             0xdd => self.sized(4, |source, len| source.list(len, depth))?,
             0xde => self.sized(2, |source, len| source.map(len, depth))?,
             0xdf => self.sized(4, |source, len| source.map(len, depth))?,
-            0xc1 => return Err(malformed("a byte that begins no value")),
+            0xc1 => return Err(malformed("invalid MessagePack type byte")),
             0xe0..=0xff => Value::Int(i64::from(i8::from_be_bytes([tag]))),
         })
     }
@@ -181,7 +181,7 @@ impl<'a> Source<'a> {
 
     fn charge(&mut self, bytes: u64) -> Result<(), ArchiveError> {
         let left = self.left_bytes.checked_sub(bytes);
-        self.left_bytes = left.ok_or_else(|| malformed("a value that is too large"))?;
+        self.left_bytes = left.ok_or_else(|| malformed("value is too large"))?;
         Ok(())
     }
 }
@@ -245,7 +245,10 @@ impl Value {
             Self::Int(number) => json!(number),
             Self::Uint(number) => json!(number),
             // Numbers that came as JSON are all of this kind.
-            #[expect(clippy::cast_possible_truncation, reason = "a whole number in range")]
+            #[expect(
+                clippy::cast_possible_truncation,
+                reason = "the guard ensures an integral value in range"
+            )]
             Self::Float(number) if number.fract() == 0.0 && number.abs() < WHOLE_FLOAT_MAX => {
                 json!(*number as i64)
             }
@@ -345,11 +348,11 @@ fn put_len(out: &mut Vec<u8>, len: usize, small: (u8, u8), wide: u8) {
 }
 
 fn cut_off() -> ArchiveError {
-    malformed("it is cut off")
+    malformed("unexpected end of data")
 }
 
 fn malformed(what: &str) -> ArchiveError {
-    ArchiveError::Content(format!("state.bin is damaged: {what}"))
+    ArchiveError::Content(format!("state.bin is corrupt: {what}"))
 }
 
 #[cfg(test)]

@@ -102,11 +102,11 @@ impl Found {
 /// Lines of a digest in hexadecimal, two spaces, and a name.
 fn parse_sums(text: &[u8]) -> Result<Vec<(&str, Vec<u8>)>, ArchiveError> {
     let refuse = |what: &str| ArchiveError::Integrity(what.to_owned());
-    let text = std::str::from_utf8(text).map_err(|_| refuse("the list of digests is no text"))?;
+    let text = std::str::from_utf8(text).map_err(|_| refuse("SHA256SUMS is not valid UTF-8"))?;
     let parse = |line| {
-        let (digest, name) =
-            str::split_once(line, "  ").ok_or_else(|| refuse("no digest and name on a line"))?;
-        let digest = hex::decode(digest).map_err(|_| refuse("a digest is not hexadecimal"))?;
+        let (digest, name) = str::split_once(line, "  ")
+            .ok_or_else(|| refuse("expected a checksum and a file name on each line of SHA256SUMS"))?;
+        let digest = hex::decode(digest).map_err(|_| refuse("checksum in SHA256SUMS is not hexadecimal"))?;
         Ok((name, digest))
     };
     text.lines().map(parse).collect()
@@ -157,7 +157,7 @@ fn check_end<R: BufRead>(mut rest: io::Take<GzDecoder<R>>) -> Result<(), Archive
     }
     if rest.limit() == 0 {
         return Err(ArchiveError::Content(format!(
-            "it holds more than {UNPACKED_MAX_BYTES} bytes"
+            "decompressed snapshot exceeds the limit of {UNPACKED_MAX_BYTES} bytes"
         )));
     }
     let mut packed = rest.into_inner().into_inner();
@@ -176,7 +176,10 @@ fn missing(name: &str) -> ArchiveError {
     ArchiveError::Integrity(format!("file missing for {name:?}"))
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "used as a function for map_err")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "passed to `map_err`, which provides the error by value"
+)]
 fn not_tar(error: io::Error) -> ArchiveError {
     let what = match error.kind() {
         ErrorKind::UnexpectedEof => "unexpected EOF",

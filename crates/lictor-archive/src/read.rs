@@ -92,7 +92,7 @@ pub(crate) fn last_index(source: &mut Source<'_>) -> Result<u64, ArchiveError> {
     index
         .uint()
         .filter(|_| !index.is_nil())
-        .ok_or_else(|| consul::damaged("it has no LastIndex"))
+        .ok_or_else(|| consul::damaged("header has no LastIndex"))
 }
 
 /// Lictor's own records; the type of the first is read.
@@ -106,7 +106,7 @@ fn stream(source: &mut Source<'_>) -> Result<State, ArchiveError> {
             Some(LICTOR_RECORD) if progress == Progress::More => {}
             None if progress == (Progress::Done { unused: 0 }) => return Ok(receiver.finish()?.state),
             None if progress == Progress::More => return Err(SnapshotError::CutOff.into()),
-            _ => return Err(consul::damaged("something follows its end")),
+            _ => return Err(consul::damaged("unexpected data after the last record")),
         }
     }
 }

@@ -39,22 +39,22 @@ pub enum ReplayError {
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     /// The log cannot be read.
-    #[error("the log beside the archive cannot be read: {0}")]
+    #[error("failed to read the backup log: {0}")]
     Io(#[from] io::Error),
     /// The log has an entry that this release cannot apply.
     #[error(transparent)]
     Entry(#[from] DecodeError),
     /// The log is that of another archive.
-    #[error("the archive and the log beside it do not belong together")]
+    #[error("the backup log does not continue from the snapshot")]
     Apart,
     /// The archive is of a later state than the wanted one.
-    #[error("the archive goes to index {}", .0.index)]
+    #[error("the snapshot at index {} is newer than the restore target", .0.index)]
     Later(Moment),
     /// The log ends before the wanted state.
-    #[error("the log ends at index {}", .0.index)]
+    #[error("the backup log ends at index {}, before the restore target", .0.index)]
     Earlier(Moment),
     /// The wanted time lies between these two, where nobody took note of when entries came.
-    #[error("the times of the entries from index {} to {} are not known", .0.index, .1.index)]
+    #[error("the backup log has no timestamps for the entries from index {} to {}", .0.index, .1.index)]
     Untimed(Moment, Moment),
 }
 

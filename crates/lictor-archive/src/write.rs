@@ -43,7 +43,7 @@ impl Saved {
             io::Result::Ok(
                 own + other
                     .join()
-                    .map_err(|_| io::Error::other("packing the rows failed"))??,
+                    .map_err(|_| io::Error::other("snapshot encoder thread panicked"))??,
             )
         })?;
         let heads = stream_bytes.div_ceil(RECORD_BYTES as u64) * HEAD.len() as u64;
@@ -88,7 +88,7 @@ impl Saved {
             }
             packing
                 .join()
-                .unwrap_or_else(|_| Err(io::Error::other("packing the rows failed")))
+                .unwrap_or_else(|_| Err(io::Error::other("snapshot encoder thread panicked")))
         })?;
         Ok(digest.finalize())
     }

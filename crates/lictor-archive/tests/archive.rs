@@ -155,7 +155,7 @@ fn an_archive_that_is_cut_anywhere_is_refused() {
 }
 
 #[test]
-#[expect(clippy::too_many_lines, reason = "a list of cases")]
+#[expect(clippy::too_many_lines, reason = "table of test cases")]
 fn what_is_wrong_is_said_in_consuls_words() {
     let files = files(&save(&state(3)));
     let (meta, state_bin, list) = (&files[0].1[..], &files[1].1[..], &files[2].1[..]);

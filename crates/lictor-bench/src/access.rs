@@ -91,7 +91,10 @@ impl Bench {
         for change in 1..=CHANGES {
             put(admin, policy, &worker_policy(change))?;
             let begun = Instant::now();
-            ensure!(worker.call(&get)?.status == 200, "the token does not work");
+            ensure!(
+                worker.call(&get)?.status == 200,
+                "read with the worker token failed after a policy update"
+            );
             took.push(begun.elapsed());
         }
         self.note("access-change", server.product(), percentiles(took));

@@ -61,7 +61,10 @@ pub(crate) struct Bench {
 impl Bench {
     /// Measures all selected rows.
     pub(crate) fn run(&mut self) -> Result<()> {
-        ensure!(ROWS.iter().any(|row| self.wants(row)), "--only names no row");
+        ensure!(
+            ROWS.iter().any(|row| self.wants(row)),
+            "--only matches no scenario; use --list to print the scenario IDs"
+        );
         for phase in [Phase::Small, Phase::Tree] {
             self.take_turns(phase)?;
         }
@@ -193,7 +196,7 @@ impl Bench {
             let took = renewals(server, &renew, window);
             is_over.store(true, Ordering::Relaxed);
             for reader in readers {
-                reader.join().map_err(|_| anyhow!("a reader panicked"))??;
+                reader.join().map_err(|_| anyhow!("reader thread panicked"))??;
             }
             took
         })?;
@@ -394,7 +397,7 @@ impl Bench {
                 vec![followers[0]],
                 clients(64, |n| Get::new(SMALL, "?consistent", n)),
             ),
-            other => bail!("no scripts for {other}"),
+            other => bail!("no client scripts defined for scenario {other}"),
         };
         drive(cluster.aim_at(&servers), scripts, self.pace, 1.0)
     }
@@ -476,7 +479,7 @@ impl Bench {
             caught_up.store(true, Ordering::Relaxed);
             (took, writing.join())
         });
-        let during: Result<Sample> = during.map_err(|_| anyhow!("a load thread panicked"))?;
+        let during: Result<Sample> = during.map_err(|_| anyhow!("load generator thread panicked"))?;
         let mut sample = Sample::of(Figure::Time, took?.as_secs_f64());
         if let (Some(alone), Some(during)) = (alone.get(Figure::P99), during?.get(Figure::P99)) {
             sample.set(Figure::P99, during);
@@ -525,7 +528,7 @@ fn snapshot(server: &Server, verb: &str) -> Result<Sample> {
     server.command(&[
         "snapshot",
         verb,
-        file.to_str().context("the folder's name is no text")?,
+        file.to_str().context("snapshot path is not valid UTF-8")?,
     ])?;
     Ok(Sample::of(Figure::Time, begun.elapsed().as_secs_f64()))
 }
@@ -568,7 +571,7 @@ fn renewals(server: &Server, renew: &[u8], window: Duration) -> Result<Vec<Durat
         std::thread::sleep(Duration::from_millis(5));
         let begun = Instant::now();
         let status = connection.call(renew)?.status;
-        ensure!(status == 200, "a renewal was answered by {status}");
+        ensure!(status == 200, "session renewal failed with HTTP status {status}");
         took.push(begun.elapsed());
     }
     Ok(took)
@@ -609,7 +612,7 @@ fn scripts(id: &str, server: &Server) -> Result<Scripts> {
         }
         "txn-64" => clients(CLIENTS, |n| Txn::endless(SMALL, n, CLIENTS)),
         "mixed" => clients(64, |n| Mixed::new(SMALL, n)),
-        other => bail!("no scripts for {other}"),
+        other => bail!("no client scripts defined for scenario {other}"),
     })
 }
 

@@ -67,7 +67,10 @@ impl Cluster {
             if let Some(leader) = named.and_then(leader) {
                 return Ok(leader);
             }
-            ensure!(begun.elapsed() < DEADLINE, "no leader");
+            ensure!(
+                begun.elapsed() < DEADLINE,
+                "timed out waiting for the cluster to elect a leader"
+            );
             std::thread::sleep(POLL_PAUSE);
         }
     }
@@ -128,7 +131,7 @@ impl Cluster {
             let asked = hand_over(leader);
             std::thread::sleep(AROUND);
             stop.store(true, Ordering::Relaxed);
-            let outcome = writing.join().map_err(|_| anyhow!("the writer panicked"))?;
+            let outcome = writing.join().map_err(|_| anyhow!("writer thread panicked"))?;
             asked?;
             outcome
         })
@@ -162,7 +165,7 @@ fn hand_over(leader: &Server) -> Result<()> {
     let answer = connection.call(&request("POST", "/v1/operator/raft/transfer-leader", b""))?;
     ensure!(
         answer.status == 200,
-        "the leadership was not handed over: {}",
+        "failed to transfer leadership: {}",
         answer.excerpt()
     );
     Ok(())
@@ -173,7 +176,11 @@ fn named_leader(server: &Server) -> Result<u16> {
     let mut connection = Blocking::open_within(server.http(), PATIENCE)?;
     let answer = connection.call(&request("GET", "/v1/status/leader", b""))?;
     let text = std::str::from_utf8(answer.body)?.trim().trim_matches('"');
-    Ok(text.rsplit_once(':').context("no leader")?.1.parse()?)
+    Ok(text
+        .rsplit_once(':')
+        .context("server reports no leader")?
+        .1
+        .parse()?)
 }
 
 fn first_write(survivors: &[&Server], begun: Instant) -> Result<Duration> {
@@ -202,6 +209,6 @@ fn first_write(survivors: &[&Server], begun: Instant) -> Result<Duration> {
             .into_iter()
             .filter_map(|thread| thread.join().ok().flatten())
             .min();
-        took.context("no survivor takes writes")
+        took.context("no remaining server accepted a write after the leader failed")
     })
 }

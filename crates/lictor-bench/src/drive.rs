@@ -105,7 +105,7 @@ pub(crate) fn drive<'a>(aim: impl Into<Aim<'a>>, scripts: Scripts, pace: Pace, u
     });
     let mut records = Vec::new();
     for result in results {
-        records.extend(result.map_err(|_| anyhow!("a load thread panicked"))??);
+        records.extend(result.map_err(|_| anyhow!("load generator thread panicked"))??);
     }
     let window = window?;
     records.retain(|(ended, _)| (window.start..=window.end).contains(ended));
@@ -144,8 +144,8 @@ fn watch_window(aim: &Aim<'_>, pace: Pace, shared: &Shared) -> Result<Window> {
 fn sample(mut latencies: Vec<Duration>, window: &Window, units: f64) -> Result<Sample> {
     latencies.sort_unstable();
     let percentile = |part: usize| latencies.get(latencies.len() * part / 100).copied();
-    let p50 = percentile(50).context("no operation ended within the window")?;
-    let p99 = percentile(99).context("no operation ended within the window")?;
+    let p50 = percentile(50).context("no operation completed within the measurement window")?;
+    let p99 = percentile(99).context("no operation completed within the measurement window")?;
     let count = crate::figures::float(latencies.len());
     let seconds = (window.end - window.start).as_secs_f64();
     let mut sample = Sample::default();
@@ -192,7 +192,7 @@ async fn run_share(share: Scripts, shared: &Arc<Shared>) -> Result<Vec<Record>> 
     // Also after a failure: the others wait here.
     shared.ready.wait();
     if let Some(error) = failed {
-        return Err(error).context("cannot connect");
+        return Err(error).context("failed to connect to the server");
     }
     let records = Rc::new(RefCell::new(Vec::new()));
     let mut clients = JoinSet::new();

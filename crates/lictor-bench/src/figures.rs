@@ -42,13 +42,13 @@ impl Figure {
             Self::Cpu => "server CPU",
             Self::LoadCpu => "load CPU",
             Self::Written => "written",
-            Self::Device => "on the device",
+            Self::Device => "device writes",
             Self::Flushes => "flushes",
             Self::Memory => "memory",
             Self::Time => "time",
-            Self::Kept => "kept",
+            Self::Kept => "relative to baseline",
             Self::Failed => "failed",
-            Self::Idle => "of a core",
+            Self::Idle => "idle CPU",
         }
     }
 

@@ -29,7 +29,10 @@ struct Ring {
 /// Passes one lock around between sessions for a while; answers how long each hand-off took.
 pub(crate) fn measure(addr: SocketAddr, sessions: Vec<String>, window: Duration) -> Result<Vec<Duration>> {
     // A key of its own for each measurement: the last holder of an earlier one may still hold.
-    let key = format!("bench/handoff/{}", sessions.first().context("no contenders")?);
+    let key = format!(
+        "bench/handoff/{}",
+        sessions.first().context("no sessions to contend for the lock")?
+    );
     let ring = Rc::new(Ring {
         key,
         contenders: sessions.len(),
@@ -46,12 +49,15 @@ pub(crate) fn measure(addr: SocketAddr, sessions: Vec<String>, window: Duration)
             contenders.spawn_local(contend(addr, session, Rc::clone(&ring)));
         }
         tokio::select! {
-            Some(ended) = contenders.join_next() => ended?.and_then(|()| bail!("a contender ended")),
+            Some(ended) = contenders.join_next() => ended?.and_then(|()| bail!("lock contender exited unexpectedly")),
             () = tokio::time::sleep(window) => Ok(()),
         }
     })?;
     let took = ring.took.take();
-    ensure!(!took.is_empty(), "no hand-off within the window");
+    ensure!(
+        !took.is_empty(),
+        "no lock handoff completed within the measurement window"
+    );
     Ok(took)
 }
 
@@ -74,7 +80,7 @@ async fn contend(addr: SocketAddr, session: String, ring: Rc<Ring>) -> Result<()
             ring.released.set(Some(Instant::now()));
             ensure!(
                 is_true(&connection.call(&release).await?)?,
-                "a release was refused"
+                "server rejected the lock release"
             );
             // One look first, so that its own release does not wake it.
             let index = look(&mut connection, &ring, 0).await?.0;
@@ -108,7 +114,10 @@ async fn look(connection: &mut Connection, ring: &Ring, index: u64) -> Result<(u
     let answer = connection.call(&request("GET", &target, b"")).await?;
     ensure!(answer.status == 200, "{}: {}", answer.status, answer.excerpt());
     let free = memchr::memmem::find(answer.body, b"\"Session\"").is_none();
-    Ok((answer.index.context("a read without an index")?, free))
+    Ok((
+        answer.index.context("response has no X-Consul-Index header")?,
+        free,
+    ))
 }
 
 fn is_true(answer: &Answer<'_>) -> Result<bool> {

@@ -91,10 +91,10 @@ fn run(options: Options) -> Result<()> {
         }
         return Ok(());
     }
-    let window = Duration::try_from_secs_f64(options.seconds).context("--seconds")?;
+    let window = Duration::try_from_secs_f64(options.seconds).context("invalid value for --seconds")?;
     ensure!(
         !window.is_zero() && options.rounds > 0,
-        "--seconds and --rounds must be above 0"
+        "--seconds and --rounds must be greater than 0"
     );
     raise_descriptor_limit();
     let given = [
@@ -106,7 +106,10 @@ fn run(options: Options) -> Result<()> {
         .filter_map(|(product, path)| Some((product, path?)))
         .map(|(product, path)| Binary::copy(product, &path, &options.dir))
         .collect::<Result<_>>()?;
-    ensure!(!binaries.is_empty(), "give --lictor PATH, --consul PATH or both");
+    ensure!(
+        !binaries.is_empty(),
+        "no binary to benchmark: specify --lictor PATH, --consul PATH or both"
+    );
     let mut bench = Bench {
         binaries,
         dir: options.dir,

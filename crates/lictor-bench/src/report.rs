@@ -26,7 +26,7 @@ impl Bench {
     fn write_goals(&self, out: &mut String) -> std::fmt::Result {
         writeln!(
             out,
-            "| work | figure | Lictor | Consul | ratio | goal | floor | stands |"
+            "| scenario | metric | Lictor | Consul | ratio | goal | floor | result |"
         )?;
         writeln!(out, "|---|---|---|---|---|---|---|---|")?;
         for row in ROWS {
@@ -56,7 +56,7 @@ impl Bench {
     fn write_figures(&self, out: &mut String) -> std::fmt::Result {
         writeln!(
             out,
-            "\n| work | server | runs | figures (medians) |\n|---|---|---|---|"
+            "\n| scenario | server | runs | metrics (medians) |\n|---|---|---|---|"
         )?;
         for row in ROWS {
             for product in [Product::Lictor, Product::Consul] {

@@ -70,7 +70,10 @@ impl Dice {
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         let wide = u128::from(self.throw()) * bound as u128;
         // The high half of the product is below `bound`, which is a usize.
-        #[expect(clippy::cast_possible_truncation, reason = "below a usize")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "the value is less than a usize bound"
+        )]
         let number = (wide >> 64) as usize;
         number
     }
@@ -87,7 +90,7 @@ const VALUE_BASE64_BYTES: usize = VALUE_BYTES.div_ceil(3) * 4;
 fn write_number(place: &mut [u8], mut number: usize) {
     for digit in place.iter_mut().rev().filter(|byte| **byte != b'/') {
         // The remainder is below ten.
-        #[expect(clippy::cast_possible_truncation, reason = "a digit")]
+        #[expect(clippy::cast_possible_truncation, reason = "a decimal digit fits in a u8")]
         let value = (number % 10) as u8;
         *digit = b'0' + value;
         number /= 10;
@@ -298,7 +301,7 @@ impl Script for List {
         } + 1;
         ensure!(
             found == self.expected,
-            "a list of {found} instead of {}",
+            "list response has {found} items, expected {}",
             self.expected
         );
         Ok(Step::Done)
@@ -429,7 +432,9 @@ impl Script for Register {
 pub(crate) fn session_id(body: &[u8]) -> Result<String> {
     let text = std::str::from_utf8(body)?;
     let id = text.split('"').nth(3).filter(|id| id.len() == 36);
-    Ok(id.with_context(|| format!("no session id in {text}"))?.to_owned())
+    Ok(id
+        .with_context(|| format!("no session ID in response: {text}"))?
+        .to_owned())
 }
 
 /// Create, renew, destroy.

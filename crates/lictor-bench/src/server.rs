@@ -63,10 +63,11 @@ impl Binary {
     /// read's time: two equal programs were that far apart until both were copies.
     pub(crate) fn copy(product: Product, from: &Path, folder: &Path) -> Result<Self> {
         let folder = std::path::absolute(folder)?;
-        fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+        fs::create_dir_all(&folder)
+            .with_context(|| format!("failed to create directory {}", folder.display()))?;
         let name = product.name().to_lowercase();
         let path = folder.join(format!("{name}-{}", std::process::id()));
-        fs::copy(from, &path).with_context(|| format!("cannot copy {}", from.display()))?;
+        fs::copy(from, &path).with_context(|| format!("failed to copy binary {}", from.display()))?;
         Ok(Self { product, path })
     }
 }
@@ -154,7 +155,7 @@ impl Server {
             .output()?;
         ensure!(
             output.status.success(),
-            "{arguments:?}: {}",
+            "command {arguments:?} failed: {}",
             String::from_utf8_lossy(&output.stderr)
         );
         Ok(())
@@ -182,14 +183,14 @@ impl Server {
             }
             if let Some(status) = self.child.try_wait()? {
                 bail!(
-                    "{} ended at its start with {status}: {}",
+                    "{} exited during startup with {status}: {}",
                     self.product().name(),
                     self.last_words()
                 );
             }
             ensure!(
                 self.launched.elapsed() < START_DEADLINE,
-                "{} does not answer",
+                "timed out waiting for {} to start",
                 self.product().name()
             );
             std::thread::sleep(POLL_PAUSE);
@@ -238,7 +239,7 @@ impl Server {
         let line = status
             .lines()
             .find_map(|line| line.strip_prefix("VmRSS:"))
-            .context("no VmRSS")?;
+            .context("no VmRSS field in /proc/PID/status")?;
         let kib: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
         Ok(kib * 1024.0)
     }
@@ -249,7 +250,7 @@ impl Server {
         while fs::read_dir(self.proc_file("fd"))?.count() >= count {
             ensure!(
                 begun.elapsed() < CLOSE_DEADLINE,
-                "{} keeps closed connections",
+                "timed out waiting for {} to release closed connections",
                 self.product().name()
             );
             std::thread::sleep(POLL_PAUSE);
@@ -332,11 +333,16 @@ fn cpu_seconds(stat: &Path) -> Result<f64> {
     // The name in parentheses may hold blanks; utime and stime are the 12th and 13th fields after it.
     let fields: Vec<&str> = stat
         .rsplit_once(')')
-        .context("odd /proc stat")?
+        .context("malformed /proc/PID/stat: no process name")?
         .1
         .split_whitespace()
         .collect();
-    let ticks = |n: usize| -> Result<f64> { Ok(fields.get(n).context("short /proc stat")?.parse()?) };
+    let ticks = |n: usize| -> Result<f64> {
+        Ok(fields
+            .get(n)
+            .context("malformed /proc/PID/stat: too few fields")?
+            .parse()?)
+    };
     Ok((ticks(11)? + ticks(12)?) / CLOCK_TICKS_PER_SECOND)
 }
 
@@ -358,7 +364,8 @@ fn device(dir: &Path) -> Option<Device> {
 
 fn fresh_dir(parent: &Path, product: Product) -> Result<PathBuf> {
     let parent = std::path::absolute(parent)?;
-    fs::create_dir_all(&parent).with_context(|| format!("cannot make {}", parent.display()))?;
+    fs::create_dir_all(&parent)
+        .with_context(|| format!("failed to create directory {}", parent.display()))?;
     let mut n = 0;
     loop {
         let dir = parent.join(format!(
@@ -369,7 +376,9 @@ fn fresh_dir(parent: &Path, product: Product) -> Result<PathBuf> {
         match fs::create_dir(&dir) {
             Ok(()) => return Ok(dir),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => n += 1,
-            Err(error) => return Err(error).with_context(|| format!("cannot make {}", dir.display())),
+            Err(error) => {
+                return Err(error).with_context(|| format!("failed to create directory {}", dir.display()));
+            }
         }
     }
 }
@@ -465,6 +474,6 @@ fn spawn(binary: &Binary, mode: Mode, dir: &Path, config: &str) -> Result<(Child
     let launched = Instant::now();
     let child = command
         .spawn()
-        .with_context(|| format!("cannot start {}", binary.path.display()))?;
+        .with_context(|| format!("failed to start {}", binary.path.display()))?;
     Ok((child, launched))
 }

@@ -29,7 +29,7 @@ pub(crate) struct Watchers {
 impl Watchers {
     /// Connects them all, to the servers in turn, and sends their queries.
     pub(crate) fn open(addrs: &[SocketAddr], keys: Keys, same_key: bool) -> Result<Self> {
-        let first = addrs.first().context("no servers")?;
+        let first = addrs.first().context("no server addresses to connect to")?;
         let mut watchers = Self {
             connections: Vec::new(),
             keys,
@@ -40,7 +40,8 @@ impl Watchers {
         };
         let index = watchers.newest_index()?;
         for (n, addr) in (0..keys.count).zip(addrs.iter().cycle()) {
-            let mut connection = Blocking::open(*addr).with_context(|| format!("watcher {n}"))?;
+            let mut connection =
+                Blocking::open(*addr).with_context(|| format!("failed to connect watcher {n}"))?;
             connection.send(&watchers.query(n, index))?;
             watchers.connections.push(connection);
         }
@@ -58,7 +59,7 @@ impl Watchers {
         self.writer
             .call(&request("PUT", &target, self.writes.to_string().as_bytes()))?;
         let answer = self.writer.call(&request("GET", &target, b""))?;
-        answer.index.context("a read without an index")
+        answer.index.context("response has no X-Consul-Index header")
     }
 
     fn query(&self, n: usize, index: u64) -> Vec<u8> {
@@ -75,7 +76,7 @@ impl Watchers {
         };
         ensure!(
             answer.status == 200,
-            "watcher {n} got {}: {}",
+            "blocking query of watcher {n} failed with HTTP status {}: {}",
             answer.status,
             answer.excerpt()
         );
@@ -130,7 +131,7 @@ impl Watchers {
         let answer = self.writer.receive()?;
         ensure!(
             answer.status == 200,
-            "write got {}: {}",
+            "write failed with HTTP status {}: {}",
             answer.status,
             answer.excerpt()
         );

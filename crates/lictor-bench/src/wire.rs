@@ -100,8 +100,8 @@ fn parse_head(buf: &[u8]) -> io::Result<Option<Head>> {
     let status = buf
         .get(9..12)
         .and_then(number)
-        .ok_or_else(|| bad("no status line"))?;
-    let status = u16::try_from(status).map_err(|_| bad("no status line"))?;
+        .ok_or_else(|| bad("invalid HTTP status line"))?;
+    let status = u16::try_from(status).map_err(|_| bad("invalid HTTP status line"))?;
     let mut head = Head {
         status,
         index: None,
@@ -117,7 +117,7 @@ fn parse_head(buf: &[u8]) -> io::Result<Option<Head>> {
         // The length is compared first: most headers are none of these.
         match colon {
             14 if name.eq_ignore_ascii_case(b"content-length") => {
-                let len = number(value).ok_or_else(|| bad("bad content-length"))?;
+                let len = number(value).ok_or_else(|| bad("invalid Content-Length header"))?;
                 head.len_bytes = usize::try_from(len).ok();
             }
             14 if name.eq_ignore_ascii_case(b"x-consul-index") => head.index = number(value),
@@ -165,10 +165,10 @@ fn chunk_head(buf: &[u8], at: usize) -> io::Result<Option<(usize, usize)>> {
     let Some(end) = memchr::memmem::find(rest, b"\r\n") else {
         return Ok(None);
     };
-    let text = std::str::from_utf8(&rest[..end]).map_err(|_| bad("bad chunk"))?;
-    let len = usize::from_str_radix(text.trim(), 16).map_err(|_| bad("bad chunk"))?;
+    let text = std::str::from_utf8(&rest[..end]).map_err(|_| bad("invalid HTTP chunk size"))?;
+    let len = usize::from_str_radix(text.trim(), 16).map_err(|_| bad("invalid HTTP chunk size"))?;
     if len > ANSWER_MAX_BYTES {
-        return Err(bad("chunk too large"));
+        return Err(bad("HTTP chunk too large"));
     }
     Ok(Some((len, at + end + 2)))
 }
@@ -314,7 +314,7 @@ impl Buffer {
     fn room(&mut self) -> io::Result<&mut [u8]> {
         if self.bytes.len() - self.used < READ_CHUNK_BYTES / 4 {
             if self.bytes.len() > ANSWER_MAX_BYTES {
-                return Err(bad("answer too large"));
+                return Err(bad("HTTP response too large"));
             }
             let grown = (self.bytes.len() * 2).max(READ_CHUNK_BYTES);
             self.bytes.resize(grown, 0);
@@ -342,7 +342,10 @@ impl Buffer {
     }
 
     fn answer(&self) -> io::Result<Answer<'_>> {
-        let cut = self.cut.as_ref().ok_or_else(|| bad("no answer"))?;
+        let cut = self
+            .cut
+            .as_ref()
+            .ok_or_else(|| bad("receive buffer holds no complete response"))?;
         Ok(Answer {
             status: cut.status,
             index: cut.index,
@@ -362,7 +365,7 @@ mod tests {
     fn whole(bytes: &mut [u8]) -> Cut {
         match parse(bytes).unwrap() {
             Progress::Whole(cut) => cut,
-            Progress::Needs(needed) => panic!("needs {needed} bytes"),
+            Progress::Needs(needed) => panic!("response is incomplete: needs {needed} bytes"),
         }
     }
 
@@ -392,7 +395,7 @@ mod tests {
             for cut in 0..whole.len() {
                 let mut bytes = whole[..cut].to_vec();
                 let Progress::Needs(needed) = parse(&mut bytes).unwrap() else {
-                    panic!("complete at {cut}")
+                    panic!("response truncated to {cut} bytes parsed as complete")
                 };
                 assert!(needed > cut && needed <= whole.len());
                 assert_eq!(bytes, &whole[..cut]);

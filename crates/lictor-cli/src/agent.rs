@@ -52,7 +52,7 @@ impl Start {
         if let Some(socket) = std::env::var_os("NOTIFY_SOCKET")
             && let Err(error) = life::notify::ready(&socket)
         {
-            tracing::warn!(%error, "systemd could not be told that this server is ready");
+            tracing::warn!(%error, "failed to notify systemd that the agent is ready");
         }
         if self.config.dev && !self.config.http.is_empty() {
             // Nobody may be there to read it.
@@ -77,7 +77,7 @@ fn banner(config: &RuntimeConfig, program: &str) -> String {
         (None, _) => return String::new(),
     };
     let page = if config.ui && tcp.is_some() {
-        format!("    Its page:  {base}/ui/\n")
+        format!("    Web UI:    {base}/ui/\n")
     } else {
         String::new()
     };
@@ -149,7 +149,7 @@ fn try_run<S: Server>(sources: Sources, config: RuntimeConfig, server: S) -> any
         version = VERSION,
         node = config.node_name,
         datacenter = config.datacenter,
-        "starting"
+        "starting agent"
     );
     warn_of_gaps(&config);
     let (data_dir, temporary) = open_data_dir(&config)?;
@@ -172,7 +172,7 @@ fn try_run<S: Server>(sources: Sources, config: RuntimeConfig, server: S) -> any
     });
     runtime.shutdown_timeout(STRAGGLERS_TIMEOUT);
     drop((pid_file, temporary));
-    tracing::info!("stopped");
+    tracing::info!("agent stopped");
     stopped
 }
 
@@ -191,7 +191,7 @@ fn warn_of_gaps(config: &RuntimeConfig) {
         let keys = config.absent_keys.join(", ");
         tracing::warn!(
             keys,
-            "these configuration keys have no effect: Lictor does not have what they are for"
+            "ignoring configuration keys for Consul features that Lictor does not implement"
         );
     }
     for warning in &config.warnings {
@@ -204,14 +204,14 @@ fn open_data_dir(config: &RuntimeConfig) -> Result<(PathBuf, Option<TempDir>), C
         DataDir::Kept(path) => match std::fs::create_dir_all(path) {
             Ok(()) => Ok((path.clone(), None)),
             Err(error) => Err(ConfigError::Invalid(format!(
-                "data_dir: cannot create {}: {error}",
+                "data_dir: failed to create directory {}: {error}",
                 path.display()
             ))),
         },
         DataDir::Temporary => match tempfile::Builder::new().prefix("lictor-dev-").tempdir() {
             Ok(folder) => Ok((folder.path().to_owned(), Some(folder))),
             Err(error) => Err(ConfigError::Invalid(format!(
-                "-dev: cannot create a temporary folder: {error}"
+                "-dev: failed to create a temporary directory: {error}"
             ))),
         },
     }

@@ -233,7 +233,9 @@ async fn dispatch(command: Command, ui: &mut Ui<'_>) -> Exit {
         Command::Validate(args) => commands::validate::run(args, ui),
         Command::Version(args) => commands::version::run(&args, ui),
         Command::Watch(args) => return commands::watch::run(&args, ui).await,
-        Command::Agent(_) | Command::RaftKvDemo(_) | Command::Recover(_) => unreachable!("main runs them"),
+        Command::Agent(_) | Command::RaftKvDemo(_) | Command::Recover(_) => {
+            unreachable!("main handles the agent, raft-kv-demo and recover commands")
+        }
     }
     .map(|()| 0)
 }
@@ -244,7 +246,7 @@ mod tests {
 
     fn code(line: &str) -> u8 {
         parse(line.split(' ').map(OsString::from))
-            .expect_err("not a command to run")
+            .expect_err("the command line should be a usage error or a help request")
             .code()
     }
 
@@ -268,15 +270,22 @@ mod tests {
 
     #[test]
     fn without_a_word_the_first_steps_are_shown_and_each_can_be_taken() {
-        let usage = parse(["lictor".into()]).expect_err("nothing to run");
+        let usage = parse(["lictor".into()]).expect_err("a missing command should be a usage error");
         assert!(usage.nothing_asked());
-        let usage = parse(["lictor".into(), "kv".into()]).expect_err("nothing to run");
-        assert!(!usage.nothing_asked(), "the help of kv is wanted");
+        let usage =
+            parse(["lictor".into(), "kv".into()]).expect_err("a missing subcommand should be a usage error");
+        assert!(
+            !usage.nothing_asked(),
+            "`lictor kv` should print the help of kv, not the getting-started text"
+        );
 
         let steps = FIRST_STEPS.lines().filter_map(|line| line.strip_prefix("  "));
         for step in steps {
             // An explanation stands behind two blanks.
-            let line = step.split("  ").next().expect("a command");
+            let line = step
+                .split("  ")
+                .next()
+                .expect("each step should start with a command");
             let parsed = parse(line.split(' ').map(OsString::from));
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
@@ -300,9 +309,9 @@ mod tests {
     }
 
     fn page(name: &str) -> String {
-        let root = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo names the crate's folder");
+        let root = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR");
         let path = std::path::PathBuf::from(root).join("../../docs").join(name);
-        std::fs::read_to_string(path).expect("a page of the documentation")
+        std::fs::read_to_string(path).expect("failed to read a documentation page")
     }
 
     #[test]
@@ -311,7 +320,7 @@ mod tests {
         let table = page
             .split("| command | state |\n")
             .nth(1)
-            .expect("the table of commands");
+            .expect("compatibility.md should contain the table of commands");
         let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));
         let first = rows.filter_map(|row| row.split('|').nth(1));
         let mut listed: Vec<_> = first

@@ -24,8 +24,11 @@ pub(crate) struct Ran {
 /// Runs `line` (words separated by blanks; `_` stands for an empty word) against a server that gives `answers`, each
 /// a status and a body, one a request.
 pub(crate) fn run(line: &str, stdin: &str, answers: &[(u16, &str)]) -> Ran {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = listener.local_addr().expect("bound").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a port");
+    let address = listener
+        .local_addr()
+        .expect("failed to get the listener's address")
+        .to_string();
     let answers: Vec<_> = answers
         .iter()
         .map(|(status, body)| (*status, (*body).to_owned()))
@@ -33,7 +36,7 @@ pub(crate) fn run(line: &str, stdin: &str, answers: &[(u16, &str)]) -> Ran {
     let (asked, requests) = mpsc::channel();
     let server = std::thread::spawn(move || {
         if !answers.is_empty() {
-            let (stream, _) = listener.accept().expect("a client");
+            let (stream, _) = listener.accept().expect("failed to accept a connection");
             serve(stream, &answers, &asked);
         }
     });
@@ -41,7 +44,7 @@ pub(crate) fn run(line: &str, stdin: &str, answers: &[(u16, &str)]) -> Ran {
     let words = line
         .split(' ')
         .map(|word| OsString::from(if word == "_" { "" } else { word }));
-    let command = crate::parse(words).expect("a valid command line").command;
+    let command = crate::parse(words).expect("command line should parse").command;
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let mut input = Cursor::new(stdin.as_bytes().to_vec());
     let env = |name: &str| (name == "CONSUL_HTTP_ADDR").then(|| OsString::from(&address));
@@ -54,12 +57,12 @@ pub(crate) fn run(line: &str, stdin: &str, answers: &[(u16, &str)]) -> Ran {
         definitions: None,
     };
     let exit = crate::run_client_command(command, &mut ui);
-    ui.out.flush().expect("a vector takes everything");
+    ui.out.flush().expect("writing to a Vec cannot fail");
     drop(ui);
 
     // Wakes a server that nobody asked.
     let _ = TcpStream::connect(&address);
-    server.join().expect("the server saw what it understands");
+    server.join().expect("mock server thread panicked");
     Ran {
         asked: requests.into_iter().collect(),
         out: String::from_utf8_lossy(&out).into_owned(),
@@ -70,30 +73,38 @@ pub(crate) fn run(line: &str, stdin: &str, answers: &[(u16, &str)]) -> Ran {
 }
 
 fn serve(stream: TcpStream, answers: &[(u16, String)], asked: &mpsc::Sender<String>) {
-    let mut reader = BufReader::new(stream.try_clone().expect("a second handle"));
+    let mut reader = BufReader::new(stream.try_clone().expect("failed to clone the stream"));
     let mut writer = stream;
     for (status, answer) in answers {
         let mut first = String::new();
-        if reader.read_line(&mut first).expect("a request") == 0 {
+        if reader
+            .read_line(&mut first)
+            .expect("failed to read the request line")
+            == 0
+        {
             return;
         }
         let mut length = 0;
         loop {
             let mut header = String::new();
-            reader.read_line(&mut header).expect("a header");
+            reader.read_line(&mut header).expect("failed to read a header");
             match header.trim().split_once(": ") {
                 Some((name, value)) if name.eq_ignore_ascii_case("content-length") => {
-                    length = value.parse().expect("a number");
+                    length = value.parse().expect("Content-Length should be a number");
                 }
                 Some(_) => {}
                 None => break,
             }
         }
         let mut body = vec![0; length];
-        reader.read_exact(&mut body).expect("a body");
+        reader
+            .read_exact(&mut body)
+            .expect("failed to read the request body");
         let target = first.trim().trim_end_matches(" HTTP/1.1");
         let request = format!("{target} {}", String::from_utf8_lossy(&body));
-        asked.send(request.trim_end().to_owned()).expect("the test waits");
+        asked
+            .send(request.trim_end().to_owned())
+            .expect("the test should be receiving requests");
         let location = if *status == 307 {
             format!("Location: {answer}\r\n")
         } else {
@@ -105,6 +116,6 @@ fn serve(stream: TcpStream, answers: &[(u16, String)], asked: &mpsc::Sender<Stri
         );
         writer
             .write_all(format!("{head}{answer}").as_bytes())
-            .expect("the client reads");
+            .expect("failed to write the response");
     }
 }

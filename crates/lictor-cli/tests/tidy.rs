@@ -1,7 +1,10 @@
 //! Rules of the repository that a machine can hold, so that reviews need not: lengths, layout, and what each crate may
 //! depend on. They look at the whole workspace and stand in this crate because it builds without RocksDB.
 
-#![expect(clippy::expect_used, reason = "a rule that cannot be checked must fail")]
+#![expect(
+    clippy::expect_used,
+    reason = "a rule that cannot be checked must fail the test"
+)]
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -99,7 +102,7 @@ const OWNED: &[(&str, &str)] = &[
 ];
 
 /// The storeys of `lictor-http`, the lowest first: folders whose files use nothing of a higher one.
-const STOREYS: [&str; 5] = ["wire", "answer", "request", "routes", "server"];
+const STOREYS: [&str; 5] = ["wire", "response", "request", "routes", "server"];
 
 /// The crates that decide: no runtime, no sockets, no clock, no chance.
 const PURE: &[&str] = &[
@@ -115,13 +118,13 @@ const IMPURE: &[&str] = &["tokio", "hyper", "rand", "rustls", "socket2"];
 
 fn root() -> PathBuf {
     // At run time: a test program may have been built in another clone that shares the target folder.
-    PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo names the crate's folder"))
+    PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR"))
         .join("../..")
 }
 
 fn files(folder: &Path, wanted: &dyn Fn(&Path) -> bool, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder).expect("a folder of the repository") {
-        let path = entry.expect("an entry").path();
+    for entry in std::fs::read_dir(folder).expect("failed to read a repository directory") {
+        let path = entry.expect("failed to read a directory entry").path();
         let name = path
             .file_name()
             .and_then(|name| name.to_str())
@@ -146,10 +149,10 @@ fn sources() -> Vec<(String, String)> {
         );
     }
     let read = |path: PathBuf| {
-        let text = std::fs::read_to_string(&path).expect("readable");
+        let text = std::fs::read_to_string(&path).expect("failed to read a source file");
         let name = path
             .strip_prefix(root())
-            .expect("below the root")
+            .expect("source file should be under the repository root")
             .display()
             .to_string();
         (name, text)
@@ -168,7 +171,7 @@ fn dependencies() -> BTreeMap<String, Vec<String>> {
     manifests
         .iter()
         .map(|path| {
-            let text = std::fs::read_to_string(path).expect("readable");
+            let text = std::fs::read_to_string(path).expect("failed to read a Cargo.toml");
             let name = text
                 .lines()
                 .find_map(|line| line.strip_prefix("name = \"")?.strip_suffix('"'));
@@ -178,7 +181,10 @@ fn dependencies() -> BTreeMap<String, Vec<String>> {
                 .lines()
                 .filter_map(|line| line.split(['.', ' ', '=']).next());
             let names = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
-            (name.expect("a package has a name").to_owned(), names)
+            (
+                name.expect("Cargo.toml should have a package name").to_owned(),
+                names,
+            )
         })
         .collect()
 }
@@ -225,7 +231,7 @@ fn is_data(name: &str, line: &str) -> bool {
 
 #[test]
 fn nothing_is_left_to_be_done() {
-    let this = "crates/lictor-cli/tests/tidy.rs";
+    let this = "crates/lictor-cli/tests/repository_rules.rs";
     let left = complaints(|name, text| {
         let marks = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
         let found = marks
@@ -240,7 +246,7 @@ fn nothing_is_left_to_be_done() {
 fn every_crate_opens_with_its_purpose() {
     let silent = complaints(|name, text| {
         let opens = name.ends_with("src/lib.rs") || name.ends_with("src/main.rs");
-        (opens && !text.starts_with("//!")).then(|| "no //! at the top".to_owned())
+        (opens && !text.starts_with("//!")).then(|| "missing crate-level //! comment".to_owned())
     });
     assert_eq!(silent, "");
 }
@@ -251,9 +257,12 @@ fn dependencies_point_in_one_direction() {
         let (_, allowed) = LAYERS
             .iter()
             .find(|(layer, _)| *layer == name)
-            .unwrap_or_else(|| panic!("{name} has no layer"));
+            .unwrap_or_else(|| panic!("crate {name} is not listed in ALLOWED_DEPENDENCIES"));
         for used in uses.iter().filter(|used| used.starts_with("lictor")) {
-            assert!(allowed.contains(&used.as_str()), "{name} may not use {used}");
+            assert!(
+                allowed.contains(&used.as_str()),
+                "{name} must not depend on {used}"
+            );
         }
     }
 }
@@ -270,17 +279,23 @@ fn storeys_stand_on_lower_ones() {
             continue;
         }
         let storey = STOREYS.iter().position(|storey| *storey == folder);
-        let storey = storey.unwrap_or_else(|| panic!("{name} is on no storey"));
+        let storey = storey.unwrap_or_else(|| panic!("{name} is not in the directory of any layer"));
         seen[storey] += 1;
         for higher in &STOREYS[storey + 1..] {
             assert!(
                 !text.contains(&format!("crate::{higher}")),
-                "{name} may not use {higher}"
+                "{name} must not use the higher layer {higher}"
             );
         }
-        assert!(!text.contains("use crate::{"), "{name}: a line for each storey");
+        assert!(
+            !text.contains("use crate::{"),
+            "{name}: write a separate `use crate::...` for each layer"
+        );
     }
-    assert!(seen.iter().all(|files| *files > 2), "{seen:?}");
+    assert!(
+        seen.iter().all(|files| *files > 2),
+        "each layer should have more than two files: {seen:?}"
+    );
 }
 
 #[test]
@@ -289,7 +304,7 @@ fn crates_that_can_be_replaced_are_named_in_one_place() {
         for (owned, owner) in OWNED {
             assert!(
                 name == *owner || !uses.iter().any(|used| used == owned),
-                "{name} may not use {owned}"
+                "{name} must not depend on {owned}"
             );
         }
     }
@@ -303,7 +318,10 @@ fn crates_that_decide_have_no_way_to_the_outside() {
                 .iter()
                 .filter(|used| IMPURE.contains(&used.as_str()))
                 .collect();
-            assert!(outside.is_empty(), "{name} may not use {outside:?}");
+            assert!(
+                outside.is_empty(),
+                "deterministic crate {name} must not depend on {outside:?}"
+            );
         }
     }
     let clocks = complaints(|name, text| {
@@ -346,7 +364,7 @@ fn the_core_alone_drives_consensus_and_ends_things_by_the_clock() {
             "Input::Tick",
             "Input::Propose",
             "Input::ReadIndex",
-            ".next_deadline(",
+            "manager.next_deadline(",
         ];
         let mark = marks.into_iter().find(|mark| text.contains(mark))?;
         name.starts_with("crates/lictor-node/").then(|| mark.to_owned())

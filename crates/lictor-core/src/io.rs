@@ -110,7 +110,7 @@ pub struct Asker(pub Box<dyn FnOnce(Survey) + Send>);
 
 impl fmt::Debug for Asker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Asker")
+        f.write_str("HealthCallback")
     }
 }
 
@@ -143,22 +143,22 @@ pub enum ProposeError {
     #[error("{0}")]
     Storage(String),
     /// The encoded command is over its bound.
-    #[error("command of {0} bytes is over the limit")]
+    #[error("command of {0} bytes exceeds the Raft entry size limit")]
     TooLarge(usize),
     /// The transaction was carried out, but its results, of about so many bytes, cannot be sent from the leader to here.
     #[error(
-        "the transaction was carried out, but its results of {0} bytes are too large to be sent from the leader: read \
-         the keys"
+        "transaction was applied, but its results ({0} bytes) are too large to forward from the \
+         leader; read the keys separately"
     )]
     ResultsTooLarge(usize),
     /// The leader does not take this command, in Consul's words; nothing was proposed.
     #[error("{0}")]
     Refused(String),
     /// A lock verb met a lock-delay before anything was proposed; for a transaction the failed operations.
-    #[error("lock-delay")]
+    #[error("key is under a lock-delay")]
     LockDelay(Vec<usize>),
     /// Another change of the members is under way; nothing was proposed.
-    #[error("another change of the members is under way; try again")]
+    #[error("another membership change is in progress; try again")]
     ChangePending,
     /// The node is stopping.
     #[error("the server is shutting down")]
@@ -168,7 +168,7 @@ pub enum ProposeError {
 impl ProposeError {
     /// Proposals are refused while the disk is nearly full, before writes to it begin to fail.
     pub fn disk_full() -> Self {
-        let text = "the disk of the data directory is nearly full: writes are refused until there is room";
+        let text = "the disk of the data directory is nearly full; writes are rejected until space is freed";
         Self::Storage(text.to_owned())
     }
 }

@@ -215,7 +215,7 @@ impl Keeper {
         let mut said = signs.said.iter();
         if let Some(new) = said.find(|new| is_there(RaftId(new.raft_id)) && !takes_a_name(roster, new)) {
             let stays = vec![staying(roster, RaftId(new.raft_id))];
-            let mut plan = plan(stays, "it has another address, name or release");
+            let mut plan = plan(stays, "member changed its address, name or version");
             // All others are told again: one that ran an earlier release for a while has forgotten their levels.
             let others = roster.servers().filter(|other| other.raft_id != new.raft_id);
             plan.context.servers = others.chain([new]).cloned().collect();
@@ -227,7 +227,7 @@ impl Keeper {
             let healthy = others.clone().filter(|id| self.healthy_since.contains_key(id));
             // Without its vote the others have to do, and not one of them alone.
             if healthy.count() > (others.count() / 2).max(1) {
-                let why = "its data directory is an old copy: it votes again once it has caught up";
+                let why = "member has a stale data directory; demoting it to learner until it has caught up";
                 return Some(plan(vec![MemberChange::AddLearner(old.id)], why));
             }
         }
@@ -243,7 +243,7 @@ impl Keeper {
                 peers.find(|peer| !peer.is_learner && self.life_of(peer, survey, signs) == life)
             };
             if let Some(dead) = voter(Life::Dead) {
-                let why = "it is caught up, and takes the place of a dead server";
+                let why = "learner has caught up and replaces a dead voter";
                 return Some(plan(vec![new, MemberChange::Remove(dead.id)], why));
             }
             if voter(Life::Unsure).is_some() {
@@ -251,7 +251,7 @@ impl Keeper {
                 return None;
             }
         }
-        Some(plan(vec![new], "it is caught up"))
+        Some(plan(vec![new], "learner has caught up"))
     }
 }
 
@@ -319,9 +319,10 @@ fn predecessor<'a>(
     let dead_after = if is_in_its_place { ALIVE_WITHIN } else { DEAD_AFTER };
     let quiet = survey.peer(id).and_then(|peer| survey.quiet(peer, heard));
     if survey.status.leader == Some(id) || quiet.is_some_and(|quiet| quiet < dead_after) {
-        let what = if old.name == new.name { "name" } else { "node id" };
+        let what = if old.name == new.name { "name" } else { "node ID" };
         return Err(format!(
-            "a living member has the same {what} ({}); give this server another, or stop that one",
+            "a live member ({}) already has this {what}; choose a different one for this server, or \
+             stop that member",
             old.name
         ));
     }

@@ -129,7 +129,8 @@ impl Roster {
             return Ok(());
         }
         Err(format!(
-            "the release that {name} runs reads up to cluster level {level}, and the cluster is at {}: start a newer one there",
+            "server {name} supports cluster versions up to {level}, but the cluster is at version \
+             {}; upgrade that server",
             self.level
         ))
     }
@@ -293,7 +294,7 @@ mod tests {
         assert_eq!(
             change(&founded, &[1, 3], vec![]).level(),
             1,
-            "the old one is gone"
+            "removing the outdated server must raise the cluster version"
         );
         assert_eq!(change(&upgraded, &[1, 2, 3], vec![of_level(2, 0)]).level(), 1);
     }

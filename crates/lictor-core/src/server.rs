@@ -403,7 +403,7 @@ impl<R: LogReader> Server<R> {
     fn keep(&mut self, signs: &Signs) {
         let survey = self.survey();
         if self.is_disk_full && self.duties.keeper.listened > FULL_LEADS_FOR {
-            tracing::warn!("the disk is nearly full: handing over the leadership");
+            tracing::warn!("disk is nearly full; transferring leadership");
             self.transfer(None);
         } else if Arc::ptr_eq(&signs.roster, &self.roster) {
             let plan = self.duties.keeper.look(&survey, signs, self.now);

@@ -32,7 +32,7 @@ pub fn parse(text: &str) -> Result<Vec<Setting>, Error> {
     reader.skip_blank();
     match object.kind {
         Kind::Object(settings) if reader.here.rest.is_empty() => Ok(settings),
-        _ => Err(reader.here.lacks("the end of the text")),
+        _ => Err(reader.here.lacks("end of input")),
     }
 }
 
@@ -50,7 +50,7 @@ impl Place<'_> {
         Error {
             at: self.at,
             expected: if is_open {
-                "\"*/\" after this".to_owned()
+                "\"*/\" to close this comment".to_owned()
             } else {
                 expected.into()
             },
@@ -60,7 +60,7 @@ impl Place<'_> {
 
     fn is_too_deep(self) -> Error {
         self.lacks(format!(
-            "at most {DEPTH_MAX} braces and brackets within each other"
+            "at most {DEPTH_MAX} levels of nested braces and brackets"
         ))
     }
 }
@@ -106,7 +106,7 @@ impl<'t> Reader<'t> {
                 None if self.here.rest.is_empty() => break,
                 Some(_) if self.take('}').is_some() => break,
                 Some(brace) if self.here.rest.is_empty() => {
-                    let wanted = format!("\"}}\" for the \"{{\" in line {}", brace.line);
+                    let wanted = format!("\"}}\" to close the \"{{\" on line {}", brace.line);
                     return Err(self.here.lacks(wanted));
                 }
                 _ => settings.push(self.setting()?),
@@ -120,7 +120,7 @@ impl<'t> Reader<'t> {
 
     fn setting(&mut self) -> Result<Setting, Error> {
         self.skip_blank();
-        let mut last = self.name("the name of a setting")?;
+        let mut last = self.name("a setting name")?;
         let mut outer = Vec::new();
         self.skip_blank();
         let (behind, set) = (self.here, if self.is_json { "\":\"" } else { "\"=\" or \"{\"" });
@@ -181,7 +181,7 @@ impl<'t> Reader<'t> {
         } else if self.here.rest.starts_with("<<") {
             Kind::Text(self.here_document()?)
         } else {
-            let wanted = "a value: text in double quotes, a number, true, false, a list or an object";
+            let wanted = "a value (a double-quoted string, a number, true, false, a list or an object)";
             let word = self.take(word.verify_map(literal));
             word.ok_or_else(|| self.here.lacks(wanted))?
         };
@@ -227,7 +227,7 @@ impl<'t> Reader<'t> {
                 break;
             } else if !self.is_json && special.rest.starts_with("${") {
                 let end = closing_brace(special.rest);
-                let end = end.ok_or_else(|| special.lacks("a \"}\" for each \"{\" after the \"$\""))?;
+                let end = end.ok_or_else(|| special.lacks("balanced braces in the interpolation"))?;
                 bytes.extend_from_slice(self.skip(end).as_bytes());
             } else if self.take('$').is_some() {
                 bytes.push(b'$');
@@ -235,17 +235,18 @@ impl<'t> Reader<'t> {
                 let known = self.take(escape(&mut bytes));
                 known.ok_or_else(|| special.lacks(r#"one of \n \r \t \" \\ \xHH \uHHHH"#))?;
             } else {
-                return Err(opened.lacks("text that ends with a quote in the same line"));
+                return Err(opened.lacks("a string with a closing quote on the same line"));
             }
         }
-        String::from_utf8(bytes).map_err(|_| opened.lacks("text whose bytes are UTF-8"))
+        String::from_utf8(bytes).map_err(|_| opened.lacks("a string that is valid UTF-8"))
     }
 
     fn here_document(&mut self) -> Result<String, Error> {
         let opened = self.here;
         let head = (opt('-'), take_while(1.., is_word));
         let head = self.take(delimited("<<", head, '\n'));
-        let (dash, closing) = head.ok_or_else(|| opened.lacks("\"<<\" and a word that ends the line"))?;
+        let (dash, closing) =
+            head.ok_or_else(|| opened.lacks("\"<<\" followed by a heredoc marker and a newline"))?;
         let mut length = 0;
         for line in self.here.rest.split_inclusive('\n') {
             let bare = line.trim_end_matches(['\n', '\r']);
@@ -265,14 +266,14 @@ impl<'t> Reader<'t> {
             }
             length += line.len();
         }
-        Err(opened.lacks(format!("text that ends with {closing} alone in a line")))
+        Err(opened.lacks(format!("a heredoc that ends with {closing} on a line of its own")))
     }
 }
 
 /// What stands at the start of a text, as an error tells it.
 fn shown(mut rest: &str) -> String {
     if rest.is_empty() {
-        return "the end of the text".to_owned();
+        return "end of input".to_owned();
     }
     let quoted = ('"', take_till(0.., ['"', '\n']), opt('"')).take();
     let found: winnow::Result<&str> = alt((quoted, word, "/*", any.take())).parse_next(&mut rest);

@@ -1,6 +1,9 @@
 //! What holds for every text: it is read or refused in one line, within bounds; and what was written is read.
 
-#![expect(clippy::expect_used, reason = "what cannot be must fail")]
+#![expect(
+    clippy::expect_used,
+    reason = "test helpers should panic on unexpected failures"
+)]
 
 use std::fmt::Write as _;
 use std::mem::size_of;
@@ -90,7 +93,9 @@ fn holds(text: &str) {
         }
         Err(error) => {
             let lines: Vec<_> = text.split('\n').collect();
-            let line = lines.get(error.at.line as usize - 1).expect("a line of the text");
+            let line = lines
+                .get(error.at.line as usize - 1)
+                .expect("error position should be within the input");
             assert!(
                 error.at.column as usize <= line.chars().count() + 1,
                 "{error}: {text:?}"
@@ -152,7 +157,7 @@ fn write_value(value: &Value, style: Style, out: &mut String) {
             write!(out, "}}")
         }
     };
-    written.expect("a string takes all");
+    written.expect("writing to a String cannot fail");
 }
 
 const HERE: Position = Position { line: 0, column: 0 };
@@ -206,7 +211,7 @@ proptest! {
         let (mut text, mut plain) = (String::new(), String::new());
         write_settings(&settings, Style { quotes_names, sets_objects, between }, &mut text);
 
-        let read = parse(&text).expect("written by the rules");
+        let read = parse(&text).expect("generated input should parse");
 
         let style = Style { quotes_names: true, sets_objects: true, between: "\n" };
         write_settings(&read, style, &mut plain);
@@ -227,8 +232,10 @@ fn nesting_has_a_bound() {
         "a ".repeat(1_000_000) + "{}",
         format!("{{\"a\":{}", "[".repeat(1_000_000)),
     ] {
-        let error = parse(&text).expect_err("too deep").to_string();
-        assert!(error.contains("expected at most 100 braces"), "{error}");
+        let error = parse(&text)
+            .expect_err("deep nesting should be rejected")
+            .to_string();
+        assert!(error.contains("expected at most 100 levels"), "{error}");
     }
 }
 
@@ -238,7 +245,9 @@ fn errors_do_not_give_away_what_a_file_keeps_secret() {
         "agent = \"c0ffee00-1111-4222-8333-444444444444",
         "agent = c0ffee00-1111-4222-8333-444444444444",
     ] {
-        let error = parse(text).expect_err("no text in quotes").to_string();
+        let error = parse(text)
+            .expect_err("an unterminated or unquoted string should be rejected")
+            .to_string();
         assert!(error.contains("c0ffee00") && !error.contains("4222"), "{error}");
     }
 }

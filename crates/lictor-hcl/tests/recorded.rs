@@ -2,7 +2,7 @@
 //!
 //! It knows no single object as a value: a block is a list of one, which grows with each block of the name.
 
-#![expect(clippy::expect_used, reason = "a record that cannot be read must fail")]
+#![expect(clippy::expect_used, reason = "an unreadable fixture should fail the test")]
 
 use lictor_hcl::{Kind, Setting, parse};
 use serde_json::{Map, Value, json};
@@ -29,7 +29,10 @@ fn item(kind: &Kind) -> Value {
         Kind::Bool(value) => json!(value),
         Kind::Integer(value) => json!(value),
         // Whole ones were recorded without a fraction.
-        Kind::Float(value) => value.to_string().parse().expect("a number"),
+        Kind::Float(value) => value
+            .to_string()
+            .parse()
+            .expect("float should format as a JSON number"),
         Kind::Text(value) => json!(value),
         Kind::List(values) => values.iter().map(|value| item(&value.kind)).collect(),
         Kind::Object(settings) => recorded(settings),
@@ -39,12 +42,13 @@ fn item(kind: &Kind) -> Value {
 #[test]
 fn texts_are_read_as_the_original_reads_them() {
     // `make hcl` has the library itself make many more.
-    let fresh = std::env::var_os("HCL_RECORDS").map(|file| std::fs::read_to_string(file).expect("a file"));
-    let cases: Vec<Value> =
-        serde_json::from_str(fresh.as_deref().unwrap_or(include_str!("recorded.json"))).expect("a list");
+    let fresh = std::env::var_os("HCL_RECORDS")
+        .map(|file| std::fs::read_to_string(file).expect("HCL_RECORDS should name a readable file"));
+    let cases: Vec<Value> = serde_json::from_str(fresh.as_deref().unwrap_or(include_str!("recorded.json")))
+        .expect("recorded cases should be a JSON array");
     assert!(cases.len() > 50, "{}", cases.len());
     for case in cases {
-        let text = case["text"].as_str().expect("a text");
+        let text = case["text"].as_str().expect("case should have a text field");
         let read = parse(text);
         match case.get("value") {
             Some(value) => assert_eq!(

@@ -40,14 +40,14 @@ pub(crate) struct Followed {
 
 impl std::fmt::Debug for Followed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Followed").finish_non_exhaustive()
+        f.debug_struct("LogTailSource").finish_non_exhaustive()
     }
 }
 
 /// The entries that are asked for are not in the log of this server any more, or not yet, or another state took the place of
 /// theirs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this server's log does not go on from there: begin with a new snapshot")]
+#[error("cannot resume the log stream from the requested index; save a new snapshot")]
 pub struct LogGone;
 
 impl Followed {
@@ -72,7 +72,7 @@ impl Followed {
         let read = self.read.get().ok_or(LogGone)?;
         let entries = (read.lock())(low, high);
         entries.map_err(|error| {
-            tracing::debug!(%error, "entries that somebody follows are gone");
+            tracing::debug!(%error, "failed to read Raft log entries for log stream");
             LogGone
         })
     }

@@ -306,7 +306,7 @@ impl Attempt {
         self.outcome()?.ok_or_else(|| {
             tracing::warn!(
                 is_late = in_time.is_err(),
-                "nobody takes note of who leaves a line"
+                "failed to confirm removal of lock waiter; its session may still acquire the lock"
             );
             ProposeError::OutcomeUnknown
         })

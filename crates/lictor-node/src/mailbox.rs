@@ -104,7 +104,7 @@ impl<T> Mailbox<T> {
     pub(crate) fn drain(&self, into: &mut Vec<T>, until: Option<Instant>) -> Drained {
         debug_assert!(
             into.is_empty(),
-            "the receiver handles a batch before it takes the next"
+            "drain requires an empty vector: the previous batch was not fully processed"
         );
         let mut queue = self.queue.lock();
         while queue.items.is_empty() {

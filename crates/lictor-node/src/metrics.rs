@@ -116,7 +116,7 @@ impl Slow {
                 entries,
                 bytes,
                 untold,
-                "a slow sync of the raft log"
+                "slow fsync of the Raft log; check disk latency"
             );
         }
     }
@@ -133,7 +133,7 @@ impl Slow {
                 first,
                 last,
                 untold,
-                "a slow apply of entries"
+                "slow apply of committed Raft entries"
             );
         }
     }
@@ -226,52 +226,53 @@ impl Metrics {
     fn add_consensus(&self, page: &mut Page) {
         page.counter(
             "consul.raft.apply",
-            "Commands that this leader proposed.",
+            "Total number of commands that this server proposed to Raft as leader.",
             self.proposals.get(),
         );
         page.sizes(
             "lictor.raft.proposal_batch_size",
-            "Commands that became entries in one turn of the raft thread.",
+            "Number of commands proposed to Raft in one batch.",
             &self.proposal_batch,
         );
         page.counter(
             "consul.raft.state.candidate",
-            "Times that this server stood for election.",
+            "Total number of times that this server became a candidate in a Raft election.",
             self.elections.get(),
         );
         page.counter(
             "consul.raft.state.leader",
-            "Times that this server became the leader.",
+            "Total number of times that this server became the Raft leader.",
             self.elections_won.get(),
         );
         page.counter(
             "lictor.raft.leader_changes_total",
-            "Changes of the leader that this server saw.",
+            "Total number of Raft leader changes that this server observed.",
             self.leader_changes.get(),
         );
         page.counter(
             "lictor.raft.messages_received_total",
-            "Raft messages of other servers.",
+            "Total number of Raft messages received from other servers.",
             self.messages_received.get(),
         );
         page.counter(
             "consul.raft.verify_leader",
-            "Rounds with the voters that prove reads to be fresh.",
+            "Total number of ReadIndex requests started to serve linearizable reads.",
             self.read_rounds.get(),
         );
         page.counter(
             "lictor.raft.reads_total",
-            "Reads that waited for such a round.",
+            "Total number of reads that waited for a ReadIndex request.",
             self.reads_joined.get(),
         );
         page.milliseconds(
             "consul.raft.commitTime",
-            "From the making of an entry to the begin of its apply, on the leader.",
+            "Time in milliseconds from appending an entry on the leader to the start of its apply.",
             &self.commit,
         );
         page.durations(
             "lictor.raft.commit_duration_seconds",
-            "From the making of an entry to the begin of its apply, on the leader: one value a batch.",
+            "Time from appending an entry on the leader to the start of its apply, sampled once per \
+             batch.",
             &self.commit,
         );
     }
@@ -279,22 +280,22 @@ impl Metrics {
     fn add_log(&self, page: &mut Page) {
         page.counter(
             "consul.raft.wal.log_appends",
-            "Batches that were appended to the Raft log.",
+            "Total number of batches appended to the Raft log.",
             self.log_batches.get(),
         );
         page.counter(
             "consul.raft.wal.log_entries_written",
-            "Entries that were appended to the Raft log.",
+            "Total number of entries appended to the Raft log.",
             self.log_entries.get(),
         );
         page.counter(
             "consul.raft.wal.log_entry_bytes_written",
-            "Bytes of these entries.",
+            "Total size in bytes of the entries appended to the Raft log.",
             self.log_bytes.get(),
         );
         page.durations(
             "lictor.raft.log_sync_duration_seconds",
-            "Time to write and sync a batch of the Raft log.",
+            "Time to write and fsync one batch of the Raft log.",
             &self.log_sync,
         );
     }
@@ -302,7 +303,7 @@ impl Metrics {
     fn add_apply(&self, page: &mut Page) {
         page.durations(
             "lictor.apply.duration_seconds",
-            "Time to apply and publish a batch of entries.",
+            "Time to apply one batch of committed entries and publish the new state.",
             &self.apply,
         );
         let commands = Command::kinds().filter_map(|(tag, name)| {
@@ -311,28 +312,29 @@ impl Metrics {
         });
         page.counters(
             "lictor.apply.commands_total",
-            "Commands that were applied here, by kind.",
+            "Total number of commands applied on this server, by kind.",
             "kind",
             commands,
         );
         page.counter(
             "lictor.sessions.created_total",
-            "Sessions that began, as applied here.",
+            "Total number of session creations applied on this server.",
             self.sessions_created.get(),
         );
         page.counter(
             "lictor.sessions.ended_total",
-            "Sessions that ended for whatever reason, as applied here.",
+            "Total number of session invalidations applied on this server, for any reason.",
             self.sessions_ended.get(),
         );
         page.counter(
             "lictor.sessions.expired_total",
-            "Ends of sessions that this leader proposed since nobody had renewed them.",
+            "Total number of sessions that this server, as leader, proposed to invalidate because \
+             their TTL expired.",
             self.sessions_expired.get(),
         );
         page.counter(
             "lictor.sessions.renewed_total",
-            "Renewals that this leader granted.",
+            "Total number of session renewals that this server granted as leader.",
             self.sessions_renewed.get(),
         );
     }
@@ -340,28 +342,28 @@ impl Metrics {
     fn add_copies(&self, page: &mut Page) {
         page.durations(
             "lictor.checkpoint.flush_duration_seconds",
-            "Time to make the durable copy of the state durable up to an entry.",
+            "Time to flush the state checkpoint to disk.",
             &self.checkpoint_flush,
         );
         page.durations(
             "lictor.checkpoint.install_duration_seconds",
-            "Time to replace the durable copy by another state.",
+            "Time to replace the whole state checkpoint, for example after a snapshot restore.",
             &self.checkpoint_install,
         );
         page.counter(
             "lictor.checkpoint.rows_total",
-            "Rows that went into the durable copy.",
+            "Total number of row changes passed to the state checkpoint.",
             self.checkpoint_rows.get(),
         );
         self.snapshots_sent.add_to(
             page,
             "lictor.snapshots.sent_total",
-            "Snapshots that this leader sent to servers too far behind for the log.",
+            "Total number of Raft snapshots that this server sent to lagging followers, by outcome.",
         );
         self.snapshots_received.add_to(
             page,
             "lictor.snapshots.received_total",
-            "Snapshots that this server fetched from the leader.",
+            "Total number of Raft snapshots that this server fetched from the leader, by outcome.",
         );
     }
 }
@@ -442,14 +444,15 @@ impl Shared {
         };
         page.counters(
             "lictor.raft.messages_sent_total",
-            "Raft messages that were queued for a server.",
+            "Total number of Raft messages queued for sending, by peer.",
             "peer",
             of(|traffic| traffic.sent),
         );
         let dropped = page.family(
             Kind::Counter,
             "lictor.raft.messages_dropped_total",
-            "Raft messages to a server that were dropped: its queue was full, or there was no connection.",
+            "Total number of outgoing Raft messages dropped because the peer's send queue was full \
+             or the peer was unreachable.",
         );
         for (peer, traffic) in &traffic {
             dropped.count(&[("peer", peer), ("reason", "full")], traffic.dropped_full);
@@ -462,13 +465,13 @@ impl Shared {
             [
                 ("urgent", traffic.urgent),
                 ("append", traffic.append),
-                ("calls", traffic.calls),
+                ("rpc", traffic.calls),
             ]
         };
         let depth = page.family(
             Kind::Gauge,
             "lictor.peer.queue_depth",
-            "What waits to be sent to a server.",
+            "Number of messages waiting in a send queue, by peer and queue.",
         );
         for (peer, traffic) in &traffic {
             for (queue, (len, _)) in queues(traffic) {
@@ -478,7 +481,7 @@ impl Shared {
         let capacity = page.family(
             Kind::Gauge,
             "lictor.peer.queue_capacity",
-            "How much may wait to be sent to a server.",
+            "Maximum number of messages in a send queue, by peer and queue.",
         );
         for (peer, traffic) in &traffic {
             for (queue, (_, limit)) in queues(traffic) {
@@ -537,24 +540,24 @@ impl Node {
         shared.add_peers(page, &roster);
         page.gauge(
             "consul.session_ttl.active",
-            "Sessions with a TTL that this leader watches over.",
+            "Number of sessions with a TTL that this server tracks as leader.",
             shared.timers.with(|timers| timers.timed_sessions()).unwrap_or(0) as u64,
         );
         page.counter(
             "lictor.watches.registered_total",
-            "Blocking queries that began to wait.",
+            "Total number of blocking queries that registered a watch.",
             shared.watches.registered_total(),
         );
         let contact = page.family(
             Kind::Gauge,
             "lictor.raft.last_contact_seconds",
-            "Since when this server has not heard from a leader.",
+            "Time since this server last had contact with a Raft leader.",
         );
         let silence = Duration::from_millis(shared.progress.silence_ms(shared.clock.now()));
         contact.number(&[], silence.as_secs_f64());
         page.gauge(
             "consul.raft.peers",
-            "Members with a vote.",
+            "Number of Raft voters in the cluster.",
             roster.members().voters().count() as u64,
         );
         let survey = tokio::time::timeout(SURVEY_WAIT, self.survey()).await;
@@ -569,7 +572,7 @@ impl Node {
         let lags: Vec<_> = lags.collect();
         page.gauges(
             "lictor.raft.follower_lag_entries",
-            "Entries that a follower is not known to have; told by the leader.",
+            "Number of log entries that a follower has not acknowledged yet. Reported only by the leader.",
             "peer",
             lags.iter().map(|(peer, lag)| (peer.as_str(), *lag)),
         );

@@ -225,7 +225,7 @@ pub enum StartError {
     #[error(transparent)]
     Log(#[from] lictor_raft::OpenError),
     /// The operating system refused a thread.
-    #[error("cannot start a thread: {0}")]
+    #[error("failed to spawn thread: {0}")]
     Thread(#[source] io::Error),
 }
 
@@ -563,8 +563,8 @@ impl Node {
             return Ok(());
         }
         Err(ProposeError::Refused(format!(
-            "this takes cluster level {needed}, which not all servers can read yet: upgrade those that `lictor operator version` \
-             names"
+            "this operation requires cluster version {needed}, which not all servers support yet; \
+             run `lictor operator version` to find the servers to upgrade"
         )))
     }
 
@@ -790,7 +790,7 @@ impl Node {
         let threads = std::mem::take(&mut *shared.threads.lock());
         for thread in threads {
             if thread.join().is_err() {
-                tracing::error!("a pipeline thread ended by a panic");
+                tracing::error!("a pipeline thread panicked; this is a bug");
             }
         }
         shared.progress.end_waits();

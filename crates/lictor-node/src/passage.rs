@@ -107,12 +107,18 @@ impl Passages {
     }
 
     fn stamps(&self, index: u64) -> &Stamps {
-        #[expect(clippy::cast_possible_truncation, reason = "the remainder is small")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "the remainder is less than the ring size"
+        )]
         &self.ring[(index % KEPT as u64) as usize]
     }
 
     fn micros(&self, at: Instant) -> u32 {
-        #[expect(clippy::cast_possible_truncation, reason = "wraps")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "timestamps are designed to wrap around"
+        )]
         let micros = at.saturating_duration_since(self.start).as_micros() as u32;
         micros.max(1)
     }

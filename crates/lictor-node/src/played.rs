@@ -34,7 +34,7 @@ pub struct Played<S: LogStore, C> {
 
 impl<S: LogStore, C> fmt::Debug for Played<S, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Played").finish_non_exhaustive()
+        f.debug_struct("SimNode").finish_non_exhaustive()
     }
 }
 

@@ -377,6 +377,9 @@ mod tests {
         assert!(progress.has_lease(|| MonoTime(99)));
         assert!(!progress.has_lease(|| MonoTime(100)));
         progress.set_lease(Some(MonoTime(u64::MAX)));
-        assert!(progress.votes_alone() && progress.has_lease(|| unreachable!("no clock is needed")));
+        assert!(
+            progress.votes_alone()
+                && progress.has_lease(|| unreachable!("a sole voter's lease must not read the clock"))
+        );
     }
 }

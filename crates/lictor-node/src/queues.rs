@@ -320,13 +320,17 @@ mod tests {
         add(&callers, 1, 1_000);
 
         callers.answered(1);
-        assert_eq!(leave(&callers, 1).0, None, "the other has the lock");
+        assert_eq!(
+            leave(&callers, 1).0,
+            None,
+            "the entry must stay because the other client holds the lock"
+        );
 
         add(&callers, 1, 1_000);
         assert_eq!(
             leave(&callers, 1).0,
             None,
-            "whoever comes to it later leaves nothing either"
+            "a later waiter must not abandon a granted entry"
         );
         add(&callers, 2, 1_000);
         assert_eq!(leave(&callers, 2).0, Some(1));
@@ -338,7 +342,7 @@ mod tests {
         let callers = Callers::default();
         add(&callers, 5, 1_000);
         add(&callers, 5, 1_000);
-        assert_eq!(leave(&callers, 5).0, None, "one is there");
+        assert_eq!(leave(&callers, 5).0, None, "one waiter remains");
         assert_eq!(leave(&callers, 5).0, Some(2));
 
         add(&callers, 5, 1_000);
@@ -384,13 +388,16 @@ mod tests {
 
         assert_eq!(callers.report(&state).left, [] as [u64; 0]);
         assert_eq!(callers.report(&state).waiting, [5]);
-        assert!(is_going.try_recv().is_err(), "it does not go");
+        assert!(
+            is_going.try_recv().is_err(),
+            "an entry with a new waiter must not be removed"
+        );
         let (_, mut is_going) = leave(&callers, 5);
         callers.reported(&before, &[]);
         assert_eq!(
             callers.report(&state).left_callers,
             [2],
-            "the leader knows of one"
+            "the leader has acknowledged only the first departure"
         );
         assert_eq!(is_going.try_recv(), Err(oneshot::error::TryRecvError::Empty));
     }
@@ -414,13 +421,24 @@ mod tests {
         assert_eq!((&report.left[..], &report.left_callers[..]), (&[7][..], &[2][..]));
         callers.reported(&report, &[7]);
         assert_eq!(is_going.try_recv(), Ok(true));
-        assert_eq!(callers.report(&state).left, [] as [u64; 0], "the leader knows");
+        assert_eq!(
+            callers.report(&state).left,
+            [] as [u64; 0],
+            "an acknowledged departure must not be reported again"
+        );
         assert_eq!(callers.next_report(), Some(Duration::from_secs(10)));
         callers.leader_changed();
-        assert_eq!(callers.report(&state).left, [7], "another does not");
+        assert_eq!(
+            callers.report(&state).left,
+            [7],
+            "a new leader must receive the departure again"
+        );
 
         state.apply_empty(LogIndex(8), Term(1));
-        assert!(callers.report(&state).left.is_empty(), "no such entry is there");
+        assert!(
+            callers.report(&state).left.is_empty(),
+            "an entry that no longer exists must not be reported"
+        );
         assert_eq!(callers.report(&state).waiting, [3]);
     }
 

@@ -52,7 +52,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Refused(#[from] ArchiveError),
     /// It cannot be kept here.
-    #[error("the archive cannot be staged: {0}")]
+    #[error("failed to stage snapshot file: {0}")]
     Staging(#[from] io::Error),
     /// The leader, or too many of the servers, did not take it.
     #[error("{0}")]
@@ -90,7 +90,7 @@ impl Staging {
         let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
         for path in entries.map(|entry| entry.path()).filter(is_half) {
             if let Err(error) = fs::remove_file(&path) {
-                tracing::warn!(path = %path.display(), %error, "a file that is of no use could not be removed");
+                tracing::warn!(path = %path.display(), %error, "failed to remove incomplete snapshot file");
             }
         }
         Self {
@@ -117,7 +117,7 @@ impl Staging {
         if let Err(error) = fs::remove_file(&path)
             && error.kind() != ErrorKind::NotFound
         {
-            tracing::warn!(path = %path.display(), %error, "a restored archive could not be removed");
+            tracing::warn!(path = %path.display(), %error, "failed to remove staged snapshot file");
         }
     }
 
@@ -156,7 +156,10 @@ impl Staging {
                 .iter()
                 .map(|(kind, count)| format!("{kind} ({count})"))
                 .collect();
-            tracing::warn!(kinds = kinds.join(", "), "the archive has rows that are left out");
+            tracing::warn!(
+                kinds = kinds.join(", "),
+                "snapshot contains unsupported record types, which will not be restored"
+            );
         }
         let staged = self.keep(&upload)?;
         *self.loaded.lock() = Some((staged.digest, state));
@@ -181,8 +184,12 @@ impl Staging {
     /// A file for an archive on its way in.
     fn scratch(&self) -> io::Result<Scratch> {
         let slot = Arc::clone(&self.slots).try_acquire_owned();
-        let slot =
-            slot.map_err(|_| io::Error::new(ErrorKind::ResourceBusy, "too many snapshots at a time"))?;
+        let slot = slot.map_err(|_| {
+            io::Error::new(
+                ErrorKind::ResourceBusy,
+                "too many concurrent snapshot uploads; try again later",
+            )
+        })?;
         fs::create_dir_all(&self.folder)?;
         let path = self.folder.join(format!("{}.{HALF}", uuid::Uuid::new_v4()));
         let file = File::options()
@@ -311,7 +318,7 @@ impl Node {
         let have_it = archives::spread(self, staged).await;
         if have_it <= voters / 2 {
             return Err(RestoreError::Leader(format!(
-                "only {have_it} of {voters} servers could take the archive"
+                "failed to stage the snapshot on a quorum: only {have_it} of {voters} voters accepted it"
             )));
         }
         let sha256 = staged.digest.to_vec().into();

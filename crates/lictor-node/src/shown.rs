@@ -119,7 +119,7 @@ impl Shown {
         if let (true, Some(file)) = (is_news, &self.file)
             && let Err(error) = write_acknowledged(file, &self.acknowledged())
         {
-            tracing::debug!(%error, "it is not recorded what the members have acknowledged");
+            tracing::debug!(%error, "failed to write the members' acknowledged log positions");
         }
     }
 
@@ -137,7 +137,7 @@ impl Shown {
         let written = self.file.as_ref().map_or(Ok(()), |file| write(file, position));
         match written {
             Ok(()) => *said = position,
-            Err(error) => tracing::debug!(%error, "it is not recorded up to where the state is shown"),
+            Err(error) => tracing::debug!(%error, "failed to write read watermark"),
         }
     }
 }
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(
             Shown::open(&path, Some(at(3))).unwrap().before(),
             None,
-            "it was not shown"
+            "a state that was never served must not set the watermark"
         );
 
         first.note(at(9));

@@ -33,7 +33,7 @@ pub enum ReadError {
     #[error("No cluster leader")]
     NoLeader,
     /// The state of this server was not that of the others, and it has not been fetched anew yet.
-    #[error("this server rebuilds its state: ask another")]
+    #[error("this server is resyncing its state after a failed consistency check; retry on another server")]
     Rebuilding,
     /// The node is stopping.
     #[error("the server is shutting down")]

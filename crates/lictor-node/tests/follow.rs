@@ -1,5 +1,8 @@
 //! The log as a server gives it out.
-#![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic on unwrap is the intended way to fail a test"
+)]
 
 use lictor_archive::log::{Decoder, Record};
 use lictor_node::{Consistency, Identity, LogFollower, LogGone, Node};
@@ -92,7 +95,10 @@ async fn a_restore_ends_the_log_and_what_is_not_there_is_gone() {
     node.save().unwrap().send(&mut archive).unwrap();
     let last = node.view().applied().0;
     let mut follower = node.follow_log(None).unwrap();
-    assert!(follower.next().await.is_some(), "where it begins");
+    assert!(
+        follower.next().await.is_some(),
+        "the stream must start with a header"
+    );
     let mut upload = node.upload().unwrap();
     upload.write(&archive).unwrap();
     node.restore(upload).await.unwrap();

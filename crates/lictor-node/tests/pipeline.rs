@@ -1,6 +1,9 @@
 //! The whole pipeline on a log in memory.
 
-#![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic on unwrap is the intended way to fail a test"
+)]
 
 use std::time::Duration;
 
@@ -151,7 +154,7 @@ async fn a_watcher_wakes_after_the_view_that_shows_the_change() {
     });
     tokio::time::timeout(Duration::from_secs(30), waiter.changed())
         .await
-        .expect("the watcher wakes");
+        .expect("the write should wake the watcher");
 
     assert!(node.view().kv_get(b"a/b").is_some());
     writer.await.unwrap().unwrap();
@@ -230,7 +233,7 @@ async fn a_lock_that_is_held_is_refused_without_a_log_entry() {
     let again = node.propose(lock(1)).await.unwrap();
     assert!(
         matches!(again, Outcome::Bool(true)),
-        "the holder may take it again"
+        "the holder must be able to reacquire its lock"
     );
     let unknown = node.propose(lock(3)).await.unwrap();
     assert!(

@@ -1,6 +1,9 @@
 //! Restores through the whole pipeline (rule R9).
 
-#![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic on unwrap is the intended way to fail a test"
+)]
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -128,7 +131,7 @@ async fn what_some_servers_would_leave_out_of_an_archive_is_refused() {
 
     let refused = restore(&node, with_tokens).await.unwrap_err().to_string();
 
-    assert!(refused.contains("cluster level 2"), "{refused}");
+    assert!(refused.contains("cluster version 2"), "{refused}");
     assert_eq!(value(&node, "k").as_deref(), Some("now"));
     restore(&node, without).await.unwrap();
     assert_eq!(value(&node, "k"), None);
@@ -150,7 +153,7 @@ async fn every_watcher_wakes() {
     for waiter in &mut waiters {
         tokio::time::timeout(Duration::from_secs(30), waiter.changed())
             .await
-            .expect("a watcher of what the restore did not touch wakes too");
+            .expect("a restore should wake all watchers, including those of unchanged keys");
     }
     assert!(node.view().replaced_at() > before);
     stop(node).await;

@@ -8,7 +8,7 @@
 #![expect(
     clippy::print_stdout,
     clippy::cast_precision_loss,
-    reason = "a program that prints rates"
+    reason = "this benchmark prints approximate rates to stdout"
 )]
 
 use std::error::Error;
@@ -118,7 +118,7 @@ async fn measure(name: &str, security: Security) -> Result<(), Box<dyn Error>> {
         caller.await??;
     }
     let calls = (CALLERS * CALLS_EACH) as f64 / began.elapsed().as_secs_f64();
-    println!("{name}: {raft:.0} raft messages/s, {calls:.0} calls/s");
+    println!("{name}: {raft:.0} Raft messages/s, {calls:.0} RPCs/s");
     a.stop().await;
     b.stop().await;
     Ok(())
@@ -126,6 +126,6 @@ async fn measure(name: &str, security: Security) -> Result<(), Box<dyn Error>> {
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> Result<(), Box<dyn Error>> {
-    measure("open", Security::open()).await?;
+    measure("plaintext", Security::open()).await?;
     measure("cluster key", Security::cluster_key(&[1; 32])?).await
 }

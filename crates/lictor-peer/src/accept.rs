@@ -153,7 +153,7 @@ async fn take(shared: Arc<Shared>, socket: TcpStream, from: SocketAddr) {
         incoming.place(Kind::Any, limits),
         incoming.place(Kind::Stranger(from.ip()), limits),
     ) else {
-        refused(incoming, from, "too many connections");
+        refused(incoming, from, "too many inbound connections");
         return;
     };
     let accepted = timeout(limits.handshake_timeout, accept(local, socket, from)).await;
@@ -185,7 +185,11 @@ async fn serve(shared: &Shared, stream: Stream, lane: Lane, remote: Arc<Remote>)
     debug!(raft_id = from.0, ?lane, "accepted a connection of {remote}");
     if lane == Lane::Bulk {
         let Some(_place) = shared.incoming.place(Kind::Bulk(from), &local.limits) else {
-            refused(&shared.incoming, remote.socket, "too many bulk streams");
+            refused(
+                &shared.incoming,
+                remote.socket,
+                "too many concurrent bulk streams from this peer",
+            );
             return;
         };
         if let Ok(Ok((kind, head, stream))) =
@@ -229,7 +233,10 @@ async fn serve(shared: &Shared, stream: Stream, lane: Lane, remote: Arc<Remote>)
         raft::receive(stream, &local.limits, take).await
     };
     let why = place.replaced.run_until_cancelled(served).await;
-    let why = why.map_or_else(|| "replaced by a newer one".to_owned(), |error| error.to_string());
+    let why = why.map_or_else(
+        || "replaced by a newer connection from the same peer".to_owned(),
+        |error| error.to_string(),
+    );
     debug!(raft_id = from.0, ?lane, "the connection of {remote} ended: {why}");
 }
 

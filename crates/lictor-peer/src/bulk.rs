@@ -182,8 +182,11 @@ pub(crate) async fn open(mut stream: Stream, kind: u16, head: &[u8]) -> io::Resu
 pub(crate) async fn accept(mut stream: Stream) -> io::Result<(u16, Bytes, BulkStream)> {
     let mut buf = BytesMut::new();
     let mut head = read_frame(&mut stream, &mut buf, size_of::<u16>() + BULK_HEAD_MAX_BYTES).await?;
-    let kind = head
-        .try_get_u16_le()
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it sent something unknown"))?;
+    let kind = head.try_get_u16_le().map_err(|_| {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "peer sent a malformed bulk stream header",
+        )
+    })?;
     Ok((kind, head, BulkStream::new(stream, buf)))
 }

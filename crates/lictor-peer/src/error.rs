@@ -6,16 +6,16 @@ use std::io;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Dropped {
     /// No such peer.
-    #[error("no such peer")]
+    #[error("no address is known for the peer")]
     UnknownPeer,
     /// There is no connection now.
     #[error("the peer is not connected")]
     Unreachable,
     /// The queue is at its bound.
-    #[error("the queue to the peer is full")]
+    #[error("the send queue for the peer is full")]
     Full,
     /// Larger than a message may be.
-    #[error("the message is too large")]
+    #[error("the Raft message exceeds the size limit")]
     TooLarge,
 }
 
@@ -23,10 +23,10 @@ pub enum Dropped {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The other side has not seen, and never will see, the whole call: it may be made again, there or elsewhere.
-    #[error("not sent: {0}")]
+    #[error("RPC not sent: {0}")]
     NotSent(#[from] NotSent),
     /// The call may or may not have had its effect. What is not idempotent must not be made again.
-    #[error("outcome unknown: {0}")]
+    #[error("RPC outcome unknown: {0}")]
     OutcomeUnknown(#[from] Lost),
 }
 
@@ -35,7 +35,7 @@ pub enum CallError {
 #[non_exhaustive]
 pub enum NotSent {
     /// No such peer, or it was removed before the call left.
-    #[error("no such peer")]
+    #[error("no address is known for the peer")]
     UnknownPeer,
     /// There is no connection, for this reason.
     #[error("{0}")]
@@ -44,13 +44,13 @@ pub enum NotSent {
     #[error("{0}")]
     Refused(String),
     /// The address is this server's own.
-    #[error("the address is this server's own")]
+    #[error("the address belongs to this server")]
     Itself,
     /// Too many calls wait, here or there.
-    #[error("too many calls wait")]
+    #[error("too many pending RPCs")]
     Busy,
     /// The body is larger than it may be.
-    #[error("{len_bytes} bytes are more than the limit of {max_bytes}")]
+    #[error("request size of {len_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     TooLarge {
         /// The size of the body.
         len_bytes: usize,
@@ -58,7 +58,7 @@ pub enum NotSent {
         max_bytes: usize,
     },
     /// The deadline passed before the call could leave.
-    #[error("the deadline passed")]
+    #[error("timeout before the request could be sent")]
     Deadline,
 }
 
@@ -70,10 +70,10 @@ pub enum Lost {
     #[error("connection lost: {0}")]
     Connection(String),
     /// The deadline passed.
-    #[error("the deadline passed")]
+    #[error("timeout while waiting for the response")]
     Deadline,
     /// The answer was larger than it may be.
-    #[error("the answer was too large")]
+    #[error("the RPC response exceeds the size limit")]
     AnswerTooLarge,
 }
 
@@ -82,7 +82,7 @@ pub enum Lost {
 #[non_exhaustive]
 pub enum SecurityError {
     /// The cluster key has too few bytes to be kept secret.
-    #[error("a cluster key has at least {min_bytes} bytes, this one has {len_bytes}")]
+    #[error("cluster key must be at least {min_bytes} bytes long, but has {len_bytes} bytes")]
     ShortKey {
         /// The size of the key.
         len_bytes: usize,
@@ -90,16 +90,16 @@ pub enum SecurityError {
         min_bytes: usize,
     },
     /// A keyring without a key, or with too many.
-    #[error("a keyring has at least one key and at most {max}")]
+    #[error("the keyring must contain between 1 and {max} keys")]
     KeyCount {
         /// Most keys.
         max: usize,
     },
     /// The changed keys could not be kept, and were not changed.
-    #[error("the keyring cannot be written: {0}")]
+    #[error("failed to persist the keyring: {0}")]
     NotKept(#[source] io::Error),
     /// A PEM text has not in it what it should have.
-    #[error("no {wanted} in {place}")]
+    #[error("no PEM {wanted} found in {place}")]
     Pem {
         /// What is missing.
         wanted: &'static str,
@@ -107,10 +107,10 @@ pub enum SecurityError {
         place: &'static str,
     },
     /// The certificate is not made for this use.
-    #[error("the certificate is not one of a server of this cluster: {0}")]
+    #[error("the certificate is not valid for a server of this cluster: {0}")]
     Certificate(String),
     /// TLS does not take them.
-    #[error("TLS: {0}")]
+    #[error("invalid TLS configuration: {0}")]
     Tls(#[from] rustls::Error),
 }
 
@@ -119,9 +119,9 @@ pub enum SecurityError {
 pub(crate) enum HandshakeError {
     #[error("{0}")]
     Io(#[from] io::Error),
-    #[error("the handshake took too long")]
+    #[error("timeout during the peer handshake")]
     Timeout,
-    #[error("the other side does not speak Lictor's peer protocol")]
+    #[error("the remote endpoint does not speak Lictor's peer protocol")]
     NotAPeer,
     #[error("{0}")]
     Tls(String),
@@ -129,9 +129,9 @@ pub(crate) enum HandshakeError {
     #[error("{0}")]
     Refusing(String),
     /// What the other side has against this one.
-    #[error("refused: {0}")]
+    #[error("rejected by peer: {0}")]
     Refused(String),
-    #[error("the address is this server's own")]
+    #[error("the address belongs to this server")]
     Itself,
 }
 

@@ -81,7 +81,7 @@ pub(crate) struct Local {
 
 impl std::fmt::Debug for Local {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Local")
+        f.debug_struct("LocalPeer")
             .field("identity", &self.identity)
             .finish_non_exhaustive()
     }
@@ -99,7 +99,7 @@ pub(crate) async fn dial(
         .map_err(|_| {
             std::io::Error::new(
                 std::io::ErrorKind::TimedOut,
-                "no answer to the connection attempt",
+                "timeout while establishing the TCP connection",
             )
         })??;
     tune(&socket)?;
@@ -119,7 +119,12 @@ async fn connect(address: &str) -> std::io::Result<TcpStream> {
             Err(error) => last = Some(error),
         }
     }
-    Err(last.unwrap_or_else(|| std::io::Error::new(std::io::ErrorKind::NotFound, "the name has no address")))
+    Err(last.unwrap_or_else(|| {
+        std::io::Error::new(
+            std::io::ErrorKind::NotFound,
+            "the host name did not resolve to any address",
+        )
+    }))
 }
 
 async fn introduce(
@@ -142,7 +147,7 @@ async fn introduce(
         0 => None,
         1 => Some(version_differs((low, high))),
         2 => Some(mode_differs(mode, their_mode)),
-        _ => Some("the other server does not know what this connection is for".to_owned()),
+        _ => Some("the peer does not support the requested stream kind".to_owned()),
     };
     if let Some(complaint) = complaint {
         return Err(HandshakeError::Refused(complaint));
@@ -169,7 +174,7 @@ async fn introduce(
         .ok_or(HandshakeError::NotAPeer)?;
     if expected.is_some_and(|expected| expected != remote.identity.raft_id) {
         let text = format!(
-            "another server than expected, {}, is at this address",
+            "the address belongs to server {}, which does not have the expected Raft ID",
             remote.identity.name
         );
         return Err(HandshakeError::Refusing(text));
@@ -197,10 +202,7 @@ pub(crate) async fn accept(
     } else if their_mode != mode as u8 {
         (2, Some(mode_differs(mode, their_mode)))
     } else if lane.is_none() {
-        (
-            3,
-            Some("the other server connects for something unknown".to_owned()),
-        )
+        (3, Some("the peer requested an unknown stream kind".to_owned()))
     } else {
         (0, None)
     };
@@ -214,7 +216,7 @@ pub(crate) async fn accept(
     let hello: v1::PeerHello = read_message(&mut stream).await?;
     if hello.preamble[..] != start[4..] {
         return Err(HandshakeError::Tls(
-            "the preamble was changed on its way".to_owned(),
+            "the handshake preamble was modified in transit".to_owned(),
         ));
     }
     let remote = remote_of(hello, role, from).ok_or(HandshakeError::NotAPeer)?;
@@ -242,7 +244,7 @@ fn judge(local: &Local, remote: &Remote, lane: Lane) -> Result<(), String> {
     let is_for_servers = matches!(lane, Lane::Urgent | Lane::Append | Lane::Abroad);
     if remote.role == Role::Agent && is_for_servers {
         return Err(format!(
-            "the certificate of {} is one of a client agent",
+            "node {} has a client agent certificate, but this connection requires a server certificate",
             there.name
         ));
     }
@@ -252,14 +254,14 @@ fn judge(local: &Local, remote: &Remote, lane: Lane) -> Result<(), String> {
     }
     if here.datacenter != there.datacenter {
         return Err(format!(
-            "different datacenters: {} is in {}, {} in {}",
+            "different datacenters: {} is in {}, but {} is in {}",
             here.name, here.datacenter, there.name, there.datacenter
         ));
     }
     match (*local.cluster.read(), remote.cluster) {
         (Some(ours), Some(theirs)) if ours != theirs => {
             return Err(format!(
-                "different clusters: {} is of {ours}, {} of {theirs}",
+                "different clusters: {} belongs to cluster {ours}, but {} belongs to cluster {theirs}",
                 here.name, there.name
             ));
         }
@@ -274,15 +276,16 @@ fn judge(local: &Local, remote: &Remote, lane: Lane) -> Result<(), String> {
 
 fn version_differs((low, high): (u8, u8)) -> String {
     format!(
-        "different versions of the peer protocol: this server speaks {} to {}, the other {low} to {high}",
+        "peer protocol version mismatch: this server supports versions {} to {}, the peer supports \
+         {low} to {high}",
         VERSIONS.0, VERSIONS.1
     )
 }
 
 fn mode_differs(ours: Mode, theirs: u8) -> String {
-    let theirs =
-        Mode::from_byte(theirs).map_or_else(|| "something unknown".to_owned(), |mode| mode.to_string());
-    format!("different protection: this server uses {ours}, the other {theirs}")
+    let theirs = Mode::from_byte(theirs)
+        .map_or_else(|| "an unknown security mode".to_owned(), |mode| mode.to_string());
+    format!("security mode mismatch: this server uses {ours}, the peer uses {theirs}")
 }
 
 /// Who closes before it has said anything of ours is not one of us.

@@ -202,7 +202,7 @@ impl Key {
         let public = key
             .public_key()
             .ok_or(rustls::Error::General(
-                "an Ed25519 key has a public half".to_owned(),
+                "failed to derive the Ed25519 public key from the cluster key".to_owned(),
             ))?
             .into_owned();
         let shown = CertificateDer::from(public.as_ref().to_vec());

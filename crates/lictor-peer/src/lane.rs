@@ -111,7 +111,7 @@ impl Peer {
             return NotSent::UnknownPeer;
         }
         let problem = self.problem.lock().clone();
-        problem.unwrap_or_else(|| NotSent::Unreachable("not connected".to_owned()))
+        problem.unwrap_or_else(|| NotSent::Unreachable("not connected to the peer".to_owned()))
     }
 
     fn open(&self, lane: Lane) {

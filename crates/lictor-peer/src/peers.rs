@@ -86,8 +86,8 @@ impl Peers {
         } = config;
         if security.mode() == Mode::Open {
             warn!(
-                "the port for other servers is open: whoever reaches it can join and change everything; \
-                 set a cluster key (encrypt) to protect it"
+                "the server RPC port is unauthenticated and unencrypted: any host that can reach it \
+                 can join the cluster and modify all data; set a cluster key (encrypt) to secure it"
             );
         }
         let local = Local {

@@ -76,8 +76,11 @@ fn take(outbox: &Outbox<Bytes>, out: &mut WriteBuf) {
 /// The other side says nothing here, but this is how its end is noticed.
 fn not_to_be_read(count: usize) -> io::Error {
     let (kind, text) = match count {
-        0 => (io::ErrorKind::UnexpectedEof, "closed by the other side"),
-        _ => (io::ErrorKind::InvalidData, "it sent something unknown"),
+        0 => (io::ErrorKind::UnexpectedEof, "connection closed by peer"),
+        _ => (
+            io::ErrorKind::InvalidData,
+            "peer sent unexpected data on a one-way Raft stream",
+        ),
     };
     io::Error::new(kind, text)
 }

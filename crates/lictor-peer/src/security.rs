@@ -95,7 +95,7 @@ impl Mode {
 impl fmt::Display for Mode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Open => "no protection",
+            Self::Open => "plaintext",
             Self::Key => "a cluster key",
             Self::Certificates => "certificates",
         })
@@ -185,7 +185,7 @@ impl Security {
         own: Role,
     ) -> Result<Self, SecurityError> {
         let mut roots = RootCertStore::empty();
-        for authority in certificates_of(authorities, "the file of authorities")? {
+        for authority in certificates_of(authorities, "the CA file")? {
             roots.add(authority)?;
         }
         let roots = Arc::new(roots);
@@ -197,7 +197,7 @@ impl Security {
         let role = wanted.role(&chain[0]);
         let role = role.map_err(|error| SecurityError::Certificate(error.to_string()))?;
         if (role, own) == (Role::Agent, Role::Server) {
-            let text = "it is one of a client agent".to_owned();
+            let text = "it was issued for a client agent".to_owned();
             return Err(SecurityError::Certificate(text));
         }
         let provider = provider();
@@ -278,9 +278,13 @@ impl Security {
                 let certified = Arc::clone(&certified.read());
                 let stream = accept(&certified.tls, socket).await?;
                 let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                let presented = presented.ok_or_else(|| HandshakeError::Tls("no certificate".to_owned()))?;
+                let presented = presented
+                    .ok_or_else(|| HandshakeError::Tls("the peer presented no certificate".to_owned()))?;
                 let role = certified.names.role(presented).map_err(|error| {
-                    HandshakeError::Tls(format!("its certificate is not one of a server: {error}"))
+                    HandshakeError::Tls(format!(
+                        "the peer's certificate is not valid for a server or client agent of this \
+                     datacenter: {error}"
+                    ))
                 })?;
                 Ok((Stream::Tls(Box::new(stream.into()), Hold::default()), role))
             }
@@ -308,12 +312,12 @@ impl Security {
         };
         let text = match inner {
             rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
-                "the other side has another cluster key".to_owned()
+                "the peer uses a different cluster key".to_owned()
             }
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-                "the other side's certificate is of another authority".to_owned()
+                "the peer's certificate was issued by an untrusted CA".to_owned()
             }
-            rustls::Error::NoCertificatesPresented => format!("the other side shows no {what}"),
+            rustls::Error::NoCertificatesPresented => format!("the peer presented no {what}"),
             rustls::Error::AlertReceived(
                 AlertDescription::AccessDenied
                 | AlertDescription::BadCertificate
@@ -322,7 +326,7 @@ impl Security {
                 | AlertDescription::CertificateExpired
                 | AlertDescription::UnsupportedCertificate
                 | AlertDescription::DecryptError,
-            ) => format!("the other side does not accept this server's {what} ({inner})"),
+            ) => format!("the peer rejected this server's {what} ({inner})"),
             other => other.to_string(),
         };
         HandshakeError::Tls(text)
@@ -352,8 +356,9 @@ fn hold(
     let shown = shown.and_then(<[_]>::first);
     // The keys may have changed meanwhile.
     let removed = shown.and_then(|shown| keyring.now().removal_of(shown));
-    let removed =
-        removed.ok_or_else(|| HandshakeError::Tls("the other side's cluster key was removed".to_owned()))?;
+    let removed = removed.ok_or_else(|| {
+        HandshakeError::Tls("the peer's cluster key was removed from the keyring".to_owned())
+    })?;
     Ok(Hold {
         retired: ring.retired.clone(),
         removed,

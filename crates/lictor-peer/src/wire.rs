@@ -31,10 +31,10 @@ const READ_BYTES: usize = 64 * 1024;
 const COPY_MAX_BYTES: usize = 8 * 1024;
 
 /// What comes before a frame of `len_bytes`.
-#[expect(clippy::expect_used, reason = "all bounds are far below 4 GiB")]
+#[expect(clippy::expect_used, reason = "all frame size limits are far below 4 GiB")]
 pub(crate) fn length_prefix(len_bytes: usize) -> [u8; LENGTH_BYTES] {
     u32::try_from(len_bytes)
-        .expect("what is sent is bounded far below 4 GiB")
+        .expect("frame length should fit in a u32 because all size limits are far below 4 GiB")
         .to_le_bytes()
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn split_frame(buf: &mut BytesMut, max_bytes: usize) -> io::Result<Op
     };
     let length = u32::from_le_bytes(*length) as usize;
     if length > max_bytes {
-        let text = format!("a frame of {length} bytes, more than the limit of {max_bytes}");
+        let text = format!("frame size of {length} bytes exceeds the limit of {max_bytes} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
     if buf.len() - LENGTH_BYTES < length {
@@ -70,7 +70,7 @@ pub(crate) async fn read_more(stream: &mut (impl AsyncRead + Unpin), buf: &mut B
     if stream.read_buf(buf).await? == 0 {
         return Err(io::Error::new(
             io::ErrorKind::UnexpectedEof,
-            "closed by the other side",
+            "connection closed by peer",
         ));
     }
     Ok(())

@@ -33,11 +33,12 @@ const KINDS: &[(u32, &str)] = include!("generated/kinds.rs");
 #[non_exhaustive]
 pub enum DecodeError {
     /// The bytes are no message at all: the log is damaged or was written by something else.
-    #[error("log entry is not a command: {0}")]
+    #[error("failed to decode the command in a Raft log entry: {0}")]
     Malformed(#[from] prost::DecodeError),
     /// Of a later release, and not to be skipped.
     #[error(
-        "a log entry of kind {kind} is of cluster level {level}; this release reads up to {LEVEL_MAX}: start a newer one"
+        "Raft log entry of kind {kind} requires cluster version {level}, but this build supports up \
+         to version {LEVEL_MAX}; upgrade this server"
     )]
     Unknown {
         /// The tag of the command.
@@ -233,7 +234,7 @@ mod tests {
         };
         assert_eq!([80, -1].map(|port| register(port).level()), [0, 1]);
         let mut entry = Entry::decode(&register(80).to_entry_bytes()[..]).unwrap();
-        assert_eq!(entry.level, 1, "as all releases write it");
+        assert_eq!(entry.level, 1, "cluster version 0 is always encoded as 1");
         let read = |entry: &Entry| Command::from_entry_bytes(entry.encode_to_vec().into());
         entry.level = ENTRY_LEVEL_0 + LEVEL_MAX;
         assert!(read(&entry).is_ok());
@@ -267,7 +268,7 @@ mod tests {
         let kinds: Vec<_> = Command::kinds().collect();
 
         assert!(
-            kinds.contains(&(16, "kv_set")) && kinds.contains(&(44, "queue_forget")),
+            kinds.contains(&(16, "kv_set")) && kinds.contains(&(44, "reap_fair_locks")),
             "{kinds:?}"
         );
         assert!(kinds.iter().all(|(tag, _)| *tag < 128));

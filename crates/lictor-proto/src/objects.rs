@@ -79,7 +79,10 @@ impl Objects {
 
     fn keep(&mut self, bytes: &[u8]) -> Result<(), String> {
         if self.read.len() + bytes.len() > self.max_bytes {
-            return Err(format!("an object of more than {} bytes\n", self.max_bytes));
+            return Err(format!(
+                "JSON object exceeds the size limit of {} bytes\n",
+                self.max_bytes
+            ));
         }
         self.read.extend_from_slice(bytes);
         Ok(())
@@ -92,7 +95,7 @@ impl Objects {
     pub fn end(&self) -> Result<(), String> {
         match self.at {
             At::End => Ok(()),
-            _ => Err("the array of keys is cut off\n".to_owned()),
+            _ => Err("the JSON array of keys is truncated\n".to_owned()),
         }
     }
 }
@@ -124,7 +127,7 @@ impl At {
             (Self::First | Self::Comma, b'{') => within(1),
             (Self::First | Self::Behind, b']') => Self::End,
             (Self::Behind, b',') => Self::Comma,
-            _ => return Err("not a JSON array of keys\n".to_owned()),
+            _ => return Err("expected a JSON array of key objects\n".to_owned()),
         })
     }
 }

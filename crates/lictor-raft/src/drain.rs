@@ -114,7 +114,7 @@ mod tests {
         tracing::subscriber::with_default(kept.clone(), || {
             let logger = logger().new(slog::o!("raft_id" => 7));
             slog::warn!(logger, "cannot campaign at term {}", 3; "pending" => 2);
-            slog::debug!(logger, "not wanted");
+            slog::debug!(logger, "below the enabled level");
             slog::warn!(logger, "sending"; "msg" => ?b"a value", "to" => 3);
         });
 

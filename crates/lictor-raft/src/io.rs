@@ -216,7 +216,7 @@ pub struct RoleChange {
 #[non_exhaustive]
 pub enum Why {
     /// This member does not lead; nothing was proposed. The caller may forward.
-    #[error("not the leader")]
+    #[error("this server is not the leader")]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<RaftId>,
@@ -228,14 +228,14 @@ pub enum Why {
     #[error("leadership is being transferred")]
     Transferring,
     /// A change of members is not finished; nothing was proposed.
-    #[error("another change of members is under way")]
+    #[error("another membership change is in progress")]
     ChangePending,
     /// The proposal is empty or not well-formed; nothing was proposed.
     #[error("invalid proposal")]
     Invalid,
     /// Another leader's entry was committed in the place of this one, which therefore never will be: it had no effect,
     /// and may be proposed again.
-    #[error("replaced by another leader's entry")]
+    #[error("the proposal was replaced by another leader's entry and had no effect")]
     Replaced,
     /// The entry may or may not become committed.
     #[error("outcome unknown: leadership changed at term {term}")]

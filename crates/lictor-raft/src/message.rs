@@ -43,31 +43,33 @@ impl PeerMessage {
 /// Decodes what a peer sent, and lets nothing through that raft-rs would panic over or that must not come from
 /// outside. Answers why not.
 pub(crate) fn decode(message: &PeerMessage, me: RaftId) -> Result<Message, &'static str> {
-    let decoded = Message::decode(message.bytes.as_slice()).map_err(|_| "not a message")?;
+    let decoded = Message::decode(message.bytes.as_slice()).map_err(|_| "malformed protobuf encoding")?;
     if decoded.from != message.from.0 || decoded.from == 0 || decoded.from == me.0 {
-        return Err("wrong sender");
+        return Err("the sender ID is invalid or does not match the connection");
     }
     if decoded.to != me.0 {
-        return Err("wrong receiver");
+        return Err("the message is addressed to another Raft ID");
     }
     if MessageType::from_i32(decoded.msg_type).is_none() {
-        return Err("unknown type");
+        return Err("unknown message type");
     }
     match decoded.get_msg_type() {
         // Proposals are forwarded above raft, where their outcome can be answered.
-        MessageType::MsgPropose => Err("a proposal"),
+        MessageType::MsgPropose => Err("MsgPropose is not accepted from peers"),
         MessageType::MsgHup
         | MessageType::MsgBeat
         | MessageType::MsgUnreachable
         | MessageType::MsgSnapStatus
-        | MessageType::MsgCheckQuorum => Err("a local message"),
+        | MessageType::MsgCheckQuorum => Err("the message type is for local use only"),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp if decoded.entries.len() != 1 => {
-            Err("a read round without context")
+            Err("the ReadIndex message does not have exactly one context entry")
         }
         MessageType::MsgReadIndex | MessageType::MsgTransferLeader => Ok(decoded),
-        _ if decoded.term == 0 => Err("no term"),
-        MessageType::MsgSnapshot if !is_snapshot(&decoded) => Err("a snapshot without position or members"),
-        MessageType::MsgAppend if !is_contiguous(&decoded) => Err("entries out of order"),
+        _ if decoded.term == 0 => Err("the message has no term"),
+        MessageType::MsgSnapshot if !is_snapshot(&decoded) => {
+            Err("the snapshot has an invalid position or membership")
+        }
+        MessageType::MsgAppend if !is_contiguous(&decoded) => Err("the appended entries are out of order"),
         _ => Ok(decoded),
     }
 }
@@ -118,20 +120,29 @@ mod tests {
             ..Entry::default()
         }];
 
-        assert_eq!(outcome(&gap), Err("entries out of order"));
+        assert_eq!(outcome(&gap), Err("the appended entries are out of order"));
         assert_eq!(
             outcome(&message(MessageType::MsgReadIndex)),
-            Err("a read round without context")
+            Err("the ReadIndex message does not have exactly one context entry")
         );
-        assert_eq!(outcome(&message(MessageType::MsgPropose)), Err("a proposal"));
-        assert_eq!(outcome(&message(MessageType::MsgHup)), Err("a local message"));
+        assert_eq!(
+            outcome(&message(MessageType::MsgPropose)),
+            Err("MsgPropose is not accepted from peers")
+        );
+        assert_eq!(
+            outcome(&message(MessageType::MsgHup)),
+            Err("the message type is for local use only")
+        );
         let bytes = PeerMessage {
             from: RaftId(1),
             to: RaftId(2),
             urgent: false,
             bytes: vec![0xff; 9],
         };
-        assert_eq!(decode(&bytes, RaftId(2)).map(|_| ()), Err("not a message"));
+        assert_eq!(
+            decode(&bytes, RaftId(2)).map(|_| ()),
+            Err("malformed protobuf encoding")
+        );
     }
 
     #[test]
@@ -139,7 +150,10 @@ mod tests {
         let mut other = message(MessageType::MsgHeartbeat);
         other.to = 5;
 
-        assert_eq!(outcome(&other), Err("wrong receiver"));
+        assert_eq!(
+            outcome(&other),
+            Err("the message is addressed to another Raft ID")
+        );
     }
 
     #[test]
@@ -152,7 +166,7 @@ mod tests {
             (conf.voters, conf.learners) = (voters.into(), learners.into());
             snapshot
         };
-        let refused = Err("a snapshot without position or members");
+        let refused = Err("the snapshot has an invalid position or membership");
 
         assert_eq!(outcome(&snapshot(&[1, 2], &[3], 7)), Ok(()));
         assert_eq!(outcome(&snapshot(&[1, 2], &[3], 0)), refused);

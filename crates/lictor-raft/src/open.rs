@@ -40,7 +40,8 @@ pub enum OpenError {
     Log(#[from] LogError),
     /// Acknowledged entries are missing from the end of the log.
     #[error(
-        "the raft log ends at {last} but {proof} proves that it reached {proven}: it has lost acknowledged entries"
+        "the Raft log has lost acknowledged entries: it ends at index {last}, but {proof} shows that \
+         it had reached index {proven}"
     )]
     LogLost {
         /// Where it ends.
@@ -51,7 +52,7 @@ pub enum OpenError {
         proof: &'static str,
     },
     /// The log and the state disagree about an applied entry.
-    #[error("the state applied {state} but the raft log has {log} there")]
+    #[error("the state does not match the Raft log: the state last applied {state}, but the log has {log}")]
     Diverged {
         /// The state's last entry.
         state: LogPosition,
@@ -59,7 +60,10 @@ pub enum OpenError {
         log: LogPosition,
     },
     /// The log begins after the state ends.
-    #[error("the raft log begins after {first} but the state ends at {state}: entries between them are gone")]
+    #[error(
+        "the Raft log is compacted up to index {first}, but the state has only applied index {state}: \
+     the entries in between are lost"
+    )]
     Gap {
         /// The last entry cut from the log.
         first: LogIndex,
@@ -67,7 +71,7 @@ pub enum OpenError {
         state: LogIndex,
     },
     /// raft-rs refuses the settings or the members.
-    #[error("consensus cannot start: {0}")]
+    #[error("failed to start Raft: {0}")]
     Raft(String),
 }
 
@@ -111,8 +115,8 @@ pub fn open<S: LogStore>(
 /// What the log itself proves about its end.
 fn check_proofs(log: &Recovered) -> Result<(), OpenError> {
     let proofs = [
-        (log.synced_through, "its synced-through mark"),
-        (log.hard_state.commit, "its recorded commit index"),
+        (log.synced_through, "its sync mark"),
+        (log.hard_state.commit, "its persisted commit index"),
     ];
     for (proven, proof) in proofs {
         if log.last.index < proven {

@@ -77,8 +77,16 @@ fn what_sessions_and_lock_delays_still_last_is_told() {
     assert_eq!(manager.expired(at(TTL), BATCH), [id(2)]);
     let times = manager.times_left(at(TTL));
     assert_eq!(times.session_ms(id(1)), Some(2 * TTL - 1_000));
-    assert_eq!(times.session_ms(id(2)), Some(0), "its end is under way");
-    assert_eq!(times.lock_delay_ms(b"k"), None, "it is over");
+    assert_eq!(
+        times.session_ms(id(2)),
+        Some(0),
+        "an expiring session should have no time left"
+    );
+    assert_eq!(
+        times.lock_delay_ms(b"k"),
+        None,
+        "the lock-delay should have expired"
+    );
 }
 
 #[test]
@@ -145,8 +153,16 @@ fn r16_a_session_cannot_be_renewed_while_its_end_is_proposed() {
     assert_eq!(manager.expired(at(20_000), BATCH), [id(1)]);
 
     assert_eq!(manager.renew(id(1), at(20_001)), Renewal::Ending);
-    assert_eq!(manager.expired(at(20_100), BATCH), [], "it is in flight");
-    assert_eq!(manager.expired(at(22_000), BATCH), [id(1)], "it got lost");
+    assert_eq!(
+        manager.expired(at(20_100), BATCH),
+        [],
+        "the session should not be returned while its expiry is in flight"
+    );
+    assert_eq!(
+        manager.expired(at(22_000), BATCH),
+        [id(1)],
+        "the session should be returned again after the proposal was lost"
+    );
     manager.session_gone(id(1));
     assert_eq!(manager.next_deadline(), None);
 }
@@ -160,7 +176,7 @@ fn r16_after_a_stall_renewals_come_before_expiries() {
     assert_eq!(
         manager.expired(at(45_000), BATCH),
         [],
-        "the process stood still for 25 s"
+        "no session should expire directly after a stall of 25 s"
     );
     assert_eq!(manager.next_deadline(), Some(at(45_500)));
     assert_eq!(manager.expired(at(45_400), BATCH), []);
@@ -182,7 +198,7 @@ fn a_server_that_is_late_every_time_ends_sessions_all_the_same() {
     assert_eq!(
         manager.expired(at(60_000), BATCH),
         [],
-        "the next stall counts again"
+        "a later stall should start a new grace period"
     );
 }
 
@@ -254,8 +270,16 @@ fn a_key_is_to_go_when_its_ttl_is_over_and_never_before() {
     assert_eq!(ttls_over(&mut manager, 1_000), []);
     let over = [("k".into(), 7)];
     assert_eq!(ttls_over(&mut manager, 1_100), over);
-    assert_eq!(ttls_over(&mut manager, 2_000), [], "it was proposed");
-    assert_eq!(ttls_over(&mut manager, 3_100), over, "and got lost");
+    assert_eq!(
+        ttls_over(&mut manager, 2_000),
+        [],
+        "the key should not be returned while its expiry is in flight"
+    );
+    assert_eq!(
+        ttls_over(&mut manager, 3_100),
+        over,
+        "the key should be returned again after the proposal was lost"
+    );
     manager.kv_ttl_gone(&"k".into(), ConsulIndex(7));
     assert_eq!(manager.next_deadline(), None);
 }
@@ -304,7 +328,11 @@ fn a_turn_is_bounded_when_all_were_renewed() {
 
     let due = at(2 * TTL);
     assert_eq!(manager.expired(due, BATCH), []);
-    assert_eq!(manager.next_deadline(), Some(due), "there is more to look at");
+    assert_eq!(
+        manager.next_deadline(),
+        Some(due),
+        "one poll should leave some due sessions unvisited"
+    );
     while manager.next_deadline() == Some(due) {
         assert_eq!(manager.expired(due, BATCH), []);
     }
@@ -378,7 +406,7 @@ fn r15_ended_delays_are_reported_until_their_rows_are_gone() {
     assert_eq!(
         manager.delays_over(at(3_000), BATCH),
         [over("b", 6)],
-        "its proposal got lost"
+        "the lock-delay should be returned again after the proposal was lost"
     );
     manager.lock_delay_gone(&Bytes::from("b"), ConsulIndex(6));
     assert_eq!(manager.next_deadline(), None);
@@ -490,11 +518,11 @@ proptest! {
                 for expired in manager.expired(at(next_tick), BATCH) {
                     let expected = model.remove(&expired.0[0]);
                     let in_time = expected.is_some_and(|e| e.deadline <= next_tick);
-                    prop_assert!(in_time, "early: {expired} {expected:?} at {next_tick}");
+                    prop_assert!(in_time, "session {expired} expired early, at {next_tick} ms: {expected:?}");
                     manager.session_gone(expired);
                 }
                 let late = model.iter().find(|(_, e)| e.deadline + 1_000 < next_tick);
-                prop_assert!(late.is_none(), "late: {late:?} at {next_tick}");
+                prop_assert!(late.is_none(), "a session is overdue at {next_tick} ms: {late:?}");
                 next_tick += 100;
             }
             match step {

@@ -155,13 +155,16 @@ impl Site {
         }
         let (_, first) = begun
             .first()
-            .ok_or_else(|| Breach("no cluster was formed".to_owned()))?;
+            .ok_or_else(|| Breach("no cluster was bootstrapped".to_owned()))?;
         ensure(begun.iter().all(|(_, cluster)| cluster == first), || {
-            "two clusters were formed".to_owned()
+            "two different clusters were bootstrapped".to_owned()
         })?;
         let ids: Vec<u64> = begun.iter().map(|(id, _)| *id).collect();
         ensure(ids == first.1, || {
-            format!("of the founders {:?} only {ids:?} begin", first.1)
+            format!(
+                "the initial members are {:?}, but only {ids:?} started as initial members",
+                first.1
+            )
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Runs seeds: `lictor-sim [--from FIRST] [--seeds COUNT]`, or one seed in detail: `lictor-sim --seed SEED`.
 
-#![expect(clippy::print_stdout, reason = "a program's answer")]
+#![expect(clippy::print_stdout, reason = "this binary reports its results on stdout")]
 
 use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -54,10 +54,10 @@ fn main() -> ExitCode {
     let (failed, total) = results.into_inner();
     println!("{total:#?}");
     if failed.is_empty() {
-        println!("{} seeds, no promise broken", wanted.count);
+        println!("{} seeds passed with no invariant violations", wanted.count);
         return ExitCode::SUCCESS;
     }
-    println!("failed: {failed:?}; see one in detail with --seed SEED");
+    println!("failed seeds: {failed:?}; trace one with --seed SEED");
     ExitCode::FAILURE
 }
 
@@ -88,6 +88,6 @@ fn try_one(seed: u64, verbose: bool) -> Result<Report, String> {
     match catch_unwind(AssertUnwindSafe(|| run(seed, verbose))) {
         Ok(Ok(report)) => Ok(report),
         Ok(Err(failure)) => Err(format!("at {} us: {}", failure.at, failure.breach.0)),
-        Err(_) => Err("panicked, see above".to_owned()),
+        Err(_) => Err("panicked; see the panic message above".to_owned()),
     }
 }

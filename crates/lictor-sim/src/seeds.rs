@@ -5,29 +5,33 @@
 pub const FOUND: &[(u64, &str)] = &[
     (
         8,
-        "After a transfer that came to nothing there is no lease for the rest of the term: a leader whose timers acted \
-         under the lease alone never ended a session again. Without one they act after a round.",
+        "After a failed leadership transfer, the leader has no lease for the rest of the term. \
+         Timers fired only under a lease, so sessions never expired again. Without a lease, they now \
+         fire after a ReadIndex request.",
     ),
     (
         110,
-        "What it finds without the votes that a member withholds after its start: a second leader beside a lease.",
+        "Unless a restarted server withholds its vote for a while, a second leader is elected while \
+         the first still holds a lease.",
     ),
     (
         2,
-        "A network that doubled calls had a compare-and-set carried out twice and its client told that it failed: calls \
-         travel at most once.",
+        "The simulated network duplicated RPCs, so a CAS was executed twice and its client saw a \
+         failure. RPCs are now delivered at most once.",
     ),
     (
         72,
-        "A client that came back to its fair lock with a shorter TTL was taken to rely on the longer one still.",
+        "A client reacquired its fair lock with a shorter TTL, but the checker assumed that it still \
+         relied on the longer one.",
     ),
     (
         13,
-        "A cut that was planned before all faults ended came after, and kept a server apart for good.",
+        "A partition that was scheduled before the faults ended took effect afterwards and isolated \
+         a server permanently.",
     ),
     (
         16_926,
-        "A server that found a leader late sent it a request which its client had long given up: that shortened the lease of a \
-         fair lock which the client had renewed since.",
+        "A server that found a leader late forwarded a request whose client had already timed out. \
+         The request shortened a fair lock's lease that the client had since renewed.",
     ),
 ];

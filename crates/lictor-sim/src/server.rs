@@ -253,7 +253,7 @@ impl Server {
     pub(crate) fn start(&mut self, context: &mut Context<'_>) -> Checked {
         self.life += 1;
         let id = self.id;
-        let failed = |what: &dyn std::fmt::Display| Breach(format!("{id} cannot start: {what}"));
+        let failed = |what: &dyn std::fmt::Display| Breach(format!("failed to start server {id}: {what}"));
         let raft = Config {
             election_ticks_fixed: Some(15 + usize::try_from(context.random.below(15)).unwrap_or(0)),
             trailing_entries: 20,
@@ -427,7 +427,10 @@ impl Server {
                 let command = Command::from_entry_bytes(entry.data.clone()).ok().flatten();
                 let level = command.map_or(0, |command| command.level());
                 ensure(level <= self.reads, || {
-                    format!("{} got {}, which its release cannot read", self.id, entry.index)
+                    format!(
+                        "server {} received entry {}, which its build cannot decode",
+                        self.id, entry.index
+                    )
                 })?;
             }
             self.entries.split_off(&entry.index);
@@ -533,7 +536,7 @@ impl Server {
         let shown = process.played.shown();
         let callers = process.tasks.callers();
         let written = process.played.die();
-        written.map_err(|error| Breach(format!("the log failed: {error}")))?;
+        written.map_err(|error| Breach(format!("failed to write the Raft log during a crash: {error}")))?;
         for note in process.notes.lock().drain(..) {
             if let Note::Entry(entry) = note {
                 self.entries.split_off(&entry.index);
@@ -646,6 +649,8 @@ impl Process {
         ];
         let seen = std::mem::replace(&mut self.seen, now);
         let grown = now.iter().zip(seen).all(|(now, seen)| *now >= seen);
-        ensure(grown, || format!("indexes on {id} went back: {seen:?}, {now:?}"))
+        ensure(grown, || {
+            format!("indexes on server {id} decreased from {seen:?} to {now:?}")
+        })
     }
 }

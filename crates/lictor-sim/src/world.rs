@@ -128,7 +128,7 @@ pub fn run(seed: u64, verbose: bool) -> Result<Report, Failure> {
     let runtime = runtime.map_err(|error| Failure {
         seed,
         at: 0,
-        breach: Breach(format!("there is no time: {error}")),
+        breach: Breach(format!("failed to build the tokio runtime: {error}")),
     })?;
     let _context = runtime.enter();
     let mut world = World::new(seed, verbose);
@@ -201,7 +201,9 @@ impl World {
     fn live(&mut self, runtime: &Runtime) -> Result<u64, Breach> {
         while !self.done {
             let Some(Reverse((at, moment, place))) = self.queue.pop() else {
-                return Err(Breach("nothing happens any more".to_owned()));
+                return Err(Breach(
+                    "the event queue became empty before the run finished".to_owned(),
+                ));
             };
             self.move_on(at, runtime);
             self.digest = crc32c::crc32c_append(self.digest, &at.to_le_bytes());
@@ -314,7 +316,7 @@ impl World {
     ) -> Result<T, Breach> {
         let mut acts = Vec::new();
         let Some(server) = self.servers.get_mut(&id) else {
-            return Err(Breach(format!("there is no server {id}")));
+            return Err(Breach(format!("server {id} does not exist")));
         };
         let mut context = Context {
             now: self.now,
@@ -352,7 +354,7 @@ impl World {
         {
             return Ok(());
         }
-        self.say(|| format!("server {id} starts"));
+        self.say(|| format!("starting server {id}"));
         self.with(id, Server::start)
     }
 
@@ -366,7 +368,7 @@ impl World {
         }
         server.paused = false;
         let stash = std::mem::take(&mut server.stash);
-        self.say(|| format!("server {id} resumes"));
+        self.say(|| format!("resuming server {id}"));
         for inner in stash {
             self.in_server(id, life, inner)?;
         }

@@ -10,7 +10,7 @@ fn survive(seeds: impl Iterator<Item = u64>) -> Counts {
     for seed in seeds {
         let report = run(seed, false).unwrap_or_else(|failure| {
             panic!(
-                "seed {seed} at {} us: {}\nreplay it with: make sim SEED={seed}",
+                "seed {seed} failed at {} us: {}\nreplay with: make sim SEED={seed}",
                 failure.at, failure.breach.0
             )
         });
@@ -37,7 +37,7 @@ fn no_promise_is_broken_under_faults() {
         && counts.in_line > RUNS / 2
         && counts.ttls_over > RUNS
         && counts.answered > 100 * RUNS;
-    assert!(enough, "too little happened: {counts:?}");
+    assert!(enough, "the runs exercised too few events: {counts:?}");
 }
 
 #[test]

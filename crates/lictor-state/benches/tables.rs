@@ -1,8 +1,11 @@
 //! Prints what the state machine costs at a million keys: `cargo bench -p lictor-state [-- KEYS]`.
 
-#![expect(clippy::expect_used, reason = "the rows are its own")]
-#![expect(clippy::print_stdout, reason = "a measurement prints")]
-#![expect(clippy::cast_precision_loss, reason = "figures for people")]
+#![expect(
+    clippy::expect_used,
+    reason = "the benchmark only loads data that it generated"
+)]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
+#![expect(clippy::cast_precision_loss, reason = "the results are only displayed")]
 
 use std::hint::black_box;
 use std::ops::ControlFlow;
@@ -26,7 +29,7 @@ fn main() {
     let mut at = 0;
     let mut out = Effects::default();
     let mut state = State::default();
-    time("set, nothing shared, keys in order", keys, || {
+    time("set, sequential keys, no snapshots", keys, || {
         for number in 0..keys {
             state.apply(next(&mut at), Term(1), &set(number), &mut out);
             out.clear();
@@ -34,7 +37,7 @@ fn main() {
     });
     println!(
         "{:48} {:9} MiB",
-        "resident after it",
+        "resident memory after loading",
         (resident_kib() - start_kib) / 1024
     );
 
@@ -46,11 +49,11 @@ fn main() {
 
     let mut shared = state.clone();
     let tree = Command::KvDeleteTree(KvDeleteTree { prefix: Bytes::new() });
-    time("delete all, recursively, beside a snapshot", keys, || {
+    time("delete all keys recursively, snapshot held", keys, || {
         shared.apply(next(&mut at), Term(1), &tree, &mut out);
     });
     drop(shared);
-    time("drop the last owner", keys, || drop(state));
+    time("drop the last reference to the state", keys, || drop(state));
 }
 
 fn reads(state: &State, keys: u64) {
@@ -68,7 +71,7 @@ fn reads(state: &State, keys: u64) {
             black_box(state.kv_list_index(&key(scatter(round, keys))[..10]));
         }
     });
-    time("iterate all", keys, || {
+    time("iterate over all keys", keys, || {
         black_box(state.kv_list(b"").map(|row| row.value().len()).sum::<usize>());
     });
     time("clone", ROUNDS, || {
@@ -82,7 +85,7 @@ fn writes(state: &mut State, keys: u64, at: &mut u64) {
     let mut out = Effects::default();
     for batch in [1, 8, 64] {
         let mut published = state.clone();
-        let name = format!("overwrite, random keys, a snapshot per {batch}");
+        let name = format!("overwrite, random keys, snapshot every {batch}");
         time(&name, ROUNDS, || {
             for round in 0..ROUNDS {
                 state.apply(
@@ -100,7 +103,7 @@ fn writes(state: &mut State, keys: u64, at: &mut u64) {
         drop(published);
     }
     let mut published = state.clone();
-    time("insert, random new keys, a snapshot per 1", ROUNDS, || {
+    time("insert, random new keys, snapshot every 1", ROUNDS, || {
         for round in 0..ROUNDS {
             let mut command = set(scatter(round, keys));
             if let Command::KvSet(set) = &mut command {
@@ -139,7 +142,7 @@ fn restart(state: &State, keys: u64) {
         for (table, key, value) in &rows {
             loader
                 .push_bytes(*table, key, value)
-                .expect("rows as they were dumped");
+                .expect("dumped rows should load");
         }
         black_box(loader.finish());
     });
@@ -148,13 +151,13 @@ fn restart(state: &State, keys: u64) {
 fn snapshots(state: &State, keys: u64) {
     let mut stream = Vec::new();
     time("write a snapshot, per row", keys, || {
-        snapshot::write(state, &state.meta(), &mut stream).expect("memory takes everything");
+        snapshot::write(state, &state.meta(), &mut stream).expect("writing to a Vec cannot fail");
     });
     time("read a snapshot, per row", keys, || {
         let received = Receiver::new(u64::MAX).read(&mut &stream[..]);
-        black_box(received.expect("a snapshot as it was written"));
+        black_box(received.expect("a freshly written snapshot should load"));
     });
-    println!("{:48} {:9} MiB", "it has", stream.len() >> 20);
+    println!("{:48} {:9} MiB", "snapshot size", stream.len() >> 20);
 }
 
 fn lists(mut at: u64) {
@@ -172,7 +175,7 @@ fn lists(mut at: u64) {
         state.apply(next(&mut at), Term(1), &command, &mut out);
         out.clear();
     }
-    time("keys&separator, 1,000 folders of 100, per list", 100, || {
+    time("list keys, 1,000 prefixes of 100 keys, per list", 100, || {
         for _ in 0..100 {
             let mut names = 0;
             state.kv_keys(b"", b"/", b"", &mut |_| {
@@ -238,7 +241,7 @@ fn time(what: &str, count: u64, work: impl FnOnce()) {
     work();
     let took = cpu_ns() - start;
     println!(
-        "{what:48} {:9.0} ns  ({:.3} s in all)",
+        "{what:48} {:9.0} ns  ({:.3} s total)",
         took as f64 / count as f64,
         took as f64 / 1e9
     );

@@ -38,7 +38,7 @@ const SIGNED: u64 = 1 << 63;
 #[non_exhaustive]
 pub enum CodecError {
     /// The value does not have the form that its table asks for.
-    #[error("damaged row in table {}: {what}", table.name())]
+    #[error("corrupt row in table {}: {what}", table.name())]
     Damaged {
         /// The table.
         table: Table,
@@ -46,7 +46,7 @@ pub enum CodecError {
         what: String,
     },
     /// The row lies under a key that is not its own.
-    #[error("row of table {} lies under a key that is not its own", table.name())]
+    #[error("corrupt row in table {}: the stored key does not match the row", table.name())]
     Misplaced {
         /// The table.
         table: Table,
@@ -88,7 +88,9 @@ impl Stored for Mark {
     }
 
     fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
-        let index = value.try_into().map_err(|_| damaged(table, "not eight bytes"))?;
+        let index = value
+            .try_into()
+            .map_err(|_| damaged(table, "index is not 8 bytes long"))?;
         Ok(Self::new(key, u64::from_be_bytes(index)))
     }
 }
@@ -108,19 +110,19 @@ impl Stored for KvRow {
         let damage = |what| damaged(table, what);
         let (head, rest) = value
             .split_first_chunk::<KV_HEAD>()
-            .ok_or_else(|| damage("shorter than its head"))?;
+            .ok_or_else(|| damage("truncated header"))?;
         let (numbers, _) = head.as_chunks::<8>();
         let number = |at: usize| u64::from_be_bytes(numbers[at]);
         let (session, value) = rest
             .split_at_checked(usize::from(head[KV_HEAD - 1]))
-            .ok_or_else(|| damage("shorter than its session"))?;
-        let session = std::str::from_utf8(session).map_err(|_| damage("its session is no text"))?;
+            .ok_or_else(|| damage("truncated session ID"))?;
+        let session = std::str::from_utf8(session).map_err(|_| damage("session ID is not valid UTF-8"))?;
         let (author, value) = if number(1) & SIGNED == 0 {
             (None, value)
         } else {
             let (author, value) = value
                 .split_first_chunk()
-                .ok_or_else(|| damage("shorter than who wrote it"))?;
+                .ok_or_else(|| damage("truncated author"))?;
             (Some(Author::from_bytes(author)), value)
         };
         Ok(Self::new(&KvParts {

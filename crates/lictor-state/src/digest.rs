@@ -65,7 +65,7 @@ mod tests {
     fn digest(state: &State) -> [u8; 32] {
         state
             .digest(|| ControlFlow::Continue(()))
-            .expect("nobody gives up")
+            .expect("hashing is never cancelled")
     }
 
     #[test]
@@ -75,7 +75,7 @@ mod tests {
         set(&mut state, 6, "b", "2");
         let mut loader = Loader::new(&state.meta());
         for row in state.dump() {
-            loader.push(row).expect("a row of a state");
+            loader.push(row).expect("dumped rows should load");
         }
         let mut later = state.clone();
         later.apply_empty(LogIndex(9), Term(3));
@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(
             digest(&state),
             digest(&later),
-            "an entry without a command changes nothing"
+            "an empty entry must not change the state hash"
         );
     }
 

@@ -166,10 +166,10 @@ impl State {
             ("node indexes", same(&catalog.node_indexes, &other.node_indexes)),
             ("queries", self.queries.are_links_as_in(&fresh.queries)),
             (
-                "queues",
+                "fair locks",
                 self.queues.entries.are_links_as_in(&fresh.queues.entries),
             ),
-            ("lines", self.kv.lines.are_links_as_in(&fresh.kv.lines)),
+            ("lock queues", self.kv.lines.are_links_as_in(&fresh.kv.lines)),
             ("tokens", self.acl.tokens.are_links_as_in(&fresh.acl.tokens)),
             ("policies", self.acl.policies.are_links_as_in(&fresh.acl.policies)),
             ("roles", self.acl.roles.are_links_as_in(&fresh.acl.roles)),
@@ -194,7 +194,10 @@ fn sorted(mut rows: Vec<Mark>) -> Tree<Mark> {
     let mut builder = Builder::default();
     for row in rows {
         let pushed = builder.push(row);
-        debug_assert!(pushed.is_ok(), "keys that hold a table's own keys are distinct");
+        debug_assert!(
+            pushed.is_ok(),
+            "derived index keys are unique because they contain the primary key"
+        );
     }
     builder.finish()
 }

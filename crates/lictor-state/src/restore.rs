@@ -92,22 +92,22 @@ impl State {
     /// What is wrong with it.
     pub fn check_archive(&self) -> Result<(), &'static str> {
         if self.newest_index() > ARCHIVE_INDEX_MAX {
-            return Err("an index out of range");
+            return Err("an index exceeds the supported maximum");
         }
         let ttl_max_ms = whole_ms(SESSION_TTL_MAX);
         let kv_ttl_max_ms = whole_ms(KV_TTL_MAX);
         if self.kv_ttls().any(|row| row.ttl_ms > kv_ttl_max_ms) {
-            return Err("a key's TTL out of range");
+            return Err("the TTL of a key exceeds the maximum");
         }
         if self.sessions().any(|session| session.ttl_ms > ttl_max_ms) {
-            return Err("a session's TTL out of range");
+            return Err("the TTL of a session exceeds the maximum");
         }
         let acl = &self.acl;
         if acl.tokens.has_clashes() {
-            return Err("two tokens with one secret");
+            return Err("two ACL tokens have the same secret ID");
         }
         if acl.policies.has_clashes() || acl.roles.has_clashes() || self.queries.has_clashes() {
-            return Err("two policies, roles or prepared queries with one name");
+            return Err("two ACL policies, ACL roles or prepared queries have the same name");
         }
         Ok(())
     }

@@ -55,7 +55,7 @@ fn names_and_secrets_belong_to_one() {
     assert!(set(&mut state, policy(2, "ONE"), true).is_err());
     assert!(
         set(&mut state, policy(2, "two"), false).is_err(),
-        "there is none to change"
+        "updating a policy that does not exist should fail"
     );
     assert!(set(&mut state, acl_set::Row::Token(token(2, "s", &[])), true).is_err());
     assert!(set(&mut state, acl_set::Row::Token(token(2, "t", &[9])), true).is_err());
@@ -64,7 +64,10 @@ fn names_and_secrets_belong_to_one() {
         Ok(true)
     );
 
-    assert!(state.acl_token_of("s").is_none(), "it has another secret now");
+    assert!(
+        state.acl_token_of("s").is_none(),
+        "the old secret should no longer resolve"
+    );
     assert_eq!(state.acl_token_of("other").map(|row| row.create_index), Some(2));
     assert_eq!(state.verify(), Ok(()));
 }
@@ -134,6 +137,6 @@ fn no_login_outlives_its_auth_method() {
     assert!(state.acl_token_of("s").is_none());
     assert!(
         set(&mut state, login(2, "t"), true).is_err(),
-        "somebody was just logging in"
+        "a login in flight should fail once its auth method is deleted"
     );
 }

@@ -63,7 +63,7 @@ fn catalog_changes_tell_whom_they_concern() {
             row(Area::Service, "web"),
             row(Area::Checks, "")
         ],
-        "the node's spelling changed too"
+        "changing the case of the node name should also mark the node dirty"
     );
     log.done(&register("N", None, vec![check("n", "c", "s1", "warning")]));
     assert_eq!(
@@ -215,7 +215,10 @@ fn the_index_of_a_service_and_of_a_node_never_goes_back() {
     let mut last = (0, 0);
     let mut seen = |log: &Log| {
         let now = (log.state.service_index("web").0, log.state.node_index("n").0);
-        assert!(now.0 >= last.0 && now.1 >= last.1, "{now:?} after {last:?}");
+        assert!(
+            now.0 >= last.0 && now.1 >= last.1,
+            "indexes went backwards from {last:?} to {now:?}"
+        );
         last = now;
     };
     for command in [

@@ -11,7 +11,7 @@ fn explained(log: &mut Log, command: &Command) -> Explained {
     let outcome = log.apply(command);
     match log.state.explained(command, outcome) {
         Outcome::Explained(explained) => explained,
-        other => panic!("{other:?}"),
+        other => panic!("expected write details, got {other:?}"),
     }
 }
 
@@ -24,7 +24,7 @@ fn a_write_is_told_the_index_that_its_key_has_now() {
     let gone = explained(&mut log, &delete("k"));
 
     assert_eq!(first.modify_index, Some(ConsulIndex(1)));
-    assert_eq!(same, first, "what is there already keeps its index");
+    assert_eq!(same, first, "an identical write should keep the ModifyIndex");
     assert_eq!((gone.done, gone.modify_index), (true, Some(ConsulIndex(3))));
 }
 
@@ -44,7 +44,11 @@ fn the_fencing_token_grows_whenever_the_lock_passes_on() {
         taken.lock_index
     };
     assert_eq!(token(&mut log, &one), Some(1));
-    assert_eq!(token(&mut log, &one), Some(1), "who has it does not get it anew");
+    assert_eq!(
+        token(&mut log, &one),
+        Some(1),
+        "reacquiring a held lock should not increment LockIndex"
+    );
     let held = explained(&mut log, &lock("k", "v", &other, u64::MAX));
     assert_eq!(held.refused, Some(Refused::Held { session: one.clone() }));
     assert_eq!(

@@ -65,9 +65,9 @@ fn a_free_lock_is_had_at_once_and_the_next_stand_in_the_order_of_the_log() {
 
     assert_eq!(holder(&log).as_deref(), Some(&sessions[1][..]));
     assert_eq!((value(&log), log.modify_index("k")), ("of 2".to_owned(), index));
-    assert_eq!(woken(&log), [first], "nobody else is woken");
+    assert_eq!(woken(&log), [first], "only the granted waiter should be woken");
     let [(2, told)] = &granted(&log)[..] else {
-        panic!("{:?}", granted(&log));
+        panic!("expected one grant, to request 2; got {:?}", granted(&log));
     };
     assert_eq!(
         (told.modify_index.map(|index| index.0), told.lock_index),
@@ -122,7 +122,11 @@ fn a_lock_delay_is_waited_for_and_its_end_gives_the_lock() {
     let set_index = log.done(&destroy(&sessions[0]));
     assert_eq!((holder(&log), granted(&log)), (None, vec![]));
     log.done(&delay_over("k", set_index - 1));
-    assert_eq!(holder(&log), None, "that is another delay");
+    assert_eq!(
+        holder(&log),
+        None,
+        "expiring a different lock-delay should not grant the lock"
+    );
     log.done(&delay_over("k", set_index));
 
     assert_eq!(holder(&log).as_deref(), Some(&sessions[1][..]));
@@ -195,7 +199,7 @@ fn a_session_that_ends_leaves_all_lines() {
 fn whoever_leaves_from_the_middle_lets_nobody_in() {
     let (mut log, sessions) = line(4, 0);
     let [_, (middle, _), _] = places(&log)[..] else {
-        panic!("three wait");
+        panic!("expected three waiters");
     };
 
     log.apply(&leave("k", middle));
@@ -203,7 +207,7 @@ fn whoever_leaves_from_the_middle_lets_nobody_in() {
     assert_eq!(holder(&log).as_deref(), Some(&sessions[0][..]));
     assert_eq!((granted(&log), woken(&log)), (vec![], vec![middle]));
     log.apply(&leave("k", middle));
-    assert!(log.silent(), "it is gone already");
+    assert!(log.silent(), "evicting a waiter twice should have no effect");
 }
 
 #[test]
@@ -219,7 +223,11 @@ fn a_request_that_is_applied_twice_has_one_place() {
     let granted_at = log.at;
     let late = log.apply(&enter("k", "of 2", &sessions[1], u64::MAX, 2));
     assert!(matches!(late, Outcome::Explained(Explained { done: true, .. })));
-    assert_eq!(log.modify_index("k"), granted_at, "nothing changed");
+    assert_eq!(
+        log.modify_index("k"),
+        granted_at,
+        "the duplicate request should not modify the key"
+    );
 }
 
 #[test]
@@ -264,7 +272,7 @@ fn a_transaction_ends_before_the_next_has_the_lock() {
     assert_eq!(
         refused.errors.len(),
         1,
-        "whoever gives it back stands behind the others"
+        "a session that releases the lock should not reacquire it ahead of the waiters"
     );
     let check = kv_op(KvVerb::CheckSession, "k", "", 0, "");
     let done = log.txn(vec![unlock, check]);
@@ -319,7 +327,11 @@ fn a_place_keeps_nothing_of_its_log_entry() {
     }));
 
     let inside = entry.as_ptr_range();
-    let row = log.state.lock_waits().next().expect("a place");
+    let row = log
+        .state
+        .lock_waits()
+        .next()
+        .expect("the lock queue should have a waiter");
     for part in [&row.key, &row.value, &row.request] {
         assert!(!inside.contains(&part.as_ptr()));
     }

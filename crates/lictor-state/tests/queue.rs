@@ -480,7 +480,7 @@ impl Model {
                 self.free.retain(|_, since| *since > forget.index);
                 QueueAnswer::Done
             }
-            other => panic!("not a command of queues: {other:?}"),
+            other => panic!("not a fair lock command: {other:?}"),
         }
     }
 
@@ -633,8 +633,8 @@ proptest! {
             prop_assert_eq!(log.queue(&command), model.apply(&command), "{:?}", command);
             same_queues(&log.state, &model)?;
             copy.take(&log.out);
-            prop_assert_eq!(copy.rows(), rows(&log.state), "the writes do not make the copy");
-            prop_assert_eq!(log.state.verify(), Ok(()), "after {:?}", command);
+            prop_assert_eq!(copy.rows(), rows(&log.state), "the row writes do not reproduce the state");
+            prop_assert_eq!(log.state.verify(), Ok(()), "derived indexes are inconsistent after {:?}", command);
             // Exactly those are woken who were granted the lock, while they waited or at once, or taken out.
             let after: BTreeMap<u64, bool> =
                 model.queues.values().flatten().map(|entry| (entry.index, entry.holds)).collect();
@@ -647,7 +647,7 @@ proptest! {
             prop_assert_eq!(woken(&log), changed);
         }
         for granted in model.granted.values() {
-            prop_assert!(granted.is_sorted(), "not in the order of arrival: {:?}", granted);
+            prop_assert!(granted.is_sorted(), "the lock was not granted in arrival order: {:?}", granted);
         }
     }
 

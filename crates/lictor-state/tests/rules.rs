@@ -65,7 +65,11 @@ fn r11_the_index_of_a_list_never_goes_back() {
     let mut seen = |log: &Log| {
         for (prefix, last) in prefixes.iter().zip(&mut last) {
             let index = log.list_index(prefix);
-            assert!(index >= *last, "{prefix}: {index} after {last}", last = *last);
+            assert!(
+                index >= *last,
+                "list index of prefix {prefix} decreased from {last} to {index}",
+                last = *last
+            );
             *last = index;
         }
     };
@@ -111,7 +115,7 @@ fn r12_a_recursive_delete_is_one_range_for_rows_and_held_keys() {
     assert_eq!(
         log.delays(),
         [(&b"e"[..], 15_000)],
-        "keys that were deleted are held by nobody"
+        "deleted keys should not get a lock-delay"
     );
     assert_eq!(log.modify_index("d/1"), again);
 }
@@ -147,7 +151,7 @@ fn r13_a_session_is_kept_and_compared_as_it_was_written() {
     assert_eq!(
         (row.session(), row.modify_index()),
         (None, index),
-        "its end finds keys held in capitals"
+        "destroying the session should release keys that were locked with its uppercase ID"
     );
 }
 
@@ -547,7 +551,7 @@ fn a_transaction_sees_its_own_writes_and_has_one_index() {
             TxnResult::Kv {
                 with_value: false, ..
             } => "-".to_owned(),
-            other => panic!("{other:?}"),
+            other => panic!("expected a KV result, got {other:?}"),
         })
         .collect();
     assert_eq!(shown, ["-", "1", "-", "-", "2"]);
@@ -574,7 +578,7 @@ fn get_or_empty_shows_the_operation_of_a_missing_key() {
         },
     ] = &outcome.results[..]
     else {
-        panic!("{outcome:?}")
+        panic!("expected one KV result without a value, got {outcome:?}")
     };
     assert_eq!(
         (row.key(), row.session(), row.create_index(), row.modify_index()),
@@ -738,7 +742,11 @@ fn a_transaction_that_reads_too_many_rows_fails_as_a_whole() {
     let done = log.txn(ops(trees).split_off(1));
 
     assert_eq!((refused.errors.len(), refused.errors[0].op_index), (1, 2 + trees));
-    assert!(refused.errors[0].what.starts_with("transaction reads too much"));
+    assert!(
+        refused.errors[0]
+            .what
+            .starts_with("transaction results are too large")
+    );
     assert!(refused.results.is_empty());
     assert_eq!((read.errors.len(), read.errors[0].op_index), (1, trees));
     assert_eq!((done.errors.len(), done.results.len()), (0, 1 + trees * keys));

@@ -49,7 +49,11 @@ fn a_key_goes_when_its_ttl_is_over() {
     let gone = log.done(&over("k", set_index));
 
     assert!(!exists(&log, "k"));
-    assert_eq!(log.list_index("k"), gone, "as any delete");
+    assert_eq!(
+        log.list_index("k"),
+        gone,
+        "expiry should raise the list index like any other delete"
+    );
     assert_eq!(log.state.kv_ttls().count(), 0);
 }
 

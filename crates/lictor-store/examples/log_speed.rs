@@ -2,7 +2,7 @@
 //!
 //! `cargo run --release -p lictor-store --example log_speed -- DIRECTORY [SECONDS]`; the directory must be on
 //! the disk in question.
-#![allow(clippy::print_stdout, reason = "it is a program that prints")]
+#![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::error::Error;
 use std::fs::{self, File, OpenOptions};
@@ -35,9 +35,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     for batch in [1, 16, 64] {
         let duration = Duration::from_secs(seconds);
         measure("bare fdatasync, zeroed file", batch, duration, bare(&directory)?)?;
-        measure("raft log, new files", batch, duration, log(&directory, 0)?)?;
+        measure("Raft log, new files", batch, duration, log(&directory, 0)?)?;
         measure(
-            "raft log, reused files",
+            "Raft log, recycled files",
             batch,
             duration,
             log(&directory, WARM_UP)?,
@@ -74,7 +74,7 @@ fn measure(name: &str, batch: u64, duration: Duration, mut append: Append) -> Re
 fn disk_bytes() -> Result<u64, Box<dyn Error>> {
     let io = fs::read_to_string("/proc/self/io")?;
     let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-    Ok(line.ok_or("no write_bytes")?.parse()?)
+    Ok(line.ok_or("/proc/self/io has no write_bytes field")?.parse()?)
 }
 
 /// A file that is never extended: the least a log can cost.

@@ -42,7 +42,7 @@ fn main() -> Fallible {
     if opened.success() {
         Ok(())
     } else {
-        Err("opening failed".into())
+        Err("the child process failed to open the checkpoint".into())
     }
 }
 
@@ -71,7 +71,7 @@ fn load(dir: &Path) -> Fallible {
     let cpu = cpu_time()?.saturating_sub(cpu_before);
     let per_key = |time: Duration| time.as_nanos() / u128::from(KEYS);
     say(&format!(
-        "write {} ns, flush {} ns a key; with apply and compaction {} ns CPU",
+        "per key: write {} ns, flush {} ns, CPU time including apply and compaction {} ns",
         per_key(write_time),
         per_key(flush_time),
         per_key(cpu)
@@ -126,7 +126,7 @@ fn open(dir: &Path) -> Fallible {
 /// Of all threads, in steps of 10 ms.
 fn cpu_time() -> Result<Duration, Box<dyn Error>> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
-    let (_, fields) = stat.rsplit_once(')').ok_or("no name")?;
+    let (_, fields) = stat.rsplit_once(')').ok_or("failed to parse /proc/self/stat")?;
     let ticks: u64 = fields
         .split_whitespace()
         .skip(11)
@@ -141,7 +141,7 @@ fn resident_bytes() -> Result<u64, Box<dyn Error>> {
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))
-        .ok_or("no VmRSS")?;
+        .ok_or("/proc/self/status has no VmRSS field")?;
     Ok(1024 * line.trim().trim_end_matches(" kB").parse::<u64>()?)
 }
 
@@ -151,7 +151,7 @@ fn folder_bytes(dir: &Path) -> std::io::Result<u64> {
         .sum()
 }
 
-#[expect(clippy::print_stdout, reason = "this is what the example is for")]
+#[expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn say(line: &str) {
     println!("{line}");
 }

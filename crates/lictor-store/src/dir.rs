@@ -68,7 +68,7 @@ impl DataDir {
         let lock = lock(path)?;
         if has_format {
             let text = fs::read_to_string(&format_file).map_err(|cause| match cause.kind() {
-                ErrorKind::InvalidData => damaged(&format_file, "not a text"),
+                ErrorKind::InvalidData => damaged(&format_file, "the file is not valid UTF-8"),
                 _ => StoreError::Unreadable {
                     path: format_file.clone(),
                     cause,
@@ -103,7 +103,9 @@ impl DataDir {
             let path = path.to_owned();
             return Err(StoreError::Unused { path });
         }
-        Self::open(path, || unreachable!("its FORMAT names it"))
+        Self::open(path, || {
+            unreachable!("the FORMAT file exists, so no new identity is needed")
+        })
     }
 
     /// What the directory was given at its creation.
@@ -229,7 +231,8 @@ fn close_to_others(dir: &Path) {
     while let Some(path) = paths.pop() {
         if let Err(error) = close_one(&path, &mut paths) {
             // A volume may belong to somebody else and serve all the same.
-            tracing::warn!(path = %path.display(), %error, "other users of this host may read this");
+            tracing::warn!(path = %path.display(), %error, "failed to restrict permissions in the data directory; other users on this host may be \
+             able to read this path");
         }
     }
 }
@@ -262,7 +265,7 @@ fn refuse_foreign(path: &Path) -> Result<(), StoreError> {
     for entry in fs::read_dir(path).map_err(unreadable)? {
         let name = entry.map_err(unreadable)?.file_name();
         if name == "raft" || name.to_string_lossy().starts_with("state") {
-            return Err(damaged(path, "FORMAT is missing"));
+            return Err(damaged(path, "the FORMAT file is missing"));
         }
         if !HARMLESS.iter().any(|harmless| name == *harmless) {
             let found = name.to_string_lossy().into_owned();
@@ -309,7 +312,7 @@ fn parse(dir: &Path, file: &Path, text: &str) -> Result<DirIdentity, StoreError>
         let found = text
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-        found.ok_or_else(|| damaged(file, &format!("it has no line {name}=")))
+        found.ok_or_else(|| damaged(file, &format!("the {name} field is missing")))
     };
     let format = value("format")?;
     if format != FORMAT.to_string() {
@@ -322,7 +325,7 @@ fn parse(dir: &Path, file: &Path, text: &str) -> Result<DirIdentity, StoreError>
     let raft_id = value("raft_id")?.parse().ok().filter(|id| *id != 0);
     Ok(DirIdentity {
         node_id: value("node_id")?.to_owned(),
-        raft_id: RaftId(raft_id.ok_or_else(|| damaged(file, "raft_id is no number above 0"))?),
+        raft_id: RaftId(raft_id.ok_or_else(|| damaged(file, "raft_id is not a positive integer"))?),
         cluster_id: value("cluster_id")?.to_owned(),
     })
 }
@@ -401,7 +404,7 @@ mod tests {
     }
 
     fn never() -> DirIdentity {
-        panic!("an existing directory keeps its identity")
+        panic!("an existing data directory must not be assigned a new identity")
     }
 
     #[test]

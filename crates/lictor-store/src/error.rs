@@ -8,8 +8,8 @@ use std::path::PathBuf;
 pub enum StoreError {
     /// Written by a build with another data format.
     #[error(
-        "data directory {path}: it has data format {found}, this build reads format {expected}; start the release \
-         that wrote it, or choose another -data-dir"
+        "data directory {path}: unsupported data format {found} (this build supports format \
+         {expected}); run the Lictor version that wrote it, or choose another -data-dir"
     )]
     OtherVersion {
         /// The directory.
@@ -21,8 +21,8 @@ pub enum StoreError {
     },
     /// It holds something that this release does not know.
     #[error(
-        "data directory {path}: written by {found}; this is release {ours}: use that release or a newer one. Nothing was \
-         changed"
+        "data directory {path}: written by {found}, but this is version {ours}; upgrade to the \
+         version that wrote it or a newer one. No data was modified"
     )]
     LaterRelease {
         /// The directory.
@@ -33,20 +33,23 @@ pub enum StoreError {
         ours: &'static str,
     },
     /// Another process has it.
-    #[error("data directory {path}: in use by another process; stop that one, or choose another -data-dir")]
+    #[error(
+        "data directory {path}: in use by another process; stop that process, or choose another -data-dir"
+    )]
     InUse {
         /// The directory.
         path: PathBuf,
     },
     /// It is not there, or empty.
-    #[error("data directory {path}: no server has kept anything there")]
+    #[error("data directory {path}: does not exist or contains no Lictor data")]
     Unused {
         /// The directory.
         path: PathBuf,
     },
     /// It holds something else.
     #[error(
-        "data directory {path}: not empty and not written by Lictor (there is {found}); choose an empty or new -data-dir"
+        "data directory {path}: not empty and not written by Lictor (found {found}); choose an empty \
+         or new -data-dir"
     )]
     NotOurs {
         /// The directory.
@@ -55,7 +58,7 @@ pub enum StoreError {
         found: String,
     },
     /// The operating system refuses.
-    #[error("data directory {path}: {cause}; check its owner, permissions and disk")]
+    #[error("data directory {path}: {cause}; check the directory's owner, permissions and disk")]
     Unreadable {
         /// The file or directory.
         path: PathBuf,
@@ -64,8 +67,9 @@ pub enum StoreError {
     },
     /// What is there is not what was written.
     #[error(
-        "data directory {path}: damaged ({what}); nothing was changed. Move it away and keep it; the data then come from \
-         other servers, or from a backup by `lictor snapshot restore`"
+        "data directory {path}: corrupt ({what}); no data was modified. Move the directory aside and \
+         keep it, then let the server resync from other servers, or restore a backup with `lictor \
+         snapshot restore`"
     )]
     Damaged {
         /// The file or directory.

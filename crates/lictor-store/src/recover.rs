@@ -32,13 +32,13 @@ pub enum RecoverError {
     #[error(transparent)]
     Log(#[from] LogError),
     /// The state could not be written.
-    #[error("the state: {0}")]
+    #[error("failed to write the checkpoint: {0}")]
     State(#[from] CheckpointError),
     /// A file could not be read or written.
-    #[error("the file CLUSTER or SHOWN cannot be used")]
+    #[error("failed to read or write the CLUSTER or SHOWN file in the data directory")]
     Vow(#[from] io::Error),
     /// There is nothing to go on from.
-    #[error("it holds no state of a cluster of which it is a member")]
+    #[error("no cluster state was found, or this server is not a member of the stored cluster")]
     Empty,
 }
 

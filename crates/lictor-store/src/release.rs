@@ -42,7 +42,7 @@ impl DataDir {
             StoreError::Damaged { path, .. } | StoreError::LaterRelease { path, .. } if is_later => {
                 StoreError::LaterRelease {
                     path,
-                    found: format!("release {written}"),
+                    found: format!("version {written}"),
                     ours: RELEASE,
                 }
             }
@@ -113,11 +113,11 @@ mod tests {
         let unknown = refused(&dir);
 
         assert!(
-            known.contains("written by release 99.10.0; this is release"),
+            known.contains("written by version 99.10.0, but this is version"),
             "{known}"
         );
         assert!(
-            unknown.contains("a later release, which has a table \"of_tomorrow\""),
+            unknown.contains("a newer version (found unknown table \"of_tomorrow\")"),
             "{unknown}"
         );
         assert_eq!(files(), before);

@@ -70,7 +70,7 @@ impl<const N: usize> Buckets<N> {
 
     #[expect(
         clippy::cast_precision_loss,
-        reason = "a sum beyond 2^53 may be shown rounded"
+        reason = "rounding a sum above 2^53 is acceptable"
     )]
     fn read(&self, bounds: &'static [f64], unit: f64) -> Distribution {
         Distribution {
@@ -165,7 +165,7 @@ impl Distribution {
     }
 
     /// The standard deviation, as if all values were in the middle of their buckets.
-    #[expect(clippy::cast_precision_loss, reason = "an estimate")]
+    #[expect(clippy::cast_precision_loss, reason = "the result is only an estimate")]
     pub(crate) fn deviation(&self) -> f64 {
         let count = self.count();
         if count == 0 {

@@ -93,7 +93,7 @@ pub fn waiting(stage: Stage) -> Waiting {
 
 /// See [`waiting`]. Dropped by a request that is given up it notes nothing that counts.
 #[derive(Debug)]
-#[must_use = "it notes the time until it is dropped"]
+#[must_use = "the wait is timed until this guard is dropped"]
 pub struct Waiting {
     stage: Stage,
     since: Instant,

@@ -58,7 +58,7 @@ impl Family {
     /// Adds a series of a gauge or counter that counts.
     #[expect(
         clippy::cast_precision_loss,
-        reason = "a count beyond 2^53 may be shown rounded"
+        reason = "rounding a count above 2^53 is acceptable"
     )]
     pub fn count(&mut self, labels: &[(&'static str, &str)], value: u64) {
         self.number(labels, value as f64);
@@ -94,7 +94,7 @@ impl Page {
     pub fn family(&mut self, kind: Kind, name: &'static str, help: &'static str) -> &mut Family {
         debug_assert!(
             self.families.iter().all(|family| family.name != name),
-            "{name} is there already"
+            "metric {name} was added twice"
         );
         self.families.push(Family {
             name,
@@ -271,7 +271,7 @@ impl Sample {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a mean need not be exact")]
+#[expect(clippy::cast_precision_loss, reason = "the mean does not need to be exact")]
 fn mean(sum: f64, count: u64) -> f64 {
     if count == 0 { 0.0 } else { sum / count as f64 }
 }
@@ -280,7 +280,7 @@ fn mean(sum: f64, count: u64) -> f64 {
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "checked to be whole and within the range"
+    reason = "the value was checked to be an integer within range"
 )]
 fn number(value: f64) -> Value {
     const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
@@ -362,7 +362,7 @@ mod tests {
         page.durations("lictor.time_seconds", "Times.", &durations);
         page.sizes("lictor.size", "Sizes.", &sizes);
         page.milliseconds("consul.kvs.apply", "Writes.", &durations);
-        page.family(Kind::Counter, "lictor.none_total", "Of which there are none.");
+        page.family(Kind::Counter, "lictor.none_total", "A metric without series.");
         page
     }
 
@@ -387,7 +387,7 @@ mod tests {
         );
         assert!(
             text.ends_with("# TYPE lictor_none_total counter\n"),
-            "what may come is told"
+            "a metric without series should still be declared"
         );
     }
 

@@ -105,7 +105,10 @@ impl TableId {
     /// The shard of a key. Which one does not matter for correctness, so the hash has a fixed seed.
     fn of_key(key: &[u8]) -> Self {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
-        #[expect(clippy::cast_possible_truncation, reason = "any bits of the hash will do")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "the low bits of the hash are enough to pick a shard"
+        )]
         Self(FIRST_KEYS + hash as usize % KEY_SHARDS)
     }
 

@@ -31,7 +31,10 @@ fn is_woken(waiter: &mut Waiter) -> bool {
 fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + LONG;
     while !condition() {
-        assert!(Instant::now() < deadline, "not within {LONG:?}: {what}");
+        assert!(
+            Instant::now() < deadline,
+            "timeout after {LONG:?} while waiting until {what}"
+        );
         std::thread::yield_now();
     }
 }
@@ -137,7 +140,7 @@ fn a_restore_wakes_everyone() {
 
     registry.wake(&[Dirty::All]);
 
-    until("all are woken", || registry.woken_total() == 200);
+    until("all waiters are woken", || registry.woken_total() == 200);
     assert!(waiters.iter_mut().all(is_woken));
 }
 
@@ -290,14 +293,16 @@ fn a_herd_is_woken_by_the_wake_thread() {
     }
 
     registry.wake(&[key("a")]);
-    until("the herd of one key is woken", || {
+    until("all waiters on the changed key are woken", || {
         count.0.load(Ordering::SeqCst) == 10_000
     });
 
     assert!(waiters[..10_000].iter_mut().all(is_woken));
     assert!(waiters[10_000..].iter_mut().all(|other| !is_woken(other)));
     registry.wake(&[tree("\0")]);
-    until("the herd of a tree is woken", || registry.woken_total() == 20_000);
+    until("all waiters below the deleted prefix are woken", || {
+        registry.woken_total() == 20_000
+    });
     assert!(waiters[10_000..].iter_mut().all(is_woken));
 }
 
@@ -312,7 +317,7 @@ fn more_spans_than_may_wait_are_woken_all_the_same() {
 
     registry.wake(&keys.iter().map(|text| key(text)).collect::<Vec<_>>());
 
-    until("all are woken", || registry.woken_total() == 20_000);
+    until("all waiters are woken", || registry.woken_total() == 20_000);
     assert!(waiters.iter_mut().all(is_woken));
 }
 
@@ -437,7 +442,7 @@ proptest! {
 
         registry.wake(&[if recursive { tree(&change) } else { key(&change) }]);
 
-        until("the expected number is woken", || registry.woken_total() >= expected as u64);
+        until("the expected number of waiters is woken", || registry.woken_total() >= expected as u64);
         prop_assert_eq!(registry.woken_total(), expected as u64);
         for (waiter, woken) in &mut waiters {
             prop_assert_eq!(is_woken(waiter), *woken);

@@ -18,7 +18,8 @@ use uuid::Uuid;
 /// Says what the directories hold, and makes the server with the most the only member of a new cluster.
 pub(crate) fn run(order: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()> {
     if let Some(first) = order.data_dirs.first() {
-        become_owner(first).with_context(|| format!("cannot go on as the owner of {}", first.display()))?;
+        become_owner(first)
+            .with_context(|| format!("failed to switch to the user that owns {}", first.display()))?;
     }
     let mut named = BTreeSet::new();
     for path in order
@@ -27,7 +28,7 @@ pub(crate) fn run(order: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()
         .filter_map(|path| fs::canonicalize(path).ok())
     {
         if let Some(path) = named.replace(path) {
-            bail!("{} is named twice: name each data directory once", path.display());
+            bail!("data directory {} is specified more than once", path.display());
         }
     }
     let dirs = order.data_dirs.iter().map(|path| DataDir::open_used(path));
@@ -51,12 +52,15 @@ fn become_owner(dir: &Path) -> anyhow::Result<()> {
 }
 
 fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result<()> {
-    let look = |dir| Survivor::look(dir).with_context(|| format!("data directory {}", dir.path().display()));
+    let look = |dir| {
+        Survivor::look(dir)
+            .with_context(|| format!("failed to inspect data directory {}", dir.path().display()))
+    };
     let found: Vec<_> = dirs.iter().map(look).collect::<Result<_, _>>()?;
     for (dir, survivor) in dirs.iter().zip(&found) {
         writeln!(
             out,
-            "{}: server {}, whose log ends with {} and is applied up to {}; the members are {}",
+            "{}: server {}, last log entry {}, applied index {}, members: {}",
             dir.path().display(),
             survivor.server.name,
             survivor.last,
@@ -67,12 +71,16 @@ fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result
     let most = found
         .iter()
         .max_by_key(|survivor| (survivor.last.term, survivor.last.index));
-    let most = most.context("name the data directory of each server that is left")?;
+    let most =
+        most.context("no data directory specified; list the data directory of each surviving server")?;
     if found
         .iter()
         .any(|survivor| survivor.cluster_id != most.cluster_id)
     {
-        bail!("these servers are of different clusters: name those of one; nothing was changed");
+        bail!(
+            "the data directories belong to different clusters; specify those of one cluster only \
+         (nothing was changed)"
+        );
     }
     tell_losses(most, &found, out)?;
     if dry_run {
@@ -80,11 +88,12 @@ fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result
         return Ok(());
     }
     most.go_on_alone(&Uuid::new_v4().to_string())
-        .context("the recovery was not finished; do it again")?;
+        .context("recovery did not complete; run the command again")?;
     writeln!(
         out,
-        "\n{} is the only member of the cluster now. Start it as before. Empty the data directories of all other servers before \
-         they are started: they join it and get its data.",
+        "\n{} is now the only member of the cluster. Start it with its usual configuration. Empty \
+         the data directories of all other servers before starting them; they will rejoin and \
+         receive its data.",
         most.server.name
     )?;
     Ok(())
@@ -96,7 +105,7 @@ fn tell_losses(most: &Survivor<'_>, found: &[Survivor<'_>], out: &mut dyn Write)
     for survivor in old {
         writeln!(
             out,
-            "That of {} is an old copy: it lacks entries that the server once had.",
+            "The data directory of {} is stale: it lacks entries that the server had acknowledged.",
             survivor.server.name
         )?;
     }
@@ -106,7 +115,7 @@ fn tell_losses(most: &Survivor<'_>, found: &[Survivor<'_>], out: &mut dyn Write)
         .collect();
     writeln!(
         out,
-        "\n{} has the most: all that its log holds counts.",
+        "\n{} has the most up-to-date log. All entries in it will be treated as committed.",
         most.server.name
     )?;
     let lost = most
@@ -116,17 +125,18 @@ fn tell_losses(most: &Survivor<'_>, found: &[Survivor<'_>], out: &mut dyn Write)
     if most.may_have_lost(&left) {
         writeln!(
             out,
-            "Writes that clients were told to be done are missing if only {} had them: these were enough to agree on a write \
-             without the others. That concerns writes after {} alone.",
+            "Acknowledged writes may be lost: the unavailable servers ({}) formed a quorum and could \
+             commit writes without the survivors. Only writes after {} are affected.",
             names(lost),
             most.last
         )?;
     } else {
-        writeln!(out, "No write is missing that a client was told to be done.")?;
+        writeln!(out, "No acknowledged write is lost.")?;
     }
     writeln!(
         out,
-        "Sessions that were made through the other servers end, and their locks are released."
+        "Sessions that were created through the other servers will be invalidated, and their locks \
+         released."
     )
 }
 
@@ -142,10 +152,10 @@ pub(crate) fn as_peers_json_says(dir: &DataDir) -> anyhow::Result<()> {
     let path = dir.raft().join("peers.json");
     let text = match fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        text => text.with_context(|| format!("cannot read {}", path.display()))?,
+        text => text.with_context(|| format!("failed to read {}", path.display()))?,
     };
-    let peers: Vec<serde_json::Value> =
-        serde_json::from_slice(&text).with_context(|| format!("{} is no list of servers", path.display()))?;
+    let peers: Vec<serde_json::Value> = serde_json::from_slice(&text)
+        .with_context(|| format!("failed to parse {} as a JSON list of servers", path.display()))?;
     let survivor = Survivor::look(dir).with_context(|| path.display().to_string())?;
     let me = &survivor.server;
     let address = survivor.roster.address(RaftId(me.raft_id)).unwrap_or_default();
@@ -154,8 +164,9 @@ pub(crate) fn as_peers_json_says(dir: &DataDir) -> anyhow::Result<()> {
     };
     if !matches!(&peers[..], [peer] if is_me(peer)) {
         bail!(
-            "{}: a cluster goes on from one server. Leave this one alone in the list (id {}, address {address}) if its log is the \
-             newest, as `lictor recover -dry-run` tells; else remove the file, and empty the data directory",
+            "{}: recovery supports only a single surviving server. If `lictor recover -dry-run` \
+             shows that this server has the most up-to-date log, list only this server (id {}, \
+             address {address}); otherwise remove the file and empty the data directory",
             path.display(),
             me.node_id
         );
@@ -163,9 +174,10 @@ pub(crate) fn as_peers_json_says(dir: &DataDir) -> anyhow::Result<()> {
     survivor
         .go_on_alone(&Uuid::new_v4().to_string())
         .with_context(|| path.display().to_string())?;
-    fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
+    fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))?;
     tracing::warn!(
-        "peers.json is carried out and removed: this server is the only member of its cluster now"
+        "recovered from peers.json and removed the file; this server is now the only member of its \
+         cluster"
     );
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! queries and applies each state it sees. A change that comes between two queries is not lost, since the second one
 //! waits from the index of the first.
 
-#![expect(clippy::print_stdout, reason = "an example talks to whoever runs it")]
+#![expect(clippy::print_stdout, reason = "examples print their progress to stdout")]
 
 use anyhow::{Result, ensure};
 use lictor_examples::{Client, recipe, unique};
@@ -30,9 +30,9 @@ async fn run(client: Client) -> Result<()> {
     client.delete_tree(&prefix).await?;
     ensure!(
         seen.last() == Some(&CHANGES),
-        "the last change was missed: {seen:?}"
+        "the watcher missed the last update: {seen:?}"
     );
-    ensure!(seen.is_sorted(), "went back in time: {seen:?}");
+    ensure!(seen.is_sorted(), "the watcher saw values out of order: {seen:?}");
     Ok(())
 }
 

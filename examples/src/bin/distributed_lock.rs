@@ -1,7 +1,7 @@
 //! A lock around work that must not overlap: several workers add to one counter, reading and writing it in two steps,
 //! each under the lock. Without the lock additions would be lost.
 
-#![expect(clippy::print_stdout, reason = "an example talks to whoever runs it")]
+#![expect(clippy::print_stdout, reason = "examples print their progress to stdout")]
 
 use anyhow::{Result, ensure};
 use lictor_examples::{Client, recipe, unique};
@@ -27,8 +27,8 @@ async fn run(client: Client) -> Result<()> {
 
     let total = counter(&client, &prefix).await?;
     client.delete_tree(&prefix).await?;
-    println!("{WORKERS} workers added {ROUNDS} times each: {total}");
-    ensure!(total == WORKERS * ROUNDS, "an addition was lost");
+    println!("{WORKERS} workers incremented the counter {ROUNDS} times each; total: {total}");
+    ensure!(total == WORKERS * ROUNDS, "a counter increment was lost");
     Ok(())
 }
 
@@ -44,7 +44,7 @@ async fn worker(client: &Client, prefix: &str, number: u64) -> Result<()> {
             client
                 .write(&format!("{prefix}/lock"), &format!("release={session}"), "")
                 .await?,
-            "lost the lock"
+            "failed to release the lock: the session no longer holds it"
         );
     }
     client.destroy_session(&session).await

@@ -2,7 +2,7 @@
 //! leads; the others wait with a blocking query until the key has no session, and try again. When a leader dies its
 //! session ends with its TTL, and the key is free.
 
-#![expect(clippy::print_stdout, reason = "an example talks to whoever runs it")]
+#![expect(clippy::print_stdout, reason = "examples print their progress to stdout")]
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn run(client: Client) -> Result<()> {
         candidate.await??;
     }
     client.delete_tree(&key).await?;
-    println!("every candidate has led once");
+    println!("every candidate has been the leader once");
     Ok(())
 }
 
@@ -40,21 +40,21 @@ async fn candidate(client: &Client, key: &str, name: &str) -> Result<()> {
         wait_until_free(client, key, &session).await?;
     }
 
-    println!("{name} leads");
+    println!("{name} is the leader");
     // A real leader renews while it works, and stops leading when that fails.
     client.renew_session(&session).await?;
     tokio::time::sleep(Duration::from_millis(50)).await;
     let leader = client.read(key, "consistent").await?.entries.pop();
     ensure!(
         leader.is_some_and(|entry| entry.session.as_deref() == Some(&*session)),
-        "{name} lost the lead"
+        "{name} lost leadership"
     );
 
     ensure!(
         client
             .write(key, &format!("release={session}"), name.to_owned())
             .await?,
-        "{name} could not step down"
+        "{name} failed to release the leader key"
     );
     client.destroy_session(&session).await
 }

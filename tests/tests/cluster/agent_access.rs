@@ -24,7 +24,7 @@ pub(crate) fn call(at: &Server, token: &str, method: &str, target: &str, body: &
 /// Runs a test on one server that denies what no rule allows.
 fn guarded(more: &str, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's agents");
+        return skip("this test is specific to Lictor client agents");
     }
     let hcl = format!(
         r#"{QUICK} acl {{ enabled = true default_policy = "deny" token_ttl = "1s" {more}
@@ -74,7 +74,7 @@ fn a_token_may_do_the_same_at_a_client_agent() -> Result<()> {
         );
         ensure!(call(&agent, &web, "PUT", "/v1/kv/a", &json!(1))?.is_true());
         ensure!(call(&agent, "", "GET", "/v1/kv/a", &Value::Null)?.status == 403);
-        until("the service to be in the catalog", LONG, || {
+        until("the service to appear in the catalog", LONG, || {
             let found = call(server, &web, "GET", "/v1/health/service/web", &Value::Null)?;
             Ok(found.text().contains("web-1").then_some(()))
         })?;
@@ -88,7 +88,7 @@ fn a_token_may_do_the_same_at_a_client_agent() -> Result<()> {
             &format!("/v1/acl/token/{accessor}"),
             &Value::Null,
         )?;
-        until("the agent to hear that the token is gone", LONG, || {
+        until("the client agent to reject the deleted token", LONG, || {
             Ok((register(&web, "web")? == 403).then_some(()))
         })
     })
@@ -115,27 +115,40 @@ fn a_client_agent_goes_by_what_it_knows_while_no_server_answers() -> Result<()> 
         }
         ensure!(
             about(&agent, "")? == 200,
-            "the default token is that of requests without one"
+            "a request without a token should use the default token"
         );
 
         cluster.server_mut(0).kill()?;
         // Longer than what was said of a token is taken for granted.
         std::thread::sleep(Duration::from_millis(1100));
 
-        ensure!(about(&agent, &reader)? == 200, "it was known");
-        ensure!(about(&agent, MANAGEMENT)? == 200, "it was known");
+        ensure!(
+            about(&agent, &reader)? == 200,
+            "the cached reader token should still be accepted"
+        );
+        ensure!(
+            about(&agent, MANAGEMENT)? == 200,
+            "the cached management token should still be accepted"
+        );
         ensure!(
             about(&agent, "c0ffee00-0000-4222-8333-444444444444")? == 403,
-            "it was never heard of"
+            "an uncached token should be rejected"
         );
         agent.kill()?;
         agent.relaunch()?;
-        until("the agent to answer without a server", LONG, || {
-            let target = "/v1/agent/token/agent";
-            let set = call(&agent, "once-in-need", "PUT", target, &json!({"Token": reader}));
-            Ok(set.is_ok_and(|answer| answer.status == 200).then_some(()))
-        })?;
-        ensure!(about(&agent, &reader)? == 403, "nobody can tell any more");
+        until(
+            "the client agent to accept the recovery token without a server",
+            LONG,
+            || {
+                let target = "/v1/agent/token/agent";
+                let set = call(&agent, "once-in-need", "PUT", target, &json!({"Token": reader}));
+                Ok(set.is_ok_and(|answer| answer.status == 200).then_some(()))
+            },
+        )?;
+        ensure!(
+            about(&agent, &reader)? == 403,
+            "the token cache should be empty after a restart"
+        );
         Ok(())
     })
 }
@@ -159,7 +172,7 @@ fn a_client_agent_does_not_take_the_node_of_another() -> Result<()> {
 
         let agent = cluster.launch_client_agent("other", &format!("node_id = \"{id}\""))?;
 
-        until("the agent to be refused", LONG, || {
+        until("the client agent's registration to be rejected", LONG, || {
             Ok(agent
                 .log_tail()
                 .contains("by a name and an ID that no other has")
@@ -167,7 +180,7 @@ fn a_client_agent_does_not_take_the_node_of_another() -> Result<()> {
         })?;
         ensure!(
             about(server.node())?["Node"]["ID"] == id,
-            "the server's node is gone"
+            "the server's node was replaced in the catalog"
         );
         Ok(())
     })
@@ -177,7 +190,7 @@ fn a_client_agent_does_not_take_the_node_of_another() -> Result<()> {
 #[test]
 fn a_server_that_lags_does_not_go_by_the_rights_of_before() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     let hcl = format!(
         r#"{QUICK} acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}"#
@@ -196,7 +209,7 @@ fn a_server_that_lags_does_not_go_by_the_rights_of_before() -> Result<()> {
             )?;
             ensure!(
                 call(lags, &reader, "PUT", "/v1/kv/a", &json!("known"))?.is_true(),
-                "a new token counts on all servers at once"
+                "a new token should be valid on every server immediately"
             );
 
             lags.pause()?;
@@ -217,7 +230,7 @@ fn a_server_that_lags_does_not_go_by_the_rights_of_before() -> Result<()> {
             for answer in asked {
                 let answer = answer
                     .join()
-                    .map_err(|_| anyhow::anyhow!("a client panicked"))??;
+                    .map_err(|_| anyhow::anyhow!("a client thread panicked"))??;
                 ensure!(answer.status == 403, "{}: {}", answer.status, answer.text());
             }
         }

@@ -44,7 +44,9 @@ fn sent(server: &Server) -> Result<u64> {
     let page = server.get("/v1/agent/metrics?format=prometheus")?.text();
     let mut lines = page.lines();
     let sent = lines.find_map(|line| line.strip_prefix("lictor_http_sent_bytes_total "));
-    Ok(sent.context("bytes are not counted")?.parse()?)
+    Ok(sent
+        .context("the metric lictor_http_sent_bytes_total is missing")?
+        .parse()?)
 }
 
 /// Writes some 30 MB as they are listed.
@@ -84,10 +86,14 @@ fn who_does_not_read_at_a_client_agent_holds_up_nobody_else() -> Result<()> {
         }
         // Whoever reads on gets all of it.
         let mut all = Vec::new();
-        let mut last = stalled.pop().context("no reader")?;
+        let mut last = stalled.pop().context("there is no stalled reader")?;
         last.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
         last.read_to_end(&mut all)?;
-        ensure!(all.len() > 56 * 400_000 * 4 / 3, "{} bytes", all.len());
+        ensure!(
+            all.len() > 56 * 400_000 * 4 / 3,
+            "the response is truncated: {} bytes",
+            all.len()
+        );
         Ok(())
     })
 }
@@ -113,7 +119,7 @@ fn as_many_queries_wait_at_a_client_agent_as_are_asked() -> Result<()> {
     // More than any connection to a server carries.
     const WAITING: usize = 4500;
     if !want_files(2 * WAITING as u64) {
-        return skip("too few files may be open");
+        return skip("the open file limit is too low");
     }
     trial(1, |cluster| {
         cluster.set_hcl("limits { http_max_conns_per_client = 10000 }");
@@ -134,20 +140,25 @@ fn as_many_queries_wait_at_a_client_agent_as_are_asked() -> Result<()> {
         let mut told = [0; 15];
         waiting
             .last_mut()
-            .context("nobody waits")?
+            .context("there is no blocking query")?
             .read_exact(&mut told)?;
         ensure!(&told == b"HTTP/1.1 200 OK", "{}", told.escape_ascii());
 
         // Nobody waits for those that are gone.
         drop(waiting);
-        until("the server to know", LONG, || {
-            let page = server.get("/v1/agent/metrics?format=prometheus")?.text();
-            let mut lines = page.lines();
-            let depth = lines.find_map(|line| line.strip_prefix("lictor_queue_depth{queue=\"watches\"} "));
-            Ok(depth
-                .and_then(|depth| depth.parse::<usize>().ok())
-                .filter(|&depth| depth < 10))
-        })?;
+        until(
+            "the server to cancel the abandoned blocking queries",
+            LONG,
+            || {
+                let page = server.get("/v1/agent/metrics?format=prometheus")?.text();
+                let mut lines = page.lines();
+                let depth =
+                    lines.find_map(|line| line.strip_prefix("lictor_queue_depth{queue=\"watches\"} "));
+                Ok(depth
+                    .and_then(|depth| depth.parse::<usize>().ok())
+                    .filter(|&depth| depth < 10))
+            },
+        )?;
         Ok(())
     })
 }
@@ -157,7 +168,7 @@ fn above_its_bound_an_agent_refuses_and_small_requests_go_on() -> Result<()> {
     /// Long bodies and answers that an agent passes on at a time.
     const LONG_MAX: usize = 1024;
     if !want_files(4 * LONG_MAX as u64) {
-        return skip("too few files may be open");
+        return skip("the open file limit is too low");
     }
     trial(1, |cluster| {
         cluster.set_hcl("limits { http_max_conns_per_client = 10000 }");
@@ -176,15 +187,19 @@ fn above_its_bound_an_agent_refuses_and_small_requests_go_on() -> Result<()> {
         // A few more, since one of the others may come before them all have been taken.
         let begun = (0..LONG_MAX + 50).map(begin).collect::<Result<Vec<_>>>()?;
         // For half a minute bodies may come as slowly as they like.
-        until("the agent to be full", Duration::from_secs(25), || {
-            let refused = agent.put("/v1/kv/more", &body)?;
-            Ok((refused.status == 429 && refused.text().contains("client agent")).then_some(()))
-        })?;
+        until(
+            "the client agent to reject large requests with 429",
+            Duration::from_secs(25),
+            || {
+                let refused = agent.put("/v1/kv/more", &body)?;
+                Ok((refused.status == 429 && refused.text().contains("client agent")).then_some(()))
+            },
+        )?;
         ensure!(agent.put("/v1/kv/small", "1")?.is_true());
         ensure!(agent.get("/v1/kv/small")?.value()? == b"1");
 
         drop(begun);
-        until("room", SOON, || {
+        until("the client agent to accept large requests again", SOON, || {
             Ok(agent.put("/v1/kv/more", &body)?.is_true().then_some(()))
         })
     })
@@ -208,12 +223,12 @@ fn what_a_client_of_an_agent_has_given_up_is_not_carried_out_later() -> Result<(
             .with_timeout(Duration::from_secs(2))
             .put("/v1/kv/given-up", "1");
         ensure!(impatient.is_err(), "{impatient:?}");
-        until("the agent to notice", SOON, || {
+        until("the client agent to notice the disconnect", SOON, || {
             Ok((agent.open_connections()? <= 1).then_some(()))
         })?;
         cluster.server(0).signal(Signal::CONT)?;
 
-        until("the agent to write", LONG, || {
+        until("a write through the client agent to succeed", LONG, || {
             Ok(agent.put("/v1/kv/after", "1")?.is_true().then_some(()))
         })?;
         let late = cluster.server(0).get("/v1/kv/given-up?consistent")?;
@@ -228,7 +243,11 @@ fn read_until(stream: &mut TcpStream, text: &str) -> Result<()> {
     while !String::from_utf8_lossy(&seen).contains(text) {
         let mut piece = [0; 4096];
         let count = stream.read(&mut piece)?;
-        ensure!(count > 0, "it ended after {}", seen.escape_ascii());
+        ensure!(
+            count > 0,
+            "the event stream closed after: {}",
+            seen.escape_ascii()
+        );
         seen.extend_from_slice(&piece[..count]);
     }
     Ok(())
@@ -272,14 +291,14 @@ fn who_asked_first_may_leave_the_others_with_the_question() -> Result<()> {
         let second = agent.watch(target);
         agent.await_open_connections(2)?;
         drop(first);
-        until("the first to be gone", SOON, || {
+        until("the first client's connection to close", SOON, || {
             Ok((agent.open_connections()? <= 1).then_some(()))
         })?;
 
         ensure!(agent.put("/v1/kv/k", "1")?.is_true());
         let told = second
             .join()
-            .map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+            .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
         ensure!(told.status == 200 && told.value()? == b"1", "{}", told.text());
         Ok(())
     })
@@ -308,7 +327,7 @@ fn uploads_through_a_client_agent_may_be_long_and_slow() -> Result<()> {
         drop(slow);
 
         ensure!(agent.put("/v1/kv/later", "1")?.is_true());
-        until("a restore", LONG, || {
+        until("the snapshot restore to succeed", LONG, || {
             let restored = agent.put("/v1/snapshot", &saved.body)?;
             ensure!(restored.status == 200, "{} {}", restored.status, restored.text());
             Ok(Some(()))

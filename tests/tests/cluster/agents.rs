@@ -14,7 +14,9 @@ use crate::{LONG, trial};
 /// What a server says of the health of a node's agent.
 fn serf_health(server: &Server, node: &str) -> Result<Option<String>> {
     let checks = server.get(&format!("/v1/health/node/{node}?stale"))?.json()?;
-    let checks = checks.as_array().context("no list of checks")?;
+    let checks = checks
+        .as_array()
+        .context("the response has no JSON array of checks")?;
     let check = checks.iter().find(|check| check["CheckID"] == "serfHealth");
     Ok(check.and_then(|check| check["Status"].as_str().map(str::to_owned)))
 }
@@ -22,7 +24,9 @@ fn serf_health(server: &Server, node: &str) -> Result<Option<String>> {
 /// A member as a server lists it.
 fn member(server: &Server, name: &str) -> Result<Option<Value>> {
     let members = server.get("/v1/agent/members")?.json()?;
-    let members = members.as_array().context("no list of members")?;
+    let members = members
+        .as_array()
+        .context("the response has no JSON array of members")?;
     Ok(members.iter().find(|member| member["Name"] == name).cloned())
 }
 
@@ -56,7 +60,8 @@ fn a_client_agent_answers_as_a_server_does() -> Result<()> {
         let about = agent.get("/v1/agent/self")?.json()?;
         ensure!(about["Config"]["Server"] == json!(false), "{about}");
         ensure!(about["Stats"]["consul"]["known_servers"] == "3", "{about}");
-        let listed = member(cluster.server(1), "web-1")?.context("it is no member")?;
+        let listed =
+            member(cluster.server(1), "web-1")?.context("the client agent is not in the member list")?;
         ensure!(
             listed["Tags"]["role"] == "node" && listed["Status"] == 1,
             "{listed}"
@@ -95,7 +100,7 @@ fn a_body_that_is_broken_off_is_the_clients_fault_at_an_agent_too() -> Result<()
                 let answer = break_off(asked, target)?;
                 ensure!(
                     answer.status == status && answer.text() == text,
-                    "{target} at {}: {} {}",
+                    "unexpected response to {target} from {}: {} {}",
                     asked.node(),
                     answer.status,
                     answer.text()
@@ -118,26 +123,29 @@ fn a_client_agent_goes_on_when_its_server_dies() -> Result<()> {
             let waiting = agent.watch(format!("/v1/kv/turn?index={index}&wait=60s"));
 
             cluster.server_mut(number).kill()?;
-            until("the agent to read", LONG, || {
+            until("a read through the client agent to succeed", LONG, || {
                 let answer = agent.get("/v1/kv/turn?consistent")?;
                 Ok((answer.status == 200).then_some(()))
             })?;
             let value = format!("after {number}");
-            until("the agent to write", LONG, || {
+            until("a write through the client agent to succeed", LONG, || {
                 Ok(agent.put("/v1/kv/turn", &value)?.is_true().then_some(()))
             })?;
 
             let woken = waiting
                 .join()
-                .map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+                .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
             ensure!(woken.status == 200, "{} {}", woken.status, woken.text());
-            ensure!(woken.index()? > index, "it was told nothing new");
+            ensure!(
+                woken.index()? > index,
+                "the blocking query returned without a newer index"
+            );
             cluster.server_mut(number).relaunch()?;
             cluster.await_ready()?;
         }
         ensure!(
             serf_health(cluster.server(0), "web-1")?.as_deref() == Some("passing"),
-            "it lived all the time"
+            "the client agent should have stayed healthy"
         );
         Ok(())
     })
@@ -159,20 +167,24 @@ fn the_sessions_of_a_client_agent_end_with_it() -> Result<()> {
 
         agent.kill()?;
 
-        until("its health to be critical", LONG, || {
-            Ok((serf_health(server, "web-1")?.as_deref() == Some("critical")).then_some(()))
-        })?;
+        until(
+            "the client agent's serfHealth check to become critical",
+            LONG,
+            || Ok((serf_health(server, "web-1")?.as_deref() == Some("critical")).then_some(())),
+        )?;
         let lock = server.get("/v1/kv/lock?consistent")?.entry()?;
         ensure!(lock.get("Session").is_none(), "{lock}");
-        until("it to be a failed member", LONG, || {
+        until("the client agent to be marked as failed", LONG, || {
             has_status(server, "web-1", 4)
         })?;
 
         agent.relaunch()?;
-        until("it to live again", LONG, || {
+        until("the client agent's serfHealth check to pass again", LONG, || {
             Ok((serf_health(server, "web-1")?.as_deref() == Some("passing")).then_some(()))
         })?;
-        until("it to be a member again", LONG, || has_status(server, "web-1", 1))
+        until("the client agent to be marked as alive", LONG, || {
+            has_status(server, "web-1", 1)
+        })
     })
 }
 
@@ -192,17 +204,21 @@ fn services_of_a_client_agent_are_in_the_catalog_until_it_leaves() -> Result<()>
         ensure!(found["Node"]["Node"] == "web-1", "{found}");
         ensure!(
             healthy(&agent)?.is_some_and(|own| own == found),
-            "the agent answers the same"
+            "the client agent should return the same service entry as the server"
         );
 
         agent.signal(Signal::TERM)?;
         ensure!(agent.await_exit()?.success());
 
         ensure!(server.get("/v1/catalog/node/web-1")?.json()?.is_null());
-        until("it to have left", LONG, || has_status(server, "web-1", 3))?;
+        until("the client agent to be marked as left", LONG, || {
+            has_status(server, "web-1", 3)
+        })?;
         agent.relaunch()?;
-        until("the service to be back", LONG, || healthy(server))?;
-        until("it to be a member again", LONG, || has_status(server, "web-1", 1))
+        until("the service to reappear in the catalog", LONG, || healthy(server))?;
+        until("the client agent to be marked as alive", LONG, || {
+            has_status(server, "web-1", 1)
+        })
     })
 }
 
@@ -236,12 +252,14 @@ fn equal_questions_that_wait_are_asked_once() -> Result<()> {
             .map(|_| agent.watch(format!("/v1/kv/k?index={index}&wait=60s")))
             .collect();
         agent.await_open_connections(30)?;
-        until("the question to be asked", Duration::from_secs(10), || {
-            Ok((waiting(cluster)? > before).then_some(()))
-        })?;
+        until(
+            "the blocking query to reach the server",
+            Duration::from_secs(10),
+            || Ok((waiting(cluster)? > before).then_some(())),
+        )?;
         ensure!(
             waiting(cluster)? == before + 1,
-            "{before} and {}",
+            "expected one more blocking query: {before} before, {} after",
             waiting(cluster)?
         );
 
@@ -249,7 +267,7 @@ fn equal_questions_that_wait_are_asked_once() -> Result<()> {
         for watcher in herd {
             let told = watcher
                 .join()
-                .map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+                .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
             ensure!(told.status == 200 && told.index()? > index, "{}", told.text());
         }
         Ok(())
@@ -263,7 +281,9 @@ fn user_events_reach_client_agents() -> Result<()> {
         let agents = [cluster.client_agent("web-1")?, cluster.client_agent("web-2")?];
         let heard = |server: &Server| -> Result<Vec<String>> {
             let events = server.get("/v1/event/list")?.json()?;
-            let events = events.as_array().context("no list of events")?;
+            let events = events
+                .as_array()
+                .context("the response has no JSON array of events")?;
             Ok(events
                 .iter()
                 .filter_map(|event| event["Name"].as_str().map(str::to_owned))
@@ -289,7 +309,7 @@ fn user_events_reach_client_agents() -> Result<()> {
 
         let woken = waiting
             .join()
-            .map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+            .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
         ensure!(
             woken.status == 200 && woken.text().contains("for-all"),
             "{}",
@@ -304,7 +324,7 @@ fn user_events_reach_client_agents() -> Result<()> {
             .into_iter()
             .zip(expected)
         {
-            until("the events to be heard", LONG, || {
+            until("the user events to be delivered", LONG, || {
                 let mut heard = heard(server)?;
                 // What is fired at different servers has no order.
                 heard.sort();
@@ -315,7 +335,7 @@ fn user_events_reach_client_agents() -> Result<()> {
         // Told again and again, heard once; and an agent that comes later hears nothing of it.
         let late = cluster.client_agent("web-3")?;
         ensure!(late.put("/v1/event/fire/new", "")?.status == 200);
-        until("the new event", LONG, || {
+        until("the new user event to be delivered", LONG, || {
             let heard = heard(&late)?;
             ensure!(heard == ["new"], "{heard:?}");
             Ok(Some(()))

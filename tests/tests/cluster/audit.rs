@@ -12,7 +12,7 @@ use crate::{LONG, QUICK, skip};
 #[test]
 fn whoever_is_asked_tells_the_index_of_the_write() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the audit log belongs to the paid edition");
+        return skip("audit logging requires Consul Enterprise");
     }
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("audit.json");
@@ -32,7 +32,7 @@ fn whoever_is_asked_tells_the_index_of_the_write() -> Result<()> {
             indexes.push((key, row["ModifyIndex"].clone()));
         }
 
-        let told = until("all lines", LONG, || {
+        let told = until("all audit records to be written", LONG, || {
             let text = fs::read_to_string(&log)?;
             let lines: Result<Vec<Value>, _> = text.lines().map(serde_json::from_str).collect();
             let lines = lines.unwrap_or_default();
@@ -52,7 +52,7 @@ fn whoever_is_asked_tells_the_index_of_the_write() -> Result<()> {
             let line = told
                 .iter()
                 .find(|line| line["request"]["endpoint"] == *key && line["response"]["index"] == index);
-            line.with_context(|| format!("{key} at {index}: {told:?}"))?;
+            line.with_context(|| format!("no audit record for {key} at index {index}: {told:?}"))?;
         }
         let sources: Vec<_> = told.iter().map(|line| &line["request"]["remote_addr"]).collect();
         ensure!(sources.contains(&&Value::from("agent web-1")), "{sources:?}");
@@ -63,7 +63,7 @@ fn whoever_is_asked_tells_the_index_of_the_write() -> Result<()> {
 #[test]
 fn all_servers_know_who_wrote_a_key_through_any_of_them() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul does not tell");
+        return skip("Consul has no ModifiedBy field");
     }
     let hcl = format!(
         r#"{QUICK} audit {{ modified_by = true }}
@@ -91,7 +91,7 @@ fn all_servers_know_who_wrote_a_key_through_any_of_them() -> Result<()> {
                 let row = call(other, &one, "GET", &format!("{key}?explain"), &Value::Null)?.entry()?;
                 ensure!(
                     row["ModifiedBy"] == **accessor && row["ModifiedAt"].is_string(),
-                    "{at} at {}: {row}",
+                    "key {at} has a wrong ModifiedBy on {}: {row}",
                     other.node()
                 );
             }

@@ -36,13 +36,13 @@ fn fill(cluster: &Cluster, through: usize, name: &str, count: usize) -> Result<(
             .collect();
         writers
             .into_iter()
-            .try_for_each(|writer| writer.join().map_err(|_| anyhow!("a writer panicked"))?)
+            .try_for_each(|writer| writer.join().map_err(|_| anyhow!("a writer thread panicked"))?)
     })
 }
 
 /// Waits until a server answers stale reads with this key.
 fn await_key(cluster: &Cluster, number: usize, key: &str) -> Result<()> {
-    until("a server to catch up", LONG, || {
+    until("the server to catch up", LONG, || {
         let answer = cluster.server(number).get(&format!("/v1/kv/{key}?stale"))?;
         Ok((answer.status == 200).then_some(()))
     })
@@ -62,7 +62,7 @@ fn an_empty_server_catches_up_with_many_keys_under_load() -> Result<()> {
         cluster.server_mut(empty).kill()?;
         wipe(cluster.server(empty))?;
         cluster.server_mut(empty).relaunch()?;
-        until("it to join", LONG, || {
+        until("the wiped server to join the cluster", LONG, || {
             let log = cluster.server(empty).log();
             Ok(log.contains("joined the cluster").then_some(()))
         })?;
@@ -73,7 +73,7 @@ fn an_empty_server_catches_up_with_many_keys_under_load() -> Result<()> {
         load.await_more(50)?;
 
         let told = load.stop()?;
-        none_unclear(&told, "meanwhile")?;
+        none_unclear(&told, "while the wiped server caught up")?;
         settle(cluster, &[0, 1, 2], &told)
     })
 }
@@ -95,7 +95,11 @@ fn a_server_that_missed_many_writes_catches_up() -> Result<()> {
         cluster.await_ready()?;
 
         let stored = cluster.same(&[0, 1, 2])?;
-        ensure!(stored.len() == KEYS, "{} keys", stored.len());
+        ensure!(
+            stored.len() == KEYS,
+            "wrong number of keys after catch-up: {}",
+            stored.len()
+        );
         Ok(())
     })
 }
@@ -169,11 +173,14 @@ fn catches_up_under_the_same_leader(cluster: &Cluster, load: &str) -> Result<boo
     }
     let keys = cluster.server(still).get("/v1/kv/large?keys&stale")?.json()?;
     let count = keys.as_array().map_or(0, Vec::len);
-    ensure!(count == VALUES, "{count} keys");
+    ensure!(count == VALUES, "wrong number of keys after catch-up: {count}");
     let last = cluster
         .server(still)
         .get(&format!("/v1/kv/large/{}?raw", VALUES - 1))?;
-    ensure!(last.body == value(VALUES - 1).as_bytes(), "another value");
+    ensure!(
+        last.body == value(VALUES - 1).as_bytes(),
+        "the follower returned a wrong value for the last large key"
+    );
     // The rest is compared without them.
     ensure!(cluster.server(leader).delete("/v1/kv/large?recurse")?.is_true());
     settle(cluster, &[0, 1, 2], &told)?;

@@ -69,7 +69,7 @@ fn hcl(ca: &Path, certificate: &Path, key: &Path) -> String {
 #[test]
 fn servers_with_certificates_of_one_authority_form_a_cluster_and_refuse_all_others() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     let (authority, other) = (Authority::new()?, Authority::new()?);
     Cluster::plan(4, 3)?.trial(|cluster| {
@@ -118,7 +118,7 @@ fn servers_with_certificates_of_one_authority_form_a_cluster_and_refuse_all_othe
 #[test]
 fn the_authority_is_changed_for_another_while_the_servers_run() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     let (authority, next) = (Authority::new()?, Authority::new()?);
     let read = |authority: &Authority, name: &str| fs::read_to_string(authority.0.path().join(name));
@@ -167,7 +167,7 @@ fn the_authority_is_changed_for_another_while_the_servers_run() -> Result<()> {
 #[test]
 fn a_certificate_that_other_servers_would_refuse_is_refused_at_the_start() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul does not look at its own name");
+        return skip("Consul does not check the name in its own certificate");
     }
     let authority = Authority::new()?;
     let config = authority.issue(0)?;
@@ -180,7 +180,7 @@ fn a_certificate_that_other_servers_would_refuse_is_refused_at_the_start() -> Re
 
             ensure!(status.code() == Some(1), "{status}");
             let log = cluster.server(0).log();
-            let last = log.lines().last().context("no words")?;
+            let last = log.lines().last().context("the server log is empty")?;
             ensure!(last.contains("certificates between servers"), "{log}");
             Ok(())
         })
@@ -190,7 +190,7 @@ fn a_certificate_that_other_servers_would_refuse_is_refused_at_the_start() -> Re
 #[test]
 fn a_client_agent_shows_a_certificate_of_its_own_kind() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     let (authority, other) = (Authority::new()?, Authority::new()?);
     Cluster::plan(4, 3)?.trial(|cluster| {
@@ -206,13 +206,13 @@ fn a_client_agent_shows_a_certificate_of_its_own_kind() -> Result<()> {
         ensure!(agent.put("/v1/kv/a", "one")?.is_true());
         let service = r#"{"Name":"web","Check":{"TTL":"60s","Status":"passing"}}"#;
         ensure!(agent.put("/v1/agent/service/register", service)?.status == 200);
-        until("the service to be known", crate::LONG, || {
+        until("the service to appear in the catalog", crate::LONG, || {
             let found = cluster.server(0).get("/v1/health/service/web?passing")?.json()?;
             Ok((found[0]["Node"]["Node"] == "web-1").then_some(()))
         })?;
         for number in 0..3 {
             cluster.server_mut(number).kill()?;
-            until("the agent to write", crate::LONG, || {
+            until("a write through the client agent to succeed", crate::LONG, || {
                 Ok(agent.put("/v1/kv/a", "two")?.is_true().then_some(()))
             })?;
             cluster.server_mut(number).relaunch()?;

@@ -9,10 +9,19 @@ use crate::{LONG, QUICK, skip};
 /// The members of all datacenters, by name, with their status.
 fn members(server: &Server, query: &str) -> Result<Vec<(String, u64)>> {
     let members = server.get(&format!("/v1/agent/members?wan=1{query}"))?.json()?;
-    let members = members.as_array().context("no list of members")?;
+    let members = members
+        .as_array()
+        .context("the response has no JSON array of members")?;
     let member = |member: &Value| {
-        let name = member["Name"].as_str().context("no name")?;
-        Ok((name.to_owned(), member["Status"].as_u64().context("no status")?))
+        let name = member["Name"]
+            .as_str()
+            .context("the response has no Name field")?;
+        Ok((
+            name.to_owned(),
+            member["Status"]
+                .as_u64()
+                .context("the response has no Status field")?,
+        ))
     };
     let mut members: Vec<_> = members.iter().map(member).collect::<Result<_>>()?;
     members.sort();
@@ -24,7 +33,7 @@ fn await_members(server: &Server, expected: &[(&str, u64)]) -> Result<()> {
         .iter()
         .map(|(name, status)| ((*name).to_owned(), *status))
         .collect();
-    until("the members of all datacenters", LONG, || {
+    until("the expected WAN members", LONG, || {
         let found = members(server, "")?;
         ensure!(found == expected, "{found:?}");
         Ok(Some(()))
@@ -34,7 +43,7 @@ fn await_members(server: &Server, expected: &[(&str, u64)]) -> Result<()> {
 #[test]
 fn servers_of_another_datacenter_are_members_and_nothing_more() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     let mut other = Cluster::plan(1, 1)?.with_hcl("datacenter = \"dc2\"");
     other.seat_mut(0).name = "far".to_owned();

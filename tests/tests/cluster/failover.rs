@@ -64,7 +64,7 @@ fn a_server_that_was_killed_shows_no_less_than_before_though_nobody_leads() -> R
         };
         let mut indexes = Vec::new();
         for number in 0..3 {
-            let answer = until("the last value to show", LONG, || {
+            let answer = until("the last value to be visible", LONG, || {
                 let answer = shown(cluster, number)?;
                 Ok((answer.value()? == b"last").then_some(answer))
             })?;
@@ -81,7 +81,9 @@ fn a_server_that_was_killed_shows_no_less_than_before_though_nobody_leads() -> R
         for (number, index) in indexes.into_iter().enumerate() {
             cluster.server_mut(number).relaunch()?;
             // It listens a moment after its start.
-            let answer = until("an answer", LONG, || Ok(shown(cluster, number).ok()))?;
+            let answer = until("the restarted server to respond", LONG, || {
+                Ok(shown(cluster, number).ok())
+            })?;
             ensure!(
                 answer.status == 200 && answer.value()? == b"last" && answer.index()? >= index,
                 "{} {}: {}",
@@ -102,7 +104,7 @@ fn a_server_that_has_no_state_yet_does_not_say_that_there_is_nothing() -> Result
         ensure!(cluster.server(0).put("/v1/kv/there", "v")?.is_true());
         let newcomer = cluster.add()?;
         cluster.launch(newcomer)?;
-        until("the newcomer to have the state", LONG, || {
+        until("the new server to receive the state", LONG, || {
             let Ok(answer) = cluster.server(newcomer).get("/v1/kv/there?stale") else {
                 return Ok(None);
             };
@@ -119,7 +121,7 @@ fn a_server_that_has_no_state_yet_does_not_say_that_there_is_nothing() -> Result
     })?;
     let mut alone = Cluster::plan(3, 3)?;
     alone.launch(0)?;
-    let answer = until("an answer", LONG, || {
+    let answer = until("the server to respond", LONG, || {
         Ok(alone.server(0).get("/v1/catalog/nodes?stale").ok())
     })?;
     ensure!((answer.status, &*answer.text()) == NO_LEADER, "{}", answer.text());
@@ -142,7 +144,7 @@ fn a_killed_follower_is_missed_by_nobody() -> Result<()> {
 
         let told = load.stop()?;
         settle(cluster, &[0, 1, 2], &told)?;
-        none_unclear(&told, "for a dead follower")
+        none_unclear(&told, "while a follower was down")
     })
 }
 
@@ -165,7 +167,7 @@ fn servers_restart_one_after_the_other_under_load_and_no_request_fails() -> Resu
 
             cluster.server(stops).signal(Signal::INT)?;
             let status = cluster.server_mut(stops).await_exit()?;
-            ensure!(status.success(), "server {stops} ended with {status}");
+            ensure!(status.success(), "server {stops} exited with {status}");
             load.await_more(200)?;
             cluster.server_mut(stops).relaunch()?;
             cluster.await_ready()?;
@@ -178,13 +180,13 @@ fn servers_restart_one_after_the_other_under_load_and_no_request_fails() -> Resu
                 none_unclear(&told, "while a server restarted")?;
             } else {
                 unplanned += 1;
-                writeln!(
-                    std::io::stderr(),
-                    "round {round}: an election that nobody planned"
-                )?;
+                writeln!(std::io::stderr(), "round {round}: unplanned election")?;
             }
         }
-        ensure!(unplanned <= 1, "{unplanned} elections that nobody planned");
+        ensure!(
+            unplanned <= 1,
+            "{unplanned} unplanned elections, expected at most 1"
+        );
         Ok(())
     })
 }
@@ -218,7 +220,7 @@ fn the_leadership_moves_under_load_and_no_request_fails() -> Result<()> {
 
         let told = load.stop()?;
         settle(cluster, &[0, 1, 2], &told)?;
-        none_unclear(&told, "while the leadership moved")
+        none_unclear(&told, "during leadership transfer")
     })
 }
 
@@ -238,7 +240,7 @@ impl Asleep {
     }
 
     fn answer(mut self) -> Result<Response> {
-        exchange(&mut self.0, b"").context("a request that waited")
+        exchange(&mut self.0, b"").context("failed to read the response from the resumed server")
     }
 }
 
@@ -290,7 +292,10 @@ fn a_leader_that_slept_serves_nothing_old_and_grants_nothing() -> Result<()> {
             }
             for late in [acquire, cas] {
                 let answer = late.answer()?;
-                ensure!(!answer.is_true(), "a late request came into force");
+                ensure!(
+                    !answer.is_true(),
+                    "the old leader applied a write based on stale state"
+                );
             }
             let holder = cluster
                 .server(old)

@@ -15,7 +15,7 @@ use crate::{LONG, QUICK};
 
 fn trial(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("fair locks are Lictor's");
+        return crate::skip("Consul has no fair locks");
     }
     let hcl = format!("limits {{ http_max_conns_per_client = 5000 }}\n{QUICK}");
     Cluster::plan(3, 3)?.with_hcl(&hcl).trial(|cluster| {
@@ -34,7 +34,10 @@ fn ask(server: &Server, method: &str, path: &str) -> Result<Response> {
 
 fn granted(response: &Response) -> Result<u64> {
     ensure!(response.status == 200, "{} {}", response.status, response.text());
-    response.text().parse().context("no index")
+    response
+        .text()
+        .parse()
+        .context("the index is missing or not a number")
 }
 
 /// Starts a request that waits.
@@ -44,20 +47,23 @@ fn waiting(server: &Server, path: &str) -> thread::JoinHandle<Result<Response>> 
 }
 
 fn answer(waits: thread::JoinHandle<Result<Response>>) -> Result<Response> {
-    waits.join().map_err(|_| anyhow!("the client panicked"))?
+    waits.join().map_err(|_| anyhow!("the client thread panicked"))?
 }
 
 /// Values of all entries in order, the holder's first.
 fn line(server: &Server) -> Result<Vec<String>> {
     let entries = server.get("/v1/fair-locks")?.json()?;
-    let entries = entries.as_array().context("no list")?.iter();
+    let entries = entries
+        .as_array()
+        .context("the response is not a JSON array")?
+        .iter();
     Ok(entries
         .map(|entry| entry["Value"].as_str().unwrap_or("-").to_owned())
         .collect())
 }
 
 fn await_line(server: &Server, expected: &[&str]) -> Result<()> {
-    until(&format!("{expected:?} to stand in line"), LONG, || {
+    until(&format!("the lock queue to be {expected:?}"), LONG, || {
         let found = line(server)?;
         ensure!(found == expected, "{found:?}");
         Ok(Some(()))
@@ -75,7 +81,7 @@ fn every_server_serves_the_same_lock_and_shows_what_it_granted() -> Result<()> {
                 turn,
                 waiting(servers[turn % 3], &format!("l?ttl=60&value={turn}")),
             ));
-            until("one more to stand in line", LONG, || {
+            until("the next waiter to join the queue", LONG, || {
                 Ok((self::line(servers[0])?.len() == turn + 1).then_some(()))
             })?;
         }
@@ -89,7 +95,7 @@ fn every_server_serves_the_same_lock_and_shows_what_it_granted() -> Result<()> {
             let shown = ask(servers[turn % 3], "GET", "l?field=index")?.text();
             ensure!(
                 shown == index.to_string(),
-                "{shown} is shown after {index} was granted"
+                "the server reports index {shown} after granting index {index}"
             );
         }
         Ok(())
@@ -116,7 +122,10 @@ fn who_leaves_a_follower_leaves_the_line() -> Result<()> {
         drop(gone);
 
         await_line(follower, &["holder", "twin"])?;
-        ensure!(!twin.is_finished(), "a place that two shared was given up by one");
+        ensure!(
+            !twin.is_finished(),
+            "a waiter shared by two requests was removed when one timed out"
+        );
         ask(follower, "DELETE", "l?value=holder")?;
         granted(&answer(twin)?)?;
         Ok(())
@@ -135,14 +144,17 @@ fn waits_at_a_follower_outlast_their_ttl_and_their_leader() -> Result<()> {
             waiting(follower, "l?ttl=2&value=a"),
             waiting(follower, "l?ttl=1&value=b"),
         ];
-        until("two to stand in line", LONG, || {
+        until("two waiters to join the queue", LONG, || {
             Ok((line(follower)?.len() == 3).then_some(()))
         })?;
         let before = line(follower)?;
         let index = follower.get("/v1/fair-locks")?.index()?;
 
         let changed = follower.get(&format!("/v1/fair-locks?index={index}&wait=4s"))?;
-        ensure!(changed.index()? == index, "nothing is logged while they wait");
+        ensure!(
+            changed.index()? == index,
+            "keeping waiters alive should not change the fair lock index"
+        );
         cluster.server_mut(leader).kill()?;
         cluster.leader(&others)?;
         let follower = cluster.server(others[0]);
@@ -179,7 +191,7 @@ fn a_lock_outlives_its_leader_and_does_not_lapse_early() -> Result<()> {
 
         ensure!(
             renewed.elapsed() >= TTL,
-            "it lapsed after {:?}",
+            "the lock expired early, after {:?}",
             renewed.elapsed()
         );
         Ok(())
@@ -198,13 +210,16 @@ fn the_places_of_a_dead_servers_clients_are_kept_for_their_ttl() -> Result<()> {
             waiting(cluster.server(dies), "l?ttl=600&value=back"),
             waiting(cluster.server(dies), "l?ttl=5&value=gone"),
         ];
-        until("two to stand in line", LONG, || {
+        until("two waiters to join the queue", LONG, || {
             Ok((line(cluster.server(lives))?.len() == 3).then_some(()))
         })?;
 
         cluster.server_mut(dies).kill()?;
         for lost in lost {
-            ensure!(answer(lost).is_err(), "its server died");
+            ensure!(
+                answer(lost).is_err(),
+                "the request should fail when its server crashes"
+            );
         }
         let server = cluster.server(lives);
         let back = waiting(server, "l?ttl=600&value=back");
@@ -252,7 +267,7 @@ impl Seen {
         }
         self.order
             .lock()
-            .map_err(|_| anyhow!("a client panicked"))?
+            .map_err(|_| anyhow!("a client thread panicked"))?
             .push((index, number));
         self.holders.fetch_sub(1, Ordering::SeqCst);
         let released = ask("DELETE", format!("l?value={number}"))?;
@@ -286,18 +301,20 @@ fn a_thousand_in_line_keep_their_order_when_the_leader_dies() -> Result<()> {
                 })
                 .collect();
             let server = cluster.server(left[0]);
-            let order = until("all to stand in line", 4 * LONG, || {
+            let order = until("all clients to join the queue", 4 * LONG, || {
                 let list = server.get("/v1/fair-locks")?.json()?;
-                let list = list.as_array().context("no list")?;
+                let list = list.as_array().context("the response is not a JSON array")?;
                 Ok((list.len() == CLIENTS + 1).then(|| list.clone()))
             })?;
             ensure!(ask(server, "DELETE", "l?value=first")?.status == 200);
-            until("a third to have had their turn", 4 * LONG, || {
-                Ok((seen.done.load(Ordering::SeqCst) > CLIENTS / 3).then_some(()))
-            })?;
+            until(
+                "a third of the clients to acquire and release the lock",
+                4 * LONG,
+                || Ok((seen.done.load(Ordering::SeqCst) > CLIENTS / 3).then_some(())),
+            )?;
             cluster.server(leader).signal(rustix::process::Signal::KILL)?;
             for client in clients {
-                client.join().map_err(|_| anyhow!("a client panicked"))??;
+                client.join().map_err(|_| anyhow!("a client thread panicked"))??;
             }
             check(&seen, &order[1..])
         })
@@ -307,29 +324,34 @@ fn a_thousand_in_line_keep_their_order_when_the_leader_dies() -> Result<()> {
 /// One holder at a time, in the order in which they stood in line, and all of them.
 fn check(seen: &Seen, line: &[Value]) -> Result<()> {
     let together = seen.together.load(Ordering::SeqCst);
-    ensure!(together == 0, "{together} times two had the lock together");
+    ensure!(
+        together == 0,
+        "two clients held the lock simultaneously {together} times"
+    );
     let had = seen
         .order
         .lock()
-        .map_err(|_| anyhow!("a client panicked"))?
+        .map_err(|_| anyhow!("a client thread panicked"))?
         .clone();
     let stood: Vec<(u64, usize)> = line
         .iter()
         .map(|entry| {
             let number = entry["Value"].as_str().and_then(|value| value.parse().ok());
             Ok((
-                entry["Index"].as_u64().context("no index")?,
-                number.context("no number")?,
+                entry["Index"]
+                    .as_u64()
+                    .context("the index is missing or not a number")?,
+                number.context("the waiter's value is not a client number")?,
             ))
         })
         .collect::<Result<_>>()?;
     let differs = had.iter().zip(&stood).position(|(had, stood)| had != stood);
     ensure!(
         had == stood,
-        "{} of {CLIENTS} had a turn; order differs at {differs:?}",
+        "{} of {CLIENTS} clients held the lock; grant order differs from queue order at {differs:?}",
         had.len()
     );
-    ensure!(had.is_sorted(), "the order is not that of the indexes");
+    ensure!(had.is_sorted(), "the lock was not granted in index order");
     Ok(())
 }
 
@@ -342,7 +364,7 @@ fn a_request_that_was_given_up_while_nobody_led_does_not_shorten_a_lease() -> Re
         for number in [1, 2] {
             cluster.server(number).pause()?;
         }
-        until("nobody to lead", LONG, || {
+        until("the server to report no leader", LONG, || {
             Ok((server.get("/v1/status/leader")?.json()? == "").then_some(()))
         })?;
         let refused = ask(server, "POST", "l?ttl=300&value=holder&timeout=1")?;
@@ -353,7 +375,7 @@ fn a_request_that_was_given_up_while_nobody_led_does_not_shorten_a_lease() -> Re
         }
 
         for _ in 0..10 {
-            until("a write", LONG, || {
+            until("a write to succeed", LONG, || {
                 Ok(server.put("/v1/kv/k", "")?.is_true().then_some(()))
             })?;
         }

@@ -18,7 +18,7 @@ use crate::{LONG, QUICK, settle, skip, trial};
 /// Says how much happened.
 fn close(bank: Bank) -> Result<()> {
     let (transfers, sums) = bank.close()?;
-    writeln!(std::io::stderr(), "{transfers} transfers, added up {sums} times")?;
+    writeln!(std::io::stderr(), "{transfers} transfers, {sums} balance checks")?;
     Ok(())
 }
 
@@ -88,9 +88,11 @@ impl Torn {
         let end = whole
             .iter()
             .rposition(|byte| *byte != 0)
-            .context("the log is empty")?
+            .context("the Raft log file is empty")?
             + 1;
-        let from = end.checked_sub(TORN_BYTES).context("the log is too short")?;
+        let from = end
+            .checked_sub(TORN_BYTES)
+            .context("the Raft log file is too short to tear")?;
         let mut torn = whole;
         match self {
             Self::Cut => torn.truncate(from),
@@ -139,7 +141,7 @@ fn newest_log(folder: &Path) -> Result<PathBuf> {
     }
     let newest = logs.into_iter().max();
     Ok(newest
-        .with_context(|| format!("no log in {}", folder.display()))?
+        .with_context(|| format!("no log file in {}", folder.display()))?
         .1)
 }
 
@@ -202,7 +204,7 @@ fn special(
 
 /// Has the first server lead, or another.
 pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
-    until("the leadership to be where the test wants it", LONG, || {
+    until("leadership to move to the required server", LONG, || {
         let leader = cluster.leader(&[0, 1, 2])?;
         if (leader == 0) == wanted {
             return Ok(Some(()));
@@ -213,11 +215,13 @@ pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
             let wanted =
                 cluster.server(0).client().get("/v1/agent/self")?.json()?["Config"]["NodeName"].clone();
             let members = client.get("/v1/operator/raft/configuration")?.json()?;
-            let servers = members["Servers"].as_array().context("no list of servers")?;
+            let servers = members["Servers"]
+                .as_array()
+                .context("the response has no JSON array of servers")?;
             let server = servers.iter().find(|server| server["Node"] == wanted);
             let id = server
                 .and_then(|server| server["ID"].as_str())
-                .context("no such server")?;
+                .context("server 0 is not in the Raft configuration")?;
             format!("?id={id}")
         } else {
             String::new()
@@ -237,11 +241,11 @@ pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
 #[test]
 fn a_full_disk_on_one_server_stops_nobody_else() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     for leads in [false, true] {
         let Some(disk) = SmallDisk::mount()? else {
-            return skip("mounting a small disk needs root");
+            return skip("mounting a tmpfs requires root");
         };
         let folder = disk.0.path().join("data");
         special(
@@ -256,7 +260,10 @@ fn a_full_disk_on_one_server_stops_nobody_else() -> Result<()> {
                 load.await_more(100)?;
 
                 disk.free()?;
-                ensure!(!cluster.server_mut(0).has_ended()?, "it ended");
+                ensure!(
+                    !cluster.server_mut(0).has_ended()?,
+                    "the server exited when its disk was full"
+                );
                 cluster.await_ready()?;
                 load.await_more(30)?;
                 settle(cluster, &[0, 1, 2], &load.stop()?)
@@ -285,10 +292,10 @@ const STILL: Duration = Duration::from_secs(8);
 
 fn with_disk(test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     let Some(disk) = Shim::compile(DISK)? else {
-        return skip("there is no C compiler for a disk that fails");
+        return skip("the disk fault shim requires a C compiler");
     };
     special(|options| options.env = disk.env(), |cluster| test(&disk, cluster))
 }
@@ -359,7 +366,7 @@ fn a_server_whose_sync_fails_ends_and_comes_back() -> Result<()> {
             load.await_more(30)?;
 
             disk.set("fails", true)?;
-            until("the server to give up", LONG, || {
+            until("the server to exit after the fsync failure", LONG, || {
                 Ok(cluster.server_mut(0).has_ended()?.then_some(()))
             })?;
             load.await_more(30)?;
@@ -380,7 +387,7 @@ fn queries_that_were_dropped_leave_nothing_behind() -> Result<()> {
     const QUERIES: usize = 100_000;
     const AT_ONCE: usize = 2000;
     if lictor_tests::is_consul()? {
-        return skip("Consul keeps them until their wait is over");
+        return skip("Consul keeps abandoned queries until their wait time elapses");
     }
     let folder = tempfile::tempdir()?;
     let socket = folder.path().join("http.sock");
@@ -413,26 +420,29 @@ fn queries_that_were_dropped_leave_nothing_behind() -> Result<()> {
                 )?;
                 polls.push(poll);
             }
-            until("the queries to arrive", LONG, || {
+            until("the server to accept the connections", LONG, || {
                 Ok((server.descriptors()? >= before + AT_ONCE).then_some(()))
             })?;
             let dropped = Instant::now();
             drop(polls);
-            until("the descriptors to come back", LONG, || {
+            until("the server to close the connections", LONG, || {
                 Ok((server.descriptors()? <= before + 5).then_some(()))
             })?;
             longest = longest.max(dropped.elapsed());
             resident.push(server.resident_kib()?);
-            ensure!(server.get("/v1/kv/k")?.value()? == b"v", "round {round}");
+            ensure!(
+                server.get("/v1/kv/k")?.value()? == b"v",
+                "wrong value in round {round}"
+            );
         }
 
         writeln!(
             std::io::stderr(),
-            "descriptors back within {longest:?}; KiB after each round: {resident:?}"
+            "file descriptors released within {longest:?}; RSS in KiB after each round: {resident:?}"
         )?;
         // The allocator keeps some tens of megabytes more with time; a kilobyte for each query would be a hundred.
         let (early, late) = (resident[2], resident[resident.len() - 1]);
-        ensure!(late < 2 * early, "memory goes on growing: {resident:?}");
+        ensure!(late < 2 * early, "memory usage keeps growing: {resident:?}");
         cluster.same(&[0, 1, 2])?;
         Ok(fs::remove_dir_all(kept)?)
     })

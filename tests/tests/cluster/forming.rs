@@ -10,7 +10,7 @@ use crate::{LONG, QUICK, none_unclear, settle, skip, trial};
 
 /// How many servers the cluster has, as this one sees it.
 pub(crate) fn await_peers(server: &Server, count: usize) -> Result<()> {
-    until("all servers to be members", LONG, || {
+    until("the expected number of Raft peers", LONG, || {
         let peers = server.get("/v1/status/peers")?.json()?;
         let found = peers.as_array().map_or(0, Vec::len);
         ensure!(found == count, "{peers}");
@@ -21,7 +21,7 @@ pub(crate) fn await_peers(server: &Server, count: usize) -> Result<()> {
 /// Waits until a server tells where another one is now.
 fn await_address(server: &Server, other: &Server) -> Result<()> {
     let address = format!("{}:{}", other.seat().address, other.seat().server);
-    until("the new address to be known", LONG, || {
+    until("the new address to appear in the peer list", LONG, || {
         let peers = server.get("/v1/status/peers?stale")?.text();
         ensure!(peers.contains(&address), "{peers}");
         Ok(Some(()))
@@ -30,7 +30,7 @@ fn await_address(server: &Server, other: &Server) -> Result<()> {
 
 /// Waits until a log has all these words in one line.
 pub(crate) fn await_line(server: &Server, words: &[&str]) -> Result<String> {
-    until(&format!("a line with {words:?}"), LONG, || {
+    until(&format!("a log line containing {words:?}"), LONG, || {
         let log = server.log();
         let line = log
             .lines()
@@ -41,7 +41,10 @@ pub(crate) fn await_line(server: &Server, words: &[&str]) -> Result<String> {
 
 /// A server that is on its way into a cluster speaks with others, but answers no writes.
 fn await_http(server: &Server) -> Result<()> {
-    until("HTTP", LONG, || Ok(Some(server.get("/v1/status/leader")?))).map(|_| ())
+    until("the HTTP API to respond", LONG, || {
+        Ok(Some(server.get("/v1/status/leader")?))
+    })
+    .map(|_| ())
 }
 
 #[test]
@@ -102,7 +105,7 @@ fn a_fourth_server_joins_under_load_and_votes() -> Result<()> {
         let told = load.stop()?;
         settle(cluster, &[0, 1, 2, fourth], &told)?;
         none_unclear(&told, "while a server joined")?;
-        until("the fourth server to vote", LONG, || {
+        until("the fourth server to be promoted to voter", LONG, || {
             Ok((0..3)
                 .any(|number| cluster.server(number).log().contains("it is caught up"))
                 .then_some(()))
@@ -128,7 +131,7 @@ fn all_servers_come_back_after_a_clean_stop_and_at_other_ports() -> Result<()> {
             }
             for number in 0..3 {
                 let status = cluster.server_mut(number).await_exit()?;
-                ensure!(status.success(), "server {number} ended with {status}");
+                ensure!(status.success(), "server {number} exited with {status}");
             }
             let mut seats: Vec<_> = (0..3).map(|n| cluster.server(n).seat().clone()).collect();
             if life == 1 {
@@ -181,7 +184,7 @@ fn who_stays_finds_the_leader_that_moved() -> Result<()> {
 #[test]
 fn a_server_whom_nobody_answers_ends_after_as_many_attempts_as_it_may_make() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul waits half a minute for each");
+        return skip("Consul waits 30 s between join attempts");
     }
     let hcl = "retry_interval = \"100ms\"\nretry_max = 3";
     Cluster::plan(2, 2)?.with_hcl(hcl).trial(|cluster| {

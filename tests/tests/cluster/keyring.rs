@@ -36,7 +36,7 @@ fn ring(server: &Server) -> Result<Value> {
     let rings = answer.json()?;
     ensure!(
         rings[0]["WAN"] == true && rings[1]["WAN"] == false,
-        "the rings are {rings}"
+        "expected the WAN keyring followed by the LAN keyring: {rings}"
     );
     Ok(rings[1].clone())
 }
@@ -45,7 +45,7 @@ fn ring(server: &Server) -> Result<Value> {
 fn await_ring(server: &Server, nodes: u64, keys: &[u8]) -> Result<()> {
     let held: Value = keys.iter().map(|byte| (key(*byte), json!(nodes))).collect();
     let primary = json!({ key(keys[0]): nodes });
-    until("all nodes to have the keys", LONG, || {
+    until("all nodes to have the expected keyring", LONG, || {
         let ring = ring(server)?;
         ensure!(
             ring["NumNodes"] == nodes && ring["Keys"] == held && ring["PrimaryKeys"] == primary,
@@ -60,7 +60,7 @@ fn await_ring(server: &Server, nodes: u64, keys: &[u8]) -> Result<()> {
 #[test]
 fn the_cluster_key_is_changed_without_a_failed_write() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     Cluster::plan(5, 3)?.with_hcl(&hcl(1)).trial(|cluster| {
         for number in 0..3 {
@@ -91,7 +91,7 @@ fn the_cluster_key_is_changed_without_a_failed_write() -> Result<()> {
         await_ring(cluster.server(1), 4, &[2])?;
         load.await_more(50)?;
         let told = load.stop()?;
-        none_unclear(&told, "while the key was changed")?;
+        none_unclear(&told, "during key rotation")?;
         settle(cluster, &[0, 1, 2], &told)?;
 
         // The data directory goes before the configuration, which has the old key.
@@ -122,7 +122,7 @@ fn the_cluster_key_is_changed_without_a_failed_write() -> Result<()> {
 #[test]
 fn a_server_that_does_not_answer_is_told_of() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     Cluster::plan(2, 2)?.with_hcl(&hcl(1)).trial(|cluster| {
         cluster.start()?;
@@ -139,11 +139,11 @@ fn a_server_that_does_not_answer_is_told_of() -> Result<()> {
             answer.text()
         );
         cluster.server(other).signal(rustix::process::Signal::CONT)?;
-        until("it to answer again", LONG, || {
+        until("the key installation to succeed on both servers", LONG, || {
             done(&order(cluster.server(leader), "POST", 2)?).map(Some)
         })?;
         let file = cluster.server(other).data_dir().join("KEYRING");
-        let kept = std::fs::read_to_string(file).context("the keys of the other server")?;
+        let kept = std::fs::read_to_string(file).context("failed to read the other server's keyring file")?;
         ensure!(
             kept == format!("{}\n{}\n", "01".repeat(32), "02".repeat(32)),
             "{kept}"

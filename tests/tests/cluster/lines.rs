@@ -17,7 +17,7 @@ const CLIENTS: usize = 120;
 
 fn trial(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("lines for locks are Lictor's");
+        return crate::skip("Consul has no lock queues");
     }
     let hcl = format!("limits {{ http_max_conns_per_client = 5000 }}\n{QUICK}");
     Cluster::plan(3, 3)?.with_hcl(&hcl).trial(|cluster| {
@@ -34,7 +34,11 @@ fn client(address: SocketAddr) -> Client {
 fn line(server: &Server) -> Result<Vec<String>> {
     let locks = server.get("/v1/locks")?.json()?;
     let of_key = |lock: &&Value| lock["Key"] == "l";
-    let lock = locks.as_array().context("no list")?.iter().find(of_key);
+    let lock = locks
+        .as_array()
+        .context("the response is not a JSON array")?
+        .iter()
+        .find(of_key);
     let waiting = lock.and_then(|lock| lock["Waiting"].as_array()).cloned();
     let names = waiting.unwrap_or_default();
     Ok(names
@@ -83,7 +87,10 @@ impl Seen {
         if self.holders.fetch_add(1, Ordering::SeqCst) > 0 {
             self.together.fetch_add(1, Ordering::SeqCst);
         }
-        let mut order = self.order.lock().map_err(|_| anyhow!("a client panicked"))?;
+        let mut order = self
+            .order
+            .lock()
+            .map_err(|_| anyhow!("a client thread panicked"))?;
         order.push(session.to_owned());
         drop(order);
         self.holders.fetch_sub(1, Ordering::SeqCst);
@@ -120,17 +127,19 @@ fn a_line_keeps_its_order_when_the_leader_dies() -> Result<()> {
                     scope.spawn(move || seen.take_turn(number, session, servers, deadline))
                 })
                 .collect();
-            let order = until("all to stand in line", 4 * LONG, || {
+            let order = until("all clients to join the lock queue", 4 * LONG, || {
                 let line = line(server)?;
                 Ok((line.len() == CLIENTS).then_some(line))
             })?;
             ensure!(server.put(&format!("/v1/kv/l?release={first}"), "")?.is_true());
-            until("a third to have had their turn", 4 * LONG, || {
-                Ok((seen.done.load(Ordering::SeqCst) > CLIENTS / 3).then_some(()))
-            })?;
+            until(
+                "a third of the clients to acquire and release the lock",
+                4 * LONG,
+                || Ok((seen.done.load(Ordering::SeqCst) > CLIENTS / 3).then_some(())),
+            )?;
             cluster.server(leader).signal(rustix::process::Signal::KILL)?;
             for client in clients {
-                client.join().map_err(|_| anyhow!("a client panicked"))??;
+                client.join().map_err(|_| anyhow!("a client thread panicked"))??;
             }
             Ok(order)
         })?;
@@ -138,19 +147,23 @@ fn a_line_keeps_its_order_when_the_leader_dies() -> Result<()> {
         let had = seen
             .order
             .lock()
-            .map_err(|_| anyhow!("a client panicked"))?
+            .map_err(|_| anyhow!("a client thread panicked"))?
             .clone();
         ensure!(
             seen.together.load(Ordering::SeqCst) == 0,
-            "two had the lock together"
+            "two sessions held the lock simultaneously"
         );
         let place: BTreeMap<_, _> = order.iter().zip(0..).collect();
         let turns: Vec<i32> = had
             .iter()
             .map(|id| place.get(id).copied().unwrap_or(-1))
             .collect();
-        ensure!(had.len() == CLIENTS, "{} had a turn", had.len());
-        ensure!(had == order, "not in the order of the line: {turns:?}");
+        ensure!(
+            had.len() == CLIENTS,
+            "only {} sessions acquired the lock",
+            had.len()
+        );
+        ensure!(had == order, "the lock was not granted in queue order: {turns:?}");
         Ok(())
     })
 }
@@ -190,14 +203,16 @@ fn who_leaves_a_follower_leaves_the_line() -> Result<()> {
                 .is_true()
         );
 
-        let told = waits.join().map_err(|_| anyhow!("the client panicked"))??;
+        let told = waits
+            .join()
+            .map_err(|_| anyhow!("the client thread panicked"))??;
         ensure!(told.is_true(), "{} {}", told.status, told.text());
         Ok(())
     })
 }
 
 fn await_line(server: &Server, expected: &[String]) -> Result<()> {
-    until(&format!("{expected:?} to stand in line"), LONG, || {
+    until(&format!("the lock queue to be {expected:?}"), LONG, || {
         let found = line(server)?;
         ensure!(found == expected, "{found:?}");
         Ok(Some(()))

@@ -51,7 +51,7 @@ fn skip(why: &str) -> Result<()> {
 /// Runs a test on servers that have formed a cluster.
 fn trial(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     Cluster::plan(count, count)?.with_hcl(QUICK).trial(|cluster| {
         cluster.start()?;
@@ -66,7 +66,8 @@ fn settle(cluster: &Cluster, among: &[usize], told: &[Told]) -> Result<()> {
         worker.check(&stored)?;
         writeln!(
             std::io::stderr(),
-            "{}: {} keys, register {}, {} unclear ({}), longest pause {:?}",
+            "{}: {} keys, register at {}, {} writes with unknown outcome (last error: {}), longest \
+             gap {:?}",
             worker.register,
             worker.once.len(),
             worker.acknowledged,
@@ -81,7 +82,9 @@ fn settle(cluster: &Cluster, among: &[usize], told: &[Told]) -> Result<()> {
 /// The term, as a server knows it.
 fn term(cluster: &Cluster, number: usize) -> Result<u64> {
     let about = cluster.server(number).get("/v1/agent/self")?.json()?;
-    let term = about["Stats"]["raft"]["term"].as_str().context("no term")?;
+    let term = about["Stats"]["raft"]["term"]
+        .as_str()
+        .context("the response has no Raft term")?;
     Ok(term.parse()?)
 }
 
@@ -98,8 +101,14 @@ fn none_unclear(told: &[Told], when: &str) -> Result<()> {
 /// that gets no processor or disk for a while is replaced whatever is done to others.
 fn under_one_leader(mut attempt: impl FnMut(&str) -> Result<bool>) -> Result<()> {
     if !attempt("first")? {
-        writeln!(std::io::stderr(), "tried again: another was elected")?;
-        ensure!(attempt("second")?, "another was elected, twice");
+        writeln!(
+            std::io::stderr(),
+            "retrying the scenario after an unexpected leader election"
+        )?;
+        ensure!(
+            attempt("second")?,
+            "an unexpected leader election occurred in both attempts"
+        );
     }
     Ok(())
 }

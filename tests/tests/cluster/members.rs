@@ -8,7 +8,7 @@ use lictor_tests::{Cluster, Load, binary, until, wipe};
 use crate::{LONG, QUICK, settle, skip, trial};
 
 fn await_count(cluster: &Cluster, at: usize, count: usize) -> Result<()> {
-    until("the members", LONG, || {
+    until("the expected number of Raft peers", LONG, || {
         let peers = cluster.server(at).get("/v1/status/peers")?.json()?;
         ensure!(peers.as_array().map(Vec::len) == Some(count), "{peers}");
         Ok(Some(()))
@@ -33,7 +33,7 @@ fn a_wiped_server_comes_back_under_its_name() -> Result<()> {
 
             settle(cluster, &[0, 1, 2], &load.stop()?)?;
             await_count(cluster, leader, 3)?;
-            until("it to vote", LONG, || {
+            until("the wiped server to be promoted to voter", LONG, || {
                 let caught_up = (0..3).any(|n| {
                     let log = cluster.server(n).log();
                     log.matches("it is caught up").count() > round
@@ -48,7 +48,7 @@ fn a_wiped_server_comes_back_under_its_name() -> Result<()> {
 #[test]
 fn a_server_that_leaves_is_none_any_more() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("this test is about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     Cluster::plan(4, 4)?.with_hcl(QUICK).trial(|cluster| {
         cluster.start()?;

@@ -24,7 +24,7 @@ fn values(cluster: &Cluster, number: usize, metric: &str) -> Result<Vec<f64>> {
 #[test]
 fn a_leader_tells_of_its_followers_and_a_follower_of_its_leader() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     let hcl = format!("{QUICK}\n{SLOW}");
     Cluster::plan(3, 3)?.with_hcl(&hcl).trial(|cluster| {
@@ -32,7 +32,7 @@ fn a_leader_tells_of_its_followers_and_a_follower_of_its_leader() -> Result<()> 
         let leader = cluster.leader(&cluster.all())?;
         let follower = cluster.others(leader)[0];
         // Of many slow requests only some are told.
-        until("a write to be told of", LONG, || {
+        until("a forwarded write to be logged as slow", LONG, || {
             cluster.server(follower).put("/v1/kv/through-a-follower", "v")?;
             let log = cluster.server(follower).log();
             let mut lines = log.lines();
@@ -40,7 +40,7 @@ fn a_leader_tells_of_its_followers_and_a_follower_of_its_leader() -> Result<()> 
             Ok(is_told.then_some(()))
         })?;
 
-        until("both followers to have everything", LONG, || {
+        until("both followers to report no replication lag", LONG, || {
             let lags = values(cluster, leader, "lictor_raft_follower_lag_entries")?;
             let are_up = lags.len() == 2 && lags.iter().all(|lag| *lag < 0.5);
             Ok(are_up.then_some(()))

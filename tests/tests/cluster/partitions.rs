@@ -133,10 +133,10 @@ impl Drop for Network {
 
 fn trial(test: impl FnOnce(&Network, &mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     let Some(network) = Network::new(3)? else {
-        return skip("network namespaces need root");
+        return skip("network namespaces require root");
     };
     network.cluster()?.trial(|cluster| {
         cluster.start()?;
@@ -183,7 +183,10 @@ fn leader_behind(which: Cut) -> Result<()> {
         for mode in ["default", "consistent"] {
             let seen = behind.get(&format!("/v1/kv/k?{mode}"))?;
             if seen.status == 200 && seen.value()? != b"new" {
-                bail!("{mode} read behind the cut: {}", seen.text());
+                bail!(
+                    "the partitioned leader served a stale {mode} read: {}",
+                    seen.text()
+                );
             }
         }
         cut(network, "del", which, old, &others)?;
@@ -234,7 +237,7 @@ fn a_follower_is_cut_off(network: &Network, cluster: &Cluster, load: &str) -> Re
     settle(cluster, &[0, 1, 2], &told)?;
     let is_same_term = crate::term(cluster, cluster.leader(&[0, 1, 2])?)? == term;
     if is_same_term {
-        none_unclear(&told, "for a follower behind a cut")?;
+        none_unclear(&told, "while a follower was partitioned")?;
     }
     Ok(is_same_term)
 }

@@ -66,7 +66,7 @@ fn is_closed(stream: &mut TcpStream) -> Result<bool> {
 fn round(cluster: &Cluster, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> {
     let mut knocking = knock(cluster)?;
     meanwhile()?;
-    until("the strangers to be closed", LONG, || {
+    until("the servers to close the invalid connections", LONG, || {
         for stream in &mut knocking {
             if !is_closed(stream)? {
                 return Ok(None);
@@ -99,7 +99,7 @@ fn strangers_at_the_ports_for_servers_are_closed_and_leave_nothing() -> Result<(
             round(cluster, || Ok(()))?;
         }
 
-        until("the descriptors to come back", LONG, || {
+        until("the servers to release their file descriptors", LONG, || {
             let now = descriptors(cluster)?;
             Ok(now
                 .iter()
@@ -139,7 +139,7 @@ fn bears_strangers_under_the_same_leader(cluster: &Cluster, load: &str) -> Resul
     let leader = cluster.leader(&[0, 1, 2])?;
     let is_same_term = crate::term(cluster, leader)? == term;
     if is_same_term {
-        none_unclear(&told, "while strangers knocked")?;
+        none_unclear(&told, "while invalid connections were open")?;
     }
     settle(cluster, &[0, 1, 2], &told)?;
     Ok(is_same_term)

@@ -86,7 +86,11 @@ fn printed(folder: &Path) -> Result<Vec<String>> {
     let lines: Vec<_> = lines
         .map(|line| line.replace("-data-dir=/tmp/", &below))
         .collect();
-    ensure!(lines.len() == 3, "the README prints {} such servers", lines.len());
+    ensure!(
+        lines.len() == 3,
+        "expected 3 server commands in the README, found {}",
+        lines.len()
+    );
     Ok(lines)
 }
 
@@ -102,7 +106,7 @@ impl Printed {
         let port = line
             .split_whitespace()
             .find_map(|word| word.strip_prefix("-http-port="))
-            .context("no HTTP port")?;
+            .context("the README command has no -http-port flag")?;
         let log = fs::OpenOptions::new()
             .create(true)
             .append(true)
@@ -126,7 +130,9 @@ impl Printed {
     }
 
     fn kv(&self, shell: &Shell, words: &str) -> Result<Option<String>> {
-        let (verb, rest) = words.split_once(' ').context("a verb and what it is about")?;
+        let (verb, rest) = words
+            .split_once(' ')
+            .context("expected a kv subcommand followed by its arguments")?;
         let done = shell.run(&format!(
             "lictor kv {verb} -http-addr=127.0.0.1:{} {rest}",
             self.port
@@ -137,17 +143,21 @@ impl Printed {
 
     fn await_put(&self, shell: &Shell, key: &str) -> Result<()> {
         until(
-            &format!("{key} to be written at port {}", self.port),
+            &format!("a write of {key} to succeed on port {}", self.port),
             LONG,
             || Ok(self.kv(shell, &format!("put {key} {key}"))?.map(drop)),
         )
     }
 
     fn await_get(&self, shell: &Shell, key: &str, flags: &str) -> Result<()> {
-        until(&format!("{key} to be read at port {}", self.port), LONG, || {
-            let value = self.kv(shell, &format!("get {flags} {key}"))?;
-            Ok(value.filter(|value| value == key).map(drop))
-        })
+        until(
+            &format!("a read of {key} to succeed on port {}", self.port),
+            LONG,
+            || {
+                let value = self.kv(shell, &format!("get {flags} {key}"))?;
+                Ok(value.filter(|value| value == key).map(drop))
+            },
+        )
     }
 }
 
@@ -190,10 +200,10 @@ fn killed_in_turn(shell: &Shell) -> Result<()> {
 #[test]
 fn of_the_readmes_three_servers_any_can_be_killed_and_nothing_is_lost() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the README is Lictor's");
+        return skip("the README describes Lictor, not Consul");
     }
     let Some(shell) = Shell::open()? else {
-        return skip("a network of its own needs root");
+        return skip("network namespaces require root");
     };
     killed_in_turn(&shell).inspect_err(|_| {
         for number in 0..3 {

@@ -30,7 +30,7 @@ fn a_cluster_goes_on_from_the_one_server_that_is_left_with_all_that_its_log_hold
         let leader = cluster.leader(&[0, 1, 2])?;
         let (left, lost) = (cluster.others(leader)[0], [leader, cluster.others(leader)[1]]);
         let of_lost = cluster.server(leader).session("{}")?;
-        until("the log to be the same", LONG, || {
+        until("the survivor's log to match the leader's", LONG, || {
             Ok((last_entry(cluster, leader)? == last_entry(cluster, left)?).then_some(()))
         })?;
         for number in lost {
@@ -63,7 +63,7 @@ fn a_cluster_goes_on_from_the_one_server_that_is_left_with_all_that_its_log_hold
         let session = format!("/v1/session/info/{of_lost}");
         ensure!(
             cluster.server(left).get(&session)?.text() == "[]",
-            "its server is gone"
+            "the session of a lost server should be invalidated"
         );
         for number in lost {
             wipe(cluster.server(number))?;
@@ -147,7 +147,7 @@ fn a_server_goes_on_alone_if_peers_json_says_so() -> Result<()> {
 fn write(cluster: &Cluster, through: usize, name: &str) -> Result<()> {
     (0..50).try_for_each(|number| {
         let target = format!("/v1/kv/{name}/{number}");
-        until("a write", LONG, || {
+        until("a write to succeed", LONG, || {
             Ok(cluster.server(through).put(&target, "v")?.is_true().then_some(()))
         })
     })
@@ -175,7 +175,7 @@ fn back_up(cluster: &mut Cluster, number: usize) -> Result<()> {
     // Word of it goes round with the heartbeats, and nothing shows when it has.
     for _ in 0..10 {
         std::thread::sleep(Duration::from_millis(100));
-        until("a write", LONG, || {
+        until("a write to succeed", LONG, || {
             Ok(cluster
                 .server(number)
                 .put("/v1/kv/k", "v")?
@@ -221,7 +221,7 @@ fn a_server_with_an_old_copy_of_its_data_votes_again_once_it_has_caught_up() -> 
             cluster.server_mut(restored).relaunch()?;
 
             await_words(cluster, restored, "server's data directory is an old copy")?;
-            until("the server to lose its vote", LONG, || {
+            until("the restored server to be demoted", LONG, || {
                 Ok((demotions(cluster) > before).then_some(()))
             })?;
             write(cluster, restored, "behind")?;
@@ -249,7 +249,7 @@ fn a_restored_server_and_one_that_was_away_wait_for_the_server_that_has_all_writ
             cluster.server_mut(number).relaunch()?;
         }
 
-        let read = until("an answer", LONG, || {
+        let read = until("the server to respond", LONG, || {
             cluster.server(away).get("/v1/kv/last/49").map(Some)
         })?;
         ensure!(read.status == 500, "{} {}", read.status, read.text());
@@ -297,7 +297,7 @@ fn a_copy_from_when_a_server_was_alone_does_not_lead_beside_its_cluster() -> Res
 
         cluster.server_mut(0).relaunch()?;
 
-        until("the server to find out", LONG, || {
+        until("the server to detect its stale data directory", LONG, || {
             Ok(cluster.server(0).log().contains("old cop").then_some(()))
         })?;
         ensure!(
@@ -321,7 +321,7 @@ fn the_first_server_waits_for_others_that_had_only_just_joined() -> Result<()> {
 
         cluster.server_mut(0).relaunch()?;
 
-        until("it to serve", LONG, || {
+        until("the restarted server to respond", LONG, || {
             cluster.server(0).get("/v1/status/leader").map(Some)
         })
         .map(drop)
@@ -340,7 +340,9 @@ fn a_cluster_can_go_on_from_a_server_that_knows_it_is_an_old_copy() -> Result<()
         }
         await_words(cluster, 2, "data directory is an old copy")?;
         // Answered when the wait for a leader is over: by then it is on the disk.
-        until("an answer", LONG, || cluster.server(2).get("/v1/kv/k").map(Some))?;
+        until("the server to respond", LONG, || {
+            cluster.server(2).get("/v1/kv/k").map(Some)
+        })?;
         cluster.server_mut(2).kill()?;
 
         let (_, said) = recover(&[&cluster.server(2).data_dir().display().to_string()])?;

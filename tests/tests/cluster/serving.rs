@@ -23,7 +23,7 @@ fn what_one_server_took_all_servers_show_at_once() -> Result<()> {
             let own = clients[writer].get("/v1/kv/k?stale")?;
             ensure!(
                 own.value()? == value.as_bytes(),
-                "own write, stale: {}",
+                "a stale read missed a write through the same server: {}",
                 own.text()
             );
             for (reader, client) in clients.iter_mut().enumerate() {
@@ -31,7 +31,7 @@ fn what_one_server_took_all_servers_show_at_once() -> Result<()> {
                     let seen = client.get(&format!("/v1/kv/k?{mode}"))?;
                     ensure!(
                         seen.value()? == value.as_bytes(),
-                        "{mode} at {reader}: {}",
+                        "{mode} read on server {reader} missed the write: {}",
                         seen.text()
                     );
                 }
@@ -133,7 +133,7 @@ fn a_lock_taken_at_one_server_is_taken_at_all() -> Result<()> {
             };
             ensure!(acquire(holder)?.is_true());
             for other in cluster.others(holder) {
-                ensure!(acquire(other)?.is_false(), "the lock was taken twice");
+                ensure!(acquire(other)?.is_false(), "the lock was granted to two sessions");
                 let renewed = cluster
                     .server(other)
                     .put(&format!("/v1/session/renew/{}", sessions[holder]), "")?;
@@ -172,10 +172,10 @@ fn queries_that_wait_at_any_server_are_woken_by_writes_at_any_other() -> Result<
             ensure!(cluster.server(writer).put("/v1/kv/w/k", &value)?.is_true());
 
             for (reader, query, watch) in watches {
-                let seen = watch.join().map_err(|_| anyhow!("panicked"))??;
+                let seen = watch.join().map_err(|_| anyhow!("a client thread panicked"))??;
                 ensure!(
                     seen.status == 200 && seen.text().contains(&STANDARD.encode(&value)),
-                    "{query} at {reader}: {} {}",
+                    "blocking query {query} on server {reader} missed the write: {} {}",
                     seen.status,
                     seen.text()
                 );
@@ -271,7 +271,7 @@ fn without_a_quorum_writes_wait_and_fail_while_stale_reads_go_on() -> Result<()>
             (write.join(), read.join())
         });
         for answer in [write, read] {
-            let answer = answer.map_err(|_| anyhow!("panicked"))??;
+            let answer = answer.map_err(|_| anyhow!("a client thread panicked"))??;
             ensure!(answer.status == 500, "{} {}", answer.status, answer.text());
         }
         let stale = server.get("/v1/kv/k?stale")?;
@@ -299,11 +299,15 @@ fn without_a_quorum_writes_wait_and_fail_while_stale_reads_go_on() -> Result<()>
 fn a_server_without_a_leader_says_so_in_the_body_as_in_the_headers() -> Result<()> {
     trial(2, |cluster| {
         let told = |known: &str| {
-            until("the body to follow the headers", LONG, || {
-                let answer = cluster_usage(cluster.server(0))?;
-                ensure!(answer == (known.to_owned(), known.to_owned()), "{answer:?}");
-                Ok(Some(()))
-            })
+            until(
+                "KnownLeader to have the expected value in the header and the body",
+                LONG,
+                || {
+                    let answer = cluster_usage(cluster.server(0))?;
+                    ensure!(answer == (known.to_owned(), known.to_owned()), "{answer:?}");
+                    Ok(Some(()))
+                },
+            )
         };
         told("true")?;
 

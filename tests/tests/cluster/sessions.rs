@@ -18,7 +18,7 @@ const LOCK_DELAY: Duration = Duration::from_secs(6);
 
 fn trial(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("these tests are about Lictor's servers");
+        return crate::skip("this test is specific to Lictor servers");
     }
     let hcl = format!("session_ttl_min = \"1s\"\n{QUICK}");
     Cluster::plan(3, 3)?.with_hcl(&hcl).trial(|cluster| {
@@ -51,13 +51,13 @@ fn a_session_outlives_its_leader_and_does_not_end_early() -> Result<()> {
         cluster.server_mut(leader).kill()?;
         cluster.leader(&left)?;
         let server = cluster.server(left[1]);
-        until("the session to end", LONG, || {
+        until("the session to expire", LONG, || {
             Ok((!lives(server, &session)?).then_some(()))
         })?;
 
         ensure!(
             renewed.elapsed() >= TTL,
-            "it ended {:?} after its renewal",
+            "the session expired early, {:?} after its renewal",
             renewed.elapsed()
         );
         let lock = server.get("/v1/kv/lock")?.entry()?;
@@ -98,7 +98,7 @@ impl Renewals {
     fn stop(self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         let mut threads = self.threads.into_iter();
-        threads.try_for_each(|thread| thread.join().map_err(|_| anyhow!("panicked"))?)
+        threads.try_for_each(|thread| thread.join().map_err(|_| anyhow!("a client thread panicked"))?)
     }
 }
 
@@ -135,7 +135,7 @@ fn time_left(server: &Server, query: &str, kind: &str, name: &str) -> Result<u64
     let answer = server.get(&format!("/v1/locks/times?{query}"))?;
     ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
     let left = answer.json()?[kind][name].as_u64();
-    left.with_context(|| format!("{kind} {name}: {}", answer.text()))
+    left.with_context(|| format!("no remaining time for {name} in {kind}: {}", answer.text()))
 }
 
 /// The leader alone knows, and whoever is asked asks it.
@@ -166,13 +166,16 @@ fn every_server_and_agent_tells_how_long_sessions_and_locks_last() -> Result<()>
         }
 
         let other = cluster.server(left[1]);
-        let before_ms = until("some time to go by", LONG, || {
+        let before_ms = until("the session's remaining time to decrease", LONG, || {
             let left_ms = time_left(other, &query, "Sessions", &session)?;
             Ok((left_ms < 1_999_000).then_some(left_ms))
         })?;
         ensure!(server.put(&format!("/v1/session/renew/{session}"), "")?.status == 200);
         let renewed_ms = time_left(other, &query, "Sessions", &session)?;
-        ensure!(renewed_ms > before_ms, "{renewed_ms} after {before_ms}");
+        ensure!(
+            renewed_ms > before_ms,
+            "the renewal did not extend the session: {renewed_ms} ms remain, {before_ms} ms before"
+        );
 
         cluster.server_mut(leader).kill()?;
         cluster.server_mut(left[1]).kill()?;
@@ -211,7 +214,7 @@ fn a_lock_delay_outlives_the_leader() -> Result<()> {
         cluster.leader(&left)?;
         let server = cluster.server(left[1]);
         let acquire = format!("/v1/kv/lock?acquire={next}");
-        until("the lock to be free", LONG, || {
+        until("the lock-delay to expire", LONG, || {
             let answer = server.put(&acquire, "")?;
             ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
             Ok(answer.is_true().then_some(()))
@@ -219,7 +222,7 @@ fn a_lock_delay_outlives_the_leader() -> Result<()> {
 
         ensure!(
             ended.elapsed() >= LOCK_DELAY,
-            "the lock was given away after {:?}",
+            "the lock was granted during the lock-delay, after {:?}",
             ended.elapsed()
         );
         Ok(())
@@ -238,7 +241,7 @@ fn the_sessions_of_a_dead_server_end_and_no_others() -> Result<()> {
 
         cluster.server_mut(dead).kill()?;
         let server = cluster.server(living);
-        until("the session to end with its server", LONG, || {
+        until("the dead server's session to be invalidated", LONG, || {
             Ok((!lives(server, &of_dead)?).then_some(()))
         })?;
 
@@ -248,7 +251,7 @@ fn the_sessions_of_a_dead_server_end_and_no_others() -> Result<()> {
         cluster.server_mut(dead).relaunch()?;
         cluster.await_ready()?;
         let server = cluster.server(living);
-        until("the server to be healthy again", LONG, || {
+        until("the restarted server to become healthy", LONG, || {
             let health = server.get(&format!("/v1/health/node/server-{dead}"))?.entry()?;
             Ok((health["Status"] == "passing").then_some(()))
         })?;
@@ -268,10 +271,14 @@ fn a_leader_that_slept_long_takes_nobody_for_dead() -> Result<()> {
             .map(|&number| cluster.server(number).session(r#"{"LockDelay":"0s"}"#))
             .collect::<Result<Vec<_>>>()?;
         let await_health = |server: &Server, wanted: &str| {
-            until("its health to be known", LONG, || {
-                let health = server.get(&format!("/v1/health/node/server-{slept}"))?.entry()?;
-                Ok((health["Status"] == wanted).then_some(()))
-            })
+            until(
+                "the paused server to have the expected health status",
+                LONG,
+                || {
+                    let health = server.get(&format!("/v1/health/node/server-{slept}"))?.entry()?;
+                    Ok((health["Status"] == wanted).then_some(()))
+                },
+            )
         };
 
         cluster.server(slept).pause()?;
@@ -282,7 +289,7 @@ fn a_leader_that_slept_long_takes_nobody_for_dead() -> Result<()> {
         for (&number, session) in awake.iter().zip(&sessions) {
             ensure!(
                 lives(cluster.server(awake[0]), session)?,
-                "the session of {number} ended"
+                "the session on server {number} was invalidated"
             );
             let log = cluster
                 .server(awake[0])
@@ -290,7 +297,7 @@ fn a_leader_that_slept_long_takes_nobody_for_dead() -> Result<()> {
                 .entry()?;
             ensure!(
                 log["ModifyIndex"] == log["CreateIndex"],
-                "its health changed: {log}"
+                "the health check of a running server changed: {log}"
             );
         }
         Ok(())
@@ -319,16 +326,16 @@ fn a_session_ends_in_time_however_many_write() -> Result<()> {
         let (mut took, mut tries) = (Vec::new(), 0);
         while took.len() < 3 {
             tries += 1;
-            ensure!(tries <= 8, "others were elected again and again");
+            ensure!(tries <= 8, "too many leader elections during the measurement");
             let term = crate::term(cluster, leader)?;
-            let session = until("a session to be made", LONG, || {
+            let session = until("a session to be created", LONG, || {
                 Ok(cluster
                     .server(leader)
                     .session(r#"{"TTL":"3s","NodeChecks":[]}"#)
                     .ok())
             })?;
             let from = Instant::now();
-            until("the session to end", LONG, || {
+            until("the session to expire", LONG, || {
                 let info = cluster
                     .server(leader)
                     .get(&format!("/v1/session/info/{session}?stale"))?;
@@ -341,14 +348,14 @@ fn a_session_ends_in_time_however_many_write() -> Result<()> {
         }
         stop.store(true, Ordering::Relaxed);
         for writer in writers {
-            writer.join().map_err(|_| anyhow!("a writer panicked"))?;
+            writer.join().map_err(|_| anyhow!("a writer thread panicked"))?;
         }
 
         // Twice its TTL, and what the writes before it take on a busy machine.
-        writeln!(std::io::stderr(), "sessions ended after {took:?}")?;
+        writeln!(std::io::stderr(), "sessions expired after {took:?}")?;
         ensure!(
             took.iter().all(|took| *took < 5 * TTL),
-            "sessions ended after {took:?}"
+            "sessions expired too late, after {took:?}"
         );
         Ok(())
     })

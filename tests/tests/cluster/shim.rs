@@ -45,9 +45,12 @@ impl Shim {
         compiler
             .stdin
             .take()
-            .context("no pipe")?
+            .context("the C compiler has no stdin pipe")?
             .write_all([PRELUDE, source].concat().as_bytes())?;
-        ensure!(compiler.wait()?.success(), "the shim does not compile");
+        ensure!(
+            compiler.wait()?.success(),
+            "failed to compile the fault injection shim"
+        );
         Ok(Some(Self(dir)))
     }
 

@@ -46,10 +46,10 @@ const VALUE_BYTES: usize = 500_000;
 
 fn with_stalls(plan: Cluster, test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("these tests are about Lictor's servers");
+        return skip("this test is specific to Lictor servers");
     }
     let Some(shim) = Shim::compile(STALLS)? else {
-        return skip("there is no C compiler for threads that stand still");
+        return skip("the thread stall shim requires a C compiler");
     };
     plan.trial(|cluster| test(&shim, cluster))
 }
@@ -71,14 +71,14 @@ fn shows(server: &Server, value: &str) -> Result<bool> {
 }
 
 fn await_value(server: &Server, value: &str) -> Result<()> {
-    until("a server to show the write", LONG, || {
+    until("the write to be visible on the server", LONG, || {
         Ok(shows(server, value)?.then_some(()))
     })
 }
 
 /// Writes the key, whoever is elected meanwhile.
 fn write(server: &Server, value: &str) -> Result<()> {
-    until("a write", LONG, || {
+    until("a write to succeed", LONG, || {
         Ok(server.put("/v1/kv/k", value)?.is_true().then_some(()))
     })
 }
@@ -94,7 +94,7 @@ fn answers_nothing_but(server: &Server, value: &str) -> Result<()> {
             let (status, text) = (answer.status, answer.text());
             ensure!(
                 status >= 500 || text == value,
-                "a {mode} read: {status} {text:.3}, not {value:.3}"
+                "{mode} read returned {status} {text:.3}, expected {value:.3}"
             );
         }
     }
@@ -103,10 +103,14 @@ fn answers_nothing_but(server: &Server, value: &str) -> Result<()> {
 
 /// Waits until a read is served; it has to answer this value.
 fn answers_in_the_end(server: &Server, value: &str) -> Result<()> {
-    let answer = until("a read to be served", LONG, || {
+    let answer = until("a read to succeed", LONG, || {
         Ok(Some(server.get("/v1/kv/k?raw")?).filter(|answer| answer.status < 500))
     })?;
-    ensure!(answer.text() == value, "{:.3}, not {value:.3}", answer.text());
+    ensure!(
+        answer.text() == value,
+        "the read returned {:.3}, expected {value:.3}",
+        answer.text()
+    );
     Ok(())
 }
 
@@ -127,7 +131,7 @@ fn outrun(leader: &Server, learner: &Server) -> Result<String> {
             }
         }
     }
-    bail!("the leader's apply does not fall behind")
+    bail!("the leader's apply stage never fell behind the learner")
 }
 
 /// Apply stops once too many rows wait for the durable state.
@@ -171,7 +175,10 @@ fn a_server_that_is_added_under_heavy_writes_catches_up_with_one_snapshot() -> R
             Ok(shows(new, "last")?.then_some(()))
         })?;
         let fetched = new.log().matches(FETCHED).count();
-        ensure!(fetched == 1, "it took {fetched} snapshots");
+        ensure!(
+            fetched == 1,
+            "the new server fetched {fetched} Raft snapshots, expected 1"
+        );
         Ok(())
     })
 }

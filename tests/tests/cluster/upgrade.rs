@@ -27,7 +27,7 @@ fn level(cluster: &Cluster, at: usize) -> Result<u64> {
 fn servers_are_upgraded_one_by_one_and_may_go_back_until_the_last_one_is() -> Result<()> {
     let previous = std::env::var_os("LICTOR_PREVIOUS").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
-        return skip("scripts/previous-release has not built the previous release");
+        return skip("no older build in $LICTOR_PREVIOUS; run scripts/previous-release");
     };
     Cluster::plan(3, 3)?.with_hcl(QUICK).trial(|cluster| {
         for number in 0..3 {
@@ -41,7 +41,10 @@ fn servers_are_upgraded_one_by_one_and_may_go_back_until_the_last_one_is() -> Re
                 load.await_more(100)?;
             }
             if program.is_none() {
-                ensure!(level(cluster, 0)? == 0, "one cannot read more");
+                ensure!(
+                    level(cluster, 0)? == 0,
+                    "the cluster version should stay 0 while an older build is a member"
+                );
                 let port = r#"{"Node": "n", "Address": "a", "Service": {"Service": "s", "Port": -1}}"#;
                 let refused = cluster.server(0).put("/v1/catalog/register", port)?;
                 ensure!(refused.text().contains("cluster level 1"), "{}", refused.text());
@@ -50,7 +53,7 @@ fn servers_are_upgraded_one_by_one_and_may_go_back_until_the_last_one_is() -> Re
         for number in [0, 1, 2] {
             replace(cluster, number, None)?;
         }
-        until("the cluster level to rise", LONG, || {
+        until("the cluster version to increase", LONG, || {
             Ok((level(cluster, 0)? > 0).then_some(()))
         })?;
         load.await_more(100)?;
@@ -67,7 +70,7 @@ fn servers_are_upgraded_one_by_one_and_may_go_back_until_the_last_one_is() -> Re
 fn who_wrote_a_key_is_noted_once_all_servers_can_read_it() -> Result<()> {
     let previous = std::env::var_os("LICTOR_PREVIOUS").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
-        return skip("scripts/previous-release has not built the previous release");
+        return skip("no older build in $LICTOR_PREVIOUS; run scripts/previous-release");
     };
     Cluster::plan(3, 3)?.with_hcl(QUICK).trial(|cluster| {
         cluster.launch_with(0, |options| options.hcl += " audit { modified_by = true }")?;
@@ -85,7 +88,7 @@ fn who_wrote_a_key_is_noted_once_all_servers_can_read_it() -> Result<()> {
         for number in [1, 2] {
             replace(cluster, number, None)?;
         }
-        until("the cluster level to rise", LONG, || {
+        until("the cluster version to increase", LONG, || {
             Ok((level(cluster, 0)? > 1).then_some(()))
         })?;
 
@@ -98,14 +101,14 @@ fn who_wrote_a_key_is_noted_once_all_servers_can_read_it() -> Result<()> {
 fn restore_is_refused(hcl: &str, target: &str, row: &str) -> Result<()> {
     let previous = std::env::var_os("LICTOR_PREVIOUS").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
-        return skip("scripts/previous-release has not built the previous release");
+        return skip("no older build in $LICTOR_PREVIOUS; run scripts/previous-release");
     };
     let newer = Server::with(Options {
         hcl: hcl.to_owned(),
         token: "root".to_owned(),
         ..Options::default()
     })?;
-    until("the row to be taken", LONG, || {
+    until("the write to be accepted", LONG, || {
         Ok((newer.put(target, row)?.status == 200).then_some(()))
     })?;
     let archive = newer.temp_dir().join("archive").display().to_string();

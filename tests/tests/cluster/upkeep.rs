@@ -30,17 +30,17 @@ pub(crate) fn voters(cluster: &Cluster, at: usize) -> Result<Vec<usize>> {
 }
 
 pub(crate) fn await_voters(cluster: &Cluster, wanted: &[usize]) -> Result<()> {
-    until("the servers to vote that should", LONG, || {
+    until("the expected set of voters", LONG, || {
         for &at in wanted {
             let found = voters(cluster, at)?;
-            ensure!(found == wanted, "server {at} sees {found:?}");
+            ensure!(found == wanted, "server {at} reports the voters {found:?}");
         }
         Ok(Some(()))
     })
 }
 
 pub(crate) fn await_healthy(cluster: &Cluster, at: usize) -> Result<()> {
-    until("autopilot to find all healthy", LONG, || {
+    until("autopilot to report a healthy cluster", LONG, || {
         let health = cluster.server(at).get("/v1/operator/autopilot/health")?;
         ensure!(health.status == 200, "{}", health.text());
         Ok((health.json()?["Healthy"] == true).then_some(()))
@@ -79,10 +79,10 @@ fn an_upgrade_of_five_servers_loses_none() -> Result<()> {
             }
             writeln!(
                 stderr(),
-                "upgrade {upgrade}: {unplanned} elections so far that nobody planned"
+                "upgrade {upgrade}: {unplanned} unplanned elections so far"
             )?;
         }
-        ensure!(unplanned <= upgrades, "{unplanned} elections that nobody planned");
+        ensure!(unplanned <= upgrades, "too many unplanned elections: {unplanned}");
         cluster.leader(&all).map(|_| ())
     })
 }
@@ -112,7 +112,7 @@ fn restart(cluster: &mut Cluster, number: usize, away: Duration) -> Result<u64> 
     let health = cluster.server(others[0]).get("/v1/operator/autopilot/health")?;
     ensure!(
         health.json()?["Healthy"] == false,
-        "one is away: {}",
+        "autopilot should report an unhealthy cluster while a server is down: {}",
         health.text()
     );
     let load = Load::start(&format!("start/{number}/{before}"), &cluster.http(&others));
@@ -124,7 +124,7 @@ fn restart(cluster: &mut Cluster, number: usize, away: Duration) -> Result<u64> 
     await_healthy(cluster, number)?;
     let unplanned = term(cluster, others[0])? - before - u64::from(leads);
     if unplanned == 0 {
-        none_unclear(&told, "while a server was away")?;
+        none_unclear(&told, "while a server was down")?;
     }
     Ok(unplanned)
 }
@@ -137,7 +137,10 @@ fn a_server_that_was_replaced_while_it_was_away_comes_back_by_itself() -> Result
         cluster.server_mut(away).kill()?;
         std::thread::sleep(AWAY);
         let stay = cluster.others(away);
-        ensure!(voters(cluster, stay[0])? == [0, 1, 2], "nobody has replaced it");
+        ensure!(
+            voters(cluster, stay[0])? == [0, 1, 2],
+            "a failed server should remain a voter until it is replaced"
+        );
         let new = cluster.add()?;
         cluster.launch(new)?;
         let with_new: Vec<_> = stay.iter().copied().chain([new]).collect();
@@ -157,7 +160,7 @@ fn a_server_that_was_replaced_while_it_was_away_comes_back_by_itself() -> Result
 #[test]
 fn a_server_that_was_taken_out_by_hand_stays_out_and_says_so() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("this test is about Lictor's servers");
+        return crate::skip("this test is specific to Lictor servers");
     }
     Cluster::plan(5, 5)?.with_hcl(QUICK).trial(|cluster| {
         cluster.start()?;
@@ -232,7 +235,7 @@ fn a_server_does_not_leave_a_cluster_that_would_have_no_quorum_without_it() -> R
         let [dead, leaves] = [cluster.others(leader)[0], cluster.others(leader)[1]];
         await_healthy(cluster, leader)?;
         cluster.server_mut(dead).kill()?;
-        until("its last word to have come", LONG, || {
+        until("autopilot to report the killed server as unhealthy", LONG, || {
             Ok((cluster
                 .server(leader)
                 .get("/v1/operator/autopilot/health")?
@@ -250,7 +253,13 @@ fn a_server_does_not_leave_a_cluster_that_would_have_no_quorum_without_it() -> R
         ensure!(cluster.server(leaves).put("/v1/kv/k", "v")?.is_true());
         // Who is left alone still tells who is missing.
         cluster.server_mut(leader).kill()?;
-        ensure!(until("the members", LONG, || voters(cluster, leaves).map(Some))? == [0, 1, 2]);
+        ensure!(
+            until("the Raft configuration to be readable", LONG, || voters(
+                cluster, leaves
+            )
+            .map(Some))?
+                == [0, 1, 2]
+        );
         Ok(())
     })
 }
@@ -317,7 +326,7 @@ fn a_server_comes_back_under_a_leader_that_joined_while_it_was_away() -> Result<
     trial(3, |cluster| {
         let settings =
             r#"{"CleanupDeadServers": false, "LastContactThreshold": "1s", "MaxTrailingLogs": 250}"#;
-        until("autopilot to be set", LONG, || {
+        until("the autopilot configuration to be updated", LONG, || {
             Ok((cluster
                 .server(1)
                 .put("/v1/operator/autopilot/configuration", settings)?
@@ -328,7 +337,7 @@ fn a_server_comes_back_under_a_leader_that_joined_while_it_was_away() -> Result<
         cluster.server_mut(0).kill()?;
         let new = cluster.add()?;
         cluster.launch(new)?;
-        until("the new server to lead", LONG, || {
+        until("the new server to become the leader", LONG, || {
             let id = cluster.server(new).get("/v1/agent/self")?.json()?["Config"]["NodeID"].take();
             cluster.server(1).client().call(
                 "POST",

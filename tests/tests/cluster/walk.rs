@@ -16,7 +16,7 @@ fn printed() -> Result<Vec<String>> {
     let walk = page.split("\n## From nothing to a secured cluster\n").nth(1);
     let walk = walk
         .and_then(|rest| rest.split("\n## ").next())
-        .context("no walk")?;
+        .context("docs/security.md has no section on setting up a secured cluster")?;
     let blocks = walk.split("```sh\n").skip(1);
     let lines = blocks.flat_map(|block| block.lines().take_while(|line| *line != "```"));
     Ok(lines.map(str::to_owned).collect())
@@ -55,7 +55,7 @@ fn text(output: &Output) -> Result<String> {
 fn behind(text: &str, word: &str) -> Result<String> {
     let line = text.lines().rev().find_map(|line| line.trim().strip_prefix(word));
     Ok(line
-        .with_context(|| format!("no {word} in {text}"))?
+        .with_context(|| format!("no line starts with {word} in: {text}"))?
         .trim()
         .to_owned())
 }
@@ -63,10 +63,10 @@ fn behind(text: &str, word: &str) -> Result<String> {
 #[test]
 fn the_printed_way_leads_to_a_cluster_that_is_closed() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the walk is Lictor's");
+        return skip("the security guide describes Lictor, not Consul");
     }
     let Some(shell) = Shell::open()? else {
-        return skip("a network of its own needs root");
+        return skip("network namespaces require root");
     };
     let lines = printed()?;
     let made = text(&run(&shell, &lines[..1])?)?;
@@ -92,7 +92,7 @@ fn the_printed_way_leads_to_a_cluster_that_is_closed() -> Result<()> {
     let with = |line: &str| run(&shell, &[exports.clone(), vec![line.to_owned()]].concat());
 
     let mut last = String::new();
-    until("nothing to be found by the doctor", LONG, || {
+    until("`lictor doctor` to report no problems", LONG, || {
         let output = with("lictor doctor")?;
         last = format!("{output:?}");
         Ok((output.status.success() && output.stdout == b"Nothing found.\n").then_some(()))

@@ -41,7 +41,7 @@ impl Guarded {
     }
 
     fn await_token(&mut self, token: &str) -> Result<()> {
-        until("the token to be there", LONG, || {
+        until("the token to be accepted", LONG, || {
             let answer = self
                 .client
                 .call("GET", "/v1/acl/token/self", &[("X-Consul-Token", token)], b"")?;
@@ -91,7 +91,7 @@ impl Guarded {
 #[test]
 fn a_token_may_do_what_its_policies_say_until_they_say_something_else() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the recorded conversations hold this of Consul");
+        return skip("the conformance tests cover Consul's behaviour");
     }
     let mut guarded = Guarded::start()?;
     let (token, _) = guarded.token(
@@ -116,7 +116,7 @@ fn a_token_may_do_what_its_policies_say_until_they_say_something_else() -> Resul
 #[test]
 fn a_query_that_waits_ends_when_its_token_is_deleted() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the recorded conversations hold this of Consul");
+        return skip("the conformance tests cover Consul's behaviour");
     }
     let mut guarded = Guarded::start()?;
     let (token, accessor) = guarded.token("reader", r#"key_prefix "" { policy = "read" }"#)?;
@@ -132,7 +132,7 @@ fn a_query_that_waits_ends_when_its_token_is_deleted() -> Result<()> {
 
     let answer = waits
         .join()
-        .map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+        .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
     ensure!(
         answer.status == 403 && answer.text() == "ACL not found",
         "{}",
@@ -144,7 +144,7 @@ fn a_query_that_waits_ends_when_its_token_is_deleted() -> Result<()> {
 #[test]
 fn nobody_takes_over_what_belongs_to_others() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul allows some of it");
+        return skip("Consul allows some of these requests");
     }
     let mut guarded = Guarded::start()?;
     let db = json!({"Name": "db", "ID": "db1", "Check": {"CheckID": "c-db", "TTL": "60s"}});
@@ -215,7 +215,7 @@ fn nobody_takes_over_what_belongs_to_others() -> Result<()> {
 #[test]
 fn a_query_with_a_token_finds_what_that_one_sees() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the same there, and not what is tried");
+        return skip("Consul behaves the same way, but is not under test here");
     }
     let mut guarded = Guarded::start()?;
     guarded.manage(
@@ -239,7 +239,7 @@ fn a_query_with_a_token_finds_what_that_one_sees() -> Result<()> {
 #[test]
 fn a_deleted_token_gets_no_lock_that_it_stood_in_line_for() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul has no lines");
+        return skip("Consul has no lock queues");
     }
     let mut guarded = Guarded::start()?;
     let (token, accessor) = guarded.token("app", r#"key "a" { policy = "write" }"#)?;
@@ -254,7 +254,7 @@ fn a_deleted_token_gets_no_lock_that_it_stood_in_line_for() -> Result<()> {
     let mut client = guarded.server.client().with_timeout(LONG);
     let target = format!("/v1/kv/a?acquire={}&queue&wait=50s&token={token}", waits?);
     let waiting = std::thread::spawn(move || client.put(&target, ""));
-    until("somebody to stand in line", LONG, || {
+    until("the session to join the lock queue", LONG, || {
         let locks = guarded.manage("GET", "/v1/locks", &Value::Null)?;
         Ok((locks[0]["Waiting"] != json!([])).then_some(()))
     })?;
@@ -263,7 +263,7 @@ fn a_deleted_token_gets_no_lock_that_it_stood_in_line_for() -> Result<()> {
 
     let answer = waiting
         .join()
-        .map_err(|_| anyhow::anyhow!("a client panicked"))??;
+        .map_err(|_| anyhow::anyhow!("a client thread panicked"))??;
     ensure!(answer.status == 403, "{} {}", answer.status, answer.text());
     Ok(())
 }
@@ -271,7 +271,7 @@ fn a_deleted_token_gets_no_lock_that_it_stood_in_line_for() -> Result<()> {
 #[test]
 fn tokens_come_back_after_a_crash_and_with_a_snapshot() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the recorded conversations hold this of Consul");
+        return skip("the conformance tests cover Consul's behaviour");
     }
     let mut guarded = Guarded::start()?;
     let (token, _) = guarded.token("app", r#"key "a" { policy = "write" }"#)?;
@@ -297,7 +297,10 @@ fn tokens_come_back_after_a_crash_and_with_a_snapshot() -> Result<()> {
 #[test]
 fn a_file_allows_another_bootstrap_when_the_first_token_is_lost() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the server that is asked reads the file; a Consul's leader does");
+        return skip(
+            "Consul reads the reset file on the leader; Lictor reads it on the server that receives the \
+         request",
+        );
     }
     let mut guarded = Guarded::start()?;
     let refused = guarded.call("", "PUT", "/v1/acl/bootstrap", "")?;
@@ -313,7 +316,11 @@ fn a_file_allows_another_bootstrap_when_the_first_token_is_lost() -> Result<()> 
     for wrong in ["", "0", "x", &(index + 1).to_string()] {
         std::fs::write(&file, wrong)?;
         let refused = guarded.call("", "PUT", "/v1/acl/bootstrap", "")?;
-        ensure!(refused.status == 403, "with {wrong:?}: {}", refused.text());
+        ensure!(
+            refused.status == 403,
+            "bootstrap should be rejected with the reset file {wrong:?}: {}",
+            refused.text()
+        );
     }
     std::fs::write(&file, format!("{index}\n"))?;
     let token = guarded.call("", "PUT", "/v1/acl/bootstrap", "")?;
@@ -326,7 +333,7 @@ fn a_file_allows_another_bootstrap_when_the_first_token_is_lost() -> Result<()> 
     let refused = guarded.call("", "PUT", "/v1/acl/bootstrap", "")?;
     ensure!(
         refused.status == 403,
-        "the same number allowed another: {}",
+        "the same reset index allowed a second bootstrap: {}",
         refused.text()
     );
     Ok(())
@@ -341,7 +348,7 @@ fn told(answer: &Value) -> String {
 #[test]
 fn a_token_is_told_what_it_may_do_and_by_which_rule() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul does not tell");
+        return skip("Consul has no /v1/acl/explain endpoint");
     }
     let mut guarded = Guarded::start()?;
     let rules = r#"key_prefix "a/" { policy = "write" } key "a/no" { policy = "deny" }"#;
@@ -382,7 +389,7 @@ fn a_token_is_told_what_it_may_do_and_by_which_rule() -> Result<()> {
 #[test]
 fn what_others_may_do_is_told_to_those_who_may_see_tokens() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul does not tell");
+        return skip("Consul has no /v1/acl/explain endpoint");
     }
     let mut guarded = Guarded::start()?;
     let (token, accessor) = guarded.token("p", r#"key "a" { policy = "write" }"#)?;
@@ -471,7 +478,7 @@ fn is_hollow(text: &str) -> bool {
 #[test]
 fn every_endpoint_takes_what_the_page_on_security_says() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the page is about Lictor");
+        return skip("docs/security.md describes Lictor, not Consul");
     }
     let mut guarded = Guarded::start()?;
     guarded.manage(
@@ -577,7 +584,9 @@ fn a_server_says_that_nobody_leads_under_access_control_too() -> Result<()> {
         ..Options::default()
     })?;
 
-    let leader = until("an answer", LONG, || Ok(server.get("/v1/status/leader").ok()))?;
+    let leader = until("the server to respond", LONG, || {
+        Ok(server.get("/v1/status/leader").ok())
+    })?;
 
     ensure!(leader.json()? == "");
     for target in ["/v1/status/peers", "/v1/catalog/datacenters"] {

@@ -43,7 +43,7 @@ fn lines(path: &Path) -> Result<Vec<Value>> {
 
 /// Who did what with which result, from the lines on one token, once the one on `last` is there.
 fn told(path: &Path, accessor: &str, last: &str) -> Result<Vec<Value>> {
-    until("the last line", LONG, || {
+    until("the last audit record to be written", LONG, || {
         let lines = lines(path)?;
         let is_last = |line: &Value| line["request"]["endpoint"] == last;
         Ok(lines.iter().any(is_last).then_some(()))
@@ -57,7 +57,7 @@ fn told(path: &Path, accessor: &str, last: &str) -> Result<Vec<Value>> {
 #[test]
 fn each_write_and_each_refusal_is_told_with_who_it_was() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the audit log belongs to the paid edition");
+        return skip("audit logging requires Consul Enterprise");
     }
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("audit.json");
@@ -108,7 +108,7 @@ fn each_write_and_each_refusal_is_told_with_who_it_was() -> Result<()> {
 #[test]
 fn neither_secrets_nor_values_are_told() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the audit log belongs to the paid edition");
+        return skip("audit logging requires Consul Enterprise");
     }
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("audit.json");
@@ -119,12 +119,18 @@ fn neither_secrets_nor_values_are_told() -> Result<()> {
     let server = Server::with(with(hcl))?;
     let mut client = server.client();
     let first = client.put("/v1/acl/bootstrap", "")?.json()?;
-    let first = first["SecretID"].as_str().context("a secret")?.to_owned();
+    let first = first["SecretID"]
+        .as_str()
+        .context("the bootstrap response has no SecretID")?
+        .to_owned();
     let made = client
         .put(&format!("/v1/acl/token?token={first}"), "{}")?
         .json()?;
     let (made, accessor) = (made["SecretID"].as_str(), made["AccessorID"].as_str());
-    let (made, accessor) = (made.context("a secret")?, accessor.context("an accessor")?);
+    let (made, accessor) = (
+        made.context("the new token has no SecretID")?,
+        accessor.context("the new token has no AccessorID")?,
+    );
 
     for (method, target) in [
         ("GET", format!("/v1/acl/token/{made}")),
@@ -152,11 +158,14 @@ fn neither_secrets_nor_values_are_told() -> Result<()> {
     client.get("/v1/kv/the-last")?;
 
     let told = told(&log, accessor, "/v1/kv/the-last")?;
-    assert!(told.is_empty(), "nobody used that token: {told:?}");
+    assert!(
+        told.is_empty(),
+        "the unused token should have no audit records: {told:?}"
+    );
     let text = fs::read_to_string(&log)?;
     for secret in [&first, made, UNKNOWN, VALUE] {
         let line = text.lines().find(|line| line.contains(secret));
-        assert_eq!(line, None, "{secret} is told");
+        assert_eq!(line, None, "the audit log contains the secret {secret}");
     }
     assert!(text.contains(&format!("/v1/acl/token/{accessor}")) && text.contains("/v1/kv/a?flags=1"));
     Ok(())
@@ -165,7 +174,7 @@ fn neither_secrets_nor_values_are_told() -> Result<()> {
 #[test]
 fn a_full_file_is_put_aside() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the audit log belongs to the paid edition");
+        return skip("audit logging requires Consul Enterprise");
     }
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("audit.json");
@@ -186,7 +195,9 @@ fn a_full_file_is_put_aside() -> Result<()> {
         assert!(metadata.len() <= 2000);
         assert_eq!(metadata.permissions().mode() & 0o777, 0o600);
     }
-    let last = lines(&log)?.pop().context("a line")?;
+    let last = lines(&log)?
+        .pop()
+        .context("the current audit log file is empty")?;
     assert_eq!(last["request"]["endpoint"], "/v1/kv/39");
     Ok(())
 }
@@ -194,11 +205,11 @@ fn a_full_file_is_put_aside() -> Result<()> {
 #[test]
 fn a_full_disk_drops_lines_or_refuses_their_requests() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the audit log belongs to the paid edition");
+        return skip("audit logging requires Consul Enterprise");
     }
     for guarantee in ["best-effort", "enforced"] {
         let Some(disk) = SmallDisk::mount(4 << 20)? else {
-            return skip("a small disk can only be mounted by root");
+            return skip("mounting a tmpfs requires root");
         };
         let log = disk.path("audit.json");
         let sink = format!("delivery_guarantee = \"{guarantee}\"");
@@ -208,7 +219,7 @@ fn a_full_disk_drops_lines_or_refuses_their_requests() -> Result<()> {
 
         fill(&disk.path("ballast"), 0)?;
         // What is left of the last page takes some lines.
-        until("lines to be lost", LONG, || {
+        until("audit log writes to start failing", LONG, || {
             client.put("/v1/kv/filler", "x")?;
             Ok(server
                 .log()
@@ -236,7 +247,7 @@ fn a_full_disk_drops_lines_or_refuses_their_requests() -> Result<()> {
 #[test]
 fn a_log_that_cannot_be_written_ends_the_start() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the audit log belongs to the paid edition");
+        return skip("audit logging requires Consul Enterprise");
     }
     let dir = tempfile::tempdir()?;
     for (path, why) in [
@@ -261,7 +272,7 @@ fn a_log_that_cannot_be_written_ends_the_start() -> Result<()> {
 #[test]
 fn lines_may_go_to_standard_output() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the audit log belongs to the paid edition");
+        return skip("audit logging requires Consul Enterprise");
     }
     let hcl =
         "audit { enabled = true sink \"test\" { type = \"stdout\" delivery_guarantee = \"enforced\" } }";

@@ -21,7 +21,7 @@ fn author(guarded: &mut Guarded, reader: &str, key: &str) -> Result<Value> {
 #[test]
 fn a_key_tells_which_token_wrote_it_last() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul does not tell");
+        return skip("Consul has no ModifiedBy field");
     }
     let mut guarded = Guarded::with("audit { modified_by = true }")?;
     let (one, by_one) = guarded.token("one", RULES)?;
@@ -53,7 +53,10 @@ fn a_key_tells_which_token_wrote_it_last() -> Result<()> {
 
     let archive = guarded.call(MANAGEMENT, "GET", "/v1/snapshot", "")?;
     guarded.restart()?;
-    ensure!(author(&mut guarded, &one, "a")? == *by_one, "lost by a crash");
+    ensure!(
+        author(&mut guarded, &one, "a")? == *by_one,
+        "ModifiedBy was lost in a crash"
+    );
     guarded.call(&two, "PUT", "/v1/kv/a", "8")?;
     let restored = guarded.server.client().call(
         "PUT",
@@ -62,14 +65,17 @@ fn a_key_tells_which_token_wrote_it_last() -> Result<()> {
         &archive.body,
     )?;
     ensure!(restored.status == 200, "{}", restored.text());
-    ensure!(author(&mut guarded, &one, "a")? == *by_one, "lost in a snapshot");
+    ensure!(
+        author(&mut guarded, &one, "a")? == *by_one,
+        "ModifiedBy was lost in a snapshot restore"
+    );
     Ok(())
 }
 
 #[test]
 fn whoever_may_read_tokens_is_told_what_the_writer_s_is_called() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul does not tell");
+        return skip("Consul has no ModifiedBy field");
     }
     let mut guarded = Guarded::with("audit { modified_by = true }")?;
     let made = json!({"Description": "deploys", "ServiceIdentities": [{"ServiceName": "x"}]});
@@ -102,7 +108,7 @@ fn whoever_may_read_tokens_is_told_what_the_writer_s_is_called() -> Result<()> {
 #[test]
 fn nothing_is_noted_unless_that_is_configured() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul does not tell");
+        return skip("Consul has no ModifiedBy field");
     }
     for (hcl, has_time) in [("", false), ("audit { modified_by = true }", true)] {
         let server = Server::with(Options {

@@ -96,7 +96,9 @@ fn is_logged(folder: &Path, text: &str) -> Result<Option<()>> {
 /// Writes a key, and waits until the log in the folder has it.
 fn write_logged(server: &Server, folder: &Path, value: &str) -> Result<u64> {
     let index = write(server, value)?;
-    until("the log to have it", LIMIT, || is_logged(folder, value))?;
+    until("the write to appear in the backed-up log", LIMIT, || {
+        is_logged(folder, value)
+    })?;
     Ok(index)
 }
 
@@ -104,7 +106,9 @@ fn write_logged(server: &Server, folder: &Path, value: &str) -> Result<u64> {
 fn write(server: &Server, value: &str) -> Result<u64> {
     ensure!(server.put("/v1/kv/app/color", value)?.is_true());
     let entry = server.get("/v1/kv/app/color")?.entry()?;
-    entry["ModifyIndex"].as_u64().context("an index")
+    entry["ModifyIndex"]
+        .as_u64()
+        .context("the response has no ModifyIndex field")
 }
 
 fn value(server: &Server) -> Result<String> {
@@ -135,9 +139,9 @@ fn an_agent_does_not_wait_behind_its_own_lock_after_an_outage() -> Result<()> {
             .spawn()?,
     );
     let has = |count| Ok((names(folder.path(), ".snap")?.len() >= count).then_some(()));
-    until("the first archive", LIMIT, || has(1))?;
+    until("the first snapshot to be saved", LIMIT, || has(1))?;
     server.kill()?;
-    until("the lock to be lost", LIMIT, || {
+    until("the snapshot agent to lose its lock", LIMIT, || {
         Ok(fs::read_to_string(&said)?.contains("is lost").then_some(()))
     })?;
 
@@ -145,7 +149,7 @@ fn an_agent_does_not_wait_behind_its_own_lock_after_an_outage() -> Result<()> {
     server.await_ready()?;
 
     // Its session and the lock-delay would last 45 seconds.
-    until("the next archive", LIMIT / 2, || has(2))
+    until("the next snapshot to be saved", LIMIT / 2, || has(2))
 }
 
 /// What the agent says is written by the thread that saves, and stands still here as a disk may.
@@ -158,7 +162,7 @@ fn an_agent_that_stands_still_keeps_its_lock() -> Result<()> {
     let path = format!("-local-path={}", server.temp_dir().display());
     let mut command = snapshot(&server, &["agent", &path])?;
     let _agent = Agent(command.stdout(writer).spawn()?);
-    let session = until("its session", LIMIT, || {
+    let session = until("the snapshot agent to create its session", LIMIT, || {
         let sessions = server.get("/v1/session/list")?.json()?;
         Ok(sessions[0]["ID"].as_str().map(str::to_owned))
     })?;
@@ -168,11 +172,11 @@ fn an_agent_that_stands_still_keeps_its_lock() -> Result<()> {
             .json()?;
         times["Sessions"][&session]
             .as_u64()
-            .context("the session has ended")
+            .context("the snapshot agent's session has expired")
     };
 
     let mut least_ms = left_ms()?;
-    until("a renewal", LIMIT, || {
+    until("the snapshot agent to renew its session", LIMIT, || {
         let before_ms = std::mem::replace(&mut least_ms, left_ms()?);
         Ok((least_ms > before_ms).then_some(()))
     })
@@ -265,7 +269,7 @@ fn a_store_that_does_not_take_it_is_told_in_one_line_that_helps() -> Result<()> 
         ),
     ] {
         let mut command = snapshot(&server, &["agent", "-interval=0"])?;
-        let said = run(command.args(&flags).envs(store.env()))?.expect_err("refused");
+        let said = run(command.args(&flags).envs(store.env()))?.expect_err("the upload should fail");
 
         assert!(said.contains(expected), "{flags:?}: {said}");
         assert_eq!(said.lines().count(), 1, "{said}");
@@ -273,7 +277,7 @@ fn a_store_that_does_not_take_it_is_told_in_one_line_that_helps() -> Result<()> 
     }
     let said = run(snapshot(&server, &["agent", "-interval=0", bucket])?.env("AWS_REGION", "r"))?;
     assert!(
-        said.expect_err("nobody")
+        said.expect_err("the upload should fail without credentials")
             .starts_with("No credentials for the store: set AWS_ACCESS_KEY_ID")
     );
     assert_eq!(store.keys().len(), 0);
@@ -288,7 +292,9 @@ fn any_moment_between_two_archives_is_restored_by_index_and_by_time() -> Result<
     let place = folder.to_string_lossy().into_owned();
     let path = format!("-local-path={place}");
     let agent = Agent::start(snapshot(&server, &["agent", "-log", "-interval=2s", &path])?)?;
-    until("the first archive", LIMIT, || Ok(names(&folder, ".snap")?.pop()))?;
+    until("the first snapshot to be saved", LIMIT, || {
+        Ok(names(&folder, ".snap")?.pop())
+    })?;
 
     let mut moments = Vec::new();
     for n in 0..8 {
@@ -296,7 +302,7 @@ fn any_moment_between_two_archives_is_restored_by_index_and_by_time() -> Result<
         let index = write_logged(&server, &folder, &color)?;
         moments.push((index, now()?, color));
     }
-    until("another archive", LIMIT, || {
+    until("a third snapshot to be saved", LIMIT, || {
         Ok(names(&folder, ".snap")?.get(2).cloned())
     })?;
     write_logged(&server, &folder, "later")?;
@@ -330,7 +336,8 @@ fn any_moment_between_two_archives_is_restored_by_index_and_by_time() -> Result<
         ),
         ("yesterday", "-at=yesterday is neither an index nor a time"),
     ] {
-        let refused = run(&mut snapshot(&server, &["restore", "-at", at, &place])?)?.expect_err("not held");
+        let refused = run(&mut snapshot(&server, &["restore", "-at", at, &place])?)?
+            .expect_err("a restore point outside the backups should be rejected");
         assert!(
             refused.contains(expected) && refused.lines().count() == 1,
             "{refused}"
@@ -349,24 +356,32 @@ fn the_log_goes_on_when_the_server_was_killed_and_begins_anew_after_a_restore() 
     let place = folder.to_string_lossy().into_owned();
     let path = format!("-local-path={place}");
     let agent = Agent::start(snapshot(&server, &["agent", "-log", "-interval=1h", &path])?)?;
-    let archive = until("the first archive", LIMIT, || Ok(names(&folder, ".snap")?.pop()))?;
+    let archive = until("the first snapshot to be saved", LIMIT, || {
+        Ok(names(&folder, ".snap")?.pop())
+    })?;
     write(&server, "before")?;
-    until("the log to have it", LIMIT, || is_logged(&folder, "before"))?;
+    until("the write to appear in the backed-up log", LIMIT, || {
+        is_logged(&folder, "before")
+    })?;
 
     server.crash_and_restart()?;
     let after = write(&server, "after")?;
-    until("the log to have what came later", LIMIT, || {
-        is_logged(&folder, "after")
-    })?;
+    until(
+        "the write after the crash to appear in the backed-up log",
+        LIMIT,
+        || is_logged(&folder, "after"),
+    )?;
     assert_eq!(names(&folder, ".snap")?.len(), 1);
 
     let archive = folder.join(archive).to_string_lossy().into_owned();
     assert!(run(&mut snapshot(&server, &["restore", &archive])?)?.is_ok());
-    until("a new archive", LIMIT, || {
+    until("a new snapshot to be saved after the restore", LIMIT, || {
         Ok(names(&folder, ".snap")?.get(1).cloned())
     })?;
     write(&server, "anew")?;
-    until("the log to have it", LIMIT, || is_logged(&folder, "anew"))?;
+    until("the write to appear in the backed-up log", LIMIT, || {
+        is_logged(&folder, "anew")
+    })?;
     agent.stop()?;
     let restored = run(&mut snapshot(
         &server,
@@ -383,10 +398,10 @@ fn a_store_keeps_the_log_too() -> Result<()> {
     let mut command = snapshot(&server, &["agent", "-log", "-aws-s3-bucket=backups"])?;
     command.envs(store.env());
     let agent = Agent::start(command)?;
-    until("the first archive", LIMIT, || Ok(store.keys().pop()))?;
+    until("the first snapshot to be saved", LIMIT, || Ok(store.keys().pop()))?;
     let blue = write(&server, "blue")?;
     write(&server, "red")?;
-    until("a part of the log", LIMIT, || {
+    until("a log file to be uploaded", LIMIT, || {
         Ok(store.keys().into_iter().find(|key| key.contains(".log")))
     })?;
     write(&server, "green")?;
@@ -416,7 +431,7 @@ fn an_agent_whose_first_archive_fails_ends_at_once() -> Result<()> {
 #[test]
 fn a_full_backup_folder_is_told_in_one_line_and_keeps_what_it_has() -> Result<()> {
     let Some(disk) = SmallDisk::mount(1 << 20)? else {
-        return crate::skip("a small disk can only be mounted by root");
+        return crate::skip("mounting a tmpfs requires root");
     };
     let (server, folder) = (Server::start()?, disk.path("backups"));
     fs::create_dir(&folder)?;
@@ -430,7 +445,7 @@ fn a_full_backup_folder_is_told_in_one_line_and_keeps_what_it_has() -> Result<()
     fill(&disk.path("ballast"), 0)?;
     let before = files(&folder)?;
 
-    let said = run(&mut save)?.expect_err("no room");
+    let said = run(&mut save)?.expect_err("saving to a full disk should fail");
 
     assert!(said.contains(&place) && said.contains("no space left"), "{said}");
     assert_eq!(said.lines().count(), 1, "{said}");

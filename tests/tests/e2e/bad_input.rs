@@ -10,9 +10,12 @@ use lictor_tests::{Options, Server, until};
 fn unharmed(server: &Server) -> Result<()> {
     ensure!(
         server.get("/v1/kv/kept?raw")?.body == b"kept",
-        "the value is gone"
+        "the existing value was lost"
     );
-    ensure!(server.put("/v1/kv/after", "x")?.is_true(), "no more writes");
+    ensure!(
+        server.put("/v1/kv/after", "x")?.is_true(),
+        "the server no longer accepts writes"
+    );
     Ok(())
 }
 
@@ -54,7 +57,7 @@ fn malformed_http_is_400_or_closed() -> Result<()> {
         let answer = answer(&server, bytes)?;
         assert!(
             !answer.starts_with("HTTP/1.1 2"),
-            "{:?} got {answer}",
+            "malformed request {:?} succeeded: {answer}",
             String::from_utf8_lossy(bytes)
         );
     }
@@ -153,7 +156,7 @@ fn huge_headers_are_refused() -> Result<()> {
 #[test]
 fn headers_that_do_not_come_close_the_connection() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul gives headers as long as they like");
+        return crate::skip("Consul has no header read timeout");
     }
     let server = start()?;
     let begun = Instant::now();
@@ -168,7 +171,7 @@ fn headers_that_do_not_come_close_the_connection() -> Result<()> {
     let took = begun.elapsed();
     assert!(
         took > Duration::from_secs(5) && took < Duration::from_secs(20),
-        "closed after {took:?}"
+        "the connection closed after {took:?}, expected 5 s to 20 s"
     );
     unharmed(&server)
 }
@@ -190,9 +193,9 @@ fn connections_over_the_limit_of_one_address_get_429_and_room_comes_back() -> Re
             held.push(client);
         }
     }
-    assert!(held.len() >= 8, "only {} connections", held.len());
+    assert!(held.len() >= 8, "only {} connections were accepted", held.len());
 
-    let refused = until("a refusal", Duration::from_secs(10), || {
+    let refused = until("a connection to be rejected", Duration::from_secs(10), || {
         let mut client = server.client();
         let response = client.get("/v1/status/leader")?;
         held.push(client);
@@ -206,9 +209,11 @@ fn connections_over_the_limit_of_one_address_get_429_and_room_comes_back() -> Re
     );
     drop(held);
 
-    until("room", Duration::from_secs(10), || {
-        Ok((server.get("/v1/kv/kept")?.status == 200).then_some(()))
-    })
+    until(
+        "new connections to be accepted again",
+        Duration::from_secs(10),
+        || Ok((server.get("/v1/kv/kept")?.status == 200).then_some(())),
+    )
 }
 
 #[test]

@@ -8,7 +8,7 @@ use lictor_tests::{Response, Server};
 use serde_json::json;
 
 fn woken(watch: JoinHandle<Result<Response>>) -> Result<Response> {
-    watch.join().map_err(|_| anyhow!("the watcher panicked"))?
+    watch.join().map_err(|_| anyhow!("the watcher thread panicked"))?
 }
 
 /// Starts a watch on what `path` shows now and waits until the server has it.
@@ -46,14 +46,21 @@ fn a_watch_sleeps_through_changes_of_other_keys() -> Result<()> {
     for key in ["j", "k/below", "kk", "l"] {
         server.put(&format!("/v1/kv/{key}"), "x")?;
     }
-    assert!(server.put("/v1/kv/k", "old")?.is_true(), "the same value again");
+    assert!(
+        server.put("/v1/kv/k", "old")?.is_true(),
+        "rewriting the same value should succeed"
+    );
     assert!(server.put("/v1/kv/k?cas=1", "x")?.is_false());
     server.put("/v1/txn", json!([{"KV": {"Verb": "set", "Key": "k", "Value": "dg=="}}, {"KV": {"Verb": "get", "Key": "missing"}}]).to_string())?;
     let before = server.get("/v1/kv/k")?.index()?;
     server.put("/v1/kv/k", "new")?;
 
     let response = woken(watch)?;
-    assert_eq!(response.value()?, b"new", "it slept until now");
+    assert_eq!(
+        response.value()?,
+        b"new",
+        "the query should block until the value changes"
+    );
     assert!(response.index()? > before);
     Ok(())
 }
@@ -82,7 +89,7 @@ fn a_list_wakes_for_anything_below_its_prefix() -> Result<()> {
     assert_eq!(
         woken(watching)?.json()?,
         json!(["p/a"]),
-        "also a key list for a change of value"
+        "a value change should wake a ?keys query too"
     );
 
     let (_, watching) = watch(&server, "/v1/kv/p/?recurse")?;
@@ -203,11 +210,14 @@ fn a_loop_of_watches_sees_the_last_value_and_never_an_index_twice() -> Result<()
         while last < 500 {
             let response = client.get(&format!("/v1/kv/k?index={index}&wait=20s"))?;
             let value = String::from_utf8(response.value()?)?.parse::<u32>()?;
-            assert!(response.index()? > index, "woken without news at {value}");
+            assert!(
+                response.index()? > index,
+                "the query returned without a newer index at value {value}"
+            );
             assert!(value > last || last == 0);
             (index, last) = (response.index()?, value);
         }
-        writer.join().map_err(|_| anyhow!("panicked"))?
+        writer.join().map_err(|_| anyhow!("a client thread panicked"))?
     })
 }
 
@@ -245,9 +255,14 @@ fn a_list_of_nothing_wakes_for_changes_beside_it() -> Result<()> {
 
     let begun = Instant::now();
     server.put("/v1/kv/config/a/x", "2")?;
-    let woken = watch.join().map_err(|_| anyhow::anyhow!("panicked"))??;
+    let woken = watch
+        .join()
+        .map_err(|_| anyhow::anyhow!("a client thread panicked"))??;
 
     ensure!(woken.status == 404 && woken.index()? > index);
-    ensure!(begun.elapsed() < Duration::from_secs(30), "it slept on");
+    ensure!(
+        begun.elapsed() < Duration::from_secs(30),
+        "the write did not wake the query on the empty prefix"
+    );
     Ok(())
 }

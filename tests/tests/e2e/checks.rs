@@ -17,7 +17,7 @@ fn register(server: &Server, status: &str) -> Result<()> {
 
 /// The catalog follows the agent a little later.
 fn await_status(server: &Server, status: &str) -> Result<()> {
-    until("the catalog to follow", SYNC, || {
+    until("the check status to reach the catalog", SYNC, || {
         let checks = server.get("/v1/health/checks/web")?.json()?;
         Ok((checks[0]["Status"] == status).then_some(()))
     })
@@ -46,7 +46,7 @@ fn a_critical_check_ends_the_session_and_frees_its_lock() -> Result<()> {
 
     assert_eq!(server.put("/v1/agent/check/fail/service:web-1", "")?.status, 200);
 
-    let woken = watch.join().map_err(|_| anyhow!("panicked"))??;
+    let woken = watch.join().map_err(|_| anyhow!("a client thread panicked"))??;
     assert!(woken.entry()?.get("Session").is_none());
     assert!(!lives(&server, &session)?);
     Ok(())
@@ -92,7 +92,7 @@ fn deregistering_the_service_ends_the_session() -> Result<()> {
 
     server.put("/v1/agent/service/deregister/web-1", "")?;
 
-    until("the session to end", SYNC, || {
+    until("the session to be invalidated", SYNC, || {
         Ok((!lives(&server, &session)?).then_some(()))
     })?;
     assert!(server.get("/v1/kv/l")?.entry()?.get("Session").is_none());
@@ -107,7 +107,7 @@ fn a_ttl_check_that_is_not_updated_turns_critical_and_ends_the_session() -> Resu
     await_status(&server, "passing")?;
     let session = bound(&server)?;
 
-    until("the session to end", SYNC, || {
+    until("the session to be invalidated", SYNC, || {
         Ok((!lives(&server, &session)?).then_some(()))
     })?;
 
@@ -125,7 +125,7 @@ fn services_of_the_agent_survive_a_restart() -> Result<()> {
 
     server.crash_and_restart()?;
 
-    let services = until("the service to be back", SYNC, || {
+    let services = until("the service to be restored", SYNC, || {
         let services = server.get("/v1/agent/services")?.json()?;
         Ok(services.get("web-1").is_some().then_some(services))
     })?;

@@ -19,7 +19,7 @@ fn command(server: &Server, args: &[&str], input: &str) -> Result<Output> {
     child
         .stdin
         .take()
-        .context("no input")?
+        .context("the child process has no stdin pipe")?
         .write_all(input.as_bytes())?;
     Ok(child.wait_with_output()?)
 }
@@ -132,7 +132,11 @@ fn a_reader_that_leaves_early_is_no_error() -> Result<()> {
         .stderr(Stdio::piped())
         .spawn()?;
     let mut first = [0; 10];
-    child.stdout.take().context("no output")?.read_exact(&mut first)?;
+    child
+        .stdout
+        .take()
+        .context("the child process has no stdout pipe")?
+        .read_exact(&mut first)?;
 
     let output = child.wait_with_output()?;
 
@@ -184,7 +188,7 @@ fn the_version_is_told_as_text_and_as_json() -> Result<()> {
     let version: serde_json::Value = serde_json::from_slice(&json.stdout)?;
     let parts = version["Version"]
         .as_str()
-        .context("no Version")?
+        .context("the response has no Version field")?
         .split('.')
         .count();
     assert!(parts >= 3, "{version}");

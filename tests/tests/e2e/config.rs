@@ -14,7 +14,7 @@ fn said(output: &Output) -> String {
 fn refused(args: &[&str]) -> Result<String> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
-    let data = data.to_str().context("odd path")?;
+    let data = data.to_str().context("the path is not valid UTF-8")?;
     let port = free_port()?.to_string();
     let mut all = vec![
         "agent",
@@ -42,7 +42,13 @@ fn an_unknown_key_is_named() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("c.json");
     fs::write(&file, r#"{"datacentre": "dc1"}"#)?;
-    assert!(refused(&["-config-file", file.to_str().context("odd path")?])?.contains("datacentre"));
+    assert!(
+        refused(&[
+            "-config-file",
+            file.to_str().context("the path is not valid UTF-8")?
+        ])?
+        .contains("datacentre")
+    );
     Ok(())
 }
 
@@ -52,7 +58,13 @@ fn what_does_not_parse_names_the_file() -> Result<()> {
     let file = dir.path().join("broken.json");
     fs::write(&file, "{\"ports\": ")?;
 
-    assert!(refused(&["-config-file", file.to_str().context("odd path")?])?.contains("broken.json"));
+    assert!(
+        refused(&[
+            "-config-file",
+            file.to_str().context("the path is not valid UTF-8")?
+        ])?
+        .contains("broken.json")
+    );
     assert!(refused(&["-config-file", "/nonexistent/here.json"])?.contains("/nonexistent/here.json"));
     Ok(())
 }
@@ -86,7 +98,7 @@ fn definitions_are_read_before_anything_is_touched() -> Result<()> {
                 "service": {{"name": "web", {definition}}}}}"#
         );
         fs::write(&file, text)?;
-        let path = file.to_str().context("odd path")?;
+        let path = file.to_str().context("the path is not valid UTF-8")?;
 
         for args in [&["validate", path][..], &["agent", "-config-file", path]] {
             let output = run(args)?;
@@ -118,7 +130,7 @@ fn values_of_the_wrong_kind_are_refused() -> Result<()> {
 #[test]
 fn what_would_be_unsafe_to_overlook_ends_the_start() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul has access control");
+        return crate::skip("Consul supports some of these security settings");
     }
     for (hcl, wanted) in [
         (
@@ -283,7 +295,7 @@ fn flags_may_have_one_dash_or_two() -> Result<()> {
 #[test]
 fn networks_of_ipv4_alone_are_refused_where_others_could_join_over_ipv6() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul keeps them out");
+        return crate::skip("Consul enforces serf_lan_allowed_cidrs");
     }
     let file = tempfile::Builder::new().suffix(".hcl").tempfile()?;
     for (bind, more, is_valid) in [

@@ -79,7 +79,7 @@ fn open_to_others(dir: &Path) -> Result<Vec<PathBuf>> {
 #[test]
 fn what_is_stored_is_the_owners_alone() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul leaves most files open");
+        return crate::skip("Consul makes most of its files world-readable");
     }
     let mut server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
@@ -119,7 +119,7 @@ fn sockets_and_files_of_checks_have_the_rights_that_they_are_given() -> Result<(
     })?;
 
     assert_eq!(fs::symlink_metadata(&socket)?.permissions().mode() & 0o777, 0o620);
-    let mask = until("the check to run", Duration::from_secs(20), || {
+    let mask = until("the script check to run", Duration::from_secs(20), || {
         Ok(fs::read_to_string(&made).ok().filter(|text| !text.is_empty()))
     })?;
     let own = std::process::Command::new("/bin/sh")
@@ -132,7 +132,7 @@ fn sockets_and_files_of_checks_have_the_rights_that_they_are_given() -> Result<(
 #[test]
 fn a_directory_in_use_is_refused_and_its_owner_serves_on() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul waits for the lock");
+        return crate::skip("Consul blocks on the data directory lock instead of exiting");
     }
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
@@ -140,7 +140,13 @@ fn a_directory_in_use_is_refused_and_its_owner_serves_on() -> Result<()> {
     let said = refused(server.data_dir())?;
 
     assert!(
-        said.contains("in use") && said.contains(server.data_dir().to_str().context("odd path")?),
+        said.contains("in use")
+            && said.contains(
+                server
+                    .data_dir()
+                    .to_str()
+                    .context("the path is not valid UTF-8")?
+            ),
         "{said}"
     );
     assert_eq!(server.get("/v1/kv/k?raw")?.text(), "v");
@@ -156,7 +162,10 @@ fn a_file_in_the_directorys_place_is_refused() -> Result<()> {
 
     let said = refused(&file)?;
 
-    assert!(said.contains(file.to_str().context("odd path")?), "{said}");
+    assert!(
+        said.contains(file.to_str().context("the path is not valid UTF-8")?),
+        "{said}"
+    );
     assert_eq!(fs::read(&file)?, b"not a directory");
     Ok(())
 }
@@ -164,7 +173,7 @@ fn a_file_in_the_directorys_place_is_refused() -> Result<()> {
 #[test]
 fn a_directory_that_may_not_be_written_is_refused() -> Result<()> {
     if rustix::process::geteuid().is_root() {
-        return crate::skip("root may write everywhere");
+        return crate::skip("file permissions do not apply to root");
     }
     let dir = filled()?;
     let data = dir.path().join("data");
@@ -173,14 +182,14 @@ fn a_directory_that_may_not_be_written_is_refused() -> Result<()> {
     let said = refused(&data);
 
     fs::set_permissions(&data, fs::Permissions::from_mode(0o700))?;
-    assert!(said?.contains(data.to_str().context("odd path")?));
+    assert!(said?.contains(data.to_str().context("the path is not valid UTF-8")?));
     Ok(())
 }
 
 #[test]
 fn a_directory_of_another_version_is_refused_and_left_alone() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul's directories have no version");
+        return crate::skip("Consul's data directory has no format version");
     }
     let dir = filled()?;
     let data = dir.path().join("data");
@@ -193,7 +202,7 @@ fn a_directory_of_another_version_is_refused_and_left_alone() -> Result<()> {
     let said = refused(&data)?;
 
     assert!(
-        said.contains("99") && said.contains(data.to_str().context("odd path")?),
+        said.contains("99") && said.contains(data.to_str().context("the path is not valid UTF-8")?),
         "{said}"
     );
     assert_eq!(files(&data)?, before);
@@ -205,7 +214,7 @@ fn a_directory_of_another_version_is_refused_and_left_alone() -> Result<()> {
     assert_eq!(
         server.get("/v1/kv/k/0?raw")?.body.len(),
         1000,
-        "with its own version it opens again"
+        "the data should be readable once the format version is restored"
     );
     Ok(())
 }
@@ -226,7 +235,7 @@ fn add_table(state: &Path) -> Result<()> {
 #[test]
 fn an_older_release_on_a_newer_directory_names_the_release_to_use_and_touches_nothing() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul's directories have no version");
+        return crate::skip("Consul's data directory has no format version");
     }
     let dir = filled()?;
     let data = dir.path().join("data");
@@ -245,14 +254,17 @@ fn an_older_release_on_a_newer_directory_names_the_release_to_use_and_touches_no
         said.lines().filter(|line| !line.contains("Z [")).count() == 1,
         "{said}"
     );
-    ensure!(files(&data)? == before, "files were changed");
+    ensure!(
+        files(&data)? == before,
+        "the server modified the rejected data directory"
+    );
     Ok(())
 }
 
 #[test]
 fn a_directory_with_something_else_in_it_is_refused_and_left_alone() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul moves in beside it");
+        return crate::skip("Consul accepts a data directory that contains other files");
     }
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("thesis.tex"), "years of work")?;
@@ -268,14 +280,14 @@ fn a_directory_with_something_else_in_it_is_refused_and_left_alone() -> Result<(
 #[test]
 fn r7_a_torn_write_at_the_end_of_the_log_is_cut_off() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("its log lies elsewhere");
+        return crate::skip("Consul stores its Raft log in a different format");
     }
     let dir = filled()?;
     let data = dir.path().join("data");
     let mut logs: Vec<PathBuf> = files(&data.join("raft"))?.into_keys().collect();
     logs.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
     logs.sort();
-    let newest = logs.last().context("no log")?;
+    let newest = logs.last().context("the Raft log directory has no .log file")?;
     let mut bytes = fs::read(newest)?;
     bytes.extend((0..777_u16).map(|n| n.wrapping_mul(37).to_le_bytes()[0]));
     fs::write(newest, bytes)?;
@@ -289,7 +301,7 @@ fn r7_a_torn_write_at_the_end_of_the_log_is_cut_off() -> Result<()> {
         assert_eq!(
             server.get(&format!("/v1/kv/k/{n}?raw"))?.body.len(),
             1000,
-            "key {n}"
+            "key {n} has a wrong value"
         );
     }
     assert!(server.put("/v1/kv/after", "x")?.is_true());
@@ -300,7 +312,10 @@ fn r7_a_torn_write_at_the_end_of_the_log_is_cut_off() -> Result<()> {
 fn serves_all(server: &Server) -> Result<()> {
     for n in 0..200 {
         let value = server.get(&format!("/v1/kv/k/{n}?raw"))?.body;
-        ensure!(value == vec![b'x'; 1000], "key {n} is wrong or lost");
+        ensure!(
+            value == vec![b'x'; 1000],
+            "key {n} is missing or has a wrong value"
+        );
     }
     Ok(())
 }
@@ -327,14 +342,14 @@ fn damage(data: &Path, path: &Path, bytes: &[u8]) -> Result<bool> {
     let said = server.log();
     ensure!(
         status.code() == Some(1) && !said.contains("panicked"),
-        "ended with {status}: {said}"
+        "the server exited with {status}: {said}"
     );
     ensure!(
-        said.contains(data.to_str().context("odd path")?),
-        "it does not say which directory: {said}"
+        said.contains(data.to_str().context("the path is not valid UTF-8")?),
+        "the error does not name the data directory: {said}"
     );
-    let left = fs::read(path).with_context(|| format!("the file was removed: {said}"))?;
-    ensure!(left == damaged, "the file was changed: {said}");
+    let left = fs::read(path).with_context(|| format!("the server removed the corrupt file: {said}"))?;
+    ensure!(left == damaged, "the server modified the corrupt file: {said}");
     fs::write(path, bytes)?;
     serves_all(&Server::with(options)?)?;
     Ok(true)
@@ -343,7 +358,7 @@ fn damage(data: &Path, path: &Path, bytes: &[u8]) -> Result<bool> {
 #[test]
 fn damage_is_reported_and_never_served() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("what Consul does with a damaged file is its own affair");
+        return crate::skip("Consul handles corrupt files differently");
     }
     let dir = filled()?;
     let data = dir.path().join("data");
@@ -358,7 +373,7 @@ fn damage_is_reported_and_never_served() -> Result<()> {
         restore(&data, &original)?;
     }
     assert!(complaints.is_empty(), "{}", complaints.join("\n"));
-    assert!(refusals > 0, "no damage was noticed");
+    assert!(refusals > 0, "the server detected no corruption in any file");
     Ok(())
 }
 
@@ -387,9 +402,11 @@ fn a_directory_freed_by_a_kill_is_taken_at_once() -> Result<()> {
     };
     let next = Server::with(options)?;
 
-    until("the value", Duration::from_secs(10), || {
-        Ok((next.get("/v1/kv/k?raw")?.text() == "v").then_some(()))
-    })
+    until(
+        "the value to be readable after the restart",
+        Duration::from_secs(10),
+        || Ok((next.get("/v1/kv/k?raw")?.text() == "v").then_some(())),
+    )
 }
 
 /// As something does that cleans up log files.

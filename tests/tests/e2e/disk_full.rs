@@ -85,7 +85,7 @@ fn all_there(server: &Server, acknowledged: &BTreeSet<usize>) -> Result<()> {
         let stored = server.get(&format!("/v1/kv/full/{n}?raw&consistent"))?.body;
         ensure!(
             stored == value(n).as_bytes(),
-            "key {n} was acknowledged and is lost"
+            "acknowledged write to key {n} was lost"
         );
     }
     Ok(())
@@ -94,10 +94,10 @@ fn all_there(server: &Server, acknowledged: &BTreeSet<usize>) -> Result<()> {
 #[test]
 fn a_full_disk_stops_writes_alone_and_only_while_it_is_full() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul does not survive it");
+        return crate::skip("Consul does not survive a full disk");
     }
     let Some(disk) = SmallDisk::mount(DISK_BYTES)? else {
-        return crate::skip("a small disk can only be mounted by root");
+        return crate::skip("mounting a tmpfs requires root");
     };
     let mut server = Server::with(Options {
         data_dir: Some(disk.path("data")),
@@ -106,7 +106,7 @@ fn a_full_disk_stops_writes_alone_and_only_while_it_is_full() -> Result<()> {
     let mut client = server.client();
     let mut acknowledged = BTreeSet::new();
     for n in 0..20 {
-        ensure!(write(&mut client, n)?, "a write failed with room left");
+        ensure!(write(&mut client, n)?, "a write failed before the disk was full");
         acknowledged.insert(n);
     }
 
@@ -146,10 +146,10 @@ fn a_full_disk_stops_writes_alone_and_only_while_it_is_full() -> Result<()> {
 #[test]
 fn a_server_starts_where_hardly_any_room_is_left() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul does not survive it");
+        return crate::skip("Consul does not survive a full disk");
     }
     let Some(disk) = SmallDisk::mount(DISK_BYTES)? else {
-        return crate::skip("a small disk can only be mounted by root");
+        return crate::skip("mounting a tmpfs requires root");
     };
     let mut server = Server::with(Options {
         data_dir: Some(disk.path("data")),
@@ -157,7 +157,10 @@ fn a_server_starts_where_hardly_any_room_is_left() -> Result<()> {
     })?;
     let acknowledged = BTreeSet::from([0, 1, 2]);
     for &n in &acknowledged {
-        ensure!(write(&mut server.client(), n)?, "a write failed with room left");
+        ensure!(
+            write(&mut server.client(), n)?,
+            "a write failed before the disk was full"
+        );
     }
 
     server.kill()?;

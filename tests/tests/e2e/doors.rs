@@ -173,7 +173,7 @@ const READS: [&str; 5] = [
 #[test]
 fn what_a_token_may_not_see_is_shown_nowhere() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("some of the doors are Lictor's own");
+        return skip("some of the tested endpoints are specific to Lictor");
     }
     let mut house = House::build()?;
     let token = house.token.clone();
@@ -195,7 +195,10 @@ fn what_a_token_may_not_see_is_shown_nowhere() -> Result<()> {
     }
 
     ensure!(wide.is_empty(), "{}", wide.join("\n"));
-    ensure!(shown > 60, "only {shown} of these tell anything at all");
+    ensure!(
+        shown > 60,
+        "only {shown} requests return secret data to the management token"
+    );
     Ok(())
 }
 
@@ -205,7 +208,7 @@ const KNOWN_BY_REFUSAL: [&str; 3] = ["/v1/agent/health/service/id/", "/v1/agent/
 #[test]
 fn what_a_token_may_not_see_looks_like_what_is_not_there() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("some of the doors are Lictor's own");
+        return skip("some of the tested endpoints are specific to Lictor");
     }
     let mut house = House::build()?;
     let token = house.token.clone();
@@ -221,7 +224,7 @@ fn what_a_token_may_not_see_looks_like_what_is_not_there() -> Result<()> {
         let (found, expected) = (answer.text(), of_none.text().replace("nobody", SECRET));
         if (answer.status, &found) != (of_none.status, &expected) {
             told.push(format!(
-                "{target}: {} {found}\nand not {} {expected}",
+                "{target}: got {} {found}\nbut a missing object gives {} {expected}",
                 answer.status, of_none.status
             ));
         }
@@ -234,7 +237,7 @@ fn what_a_token_may_not_see_looks_like_what_is_not_there() -> Result<()> {
 #[test]
 fn an_event_stream_shows_no_more_than_a_list() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul has no such streams");
+        return skip("Consul has no server-sent event streams");
     }
     let mut house = House::build()?;
     for target in [
@@ -255,12 +258,15 @@ fn an_event_stream_shows_no_more_than_a_list() -> Result<()> {
             let mut piece = [0; 4096];
             while !text.contains(wanted) {
                 let count = stream.read(&mut piece)?;
-                ensure!(count > 0, "{target} ended: {text}");
+                ensure!(count > 0, "the event stream of {target} closed after: {text}");
                 text.push_str(&String::from_utf8_lossy(&piece[..count]));
             }
             Ok(text.contains(SECRET) || text.contains(SECRET_BASE64))
         };
-        ensure!(!read_until("\nid")?, "{target} shows too much");
+        ensure!(
+            !read_until("\nid")?,
+            "the first event of {target} reveals secret data"
+        );
 
         let session = house
             .guarded
@@ -272,7 +278,10 @@ fn an_event_stream_shows_no_more_than_a_list() -> Result<()> {
             ensure!(house.guarded.call(MANAGEMENT, "PUT", &target, value)?.is_true());
         }
 
-        ensure!(!read_until(&last)?, "{target} shows too much of what changes");
+        ensure!(
+            !read_until(&last)?,
+            "an update event of {target} reveals secret data"
+        );
     }
     Ok(())
 }
@@ -372,7 +381,7 @@ fn state(guarded: &mut Guarded) -> Result<Vec<Value>> {
 #[test]
 fn what_a_token_may_not_change_stays_as_it_is() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("some of the doors are Lictor's own");
+        return skip("some of the tested endpoints are specific to Lictor");
     }
     let House {
         mut guarded,
@@ -413,7 +422,10 @@ fn what_a_token_may_not_change_stays_as_it_is() -> Result<()> {
         restored.text()
     );
     for (before, after) in before.iter().zip(&state(&mut guarded)?) {
-        ensure!(before == after, "{before}\nbecame\n{after}");
+        ensure!(
+            before == after,
+            "a denied write changed the state from\n{before}\nto\n{after}"
+        );
     }
     Ok(())
 }
@@ -422,7 +434,7 @@ fn what_a_token_may_not_change_stays_as_it_is() -> Result<()> {
 #[test]
 fn where_a_long_page_goes_on_is_told_by_no_hidden_name() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul has no pages");
+        return skip("Consul has no pagination");
     }
     let mut guarded = Guarded::start()?;
     let (token, _) = guarded.token("of-the-guest", RULES)?;

@@ -94,7 +94,7 @@ fn an_orderly_stop_keeps_the_same() -> Result<()> {
 #[test]
 fn r15_a_lock_delay_outlives_a_crash() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul forgets lock-delays with its process");
+        return crate::skip("Consul keeps lock-delays only in memory");
     }
     let mut server = Server::start()?;
     let filled = fill(&server)?;
@@ -106,10 +106,10 @@ fn r15_a_lock_delay_outlives_a_crash() -> Result<()> {
     let acquire = format!("/v1/kv/lock/held?acquire={}", filled.waiting);
     assert!(
         ended.elapsed() < Duration::from_secs(6),
-        "the restart took too long to tell"
+        "the restart was too slow to test the lock-delay"
     );
     assert!(server.put(&acquire, "x")?.is_false());
-    until("the lock-delay's end", Duration::from_secs(20), || {
+    until("the lock-delay to expire", Duration::from_secs(20), || {
         Ok(server.put(&acquire, "x")?.is_true().then_some(()))
     })?;
     assert!(ended.elapsed() > Duration::from_millis(6_900));
@@ -144,17 +144,19 @@ fn r16_sessions_are_armed_again_by_a_restart() -> Result<()> {
     let ready = Instant::now();
     let index = server.get("/v1/kv/l")?.index()?;
     let watch = server.watch(format!("/v1/kv/l?index={index}&wait=100s"));
-    let woken = watch.join().map_err(|_| anyhow::anyhow!("panicked"))??;
+    let woken = watch
+        .join()
+        .map_err(|_| anyhow::anyhow!("a client thread panicked"))??;
 
     assert!(woken.entry()?.get("Session").is_none());
     assert!(
         died.elapsed() >= Duration::from_secs(20),
-        "ended {:?} after the crash",
+        "the session expired too early, {:?} after the crash",
         died.elapsed()
     );
     assert!(
         ready.elapsed() <= Duration::from_secs(60),
-        "ended {:?} after the restart",
+        "the session expired too late, {:?} after the restart",
         ready.elapsed()
     );
     Ok(())

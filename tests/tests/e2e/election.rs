@@ -84,9 +84,9 @@ impl Candidate {
     }
 
     fn resign(&mut self) -> Result<()> {
-        let session = self.session.as_ref().context("leads without a session")?;
+        let session = self.session.as_ref().context("the leader has no session")?;
         let released = self.client.put(&format!("{KEY}?release={session}"), &self.name)?;
-        ensure!(released.is_true(), "a leader could not release");
+        ensure!(released.is_true(), "the leader failed to release the key");
         Ok(())
     }
 }
@@ -123,19 +123,21 @@ fn a_follower_takes_over_after_the_lock_delay_when_the_leaders_session_ends() ->
     let (mut a, mut b) = (Candidate::new(&server, "a"), Candidate::new(&server, "b"));
     a.round()?;
     let Round::Follows(index) = b.round()? else {
-        bail!("two leaders")
+        bail!("two candidates are leaders at the same time")
     };
 
-    let session = a.session.clone().context("no session")?;
+    let session = a.session.clone().context("the session ID is missing")?;
     server.put(&format!("/v1/session/destroy/{session}"), "")?;
     b.watch(index, "30s")?;
     assert!(
         matches!(b.round()?, Round::Follows(_)),
-        "the lock-delay holds it back"
+        "the lock-delay should prevent an immediate takeover"
     );
-    until("the follower to lead", Duration::from_secs(10), || {
-        Ok((b.round()? == Round::Leads).then_some(()))
-    })?;
+    until(
+        "the follower to become the leader",
+        Duration::from_secs(10),
+        || Ok((b.round()? == Round::Leads).then_some(())),
+    )?;
 
     assert_eq!(server.get(KEY)?.value()?, b"b");
     Ok(())
@@ -158,10 +160,19 @@ fn of_twenty_candidates_exactly_one_leads_at_any_time() -> Result<()> {
                     loop {
                         match candidate.round()? {
                             Round::Leads => {
-                                ensure!(leading.fetch_add(1, Ordering::SeqCst) == 0, "two leaders");
+                                ensure!(
+                                    leading.fetch_add(1, Ordering::SeqCst) == 0,
+                                    "two candidates are leaders at the same time"
+                                );
                                 let holder = server.get(KEY)?.entry()?["Session"].clone();
-                                ensure!(holder == json!(candidate.session), "the key names {holder}");
-                                elected.lock().map_err(|_| anyhow!("panicked"))?.insert(n);
+                                ensure!(
+                                    holder == json!(candidate.session),
+                                    "the leader key is held by another session: {holder}"
+                                );
+                                elected
+                                    .lock()
+                                    .map_err(|_| anyhow!("a client thread panicked"))?
+                                    .insert(n);
                                 leading.fetch_sub(1, Ordering::SeqCst);
                                 return candidate.resign();
                             }
@@ -173,11 +184,17 @@ fn of_twenty_candidates_exactly_one_leads_at_any_time() -> Result<()> {
             .collect();
         campaigns
             .into_iter()
-            .map(|c| c.join().unwrap_or_else(|_| bail!("panicked")))
+            .map(|c| c.join().unwrap_or_else(|_| bail!("a client thread panicked")))
             .collect()
     });
 
     results.into_iter().collect::<Result<()>>()?;
-    assert_eq!(elected.lock().map_err(|_| anyhow!("panicked"))?.len(), CANDIDATES);
+    assert_eq!(
+        elected
+            .lock()
+            .map_err(|_| anyhow!("a client thread panicked"))?
+            .len(),
+        CANDIDATES
+    );
     Ok(())
 }

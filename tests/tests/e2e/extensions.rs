@@ -62,7 +62,7 @@ fn the_page_s_examples_print_what_it_says() -> Result<()> {
     )?;
     let page = fs::read_to_string(PAGE)?;
     let examples = examples(&page)?;
-    ensure!(examples.len() >= 8, "the page has lost its examples");
+    ensure!(examples.len() >= 8, "docs/extensions.md has too few examples");
 
     for (script, printed) in examples {
         // Answers that end without a line break get one.
@@ -80,7 +80,7 @@ fn the_page_s_examples_print_what_it_says() -> Result<()> {
             .args(["-c", &script_lines])
             .env("CURL_HOME", server.temp_dir())
             .output()
-            .context("sh")?;
+            .context("failed to run sh")?;
         let out = String::from_utf8_lossy(&ran.stdout).into_owned();
         let error = String::from_utf8_lossy(&ran.stderr).into_owned();
         assert_eq!(normal(&out), normal(&printed), "{script}{error}");
@@ -199,7 +199,7 @@ fn a_recursive_delete_of_many_keys_is_one_small_step() -> Result<()> {
 
     assert!(
         server.resident_kib()? < before + 32 * 1024,
-        "a delete must not take memory for each key"
+        "a recursive delete must not allocate memory per key"
     );
     assert_eq!(server.get("/v1/kv/many/?recurse&count")?.json()?["Count"], 0);
     Ok(())
@@ -222,10 +222,14 @@ fn a_key_with_a_ttl_goes_by_itself_after_a_restart_too() -> Result<()> {
     server.crash_and_restart()?;
 
     let found = server.get("/v1/kv/brief")?;
-    assert_eq!(found.status, 200, "its time begins anew");
+    assert_eq!(found.status, 200, "a restart should reset the key's TTL");
     let gone = server.get(&format!("/v1/kv/brief?index={}&wait=60s", found.index()?))?;
     assert_eq!(gone.status, 404);
-    assert_eq!(server.get("/v1/kv/kept")?.value()?, b"2", "a later write wins");
+    assert_eq!(
+        server.get("/v1/kv/kept")?.value()?,
+        b"2",
+        "a later write without a TTL should clear the TTL"
+    );
     Ok(())
 }
 

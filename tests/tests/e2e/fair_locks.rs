@@ -17,7 +17,7 @@ const FORM: (&str, &str) = ("Content-Type", "application/x-www-form-urlencoded")
 /// Runs a test on a server of its own. Consul has no fair locks.
 fn trial(test: impl FnOnce(&mut Server) -> Result<()>) -> Result<()> {
     if is_consul()? {
-        return skip("fair locks are Lictor's");
+        return skip("Consul has no fair locks");
     }
     let options = Options {
         hcl: "limits { http_max_conns_per_client = 5000 }".to_owned(),
@@ -39,8 +39,11 @@ fn acquire(server: &Server, path: &str, form: &str) -> Result<Response> {
 /// The index that a request was given the lock with.
 fn granted(response: &Response) -> Result<u64> {
     ensure!(response.status == 200, "{} {}", response.status, response.text());
-    let index = response.text().parse().context("no index")?;
-    ensure!(index > 0, "an index is positive");
+    let index = response
+        .text()
+        .parse()
+        .context("the acquire response is not a lock index")?;
+    ensure!(index > 0, "the lock index should be positive");
     Ok(index)
 }
 
@@ -65,7 +68,7 @@ impl Waiting {
     }
 
     fn answer(self) -> Result<Response> {
-        self.0.join().map_err(|_| anyhow!("the client panicked"))?
+        self.0.join().map_err(|_| anyhow!("the client thread panicked"))?
     }
 
     fn is_over(&self) -> bool {
@@ -75,7 +78,10 @@ impl Waiting {
 
 fn entries(server: &Server) -> Result<Vec<Value>> {
     let list = server.get("/v1/fair-locks")?.json()?;
-    Ok(list.as_array().context("no list")?.clone())
+    Ok(list
+        .as_array()
+        .context("the response is not a JSON array")?
+        .clone())
 }
 
 /// How many entries wait for any lock.
@@ -85,7 +91,7 @@ fn waiting(server: &Server) -> Result<usize> {
 }
 
 fn await_waiting(server: &Server, count: usize) -> Result<()> {
-    until(&format!("{count} to stand in line"), SOON, || {
+    until(&format!("the number of waiters to be {count}"), SOON, || {
         Ok((waiting(server)? == count).then_some(()))
     })
 }
@@ -100,7 +106,7 @@ fn is_error(response: &Response, status: u16, code: u64, cause: &str) -> Result<
     let error = response.json()?;
     ensure!(
         response.status == status && error["errorCode"] == code && error["cause"] == cause,
-        "{} {error}, not {status} {code} {cause}",
+        "got {} {error}, expected {status} {code} {cause}",
         response.status
     );
     ensure!(
@@ -125,7 +131,11 @@ fn a_lock_is_taken_shown_renewed_and_released_by_its_index() -> Result<()> {
         assert_eq!(holder(server, "customer1?field=index")?, index.to_string());
         let renewed = ask(server, "PUT", "lock/customer1?ttl=60", &format!("index={index}"))?;
         assert_eq!((renewed.status, renewed.text().as_str()), (200, ""));
-        assert_eq!(holder(server, "customer1")?, "-", "a renewal keeps the value");
+        assert_eq!(
+            holder(server, "customer1")?,
+            "-",
+            "a renewal should keep the value"
+        );
         let released = ask(server, "DELETE", &format!("lock/customer1?index={index}"), "")?;
         assert_eq!((released.status, released.text().as_str()), (200, ""));
 
@@ -153,7 +163,10 @@ fn a_lock_is_taken_shown_renewed_and_released_by_its_value() -> Result<()> {
 
         let second = granted(&acquire(server, "l?ttl=60", "value=bar")?)?;
 
-        assert!(second > first, "indexes grow: {first}, {second}");
+        assert!(
+            second > first,
+            "lock indexes should increase: {first}, then {second}"
+        );
         Ok(())
     })
 }
@@ -175,7 +188,11 @@ fn parameters_stand_in_the_query_or_in_a_form_which_goes_first() -> Result<()> {
         let mut client = server.client();
         let json = ("Content-Type", "application/json");
         let index = granted(&client.call("POST", "/mod/v2/lock/l?ttl=60", &[json], b"value=no")?)?;
-        assert_eq!(holder(server, "l")?, "-", "a body that is no form says nothing");
+        assert_eq!(
+            holder(server, "l")?,
+            "-",
+            "a body that is not a form should be ignored"
+        );
         ask(server, "DELETE", &format!("lock/l?index={index}"), "")?;
         let multipart = ("Content-Type", "multipart/form-data; boundary=xyz");
         let body = "--xyz\r\nContent-Disposition: form-data; name=\"value\"\r\n\r\nparts\r\n--xyz--\r\n";
@@ -195,14 +212,20 @@ fn locks_pass_on_in_the_order_of_arrival_one_at_a_time() -> Result<()> {
         }
 
         for next in 0..line.len() {
-            assert!(line.iter().all(|waits| !waits.is_over()), "nobody is let in");
+            assert!(
+                line.iter().all(|waits| !waits.is_over()),
+                "no waiter should be granted the lock while it is held"
+            );
             ask(server, "DELETE", &format!("lock/l?index={held}"), "")?;
             let index = granted(&line.remove(0).answer()?)?;
-            assert!(index > held, "{index} after {held}");
+            assert!(
+                index > held,
+                "lock index {index} should be above the previous index {held}"
+            );
             assert_eq!(
                 holder(server, "l?field=index")?,
                 index.to_string(),
-                "round {next}"
+                "wrong lock holder in round {next}"
             );
             held = index;
             if line.is_empty() {
@@ -240,8 +263,8 @@ fn a_thousand_wait_and_a_release_wakes_one_for_one_log_entry() -> Result<()> {
         let after = server.get("/v1/agent/self")?.json()?["Stats"]["raft"]["applied_index"].clone();
         let number = |value: &Value| value.as_str().and_then(|text| text.parse::<u64>().ok());
         assert_eq!(
-            number(&after).context("no applied index")?,
-            number(&before).context("no applied index")? + 1
+            number(&after).context("the response has no applied_index field")?,
+            number(&before).context("the response has no applied_index field")? + 1
         );
         assert_eq!(waiting(server)?, CLIENTS - 1);
         // Exactly one of them has an answer to read.
@@ -252,11 +275,9 @@ fn a_thousand_wait_and_a_release_wakes_one_for_one_log_entry() -> Result<()> {
             Ok(peeked.is_ok())
         };
         let count = || streams.iter().filter(|s| answered(s).unwrap_or(false)).count();
-        until(
-            "the next to be answered",
-            SOON,
-            || Ok((count() > 0).then_some(())),
-        )?;
+        until("the next waiter to receive a response", SOON, || {
+            Ok((count() > 0).then_some(()))
+        })?;
         assert_eq!(count(), 1);
         Ok(())
     })
@@ -276,7 +297,11 @@ fn one_value_has_one_place_and_all_that_wait_with_it_are_told() -> Result<()> {
             (refused.status, refused.text().as_str()),
             (500, "failed to acquire lock\n")
         );
-        assert_eq!(waiting(server)?, 2, "the place of the twins was not given up");
+        assert_eq!(
+            waiting(server)?,
+            2,
+            "a failed try-acquire should not remove the shared waiter"
+        );
 
         ask(server, "DELETE", "lock/l?value=holder", "")?;
         let (one, other) = (granted(&twin.answer()?)?, granted(&late_twin.answer()?)?);
@@ -302,7 +327,12 @@ fn the_holders_value_renews_at_once_and_a_dash_is_a_value_of_its_own() -> Result
 
         granted(&acquire(server, "anonymous?ttl=60", "")?)?;
         let dash = acquire(server, "anonymous?ttl=60&timeout=0", "value=-")?;
-        assert_eq!(dash.status, 500, "strangers do not share a lock: {}", dash.text());
+        assert_eq!(
+            dash.status,
+            500,
+            "value=- should not share the lock of an anonymous holder: {}",
+            dash.text()
+        );
         Ok(())
     })
 }
@@ -348,7 +378,10 @@ fn a_timeout_ends_the_wait_and_the_place_is_gone_when_the_client_hears_of_it() -
             .map(|entry| entry["Value"].clone())
             .collect();
         assert_eq!(values, [json!("holder"), json!("last")]);
-        assert!(!last.is_over(), "one who leaves lets nobody in");
+        assert!(
+            !last.is_over(),
+            "removing a waiter should not grant the lock to the next one"
+        );
 
         ask(server, "DELETE", "lock/l?value=holder", "")?;
 
@@ -415,7 +448,7 @@ fn a_lock_lapses_after_its_ttl_and_the_next_has_its_own_in_full() -> Result<()> 
             "/mod/v2/lock/l",
         )?;
 
-        until("the second to lapse", SOON, || {
+        until("the second holder's lock to expire", SOON, || {
             Ok(holder(server, "l")?.is_empty().then_some(()))
         })?;
 
@@ -437,7 +470,7 @@ fn renewals_keep_the_lock_and_let_nobody_in() -> Result<()> {
             ensure!(renewed.status == 200, "{} {}", renewed.status, renewed.text());
             ensure!(
                 !next.is_over() && holder(server, "l")? == "a",
-                "a renewal let the next in"
+                "a renewal granted the lock to the next waiter"
             );
             thread::sleep(Duration::from_millis(200));
         }
@@ -456,7 +489,11 @@ fn a_wait_may_last_longer_than_its_ttl_and_costs_nothing() -> Result<()> {
         let forever = Waiting::in_line(server, "l?ttl=0", "value=c")?;
         let index = server.get("/v1/fair-locks")?.index()?;
         let changed = server.get(&format!("/v1/fair-locks?index={index}&wait=4s"))?;
-        assert_eq!(changed.index()?, index, "nothing happens while they wait");
+        assert_eq!(
+            changed.index()?,
+            index,
+            "keeping waiters alive should not change the fair lock index"
+        );
         assert!(!next.is_over());
 
         ask(server, "DELETE", "lock/l?value=a", "")?;
@@ -486,7 +523,7 @@ fn an_entry_in_line_is_renewed_and_taken_out_like_the_holder() -> Result<()> {
 
         assert!(
             !last.is_over() && holder(server, "l")? == "a",
-            "that granted somebody"
+            "removing a waiter granted the lock to another one"
         );
         ask(server, "DELETE", "lock/l?value=a", "")?;
         granted(&last.answer()?)?;
@@ -548,7 +585,11 @@ fn mistakes_are_told_in_etcds_codes() -> Result<()> {
             acquire(server, "l?ttl=60", &format!("value={large}"))?.status,
             413
         );
-        assert_eq!(holder(server, "l")?, "me", "a mistake did something");
+        assert_eq!(
+            holder(server, "l")?,
+            "me",
+            "an invalid request changed the lock holder"
+        );
         Ok(())
     })
 }
@@ -567,7 +608,7 @@ fn names_with_slashes_are_locks_of_their_own_and_none_shows_among_the_keys() -> 
         assert_eq!(indexes.len(), 5);
         assert_eq!(
             holder(server, "team/a?field=index")?,
-            indexes.iter().next().context("none")?.to_string()
+            indexes.iter().next().context("no lock was acquired")?.to_string()
         );
 
         assert_eq!(server.get("/v1/kv/?recurse")?.status, 404);
@@ -662,7 +703,10 @@ fn holders_places_and_order_survive_a_crash() -> Result<()> {
 
         server.crash_and_restart()?;
         for (_, waits) in line {
-            ensure!(waits.answer().is_err(), "the server died");
+            ensure!(
+                waits.answer().is_err(),
+                "the request should fail when the server crashes"
+            );
         }
         assert_eq!(entries(server)?, before);
         assert_eq!(holder(server, "l?field=index")?, first.to_string());
@@ -691,7 +735,10 @@ fn places_that_nobody_comes_back_for_lapse() -> Result<()> {
         let lost = Waiting::in_line(server, "l?ttl=2", "value=b")?;
 
         server.crash_and_restart()?;
-        ensure!(lost.answer().is_err(), "the server died");
+        ensure!(
+            lost.answer().is_err(),
+            "the request should fail when the server crashes"
+        );
 
         await_waiting(server, 0)?;
         assert_eq!(holder(server, "l")?, "a");

@@ -78,7 +78,7 @@ fn a_renewal_does_not_wait_for_long_lists() -> Result<()> {
 
     assert!(
         longest < LONGEST_WAIT,
-        "a renewal took {longest:?} beside {} lists",
+        "a renewal took {longest:?} while {} lists were served",
         lists.into_inner()
     );
     Ok(())
@@ -112,7 +112,10 @@ fn readers_that_stall_cost_little_and_hold_up_nobody() -> Result<()> {
     let lists = lists.collect::<Result<Vec<_>>>()?;
     ensure!(client.get("/v1/kv/v/?recurse")?.status == 200);
     let after = server.anonymous_kib()?;
-    assert!(after < before + 60 * 1024, "{before} KiB, then {after} KiB");
+    assert!(
+        after < before + 60 * 1024,
+        "stalled readers increased memory from {before} KiB to {after} KiB"
+    );
 
     let archives = (0..20).map(|_| server.ask("/v1/snapshot"));
     let archives = archives.collect::<Result<Vec<_>>>()?;
@@ -140,7 +143,7 @@ fn a_renewal_may_have_a_body_in_a_packet_of_its_own() -> Result<()> {
         stream.write_all(b"{}")?;
         let (mut line, mut len) = (String::new(), 0);
         answers.read_line(&mut line)?;
-        ensure!(line.starts_with("HTTP/1.1 200"), "renewal {at}: {line:?}");
+        ensure!(line.starts_with("HTTP/1.1 200"), "renewal {at} failed: {line:?}");
         while line.trim() != "" {
             line.clear();
             answers.read_line(&mut line)?;

@@ -28,7 +28,7 @@ fn a_value_comes_back_in_base64_with_indexes_and_flags() -> Result<()> {
         .into();
     assert!(
         places.is_sorted() && places[0].is_some(),
-        "field order as Consul's: {text}"
+        "the fields should be in Consul's order: {text}"
     );
     assert!(entry.get("Session").is_none());
     Ok(())
@@ -66,7 +66,7 @@ fn raw_answers_the_bytes_themselves() -> Result<()> {
     assert_eq!(
         server.get("/v1/kv/bytes?raw=false")?.body,
         value,
-        "switches count by presence"
+        "a boolean parameter should be enabled by its presence, regardless of its value"
     );
     Ok(())
 }
@@ -95,7 +95,7 @@ fn writing_what_is_there_changes_no_index_and_a_new_value_does() -> Result<()> {
     let entry = server.get("/v1/kv/k")?.entry()?;
     assert!(
         entry["ModifyIndex"].as_u64() > Some(first),
-        "flags are always replaced"
+        "a write without ?flags should reset the flags"
     );
     assert_eq!(
         (entry["CreateIndex"].as_u64(), &entry["Flags"]),
@@ -110,7 +110,7 @@ fn cas_writes_only_over_the_index_it_names() -> Result<()> {
 
     assert!(
         server.put("/v1/kv/k?cas=7", "x")?.is_false(),
-        "a missing key has no index but 0"
+        "a CAS on a missing key should succeed only with index 0"
     );
     assert!(server.put("/v1/kv/k?cas=0", "first")?.is_true());
     assert!(server.put("/v1/kv/k?cas=0", "again")?.is_false());

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 #[test]
 fn a_stopping_server_answers_the_queries_that_wait() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul drops them");
+        return crate::skip("Consul drops blocking queries on shutdown");
     }
     for signal in [Signal::INT, Signal::TERM] {
         let mut server = Server::start()?;
@@ -29,7 +29,7 @@ fn a_stopping_server_answers_the_queries_that_wait() -> Result<()> {
         assert!(status.success(), "{signal:?}: {status}");
         assert!(begun.elapsed() < Duration::from_secs(10));
         for watch in watches {
-            let response = watch.join().map_err(|_| anyhow!("panicked"))??;
+            let response = watch.join().map_err(|_| anyhow!("a client thread panicked"))??;
             assert!(
                 response.status == 200 || response.status >= 500,
                 "{}",
@@ -44,7 +44,7 @@ fn a_stopping_server_answers_the_queries_that_wait() -> Result<()> {
 #[test]
 fn abandoned_polls_vanish() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul keeps them until their wait is over");
+        return crate::skip("Consul keeps abandoned queries until their wait time elapses");
     }
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
@@ -63,14 +63,18 @@ fn abandoned_polls_vanish() -> Result<()> {
         polls.push(stream);
     }
     // Connections that were open before may close meanwhile.
-    until("the polls", Duration::from_secs(10), || {
-        Ok((server.descriptors()? >= before + 90).then_some(()))
-    })?;
+    until(
+        "the server to accept the connections",
+        Duration::from_secs(10),
+        || Ok((server.descriptors()? >= before + 90).then_some(())),
+    )?;
     drop(polls);
 
-    until("the descriptors to come back", Duration::from_secs(10), || {
-        Ok((server.descriptors()? <= before + 2).then_some(()))
-    })
+    until(
+        "the server to close the connections",
+        Duration::from_secs(10),
+        || Ok((server.descriptors()? <= before + 2).then_some(())),
+    )
 }
 
 #[test]
@@ -119,7 +123,7 @@ fn the_log_has_the_form_that_collectors_of_consuls_know() -> Result<()> {
 fn http_answers_before_there_is_a_leader_or_soon_has_one() -> Result<()> {
     let server = Server::launch(Options::default())?;
 
-    let response = until("any answer", Duration::from_secs(20), || {
+    let response = until("the server to respond", Duration::from_secs(20), || {
         Ok(Some(server.get("/v1/status/leader")?))
     })?;
 
@@ -131,13 +135,17 @@ fn http_answers_before_there_is_a_leader_or_soon_has_one() -> Result<()> {
 fn what_the_go_test_harness_polls_for_answers() -> Result<()> {
     let server = Server::start()?;
 
-    let roots = until("a certificate authority", Duration::from_secs(20), || {
-        let roots = server.get("/v1/agent/connect/ca/roots")?.json()?;
-        Ok(roots["Roots"]
-            .as_array()
-            .is_some_and(|list| !list.is_empty())
-            .then_some(roots))
-    })?;
+    let roots = until(
+        "a Connect CA root to be available",
+        Duration::from_secs(20),
+        || {
+            let roots = server.get("/v1/agent/connect/ca/roots")?.json()?;
+            Ok(roots["Roots"]
+                .as_array()
+                .is_some_and(|list| !list.is_empty())
+                .then_some(roots))
+        },
+    )?;
     assert!(roots["ActiveRootID"].as_str().is_some_and(|id| !id.is_empty()));
     let this = server.get("/v1/agent/self")?.json()?;
     assert_eq!(this["Config"]["NodeName"], serde_json::json!(server.node()));
@@ -159,9 +167,11 @@ fn dev_mode_says_where_it_is_and_leaves_nothing_behind() -> Result<()> {
     );
     if !lictor_tests::is_consul()? {
         let page = format!("http://{}/ui/", server.http());
-        until("the first steps", Duration::from_secs(10), || {
-            Ok(server.log().contains(&page).then_some(()))
-        })?;
+        until(
+            "the startup banner to be printed",
+            Duration::from_secs(10),
+            || Ok(server.log().contains(&page).then_some(())),
+        )?;
     }
     server.signal(Signal::INT)?;
     server.await_exit()?;

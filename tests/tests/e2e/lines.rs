@@ -16,7 +16,7 @@ const NO_DELAY: &str = r#"{"LockDelay":"0s"}"#;
 
 fn trial(test: impl FnOnce(&mut Server) -> Result<()>) -> Result<()> {
     if is_consul()? {
-        return skip("lines for locks are Lictor's");
+        return skip("Consul has no lock queues");
     }
     let options = Options {
         hcl: "limits { http_max_conns_per_client = 5000 }".to_owned(),
@@ -27,7 +27,10 @@ fn trial(test: impl FnOnce(&mut Server) -> Result<()>) -> Result<()> {
 
 fn lock(server: &Server) -> Result<Value> {
     let locks = server.get("/v1/locks")?.json()?;
-    let mut locks = locks.as_array().context("no list")?.iter();
+    let mut locks = locks
+        .as_array()
+        .context("the response is not a JSON array")?
+        .iter();
     Ok(locks
         .rfind(|lock| lock["Key"] == "l")
         .cloned()
@@ -35,7 +38,7 @@ fn lock(server: &Server) -> Result<Value> {
 }
 
 fn await_line(server: &Server, sessions: &[&str]) -> Result<()> {
-    until(&format!("{sessions:?} to stand in line"), SOON, || {
+    until(&format!("the lock queue to be {sessions:?}"), SOON, || {
         let found = lock(server)?;
         let line = found["Waiting"].as_array().cloned().unwrap_or_default();
         ensure!(line == sessions, "{found}");
@@ -55,7 +58,7 @@ impl Waiting {
     }
 
     fn answer(self) -> Result<Response> {
-        self.0.join().map_err(|_| anyhow!("the client panicked"))?
+        self.0.join().map_err(|_| anyhow!("the client thread panicked"))?
     }
 
     fn is_over(&self) -> bool {
@@ -75,7 +78,8 @@ fn line<'a>(server: &Server, sessions: &[&'a str]) -> Result<Vec<(&'a str, Waiti
 
 fn sessions<const N: usize>(server: &Server) -> Result<[String; N]> {
     let ids: Vec<_> = (0..N).map(|_| server.session(NO_DELAY)).collect::<Result<_>>()?;
-    ids.try_into().map_err(|_| anyhow!("no sessions"))
+    ids.try_into()
+        .map_err(|_| anyhow!("wrong number of sessions created"))
 }
 
 fn half(server: &Server, session: &str) -> Result<TcpStream> {
@@ -128,9 +132,9 @@ fn a_plain_acquire_does_not_jump_the_line() -> Result<()> {
 
         server.put(&format!("/v1/session/destroy/{first}"), "")?;
         let ended = Instant::now();
-        until("the line to move", SOON, || {
+        until("the lock to be granted to the first waiter", SOON, || {
             let refused = server.put(&format!("/v1/kv/l?acquire={other}&explain"), "mine")?;
-            ensure!(refused.is_false(), "it got past the line");
+            ensure!(refused.is_false(), "a plain acquire bypassed the lock queue");
             let why = refused.header("X-Lictor-Refused").unwrap_or_default().to_owned();
             let is_known = ["lock-delay; ", "queued; waiting=1", "held; session="];
             ensure!(is_known.iter().any(|known| why.starts_with(known)), "{why}");
@@ -140,7 +144,7 @@ fn a_plain_acquire_does_not_jump_the_line() -> Result<()> {
         assert!(waits.answer()?.is_true());
         assert!(
             ended.elapsed() >= Duration::from_secs(3),
-            "the lock-delay is obeyed"
+            "the waiter should not acquire the lock during the lock-delay"
         );
         assert_eq!(lock(server)?["Session"], json!(second));
         Ok(())
@@ -203,14 +207,25 @@ fn a_session_that_ends_leaves_the_line_and_gives_its_locks_to_the_next() -> Resu
         let mut waiting = line(server, &[ends, third])?.into_iter();
 
         server.put(&format!("/v1/session/destroy/{ends}"), "")?;
-        let told = waiting.next().context("two wait")?.1.answer()?;
+        let told = waiting
+            .next()
+            .context("the first waiter is missing")?
+            .1
+            .answer()?;
         assert_eq!(
             (told.status, told.text()),
             (500, format!("raft apply failed: invalid session \"{ends}\""))
         );
         server.put(&format!("/v1/session/destroy/{first}"), "")?;
 
-        assert!(waiting.next().context("two wait")?.1.answer()?.is_true());
+        assert!(
+            waiting
+                .next()
+                .context("the second waiter is missing")?
+                .1
+                .answer()?
+                .is_true()
+        );
         assert_eq!(lock(server)?["Session"], json!(third));
         Ok(())
     })
@@ -269,10 +284,13 @@ fn a_line_survives_a_crash_for_sessions_that_ask_again() -> Result<()> {
         server.crash_and_restart()?;
 
         for (_, lost) in lost {
-            assert!(lost.answer().is_err(), "its server died");
+            assert!(
+                lost.answer().is_err(),
+                "the request should fail when the server crashes"
+            );
         }
         let again = Waiting::ask(server, second, "again", "");
-        until("it to stand in line again", SOON, || {
+        until("the session to rejoin the lock queue", SOON, || {
             let line = lock(server)?["Waiting"].clone();
             let last = line.as_array().and_then(|line| line.last().cloned());
             Ok((last == Some(json!(second))).then_some(()))
@@ -296,9 +314,11 @@ fn of_many_in_line_a_release_wakes_one_for_one_log_entry() -> Result<()> {
         for _ in 0..CLIENTS {
             streams.push(half(server, &server.session(NO_DELAY)?)?);
         }
-        let next = until("all to stand in line", SOON, || {
+        let next = until("all sessions to join the lock queue", SOON, || {
             let found = lock(server)?;
-            let line = found["Waiting"].as_array().context("no line")?;
+            let line = found["Waiting"]
+                .as_array()
+                .context("the lock has no Waiting list")?;
             Ok((line.len() == CLIENTS).then(|| line[0].clone()))
         })?;
         let applied = || -> Result<u64> {
@@ -306,7 +326,7 @@ fn of_many_in_line_a_release_wakes_one_for_one_log_entry() -> Result<()> {
             stats
                 .as_str()
                 .and_then(|index| index.parse().ok())
-                .context("no applied index")
+                .context("the response has no applied_index field")
         };
         let before = applied()?;
 
@@ -321,11 +341,9 @@ fn of_many_in_line_a_release_wakes_one_for_one_log_entry() -> Result<()> {
             Ok(peeked.is_ok())
         };
         let count = || streams.iter().filter(|s| answered(s).unwrap_or(false)).count();
-        until(
-            "the next to be answered",
-            SOON,
-            || Ok((count() > 0).then_some(())),
-        )?;
+        until("the next waiter to receive a response", SOON, || {
+            Ok((count() > 0).then_some(()))
+        })?;
         assert_eq!(count(), 1);
         Ok(())
     })

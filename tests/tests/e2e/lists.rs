@@ -96,7 +96,7 @@ fn a_delete_raises_the_index_of_the_lists_above_it() -> Result<()> {
     assert_eq!(
         server.get("/v1/kv/d/?recurse")?.index()?,
         after,
-        "only changes below the prefix count"
+        "a change outside the prefix should not raise the list index"
     );
     Ok(())
 }
@@ -105,7 +105,7 @@ fn a_delete_raises_the_index_of_the_lists_above_it() -> Result<()> {
 #[test]
 fn r11_a_recursive_delete_raises_the_index_of_longer_prefixes() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul keeps the old index here");
+        return crate::skip("Consul keeps the old index after a recursive delete of a shorter prefix");
     }
     let server = Server::start()?;
     for key in ["l/a", "l/b", "l0"] {
@@ -118,7 +118,9 @@ fn r11_a_recursive_delete_raises_the_index_of_longer_prefixes() -> Result<()> {
 
     assert!(server.delete("/v1/kv/l?recurse")?.is_true());
 
-    let woken = watch.join().map_err(|_| anyhow::anyhow!("panicked"))??;
+    let woken = watch
+        .join()
+        .map_err(|_| anyhow::anyhow!("a client thread panicked"))??;
     assert_eq!(woken.status, 404);
     assert!(woken.index()? > before);
     assert_eq!(server.get("/v1/kv/l0")?.status, 404);

@@ -42,7 +42,11 @@ fn acquiring_again_keeps_the_lock_index_and_may_change_the_value() -> Result<()>
     assert!(server.put(&acquire, "one")?.is_true());
     let first = server.get("/v1/kv/l")?.index()?;
     assert!(server.put(&acquire, "one")?.is_true());
-    assert_eq!(server.get("/v1/kv/l")?.index()?, first, "nothing changed");
+    assert_eq!(
+        server.get("/v1/kv/l")?.index()?,
+        first,
+        "an identical reacquire should not change the index"
+    );
     assert!(server.put(&acquire, "two")?.is_true());
 
     let response = server.get("/v1/kv/l")?;
@@ -137,7 +141,7 @@ fn lock_delay_refuses_locks_and_nothing_else_until_it_is_over() -> Result<()> {
     let txn = json!([{"KV": {"Verb": "lock", "Key": "l", "Value": "dg==", "Session": new}}]).to_string();
     let refused = server.put("/v1/txn", txn)?;
     assert_ne!(refused.status, 200, "{}", refused.text());
-    until("the end of the lock-delay", Duration::from_secs(10), || {
+    until("the lock-delay to expire", Duration::from_secs(10), || {
         Ok(server.put(&acquire, "new")?.is_true().then_some(()))
     })?;
 

@@ -127,25 +127,28 @@ fn nobody_gets_in_with_a_token_that_is_not_good_now() -> Result<()> {
     };
 
     for (what, bearer) in [
-        ("nothing", String::new()),
-        ("no token", "x".to_owned()),
-        ("no signature", unsigned(&json!({ "alg": "none" }))),
-        ("an empty signature", unsigned(&json!({ "alg": "ES256" }))),
-        ("somebody else's", other.sign(&good)?),
+        ("empty bearer token", String::new()),
+        ("malformed token", "x".to_owned()),
+        ("token with alg=none", unsigned(&json!({ "alg": "none" }))),
         (
-            "an old one",
+            "token with an empty signature",
+            unsigned(&json!({ "alg": "ES256" })),
+        ),
+        ("token signed with another key", other.sign(&good)?),
+        (
+            "expired token",
             signer.sign(&claims(&json!({ "exp": now()? - 600, "iat": 5 }))?)?,
         ),
         (
-            "one for later",
+            "token that is not yet valid",
             signer.sign(&claims(&json!({ "nbf": now()? + 600 }))?)?,
         ),
         (
-            "one for others",
+            "token for another audience",
             signer.sign(&claims(&json!({ "aud": "other" }))?)?,
         ),
         (
-            "one of another issuer",
+            "token from another issuer",
             signer.sign(&claims(&json!({ "iss": "other" }))?)?,
         ),
     ] {
@@ -176,7 +179,7 @@ fn nobody_gets_in_with_a_token_that_is_not_good_now() -> Result<()> {
 #[test]
 fn keys_that_an_issuer_changes_count_at_once_and_without_it_nobody_gets_in() -> Result<()> {
     if is_consul()? {
-        return skip("a Consul goes on with keys that were withdrawn");
+        return skip("Consul keeps accepting keys that were removed from the JWKS");
     }
     let mut guarded = Guarded::start()?;
     let signers = Arc::new([Signer::new("k1")?, Signer::new("k2")?, Signer::new("k3")?]);
@@ -203,16 +206,16 @@ fn keys_that_an_issuer_changes_count_at_once_and_without_it_nobody_gets_in() -> 
 
     publish(Some(1));
     // Not more often than once a second is asked for keys.
-    until("the new key to count", LONG, || {
+    until("the new signing key to be accepted", LONG, || {
         Ok((guarded.login("sso", &bearers[1])?.status == 200).then_some(()))
     })?;
     ensure!(
         guarded.login("sso", &bearers[0])?.status == 500,
-        "a key counts that was withdrawn"
+        "a key that was removed from the JWKS is still accepted"
     );
 
     publish(None);
-    until("the issuer to be missed", LONG, || {
+    until("the login error to report the JWKS outage", LONG, || {
         let answer = guarded.login("sso", &bearers[2])?;
         ensure!(
             answer.status == 500 && !answer.text().contains("secret words"),
@@ -355,7 +358,13 @@ fn by_browser(guarded: &Guarded, browse: impl FnOnce(&str) -> Result<String>) ->
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
-    let mut lines = BufReader::new(program.stdout.take().context("its output")?).lines();
+    let mut lines = BufReader::new(
+        program
+            .stdout
+            .take()
+            .context("the login command has no stdout pipe")?,
+    )
+    .lines();
     let page =
         lines.find_map(|line| Some(line.ok()?.trim().to_owned()).filter(|line| line.starts_with("http")));
     if let Some(page) = page {
@@ -363,7 +372,7 @@ fn by_browser(guarded: &Guarded, browse: impl FnOnce(&str) -> Result<String>) ->
         let (address, target) = back
             .strip_prefix("http://")
             .and_then(|rest| rest.split_once('/'))
-            .context("an address")?;
+            .context("the callback URL is malformed")?;
         let mut browser = Client::new(address.parse()?).with_timeout(LONG);
         ensure!(browser.get("/favicon.ico")?.status == 404);
         let mut browser = Client::new(address.parse()?).with_timeout(LONG);
@@ -419,7 +428,7 @@ fn page_of_bob(nonce: Arc<Mutex<String>>) -> Result<Stub> {
 #[test]
 fn people_log_in_on_the_page_of_an_issuer() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has this in its paid edition");
+        return skip("OIDC login requires Consul Enterprise");
     }
     let mut guarded = Guarded::start()?;
     let nonce = Arc::new(Mutex::new(String::new()));
@@ -448,12 +457,15 @@ fn people_log_in_on_the_page_of_an_issuer() -> Result<()> {
     );
 
     let (done, _) = by_browser(&guarded, |page| visit(page, "bad", ""))?;
-    ensure!(!done.status.success(), "a code that the issuer does not know");
+    ensure!(
+        !done.status.success(),
+        "a login with an unknown authorization code should fail"
+    );
     let (done, _) = by_browser(&guarded, |page| visit(page, "good", "of another"))?;
     let said = String::from_utf8_lossy(&done.stderr).into_owned();
     ensure!(
         said.contains("Invalid ID token nonce"),
-        "the code of another login: {said}"
+        "the authorization code of another login should be rejected: {said}"
     );
 
     let begin =
@@ -470,10 +482,10 @@ fn people_log_in_on_the_page_of_an_issuer() -> Result<()> {
 /// A real issuer: `npm install --prefix tests/oidc-provider` brings it.
 #[test]
 fn people_log_in_on_the_page_of_a_real_issuer() -> Result<()> {
-    let folder = std::env::var_os("CARGO_MANIFEST_DIR").context("cargo names the folder")?;
+    let folder = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;
     let folder = Path::new(&folder).join("oidc-provider");
     if is_consul()? || !folder.join("node_modules/oidc-provider").is_dir() {
-        return skip("it takes Lictor, and what `npm install --prefix tests/oidc-provider` brings");
+        return skip("this test requires Lictor and `npm install --prefix tests/oidc-provider`");
     }
     let mut guarded = Guarded::start()?;
     let port = free_port()?;
@@ -486,7 +498,7 @@ fn people_log_in_on_the_page_of_a_real_issuer() -> Result<()> {
             .spawn()?,
     );
     let address = SocketAddr::from(([127, 0, 0, 1], port));
-    until("the issuer to answer", LONG, || {
+    until("the OIDC provider to accept connections", LONG, || {
         Ok(TcpStream::connect(address).ok())
     })?;
     let config = json!({
@@ -545,16 +557,16 @@ fn follow(page: &str, address: SocketAddr) -> Result<String> {
         }
         answer
             .header("Location")
-            .context("a redirect")?
+            .context("the OIDC provider's response is not a redirect")?
             .clone_into(&mut to);
     }
-    anyhow::bail!("it goes on and on: {to}")
+    anyhow::bail!("too many redirects, the last to {to}")
 }
 
 #[test]
 fn templated_policies_are_shown_and_tried() -> Result<()> {
     if is_consul()? {
-        return skip("Consul 1.14 has none");
+        return skip("Consul 1.14 has no templated policies");
     }
     let mut guarded = Guarded::start()?;
     let all = guarded.manage("GET", "/v1/acl/templated-policies", &Value::Null)?;

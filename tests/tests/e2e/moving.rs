@@ -107,7 +107,7 @@ fn fill(server: &Server) -> Result<()> {
         "/v1/session/create",
         json!({"Name": "holder", "TTL": "3600s", "LockDelay": "0s"}),
     )?;
-    let session = session["ID"].as_str().context("no session")?;
+    let session = session["ID"].as_str().context("the session ID is missing")?;
     for n in 0..300 {
         put(
             &format!("/v1/kv/app/{n:03}?flags={n}"),
@@ -211,7 +211,7 @@ fn run(program: &Path, args: &[&str], server: &Server) -> Result<(String, String
 #[test]
 fn a_consul_moves_in_with_its_tokens_and_out_again() -> Result<()> {
     let Some(consul) = lictor_tests::consul()? else {
-        return crate::skip("no Consul binary as $CONSUL_BIN or on $PATH");
+        return crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH");
     };
     let lictor = binary()?;
     let old = start(&consul)?;
@@ -223,7 +223,7 @@ fn a_consul_moves_in_with_its_tokens_and_out_again() -> Result<()> {
         lists.into_iter().collect::<Result<_>>()
     };
     let archive = old.temp_dir().join("in.snap");
-    let archive = archive.to_str().context("a path")?;
+    let archive = archive.to_str().context("the path is not valid UTF-8")?;
     run(&consul, &["snapshot", "save", archive], &old)?;
 
     let new = start(&lictor)?;
@@ -238,14 +238,16 @@ fn a_consul_moves_in_with_its_tokens_and_out_again() -> Result<()> {
     send(&new, "/v1/acl/token", &template)?;
     let then = picture(&new)?;
     let archive = new.temp_dir().join("out.snap");
-    let archive = archive.to_str().context("a path")?;
+    let archive = archive.to_str().context("the path is not valid UTF-8")?;
     let (_, told) = run(&lictor, &["snapshot", "save", "-format=consul", archive], &new)?;
     ensure!(told.contains("TTLs of keys, which stay for good (1)"), "{told}");
 
     let back = start(&consul)?;
     let (found, _) = run(&consul, &["snapshot", "inspect", "-format=json", archive], &back)?;
     let found: Value = serde_json::from_str(&found)?;
-    let stats = found["Stats"].as_array().context("no list")?;
+    let stats = found["Stats"]
+        .as_array()
+        .context("the response is not a JSON array")?;
     let count = |name: &str| {
         stats
             .iter()
@@ -261,7 +263,9 @@ fn a_consul_moves_in_with_its_tokens_and_out_again() -> Result<()> {
     let (mut now, mut then) = (picture(&back)?, then);
     // The token with a templated policy has a policy instead.
     for picture in [&mut now, &mut then] {
-        let tokens = picture[5][1].as_array_mut().context("no tokens")?;
+        let tokens = picture[5][1]
+            .as_array_mut()
+            .context("the token list is not a JSON array")?;
         tokens.retain(|token| token["SecretID"] != secret(5));
     }
     assert_same(&now, &then)?;

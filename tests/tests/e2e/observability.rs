@@ -38,34 +38,39 @@ impl Page {
         let mut current = String::new();
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# HELP ") {
-                let (name, help) = rest.split_once(' ').context("HELP without a text")?;
-                ensure!(helps.insert(name, help).is_none(), "two HELP of {name}");
+                let (name, help) = rest.split_once(' ').context("a HELP line has no text")?;
+                ensure!(
+                    helps.insert(name, help).is_none(),
+                    "duplicate HELP line for {name}"
+                );
             } else if let Some(rest) = line.strip_prefix("# TYPE ") {
-                let (name, kind) = rest.split_once(' ').context("TYPE without a kind")?;
+                let (name, kind) = rest.split_once(' ').context("a TYPE line has no metric type")?;
                 ensure!(
                     ["counter", "gauge", "histogram", "summary"].contains(&kind),
                     "{line}"
                 );
                 let help = helps
                     .get(name)
-                    .with_context(|| format!("no HELP before {line}"))?;
+                    .with_context(|| format!("no HELP line before {line}"))?;
                 let described = (kind.to_owned(), (*help).to_owned());
                 ensure!(
                     page.families.insert(name.to_owned(), described).is_none(),
-                    "twice: {line}"
+                    "duplicate TYPE line: {line}"
                 );
                 name.clone_into(&mut current);
             } else {
-                let (series, value) = line.rsplit_once(' ').with_context(|| format!("odd: {line:?}"))?;
+                let (series, value) = line
+                    .rsplit_once(' ')
+                    .with_context(|| format!("malformed sample line: {line:?}"))?;
                 let (name, _) = series.split_once('{').unwrap_or((series, ""));
                 ensure!(
                     page.family_of(name).is_some_and(|family| family == current),
-                    "{line} after {current}"
+                    "sample {line} does not belong to the current metric {current}"
                 );
                 let value = value.parse().with_context(|| line.to_owned())?;
                 ensure!(
                     page.series.insert(series.to_owned(), value).is_none(),
-                    "twice: {series}"
+                    "duplicate series: {series}"
                 );
             }
         }
@@ -97,7 +102,9 @@ impl Page {
             let Some((name, labels)) = series.split_once("_bucket{") else {
                 continue;
             };
-            let (others, bound) = labels.rsplit_once("le=\"").context("a bucket without a bound")?;
+            let (others, bound) = labels
+                .rsplit_once("le=\"")
+                .context("a histogram bucket has no le label")?;
             let bound = bound.trim_end_matches("\"}");
             let bound = bound.parse().with_context(|| series.clone())?;
             let others = others.trim_end_matches(',');
@@ -108,11 +115,11 @@ impl Page {
             };
             buckets.entry(of).or_default().push((bound, *count));
         }
-        ensure!(!buckets.is_empty(), "no histogram at all");
+        ensure!(!buckets.is_empty(), "the metrics contain no histogram");
         for (of, mut buckets) in buckets {
             buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
             ensure!(buckets.is_sorted_by(|a, b| a.1 <= b.1), "{of}: {buckets:?}");
-            let (bound, all) = buckets.pop().context("no bucket")?;
+            let (bound, all) = buckets.pop().context("a histogram has no buckets")?;
             let (name, labels) = of
                 .split_once('{')
                 .map_or((of.as_str(), String::new()), |(name, labels)| {
@@ -121,11 +128,11 @@ impl Page {
             let count = self.series.get(&format!("{name}_count{labels}"));
             ensure!(
                 bound.is_infinite() && count == Some(&all),
-                "{of}: {count:?}, {all}"
+                "histogram {of} has the count {count:?}, but its last bucket has {all}"
             );
             ensure!(
                 self.series.contains_key(&format!("{name}_sum{labels}")),
-                "{of} has no sum"
+                "histogram {of} has no _sum series"
             );
         }
         Ok(())
@@ -145,7 +152,7 @@ fn requests(method: &str, route: &str, status: &str) -> String {
 fn skips() -> Result<bool> {
     let is_consul = lictor_tests::is_consul()?;
     if is_consul {
-        crate::skip("Lictor's own metrics")?;
+        crate::skip("this test is specific to Lictor's metrics and logs")?;
     }
     Ok(is_consul)
 }
@@ -235,7 +242,10 @@ fn sessions_and_watches_are_counted() -> Result<()> {
     let watch = server.watch(format!("/v1/kv/w?index={index}&wait=60s"));
     server.await_waiting_queries(1)?;
     server.put("/v1/kv/w", "2")?;
-    assert_eq!(watch.join().expect("no panic")?.status, 200);
+    assert_eq!(
+        watch.join().expect("the watcher thread should not panic")?.status,
+        200
+    );
 
     let after = Page::of(&server)?;
     assert!((active - 1.0).abs() < 0.5);
@@ -274,17 +284,24 @@ fn connections_that_are_refused_are_counted() -> Result<()> {
             refused += 1;
         }
     }
-    assert!(refused > 0, "{} are in", held.len());
+    assert!(
+        refused > 0,
+        "all {} connections were accepted despite the limit",
+        held.len()
+    );
     drop(held);
 
     // Their places come back when the server has noticed.
-    let page = until("room for one more", LONG, || {
+    let page = until("a new connection to be accepted", LONG, || {
         let page = Page::of(&server).ok();
         refused += u32::from(page.is_none());
         Ok(page)
     })?;
     let counted = page.value("lictor_http_connections_refused_total");
-    assert!((counted - f64::from(refused)).abs() < 0.5, "{counted}, {refused}");
+    assert!(
+        (counted - f64::from(refused)).abs() < 0.5,
+        "the metric counts {counted} rejected connections, but the test saw {refused}"
+    );
     Ok(())
 }
 
@@ -293,7 +310,7 @@ fn the_json_has_the_shape_of_consuls() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/a", "v")?;
     // Consul tells of the last ten seconds, and not at once.
-    until("a sample of a write", LONG, || {
+    until("the consul.kvs.apply sample to appear", LONG, || {
         let metrics = server.get("/v1/agent/metrics")?.json()?;
         let samples = metrics["Samples"].as_array().cloned().unwrap_or_default();
         let is_there = samples.iter().any(|sample| sample["Name"] == "consul.kvs.apply");
@@ -319,7 +336,10 @@ fn the_json_has_the_shape_of_consuls() -> Result<()> {
         }
         assert!(one["Name"].is_string() && one["Labels"].is_object(), "{one}");
         for one in metrics[list].as_array().into_iter().flatten() {
-            assert!(one["Count"].is_u64(), "clients read a whole number: {one}");
+            assert!(
+                one["Count"].is_u64(),
+                "Count must be an integer, because clients parse it as one: {one}"
+            );
         }
     }
     Ok(())
@@ -336,7 +356,7 @@ fn what_is_slow_is_told_within_bounds() -> Result<()> {
     })?;
 
     // Of many only some are told.
-    until("a request to be told of", LONG, || {
+    until("the request to be logged as slow", LONG, || {
         server.put("/v1/kv/slow/%22key", "v")?;
         Ok(server.log().contains("slow/").then_some(()))
     })?;
@@ -425,12 +445,14 @@ fn the_finest_log_shows_the_way_of_a_write() -> Result<()> {
     let answered = lines
         .iter()
         .find(|line| line["@message"] == "answered" && line["key"] == "traced");
-    let answered = answered.context("no answer")?;
+    let answered = answered.context("the trace log has no line for the response")?;
     assert_eq!(answered["method"], "PUT");
     assert_eq!(answered["route"], "/v1/kv/");
     let spent = answered["spent"].as_str().unwrap_or_default();
     assert!(spent.contains("log_sync=") && spent.contains("apply="), "{spent}");
-    let index = answered["index"].as_u64().context("no index")?;
+    let index = answered["index"]
+        .as_u64()
+        .context("the index is missing or not a number")?;
     for message in [
         "entries go to the log",
         "synced the raft log",
@@ -447,7 +469,7 @@ fn the_finest_log_shows_the_way_of_a_write() -> Result<()> {
 
 /// A file of the documentation.
 fn document(name: &str) -> Result<String> {
-    let root = std::env::var_os("CARGO_MANIFEST_DIR").context("cargo names the crate's folder")?;
+    let root = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;
     let path = PathBuf::from(root).join("../docs").join(name);
     std::fs::read_to_string(&path).with_context(|| path.display().to_string())
 }
@@ -466,7 +488,12 @@ fn the_documentation_lists_every_metric() -> Result<()> {
     let document = document("observability.md")?;
     let listed: Vec<_> = document.lines().filter(|line| line.starts_with("| `")).collect();
 
-    assert_eq!(listed, rows, "the table should be:\n{}", rows.join("\n"));
+    assert_eq!(
+        listed,
+        rows,
+        "the table in docs/observability.md should be:\n{}",
+        rows.join("\n")
+    );
     Ok(())
 }
 
@@ -486,7 +513,7 @@ fn the_dashboard_and_the_alerts_ask_for_metrics_that_are_there() -> Result<()> {
     let alerts: Vec<_> = alerts.map(str::to_owned).collect();
     ensure!(
         !alerts.is_empty() && asked.len() > 20,
-        "{} expressions",
+        "found no alerts or too few dashboard expressions: {}",
         asked.len()
     );
     asked.extend(alerts);
@@ -501,7 +528,10 @@ fn the_dashboard_and_the_alerts_ask_for_metrics_that_are_there() -> Result<()> {
         let names: Vec<_> = names.collect();
         assert!(!names.is_empty(), "{expression}");
         for name in names {
-            assert!(page.family_of(name).is_some(), "{name} in {expression}");
+            assert!(
+                page.family_of(name).is_some(),
+                "unknown metric {name} in the expression {expression}"
+            );
         }
     }
     Ok(())
@@ -528,7 +558,7 @@ fn expressions(value: &Value, found: &mut BTreeSet<String>) {
 #[test]
 fn a_page_that_breaks_a_rule_is_noticed() {
     let good = "# HELP a A.\n# TYPE a histogram\na_bucket{le=\"1\"} 1\na_bucket{le=\"+Inf\"} 2\na_sum 3\na_count 2\n";
-    Page::parse(good).expect("valid");
+    Page::parse(good).expect("the unmodified sample is valid");
     for (from, to) in [
         ("a_count 2", "a_count 3"),
         ("le=\"1\"} 1", "le=\"1\"} 3"),
@@ -537,6 +567,9 @@ fn a_page_that_breaks_a_rule_is_noticed() {
         ("a_sum 3\n", ""),
         ("a_sum 3", "b_sum 3"),
     ] {
-        assert!(Page::parse(&good.replace(from, to)).is_err(), "{from} to {to:?}");
+        assert!(
+            Page::parse(&good.replace(from, to)).is_err(),
+            "replacing {from} with {to:?} should make the sample invalid"
+        );
     }
 }

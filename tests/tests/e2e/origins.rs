@@ -19,7 +19,7 @@ fn started_with(args: &[&str]) -> Result<Server> {
 #[test]
 fn a_star_lets_every_page_read_every_answer() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no -cors");
+        return skip("Consul has no -cors flag");
     }
     for flag in ["-cors=*", "--cors=*"] {
         let server = started_with(&[flag])?;
@@ -39,7 +39,7 @@ fn a_star_lets_every_page_read_every_answer() -> Result<()> {
 #[test]
 fn a_page_of_a_listed_origin_may_write() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no -cors");
+        return skip("Consul has no -cors flag");
     }
     let server = started_with(&["-cors", "http://a.example, http://b.example:4001"])?;
     let mut client = server.client();
@@ -63,7 +63,7 @@ fn a_page_of_a_listed_origin_may_write() -> Result<()> {
 #[test]
 fn a_page_that_somebody_visits_does_not_get_in() -> Result<()> {
     if is_consul()? {
-        return skip("Consul serves every page");
+        return skip("Consul does not check the Host and Origin headers");
     }
     let server = Server::with(Options {
         hcl: "http_config { allowed_hosts = [\"*.svc\", \"consul.example.com\"] }".to_owned(),
@@ -95,7 +95,7 @@ fn a_page_that_somebody_visits_does_not_get_in() -> Result<()> {
 #[test]
 fn an_origin_that_is_none_ends_the_start_in_one_line() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no -cors");
+        return skip("Consul has no -cors flag");
     }
     let output = run(&[
         "agent",
@@ -114,7 +114,7 @@ fn an_origin_that_is_none_ends_the_start_in_one_line() -> Result<()> {
 #[test]
 fn the_same_is_served_on_a_further_address() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no -addr");
+        return skip("Consul has no -addr flag");
     }
     let port = free_port()?;
     let server = started_with(&["-addr", &format!("localhost:{port}")])?;

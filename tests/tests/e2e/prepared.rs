@@ -7,7 +7,10 @@ use serde_json::Value;
 fn create(server: &Server, query: &str) -> Result<String> {
     let created = server.client().call("POST", "/v1/query", &[], query.as_bytes())?;
     ensure!(created.status == 200, "{} {}", created.status, created.text());
-    Ok(created.json()?["ID"].as_str().context("no ID")?.to_owned())
+    Ok(created.json()?["ID"]
+        .as_str()
+        .context("the response has no ID field")?
+        .to_owned())
 }
 
 /// The nodes that a query answers with.
@@ -15,7 +18,9 @@ fn nodes(server: &Server, name: &str) -> Result<Vec<String>> {
     let answer = server.get(&format!("/v1/query/{name}/execute"))?;
     ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
     let answer = answer.json()?;
-    let nodes = answer["Nodes"].as_array().context("no nodes")?;
+    let nodes = answer["Nodes"]
+        .as_array()
+        .context("the response has no Nodes field")?;
     let name = |entry: &Value| entry["Node"]["Node"].as_str().map(str::to_owned);
     let mut names: Vec<_> = nodes.iter().filter_map(name).collect();
     names.sort();
@@ -48,8 +53,14 @@ fn queries_outlive_crashes_and_come_back_with_a_snapshot() -> Result<()> {
 
     server.crash_and_restart()?;
 
-    ensure!(nodes(&server, &id)? == ["n1"], "found by its id");
-    ensure!(nodes(&server, "on-n2")? == ["n2"], "the template is there");
+    ensure!(
+        nodes(&server, &id)? == ["n1"],
+        "the query should be found by ID after the restart"
+    );
+    ensure!(
+        nodes(&server, "on-n2")? == ["n2"],
+        "the query template should survive the restart"
+    );
     let archive = server.get("/v1/snapshot")?.body;
     ensure!(server.delete(&format!("/v1/query/{id}"))?.status == 200);
     ensure!(server.get("/v1/query/web/execute")?.status == 404);
@@ -80,7 +91,7 @@ fn a_query_goes_with_its_session_and_wakes_who_waits() -> Result<()> {
 
     let woken = waiting
         .join()
-        .map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+        .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
     ensure!(
         woken.json()?.as_array().is_some_and(Vec::is_empty),
         "{}",

@@ -13,7 +13,7 @@ use crate::data_dir::{files, filled};
 /// Runs a recovery that is to be refused with these words.
 fn refused(dirs: &[&Path], words: &str) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul has no such command");
+        return crate::skip("Consul has no recover command");
     }
     let held = || dirs.iter().map(|dir| files(dir)).collect::<Result<Vec<_>>>();
     let before = held()?;
@@ -24,7 +24,7 @@ fn refused(dirs: &[&Path], words: &str) -> Result<()> {
     ensure!(ran.status.code() == Some(1), "{}: {said}", ran.status);
     ensure!(said.contains(words) && said.lines().count() == 1, "{said}");
     ensure!(!said.contains("start empty"), "{said}");
-    ensure!(held()? == before, "files were changed: {said}");
+    ensure!(held()? == before, "the failed recovery modified files: {said}");
     Ok(())
 }
 
@@ -73,7 +73,7 @@ fn a_recovery_from_a_directory_of_no_server_is_refused() -> Result<()> {
 fn a_recovery_from_a_damaged_directory_is_refused() -> Result<()> {
     const TEXT: &[u8] = b"QWERTZUIOP";
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul has other files");
+        return crate::skip("Consul's data directory has a different layout");
     }
     // After a kill the write is in the log alone; a stop in order puts it into the state.
     for (signal, place) in [(Signal::KILL, "raft"), (Signal::TERM, "state")] {

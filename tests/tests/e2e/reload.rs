@@ -23,7 +23,7 @@ fn started_with(file: &Path, text: &str) -> Result<Server> {
 #[test]
 fn a_reload_takes_over_what_can_change_and_names_the_rest() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("Consul takes over other keys of http_config");
+        return skip("Consul reloads a different subset of http_config");
     }
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("a.hcl");
@@ -38,16 +38,20 @@ fn a_reload_takes_over_what_can_change_and_names_the_rest() -> Result<()> {
 
     assert_eq!(server.get("/v1/event/list")?.status, 403);
     assert_eq!(server.get("/v1/status/leader")?.header("X-A"), Some("b"));
-    until("the catalog to follow", PATIENCE, || {
-        let node = server
-            .get(&format!("/v1/catalog/node/{}", server.node()))?
-            .json()?;
-        let is_new = node["Node"]["Meta"]["rack"] == "2" && node["Services"].get("b").is_some();
-        Ok((is_new && node["Services"].get("a").is_none()).then_some(()))
-    })?;
+    until(
+        "the reloaded services and node metadata to reach the catalog",
+        PATIENCE,
+        || {
+            let node = server
+                .get(&format!("/v1/catalog/node/{}", server.node()))?
+                .json()?;
+            let is_new = node["Node"]["Meta"]["rack"] == "2" && node["Services"].get("b").is_some();
+            Ok((is_new && node["Services"].get("a").is_none()).then_some(()))
+        },
+    )?;
     let log = server.log();
     let told = log.lines().find(|line| line.contains("from the next start on"));
-    let told = told.context("the log names what needs a restart")?;
+    let told = told.context("the log does not name the settings that require a restart")?;
     assert!(
         told.contains("max_query_time") && !told.contains("node_meta"),
         "{told}"
@@ -58,7 +62,7 @@ fn a_reload_takes_over_what_can_change_and_names_the_rest() -> Result<()> {
 #[test]
 fn a_reload_with_a_mistake_changes_nothing() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("Consul takes over a part");
+        return skip("Consul applies part of an invalid reload");
     }
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("a.hcl");
@@ -85,7 +89,7 @@ fn a_reload_with_a_mistake_changes_nothing() -> Result<()> {
         assert_eq!(server.get("/v1/agent/self")?.json()?["Meta"]["rack"], "1");
     }
     server.signal(Signal::HUP)?;
-    until("the log to tell", PATIENCE, || {
+    until("the failed reload to be logged", PATIENCE, || {
         Ok(server.log().contains("configuration not reloaded").then_some(()))
     })
 }

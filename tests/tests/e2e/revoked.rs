@@ -10,7 +10,7 @@ use lictor_tests::until;
 #[test]
 fn a_query_that_waits_tells_no_secrets_when_that_right_is_gone() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the recorded conversations hold this of Consul");
+        return skip("the conformance tests cover Consul's behaviour");
     }
     let mut guarded = Guarded::start()?;
     let (token, accessor) = guarded.token("operator", r#"acl = "write""#)?;
@@ -30,7 +30,7 @@ fn a_query_that_waits_tells_no_secrets_when_that_right_is_gone() -> Result<()> {
 
     let answer = waits
         .join()
-        .map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+        .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
     // It has lost the right to write, which it never asked for.
     ensure!(answer.status == 200, "{}", answer.text());
     ensure!(!answer.text().contains(MANAGEMENT), "{}", answer.text());
@@ -40,7 +40,7 @@ fn a_query_that_waits_tells_no_secrets_when_that_right_is_gone() -> Result<()> {
 #[test]
 fn events_are_told_to_nobody_whose_token_was_deleted() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("Consul's agents go by what they know of a token for a while");
+        return skip("Consul's agents cache tokens for a while");
     }
     let mut guarded = Guarded::start()?;
     let (token, accessor) = guarded.token("listener", r#"event_prefix "" { policy = "read" }"#)?;
@@ -54,7 +54,7 @@ fn events_are_told_to_nobody_whose_token_was_deleted() -> Result<()> {
 
     let answer = waits
         .join()
-        .map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+        .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
     ensure!(answer.status == 403, "{} {}", answer.status, answer.text());
     Ok(())
 }
@@ -62,12 +62,14 @@ fn events_are_told_to_nobody_whose_token_was_deleted() -> Result<()> {
 #[test]
 fn the_first_token_stays_deleted() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a deleted token is a matter of the store there, too");
+        return skip("this test covers Lictor's ACL initialization, not Consul's");
     }
     let mut guarded = Guarded::start()?;
     let (admin, _) = guarded.token("admin", r#"acl = "write""#)?;
     let first = guarded.manage("GET", "/v1/acl/token/self", &Value::Null)?;
-    let accessor = first["AccessorID"].as_str().context("no accessor")?;
+    let accessor = first["AccessorID"]
+        .as_str()
+        .context("the response has no AccessorID field")?;
 
     ensure!(
         guarded
@@ -77,20 +79,24 @@ fn the_first_token_stays_deleted() -> Result<()> {
     // What the leader looks after it does once a second.
     let expires = json!({"ExpirationTTL": "1m", "Description": "passes by"}).to_string();
     let begun = std::time::Instant::now();
-    until("the leader to look after its tokens", LONG, || {
+    until("the leader to run its periodic ACL maintenance", LONG, || {
         ensure!(guarded.call(&admin, "PUT", "/v1/acl/token", &expires)?.status == 200);
         Ok((begun.elapsed().as_secs() >= 3).then_some(()))
     })?;
 
     let answer = guarded.call(MANAGEMENT, "GET", "/v1/acl/tokens", "")?;
-    ensure!(answer.status == 403, "it is back: {}", answer.text());
+    ensure!(
+        answer.status == 403,
+        "the deleted management token was recreated: {}",
+        answer.text()
+    );
     Ok(())
 }
 
 #[test]
 fn what_is_refused_leaves_no_trace() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the recorded conversations hold this of Consul");
+        return skip("the conformance tests cover Consul's behaviour");
     }
     let mut guarded = Guarded::start()?;
     let (token, accessor) = guarded.token("web", r#"service "web" { policy = "write" }"#)?;
@@ -113,7 +119,10 @@ fn what_is_refused_leaves_no_trace() -> Result<()> {
     let answer = guarded.call(&token, "PUT", "/v1/txn", &txn)?;
     ensure!(answer.text().contains("Permission denied"), "{}", answer.text());
     ensure!(guarded.call("unknown", "GET", "/v1/agent/services", "")?.status == 403);
-    ensure!(index(&mut guarded)? == before, "the log grew");
+    ensure!(
+        index(&mut guarded)? == before,
+        "a denied request appended to the Raft log"
+    );
 
     let longer = json!({"ExpirationTTL": "1h", "Policies": [{"Name": "web"}]}).to_string();
     let answer = guarded.call(MANAGEMENT, "PUT", &format!("/v1/acl/token/{accessor}"), &longer)?;

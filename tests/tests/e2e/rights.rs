@@ -163,7 +163,7 @@ fn shown(answer: &Response) -> Result<(u16, Rows)> {
         .get("Results")
         .unwrap_or(&found)
         .as_array()
-        .context("no list")?;
+        .context("the response is not a JSON array")?;
     let row = |row: &Value| {
         let row = row.get("KV").unwrap_or(row);
         let value = row["Value"]
@@ -172,7 +172,11 @@ fn shown(answer: &Response) -> Result<(u16, Rows)> {
             .transpose()?;
         let value = value.map(|value| String::from_utf8_lossy(&value).into_owned());
         Ok((
-            row["Key"].as_str().or(row.as_str()).context("no key")?.to_owned(),
+            row["Key"]
+                .as_str()
+                .or(row.as_str())
+                .context("the response has no Key field")?
+                .to_owned(),
             value,
         ))
     };
@@ -208,7 +212,10 @@ impl Pair {
             let make = |number| {
                 let body = json!({"Name": format!("{kind}-{number}")});
                 let made = guarded.manage("PUT", &format!("/v1/acl/{kind}"), &body)?;
-                Ok(made[field].as_str().context("no id")?.to_owned())
+                Ok(made[field]
+                    .as_str()
+                    .context("the response has no ID field")?
+                    .to_owned())
             };
             (0..count).map(make).collect::<Result<Vec<_>>>()
         };
@@ -347,7 +354,7 @@ impl Pair {
         };
         ensure!(
             found == expected,
-            "{method} {target} {body}\nby {:?}\nfound {found:?}\nnot   {expected:?}",
+            "{method} {target} {body}\ntoken rules: {:?}\nactual:   {found:?}\nexpected: {expected:?}",
             self.model.rules(token)
         );
         Ok(())
@@ -389,7 +396,7 @@ impl Pair {
         }
         let answer = waits
             .join()
-            .map_err(|_| anyhow::anyhow!("a watcher panicked"))??;
+            .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
         let found = shown(&answer)?;
         let expected = if is_list {
             self.model.recurse(token, prefix)
@@ -400,7 +407,7 @@ impl Pair {
         let is_gone = found.0 == 403 && answer.text() == "ACL not found";
         ensure!(
             found == expected || is_gone,
-            "{target}\nfound {found:?}\nnot   {expected:?}"
+            "{target}\nactual:   {found:?}\nexpected: {expected:?}"
         );
         Ok(())
     }
@@ -409,7 +416,7 @@ impl Pair {
 #[test]
 fn tokens_see_and_do_what_their_policies_say_at_that_moment() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("a Consul goes by what it knew of a token for a while");
+        return skip("Consul caches tokens for a while");
     }
     let mut pair = Pair::start()?;
     let mut dice = Dice(std::env::var("LICTOR_SEED").map_or(Ok(7), |seed| seed.parse())?);
@@ -420,7 +427,7 @@ fn tokens_see_and_do_what_their_policies_say_at_that_moment() -> Result<()> {
         } else {
             pair.ask(&mut dice, &format!("v{step}"))
         };
-        done.with_context(|| format!("step {step}, where the dice say {seed}"))?;
+        done.with_context(|| format!("step {step} failed (RNG state {seed})"))?;
     }
     Ok(())
 }

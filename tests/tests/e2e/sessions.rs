@@ -159,7 +159,9 @@ fn the_end_of_a_session_frees_or_deletes_its_keys_at_one_index() -> Result<()> {
     server.put(&format!("/v1/session/destroy/{delete}"), "")?;
 
     let rows = server.get("/v1/kv/r/?recurse")?.json()?;
-    let rows = rows.as_array().ok_or_else(|| anyhow!("no list"))?;
+    let rows = rows
+        .as_array()
+        .ok_or_else(|| anyhow!("the response is not a JSON array"))?;
     assert_eq!(rows.len(), 3);
     for row in rows {
         assert!(row.get("Session").is_none());
@@ -194,12 +196,12 @@ fn a_session_that_is_not_renewed_expires_and_wakes_watchers() -> Result<()> {
     }
 
     let took = begun.elapsed();
-    let woken = watch.join().map_err(|_| anyhow!("panicked"))??;
+    let woken = watch.join().map_err(|_| anyhow!("a client thread panicked"))??;
     assert_eq!(woken.status, 404);
     assert!(woken.index()? > index);
     assert!(
         took >= Duration::from_secs(10) && took <= Duration::from_secs(30),
-        "ended after {took:?}"
+        "the session expired after {took:?}, expected 10 s to 30 s"
     );
     assert_eq!(
         server.get(&format!("/v1/session/info/{left}"))?.json()?,

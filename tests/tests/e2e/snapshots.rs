@@ -85,8 +85,13 @@ fn the_command_line_saves_inspects_and_restores() -> Result<()> {
     let (inspected, text) = run("inspect", &["-format=json", "-kvdetails", "-kvdepth=1"])?;
     assert!(inspected, "{text}");
     let found: Value = serde_json::from_str(&text)?;
-    let kvs = found["Stats"].as_array().context("a list")?;
-    let kvs = kvs.iter().find(|stat| stat["Name"] == "KVS").context("keys")?;
+    let kvs = found["Stats"]
+        .as_array()
+        .context("the inspect output has no Stats array")?;
+    let kvs = kvs
+        .iter()
+        .find(|stat| stat["Name"] == "KVS")
+        .context("the inspect output has no KVS statistics")?;
     assert_eq!(
         (&kvs["Count"], &found["StatsKV"][0]["Name"]),
         (&json!(500), &json!("then"))
@@ -107,7 +112,7 @@ fn the_command_line_saves_inspects_and_restores() -> Result<()> {
 #[test]
 fn a_snapshot_of_a_real_consul_is_restored() -> Result<()> {
     let Some(consul) = lictor_tests::consul()? else {
-        return crate::skip("no Consul binary as $CONSUL_BIN or on $PATH");
+        return crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH");
     };
     let old = Server::with(lictor_tests::Options {
         program: Some(consul.clone()),
@@ -150,7 +155,9 @@ fn a_snapshot_of_a_real_consul_is_restored() -> Result<()> {
         new.put("/v1/kv/after", "1")?;
         assert!(new.get("/v1/kv/after")?.index()? > last);
         let held = new.get("/v1/kv/then/held")?.entry()?;
-        let session = held["Session"].as_str().context("nobody holds it")?;
+        let session = held["Session"]
+            .as_str()
+            .context("the restored key has no lock holder")?;
         assert!(
             new.put(&format!("/v1/kv/then/held?release={session}"), "")?
                 .is_true()

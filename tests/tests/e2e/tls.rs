@@ -67,7 +67,9 @@ fn start_with(more: &str) -> Result<Secure> {
     let write = |name: &str, text: &str| -> Result<String> {
         let path = files.path().join(name);
         fs::write(&path, text)?;
-        Ok(Path::to_str(&path).context("odd path")?.to_owned())
+        Ok(Path::to_str(&path)
+            .context("the path is not valid UTF-8")?
+            .to_owned())
     };
     let port = free_port()?;
     let hcl = format!(
@@ -157,7 +159,10 @@ fn a_reload_takes_over_a_renewed_certificate() -> Result<()> {
     fs::write(secure.files.path().join("cert.pem"), &identity.cert)?;
 
     let half = secure.server.put("/v1/agent/reload", "")?;
-    assert_eq!(half.status, 500, "a certificate without its key");
+    assert_eq!(
+        half.status, 500,
+        "reloading a certificate without its key should fail"
+    );
     assert_eq!(secure.get("/v1/status/leader", None)?.status, 200);
 
     fs::write(secure.files.path().join("key.pem"), &identity.key)?;
@@ -165,7 +170,7 @@ fn a_reload_takes_over_a_renewed_certificate() -> Result<()> {
 
     assert!(
         secure.get("/v1/status/leader", None).is_err(),
-        "the old authority"
+        "a client that trusts only the old CA should fail to connect"
     );
     secure.authority = renewed;
     assert_eq!(secure.get("/v1/status/leader", None)?.status, 200);
@@ -179,12 +184,15 @@ fn with_verify_incoming_only_certificates_of_the_authority_get_in() -> Result<()
 
     let known = secure.get("/v1/kv/k?raw", Some(&secure.authority.issue()?))?;
     assert_eq!(known.text(), "v");
-    assert!(secure.get("/v1/kv/k?raw", None).is_err(), "no certificate");
+    assert!(
+        secure.get("/v1/kv/k?raw", None).is_err(),
+        "a client without a certificate should be rejected"
+    );
     assert!(
         secure
             .get("/v1/kv/k?raw", Some(&Authority::new()?.issue()?))
             .is_err(),
-        "of another authority"
+        "a certificate from another CA should be rejected"
     );
 
     assert_eq!(
@@ -192,7 +200,7 @@ fn with_verify_incoming_only_certificates_of_the_authority_get_in() -> Result<()
             .get("/v1/kv/k?raw", Some(&secure.authority.issue()?))?
             .text(),
         "v",
-        "it still serves"
+        "the server should keep serving after rejected handshakes"
     );
     Ok(())
 }

@@ -81,10 +81,12 @@ fn r4_a_reading_transaction_never_sees_half_of_a_writing_one() -> Result<()> {
             let list = client.get("/v1/kv/pair/?recurse")?.json()?;
             assert_eq!(
                 list[0]["ModifyIndex"], list[1]["ModifyIndex"],
-                "lists read one state too"
+                "a recursive read should see one snapshot too"
             );
         }
-        writer.join().map_err(|_| anyhow::anyhow!("panicked"))?
+        writer
+            .join()
+            .map_err(|_| anyhow::anyhow!("a client thread panicked"))?
     })
 }
 

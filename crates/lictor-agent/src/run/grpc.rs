@@ -133,7 +133,7 @@ async fn read(response: Response<Incoming>) -> Result<Status, String> {
     let answer = bytes
         .get(5..)
         .and_then(|message| CheckResponse::decode(message).ok())
-        .ok_or_else(|| failed(13, "the answer is no health status"))?;
+        .ok_or_else(|| failed(13, "response is not a valid health check response"))?;
     Ok(answer.status())
 }
 

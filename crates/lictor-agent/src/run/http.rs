@@ -41,7 +41,7 @@ pub async fn ask(request: &HttpRequest, authorities: &str) -> Result<Answer, Str
     let failed = |why: String| format!("{} {:?}: {why}", verb(request), request.url);
     let answer = follow(request, authorities, usize::MAX).await.map_err(failed)?;
     if answer.body.len() > BODY_MAX_BYTES {
-        return Err(failed("the answer is too long".to_owned()));
+        return Err(failed("response body exceeds 1 MiB".to_owned()));
     }
     Ok(answer)
 }

@@ -52,9 +52,10 @@ pub(crate) async fn run(definition: &CheckDefinition, output_max_bytes: usize) -
             within(limit, Box::pin(h2ping::ping(target)), late).await
         }
         CheckKind::Script(args) => script::run(args, limit, keep).await,
-        CheckKind::Ttl(_) | CheckKind::Fixed | CheckKind::Alias(_) => {
-            Finding::new(Health::Critical, "this check does not run")
-        }
+        CheckKind::Ttl(_) | CheckKind::Fixed | CheckKind::Alias(_) => Finding::new(
+            Health::Critical,
+            "TTL, alias and maintenance checks cannot be executed",
+        ),
     }
 }
 

@@ -481,7 +481,7 @@ async fn a_grpc_check_asks_the_health_service() {
             "",
             b"\0\0\0\0\0",
             Health::Critical,
-            "rpc error: code = Internal desc = the answer is no health status",
+            "rpc error: code = Internal desc = response is not a valid health check response",
         ),
     ] {
         let (address, server) = health_server(status, message).await;

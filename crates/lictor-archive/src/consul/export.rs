@@ -63,26 +63,29 @@ impl ForConsul {
         };
         for row in self.state.dump() {
             match row {
-                TableRow::Queue(_) => add("places in line for fair locks", true),
-                TableRow::LockWait(_) => add("places in line for the locks of keys", true),
-                TableRow::KvTtl(_) => add("TTLs of keys, which stay for good", true),
+                TableRow::Queue(_) => add("fair lock queue entries", true),
+                TableRow::LockWait(_) => add("lock queue waiters", true),
+                TableRow::KvTtl(_) => add("key TTLs (the keys will never expire)", true),
                 TableRow::Service(row) => {
                     let is_of_mesh = [&row.proxy_json, &row.connect_json]
                         .iter()
                         .any(|json| !json.is_empty());
-                    add("service settings for the mesh", is_of_mesh);
-                    add("services' further ports", !row.ports_json.is_empty());
-                    add("services' localities", !row.locality_json.is_empty());
-                    add("services' AI blocks", !row.ai_json.is_empty());
+                    add("service mesh settings", is_of_mesh);
+                    add("additional service ports", !row.ports_json.is_empty());
+                    add("service localities", !row.locality_json.is_empty());
+                    add("service AI blocks", !row.ai_json.is_empty());
                 }
                 TableRow::AclAuthMethod(row) => {
                     add(
-                        "name formats for tokens of a login",
+                        "token name formats of auth methods",
                         !row.token_name_format.is_empty(),
                     );
                 }
                 TableRow::AclBindingRule(row) => {
-                    add("binding rules for policies", binding_rule(&row).is_none());
+                    add(
+                        "binding rules that bind to policies",
+                        binding_rule(&row).is_none(),
+                    );
                 }
                 _ => {}
             }
@@ -255,7 +258,7 @@ fn policy(template: &AclTemplate) -> Option<AclPolicyRow> {
     Some(AclPolicyRow {
         name: format!("{}-{}", template.replace('/', "-"), hex::encode(&id[..4])),
         id,
-        description: format!("What the templated policy {template} grants for {name:?}"),
+        description: format!("Expanded from templated policy {template} for {name:?}"),
         rules,
         datacenters: datacenters.clone(),
         ..AclPolicyRow::default()

@@ -93,7 +93,7 @@ pub(crate) fn name(kind: u8) -> String {
 }
 
 pub(crate) fn damaged(what: &str) -> ArchiveError {
-    ArchiveError::Content(format!("state.bin is damaged: {what}"))
+    ArchiveError::Content(format!("state.bin is corrupt: {what}"))
 }
 
 /// Gathers rows.
@@ -144,7 +144,7 @@ impl Import {
                 Some(())
             }
         };
-        taken.ok_or_else(|| damaged(&format!("a {} that makes no sense", name(kind))))
+        taken.ok_or_else(|| damaged(&format!("invalid {} record", name(kind))))
     }
 
     fn leave_out(&mut self, kind: u8) {

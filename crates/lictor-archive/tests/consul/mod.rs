@@ -161,14 +161,14 @@ fn rows_of_access_control_that_make_no_sense_are_refused() {
     };
     assert!(read(&token(&one, "s", &[])[..]).is_ok());
     for (archive, why) in [
-        (token("x", "s", &[]), "a ACLToken that makes no sense"),
         (
-            token(&one, "s", &[("Policies", "x")]),
+            token("x", "invalid ACLToken record", &[]),
             "a ACLToken that makes no sense",
         ),
+        (token(&one, "s", &[("Policies", "x")]), "invalid ACLToken record"),
         (
             token(&one, "s", &[("ExpirationTime", "soon")]),
-            "a ACLToken that makes no sense",
+            "invalid ACLToken record",
         ),
         (
             records(&[
@@ -186,7 +186,7 @@ fn rows_of_access_control_that_make_no_sense_are_refused() {
         ),
         (
             records(&[(7, &[("ID", "x"), ("Name", "q")])]),
-            "a PreparedQuery that makes no sense",
+            "invalid PreparedQuery record",
         ),
     ] {
         let refusal = refusal(&archive);

@@ -55,7 +55,7 @@ fn given(matches: &ArgMatches) -> Result<Map<String, Value>, clap::Error> {
             Kind::Map(_) => {
                 let pairs = texts().map(|pair| {
                     let (name, value) = pair.split_once(':').ok_or_else(|| {
-                        let text = format!("-{flag}: {pair:?} is not of the form KEY:VALUE");
+                        let text = format!("-{flag}: expected KEY:VALUE, got {pair:?}");
                         clap::Error::raw(clap::error::ErrorKind::ValueValidation, text)
                     })?;
                     Ok::<_, clap::Error>((name.to_owned(), json!(value)))
@@ -149,29 +149,30 @@ impl Args for AgentArgs {
                 Arg::new(DEV)
                     .long(DEV)
                     .value_parser(value_parser!(bool))
-                    .help("Development mode: one server on 127.0.0.1 that keeps nothing"),
+                    .help("Development mode: run a single server on 127.0.0.1 without persisting data"),
             )
             .args(flags().map(|(_, key, flag, value)| arg(key, flag, value)))
             .arg(path(
                 FILE,
-                "A configuration file, JSON or HCL by its name; may be repeated, later ones win",
+                "Configuration file in JSON or HCL, detected by its extension; may be repeated, and \
+                 later files override earlier ones",
             ))
             .arg(path(
                 FOLDER,
-                "A folder of configuration files, read in the order of their names; may be repeated",
+                "Directory of configuration files, loaded in alphabetical order; may be repeated",
             ))
             .arg(
                 Arg::new(FORMAT)
                     .long(FORMAT)
                     .value_parser(clap::value_parser!(Format))
-                    .help("The format of all configuration files, whatever their names"),
+                    .help("Parse all configuration files in this format, regardless of their extensions"),
             )
             .arg(
                 Arg::new(FRAGMENT)
                     .long(FRAGMENT)
                     .action(ArgAction::Append)
                     .value_name("TEXT")
-                    .help("A piece of HCL that wins over files and flags; may be repeated"),
+                    .help("HCL configuration fragment that overrides files and flags; may be repeated"),
             )
     }
 
@@ -260,10 +261,10 @@ mod tests {
 
     fn sources(line: &[String]) -> Sources {
         let words = ["lictor", "agent"].into_iter().map(OsString::from);
-        let cli = crate::parse(words.chain(line.iter().map(OsString::from))).expect("a line to run");
+        let cli = crate::parse(words.chain(line.iter().map(OsString::from))).expect("arguments should parse");
         match cli.command {
             crate::args::Command::Agent(args) => args.into_sources(),
-            other => panic!("{other:?} is not the agent"),
+            other => panic!("expected the agent command, got {other:?}"),
         }
     }
 
@@ -280,7 +281,7 @@ mod tests {
             let kept = read.dev
                 || read.format.is_some()
                 || !(read.flags.is_empty() && read.places.is_empty() && read.fragments.is_empty());
-            assert!(kept, "-{flag} was read and forgotten");
+            assert!(kept, "-{flag} was parsed but its value was dropped");
         }
     }
 
@@ -297,7 +298,7 @@ mod tests {
             })
             .collect();
 
-        let config = sources(&words).load().expect("valid");
+        let config = sources(&words).load().expect("configuration should be valid");
 
         assert_eq!(config.limits.default_query_time.as_secs(), 7);
         assert_eq!(config.limits.max_query_time.as_secs(), 8);

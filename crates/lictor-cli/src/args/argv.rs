@@ -142,7 +142,7 @@ mod tests {
         let args = line.split(' ').map(OsString::from);
         let words: Vec<_> = normalise(&command, args)
             .into_iter()
-            .map(|arg| arg.into_string().expect("text"))
+            .map(|arg| arg.into_string().expect("argument should be UTF-8"))
             .collect();
         words.join(" ")
     }

@@ -31,14 +31,14 @@ pub(crate) struct InitArgs {
     #[arg(long)]
     pub(crate) in_place: Option<bool>,
     /// The folder to make; it must not be there.
-    #[arg(long, value_name = "FOLDER", default_value = "cluster")]
+    #[arg(long, value_name = "DIR", default_value = "cluster")]
     pub(crate) out: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
     /// Configuration files or folders to look into, instead of a running cluster.
-    #[arg(value_name = "FOLDER")]
+    #[arg(value_name = "PATH")]
     pub(crate) places: Vec<PathBuf>,
     /// How to print it.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]

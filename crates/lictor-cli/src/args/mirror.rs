@@ -46,7 +46,7 @@ pub(crate) struct MirrorArgs {
     #[arg(long, value_name = "PREFIX")]
     pub(crate) exclude: Vec<String>,
     /// Copy these too, with commas between them. The tokens of both sides must be allowed to do everything.
-    #[arg(long, value_enum, value_delimiter = ',', value_name = "PARTS")]
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
     pub(crate) include: Vec<Part>,
     /// Serve clients at this address, over plain HTTP: by the source until the switch, by the target from then on. Nothing that
     /// they write is lost on the way.

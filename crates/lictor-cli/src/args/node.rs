@@ -60,7 +60,7 @@ pub(crate) struct DebugArgs {
     #[arg(long)]
     pub(crate) archive: Option<bool>,
     /// What to gather: agent, host, members, metrics, logs, raft; may be repeated. All of them when not given.
-    #[arg(long, value_name = "WHAT")]
+    #[arg(long, value_name = "TARGET")]
     pub(crate) capture: Vec<String>,
     /// How long to gather; 10s at least.
     #[arg(long, default_value = "5m", value_parser = parse_duration)]
@@ -78,7 +78,7 @@ pub(crate) struct DebugArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ValidateArgs {
     /// Files and folders that make up the whole configuration.
-    #[arg(value_name = "FILE_OR_FOLDER")]
+    #[arg(value_name = "FILE_OR_DIRECTORY")]
     pub(crate) places: Vec<PathBuf>,
     /// The format of all files, whatever their names say.
     #[arg(long, value_enum)]

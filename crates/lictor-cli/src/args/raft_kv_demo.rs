@@ -55,20 +55,25 @@ impl DemoArgs {
         let raddr = parse_host_port("-raddr", &self.raddr)?;
         if raddr.is_wildcard() {
             return Err(format!(
-                "-raddr: {raddr} names no host; other nodes must find this one there"
+                "-raddr: {raddr} is a wildcard address; specify a host that other nodes can reach"
             ));
         }
         let haddr = parse_host_port("-haddr", &self.haddr)?;
         let (bind, serve) = (find("-raddr", &raddr)?, find("-haddr", &haddr)?);
         let join = self.join.filter(|join| !join.is_empty());
         let join = join.map(|join| match parse_host_port("-join", &join) {
-            Ok(member) if member.is_wildcard() => Err(format!("-join: {member} names no host")),
+            Ok(member) if member.is_wildcard() => Err(format!(
+                "-join: {member} is a wildcard address; specify the host of a cluster member"
+            )),
             parsed => parsed,
         });
         let join_timeout =
             parse_duration(&self.join_timeout).map_err(|why| format!("-join-timeout: {why}"))?;
         if self.id.is_empty() || self.id.len() > NAME_MAX_BYTES.1 {
-            return Err(format!("-id: a name has 1 to {} bytes", NAME_MAX_BYTES.1));
+            return Err(format!(
+                "-id: node name must be 1 to {} bytes long",
+                NAME_MAX_BYTES.1
+            ));
         }
         let data_dir = match self.data_dir {
             Some(dir) => dir,
@@ -114,7 +119,7 @@ fn own_folder(name: &str) -> Result<PathBuf, String> {
     if name.len() > NAME_MAX_BYTES.0 {
         let most = NAME_MAX_BYTES.0;
         return Err(format!(
-            "-id: with a name of more than {most} bytes, say where the data is: -data-dir DIR"
+            "-id: node name is longer than {most} bytes, so -data-dir must be specified"
         ));
     }
     let mut folder = "raft-kv-demo-".to_owned();
@@ -154,7 +159,7 @@ mod tests {
 
     #[test]
     fn without_flags_it_is_the_first_node_on_this_host() {
-        let (config, demo) = read(&[]).expect("valid");
+        let (config, demo) = read(&[]).expect("default flags should be valid");
 
         assert_eq!((config.node_name.as_str(), config.bootstrap), ("node1", false));
         assert_eq!(
@@ -193,12 +198,15 @@ mod tests {
     fn every_mistake_is_one_line_that_names_the_flag() {
         for (args, wanted) in [
             (["--raddr", "8080"], "-raddr: \"8080\" is not"),
-            (["--raddr", "0.0.0.0:8080"], "-raddr: 0.0.0.0:8080 names no host"),
+            (
+                ["--raddr", "0.0.0.0:8080"],
+                "-raddr: 0.0.0.0:8080 is a wildcard address",
+            ),
             (["--haddr", "x y:1"], "-haddr: \"x y:1\" is not"),
             (["--join", "http://a:1"], "-join: \"http://a:1\" is not"),
-            (["--join", ":1"], "-join: :1 names no host"),
+            (["--join", ":1"], "-join: :1 is a wildcard address"),
             (["--join-timeout", "60"], "-join-timeout: "),
-            (["--id", ""], "-id: a name has"),
+            (["--id", ""], "-id: node name must be"),
             (["--cors", "x"], "cors: \"x\" is not an origin"),
             (["--log-level", "loud"], "log_level: \"loud\""),
         ] {

@@ -6,7 +6,7 @@ use crate::client::s3::Secret;
 
 /// How to reach a store. What is not given comes from the environment.
 #[derive(Debug, Clone, Default, clap::Args, Deserialize)]
-#[command(next_help_heading = "S3-compatible store")]
+#[command(next_help_heading = "S3-compatible storage")]
 #[serde(default)]
 pub(crate) struct StoreArgs {
     /// Region of the bucket; `AWS_REGION` if not given.
@@ -34,7 +34,7 @@ pub(crate) struct StoreArgs {
 
 /// What is put into a store, and under what names.
 #[derive(Debug, Clone, Default, clap::Args, Deserialize)]
-#[command(next_help_heading = "S3-compatible store")]
+#[command(next_help_heading = "S3-compatible storage")]
 #[serde(default)]
 pub(crate) struct BucketArgs {
     /// The bucket that archives go to, in the place of a folder.

@@ -29,13 +29,13 @@ pub(crate) struct AgentArgs {
     #[command(flatten)]
     pub(crate) plan: PlanArgs,
     /// The folder that archives are written to; this one if not given.
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) local_path: Option<PathBuf>,
     /// A JSON file with these settings, in the form of Consul's. Can be repeated.
     #[arg(long, value_name = "FILE")]
     pub(crate) config_file: Vec<PathBuf>,
     /// A folder of such files, whose names end with .json. Can be repeated.
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) config_dir: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) bucket: BucketArgs,
@@ -66,7 +66,7 @@ pub(crate) struct PlanArgs {
     #[arg(long)]
     pub(crate) log: Option<bool>,
     /// The folder for archives on their way to a bucket; that for temporary files if not given.
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) local_scratch_path: Option<PathBuf>,
 }
 

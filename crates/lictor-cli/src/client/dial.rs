@@ -96,7 +96,7 @@ pub(super) async fn certificate(
 async fn in_time<T>(connecting: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     tokio::time::timeout(CONNECT_TIMEOUT, connecting)
         .await
-        .unwrap_or_else(|_| Err("connect: timed out".to_owned()))
+        .unwrap_or_else(|_| Err("connect: connection timed out".to_owned()))
 }
 
 async fn reach(host: &str, port: u16) -> Result<TcpStream, String> {
@@ -111,7 +111,8 @@ async fn secure(
     tls: &Arc<ClientConfig>,
     name: &str,
 ) -> Result<TlsStream<TcpStream>, String> {
-    let name = ServerName::try_from(name.to_owned()).map_err(|error| format!("{name:?}: {error}"))?;
+    let name = ServerName::try_from(name.to_owned())
+        .map_err(|error| format!("invalid TLS server name {name:?}: {error}"))?;
     let stream = TlsConnector::from(Arc::clone(tls)).connect(name, stream).await;
     stream.map_err(|error| format!("tls: {error}"))
 }

@@ -93,7 +93,7 @@ impl Endpoint {
             let parsed = parse_bool(&value);
             if parsed.is_none() {
                 warnings.push(format!(
-                    "{name}: {value:?} is neither true nor false, and is overlooked"
+                    "{name}: ignoring invalid value {value:?}; expected true or false"
                 ));
             }
             parsed
@@ -166,7 +166,7 @@ fn read_token(file: &std::path::Path) -> Result<String, ClientError> {
 pub(super) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address, String), ClientError> {
     let refuse = || {
         ClientError::Setup(format!(
-            "{text:?} is not an address (host:port, http://, https:// or unix://)"
+            "invalid address {text:?}: expected host:port, http://, https:// or unix://"
         ))
     };
     let (tls, rest) = match text.split_once("://") {
@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn without_anything_it_is_consuls_address() {
-        let endpoint = resolve(&ClientArgs::default(), &[]).expect("valid");
+        let endpoint = resolve(&ClientArgs::default(), &[]).expect("endpoint should resolve");
 
         assert_eq!(endpoint.address.to_string(), "http://127.0.0.1:8500");
     }
@@ -254,10 +254,13 @@ mod tests {
         };
 
         assert_eq!(
-            resolve(&flag, &env).expect("valid").address.to_string(),
+            resolve(&flag, &env)
+                .expect("endpoint should resolve")
+                .address
+                .to_string(),
             "http://c:3"
         );
-        let endpoint = resolve(&ClientArgs::default(), &env).expect("valid");
+        let endpoint = resolve(&ClientArgs::default(), &env).expect("endpoint should resolve");
         assert_eq!(endpoint.address.to_string(), "http://b:2");
         assert_eq!(endpoint.token.as_deref(), Some("t"));
     }
@@ -305,28 +308,34 @@ mod tests {
     fn a_switch_that_is_none_is_warned_of_and_counts_for_nothing() {
         let env = [("CONSUL_HTTP_SSL", "junk"), ("CONSUL_HTTP_SSL_VERIFY", "junk")];
 
-        let endpoint = resolve(&ClientArgs::default(), &env).expect("valid");
+        let endpoint = resolve(&ClientArgs::default(), &env).expect("endpoint should resolve");
 
         assert_eq!(endpoint.address.to_string(), "http://127.0.0.1:8500");
         assert_eq!(endpoint.warnings.len(), 2);
-        assert!(endpoint.warnings[0].starts_with("HTTP_SSL: \"junk\" is neither"));
+        assert!(endpoint.warnings[0].starts_with("HTTP_SSL: ignoring invalid value \"junk\""));
     }
 
     #[test]
     fn only_a_namespace_that_is_not_there_is_sent() {
         let namespace = |value| resolve(&ClientArgs::default(), &[("CONSUL_NAMESPACE", value)]);
 
-        assert_eq!(namespace("default").expect("valid").namespace, None);
         assert_eq!(
-            namespace("team").expect("valid").namespace.as_deref(),
+            namespace("default").expect("endpoint should resolve").namespace,
+            None
+        );
+        assert_eq!(
+            namespace("team")
+                .expect("endpoint should resolve")
+                .namespace
+                .as_deref(),
             Some("team")
         );
     }
 
     #[test]
     fn a_token_file_wins_over_a_token_and_must_be_readable() {
-        let file = tempfile::NamedTempFile::new().expect("a temporary file");
-        std::fs::write(file.path(), "secret\n").expect("writable");
+        let file = tempfile::NamedTempFile::new().expect("failed to create a temporary file");
+        std::fs::write(file.path(), "secret\n").expect("failed to write the token file");
         let args = ClientArgs {
             token: Some("other".to_owned()),
             token_file: Some(file.path().to_owned()),
@@ -334,7 +343,10 @@ mod tests {
         };
 
         assert_eq!(
-            resolve(&args, &[]).expect("valid").token.as_deref(),
+            resolve(&args, &[])
+                .expect("endpoint should resolve")
+                .token
+                .as_deref(),
             Some("secret")
         );
         let missing = ClientArgs {
@@ -343,7 +355,7 @@ mod tests {
         };
         assert!(
             resolve(&missing, &[])
-                .expect_err("no file")
+                .expect_err("a missing token file should be an error")
                 .contains("/nowhere/t")
         );
     }

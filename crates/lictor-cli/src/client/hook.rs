@@ -51,11 +51,14 @@ impl Hook {
         request.headers_mut().extend(self.headers.clone());
         let answered = dial::send(None, request, dial::dial(&address, tls.as_ref(), None));
         let answered = tokio::time::timeout(self.timeout, answered).await;
-        let (response, _) = answered.map_err(|_| "no answer in time".to_owned())??;
+        let (response, _) = answered.map_err(|_| "HTTP watch handler timed out".to_owned())??;
         if response.status().is_success() {
             Ok(())
         } else {
-            Err(format!("it answered {}", response.status()))
+            Err(format!(
+                "HTTP watch handler responded with status {}",
+                response.status()
+            ))
         }
     }
 }

@@ -25,7 +25,7 @@ pub async fn ask_to_join(member: &HostPort, name: &str, raddr: &HostPort) -> Res
         utf8_percent_encode(&raddr.to_string(), PLAIN)
     );
     for _ in 0..=REDIRECTS_MAX {
-        let uri: Uri = target.parse().map_err(|_| format!("{target} is no address"))?;
+        let uri: Uri = target.parse().map_err(|_| format!("invalid join URL {target}"))?;
         let answer = get(&uri).await.map_err(|why| format!("{target}: {why}"))?;
         let text = |name: &str| {
             let value = answer.headers().get(name)?;
@@ -36,15 +36,15 @@ pub async fn ask_to_join(member: &HostPort, name: &str, raddr: &HostPort) -> Res
             StatusCode::TEMPORARY_REDIRECT => target = text("location").unwrap_or_default(),
             status => {
                 let why = text("x-lictor-reason").unwrap_or_default();
-                return Err(format!("{target} answered {status} {why}"));
+                return Err(format!("{target} responded with status {status} {why}"));
             }
         }
     }
-    Err(format!("too many redirects, the last to {target}"))
+    Err(format!("too many redirects; the last was to {target}"))
 }
 
 async fn get(uri: &Uri) -> Result<hyper::Response<hyper::body::Incoming>, String> {
-    let authority = uri.authority().ok_or("no host")?;
+    let authority = uri.authority().ok_or("URL has no host")?;
     let address = authority.as_str();
     let stream = TcpStream::connect(address).await;
     let stream = stream.map_err(|error| os_error(&error))?;

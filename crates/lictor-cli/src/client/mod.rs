@@ -60,7 +60,7 @@ pub(crate) enum ClientError {
         body: String,
     },
     /// The answer is not what the API promises.
-    #[error("Unexpected answer: {0}")]
+    #[error("Unexpected response: {0}")]
     Answer(String),
 }
 
@@ -341,11 +341,13 @@ impl Client {
     pub(crate) async fn pass(&mut self, mut request: Request<Sent>) -> Result<Response<Incoming>, String> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let target = format!("{}{path}", self.endpoint.base_path);
-        *request.uri_mut() = target.parse().map_err(|error| format!("{target}: {error}"))?;
+        *request.uri_mut() = target
+            .parse()
+            .map_err(|error| format!("invalid request path {target}: {error}"))?;
         let host = self
             .host()
             .parse()
-            .map_err(|error| format!("{}: {error}", self.host()))?;
+            .map_err(|error| format!("invalid Host header {}: {error}", self.host()))?;
         request.headers_mut().insert(header::HOST, host);
         let kept = self.connection.take();
         let (response, connection) = dial::send(kept, request, self.connect()).await?;
@@ -505,7 +507,8 @@ mod tests {
     use crate::args::client::ClientArgs;
 
     fn client(args: &ClientArgs) -> Client {
-        Client::new(Endpoint::resolve(args, &|_| None).expect("valid")).expect("no TLS")
+        Client::new(Endpoint::resolve(args, &|_| None).expect("endpoint should resolve"))
+            .expect("failed to create the client")
     }
 
     #[test]
@@ -515,9 +518,12 @@ mod tests {
             ..ClientArgs::default()
         };
 
-        let refused = Client::new(Endpoint::resolve(&args, &|_| None).expect("valid"));
+        let refused = Client::new(Endpoint::resolve(&args, &|_| None).expect("endpoint should resolve"));
 
-        let text = refused.map(|_| ()).expect_err("no file").to_string();
+        let text = refused
+            .map(|_| ())
+            .expect_err("a missing CA file should be an error")
+            .to_string();
         assert!(text.contains("/nowhere/ca.pem"), "{text}");
     }
 
@@ -559,15 +565,17 @@ mod tests {
     fn serve_one_each(listener: &std::net::TcpListener, connections: usize) -> usize {
         let mut requests = 0;
         for _ in 0..connections {
-            let (mut stream, _) = listener.accept().expect("a client");
-            let mut lines = BufReader::new(stream.try_clone().expect("a second handle")).lines();
+            let (mut stream, _) = listener.accept().expect("failed to accept a connection");
+            let mut lines = BufReader::new(stream.try_clone().expect("failed to clone the stream")).lines();
             for answer in ["HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue", ""] {
                 let head = lines
                     .by_ref()
                     .map_while(Result::ok)
                     .take_while(|line| !line.is_empty());
                 requests += usize::from(head.count() > 0);
-                stream.write_all(answer.as_bytes()).expect("the client reads");
+                stream
+                    .write_all(answer.as_bytes())
+                    .expect("failed to write the response");
             }
         }
         requests
@@ -575,14 +583,19 @@ mod tests {
 
     #[test]
     fn what_may_have_been_taken_is_not_sent_again_and_the_next_request_finds_a_way() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a port");
         let args = ClientArgs {
-            http_addr: Some(listener.local_addr().expect("bound").to_string()),
+            http_addr: Some(
+                listener
+                    .local_addr()
+                    .expect("failed to get the listener's address")
+                    .to_string(),
+            ),
             ..ClientArgs::default()
         };
         let server = std::thread::spawn(move || serve_one_each(&listener, 2));
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-        runtime.expect("a runtime").block_on(async {
+        runtime.expect("failed to build the runtime").block_on(async {
             let mut client = client(&args);
             let mut put = async || {
                 client
@@ -591,12 +604,16 @@ mod tests {
                     .map(|answer| answer.is_true())
             };
 
-            assert!(put().await.expect("answered"));
+            assert!(put().await.expect("first request should succeed"));
             assert!(matches!(put().await, Err(ClientError::Transport { .. })));
-            assert!(put().await.expect("over another connection"));
+            assert!(
+                put()
+                    .await
+                    .expect("third request should succeed on a new connection")
+            );
         });
 
-        assert_eq!(server.join().expect("no panic"), 3);
+        assert_eq!(server.join().expect("server thread panicked"), 3);
     }
 
     #[test]
@@ -608,10 +625,15 @@ mod tests {
 
         let request = client(&args)
             .request(&Call::get("kv/a"), "/v1/kv/a")
-            .expect("valid");
+            .expect("failed to build the request");
         let anonymous = client(&args).request(&Call::get("kv/a").anonymous(), "/v1/kv/a");
 
         assert_eq!(request.headers()["X-Consul-Token"], "secret");
-        assert!(!anonymous.expect("valid").headers().contains_key("X-Consul-Token"));
+        assert!(
+            !anonymous
+                .expect("failed to build the request")
+                .headers()
+                .contains_key("X-Consul-Token")
+        );
     }
 }

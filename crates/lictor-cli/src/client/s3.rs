@@ -50,7 +50,7 @@ pub(crate) enum S3Error {
     #[error("{0}")]
     Setup(String),
     /// Nobody answers there.
-    #[error("cannot reach the store at {address}: {reason}")]
+    #[error("failed to reach the S3 endpoint {address}: {reason}")]
     Unreachable {
         /// Scheme, host and port.
         address: String,
@@ -136,7 +136,8 @@ impl Bucket {
             (Some(region), _) => region,
             (None, Some(_)) => DEFAULT_REGION.to_owned(),
             (None, None) => {
-                let text = "say where the bucket is: -aws-s3-region or AWS_REGION for Amazon's, -aws-s3-endpoint for others";
+                let text = "no S3 region or endpoint is set: use -aws-s3-region or AWS_REGION for Amazon S3, or \
+                 -aws-s3-endpoint for other services";
                 return Err(S3Error::Setup(text.to_owned()));
             }
         };
@@ -145,13 +146,13 @@ impl Bucket {
             .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
         let refuse = |why: &dyn std::fmt::Display| {
             S3Error::Setup(format!(
-                "-aws-s3-endpoint={endpoint} with bucket {:?}: {why}",
+                "invalid -aws-s3-endpoint={endpoint} for bucket {:?}: {why}",
                 settings.bucket
             ))
         };
         let is_ip = match parse_address(&endpoint, true) {
             Ok((Address::Tcp { host, .. }, _)) => host.parse::<IpAddr>().is_ok(),
-            Ok((Address::Unix(_), _)) => return Err(refuse(&"it must be http:// or https://")),
+            Ok((Address::Unix(_), _)) => return Err(refuse(&"the scheme must be http:// or https://")),
             Err(error) => return Err(refuse(&error)),
         };
         let url = if endpoint.contains("://") {
@@ -279,7 +280,7 @@ impl Bucket {
                 .get(header::ETAG)
                 .and_then(|etag| etag.to_str().ok());
             etags.push(
-                etag.ok_or_else(|| senseless(&"a part without an ETag"))?
+                etag.ok_or_else(|| senseless(&"uploaded part has no ETag header"))?
                     .to_owned(),
             );
             self.line.read(answer).await?;
@@ -297,7 +298,7 @@ impl Bucket {
         // It may fail after it has said 200.
         match element(&answer, "Code") {
             Some(code) => Err(S3Error::Refused(format!(
-                "the store could not put the parts together: {code}"
+                "failed to complete the S3 multipart upload: {code}"
             ))),
             None => Ok(()),
         }
@@ -412,8 +413,13 @@ impl Line {
                 request = request.header(*name, value);
             }
             let request = request.body(body.clone());
-            let request =
-                request.map_err(|_| S3Error::Setup("a name for the store has no form".to_owned()))?;
+            let request = request.map_err(|_| {
+                S3Error::Setup(
+                    "failed to build the S3 request: invalid character in the bucket name, object key or \
+                 a header"
+                        .to_owned(),
+                )
+            })?;
             let sent = self.send_once(request).await;
             let may_pass = match &sent {
                 Ok(answer) => is_busy(answer.status()),
@@ -463,30 +469,49 @@ impl Line {
             bucket,
             key,
         } = wanted;
-        S3Error::Refused(match code {
-            "NoSuchBucket" => format!("there is no bucket {bucket:?} at {address}: create it, or name another"),
-            "NoSuchKey" => format!("there is no {key:?} in bucket {bucket:?} at {address}"),
-            "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "InvalidToken" | "ExpiredToken" | "TokenRefreshRequired" => {
-                format!(
-                    "{address} does not accept the credentials ({code}): check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and, \
-                     with temporary ones, AWS_SESSION_TOKEN, or the flags of these names"
-                )
+        S3Error::Refused(
+            match code {
+                "NoSuchBucket" => format!(
+                    "bucket {bucket:?} does not exist at {address}: create it or specify another bucket"
+                ),
+                "NoSuchKey" => format!("object {key:?} does not exist in bucket {bucket:?} at {address}"),
+                "InvalidAccessKeyId"
+                | "SignatureDoesNotMatch"
+                | "InvalidToken"
+                | "ExpiredToken"
+                | "TokenRefreshRequired" => {
+                    format!(
+                        "{address} rejected the credentials ({code}): check AWS_ACCESS_KEY_ID, \
+                     AWS_SECRET_ACCESS_KEY and, for temporary credentials, AWS_SESSION_TOKEN, or the \
+                     corresponding flags"
+                    )
+                }
+                "RequestTimeTooSkewed" => format!(
+                    "{address} rejected the request because of clock skew: synchronize this machine's clock"
+                ),
+                "PermanentRedirect"
+                | "AuthorizationHeaderMalformed"
+                | "IllegalLocationConstraintException" => {
+                    let region =
+                        region.map_or("another region".to_owned(), |region| format!("region {region}"));
+                    format!(
+                        "bucket {bucket:?} is in {region}: set the region with -aws-s3-region or AWS_REGION"
+                    )
+                }
+                _ if status == StatusCode::FORBIDDEN => format!(
+                    "the credentials do not allow s3:{permission} in bucket {bucket:?} at {address} \
+                 ({status}): grant this permission or use other credentials"
+                ),
+                _ => {
+                    let message = element(&text, "Message").unwrap_or_default();
+                    format!(
+                        "{address} rejected s3:{permission} in bucket {bucket:?}: {status} {code} {message}"
+                    )
+                }
             }
-            "RequestTimeTooSkewed" => format!("{address} says that the clock of this machine is wrong: set it"),
-            "PermanentRedirect" | "AuthorizationHeaderMalformed" | "IllegalLocationConstraintException" => {
-                let region = region.map_or("another region".to_owned(), |region| format!("region {region}"));
-                format!("bucket {bucket:?} is in {region}: name that by -aws-s3-region or AWS_REGION")
-            }
-            _ if status == StatusCode::FORBIDDEN => format!(
-                "the credentials do not allow s3:{permission} in bucket {bucket:?} at {address} ({status}): grant it, or take others"
-            ),
-            _ => {
-                let message = element(&text, "Message").unwrap_or_default();
-                format!("{address} refuses s3:{permission} in bucket {bucket:?}: {status} {code} {message}")
-            }
-        }
-        .trim_end()
-        .to_owned())
+            .trim_end()
+            .to_owned(),
+        )
     }
 }
 
@@ -497,7 +522,7 @@ fn is_busy(status: StatusCode) -> bool {
 }
 
 fn senseless(what: &dyn std::fmt::Display) -> S3Error {
-    S3Error::Refused(format!("the store's answer makes no sense: {what}"))
+    S3Error::Refused(format!("invalid response from the S3 service: {what}"))
 }
 
 /// The text of the first such element of an answer.

@@ -33,11 +33,16 @@ pub(crate) fn config(settings: &TlsSettings) -> Result<ClientConfig, ClientError
             let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, &error))?;
             builder
                 .with_client_auth_cert(certificates(cert)?, key)
-                .map_err(|error| ClientError::Setup(format!("{}: {error}", cert.display())))
+                .map_err(|error| {
+                    ClientError::Setup(format!(
+                        "invalid client certificate or key for {}: {error}",
+                        cert.display()
+                    ))
+                })
         }
         (None, None) => Ok(builder.with_no_client_auth()),
         _ => Err(ClientError::Setup(
-            "a client certificate and its key go together: give both".to_owned(),
+            "client certificate and client key must be specified together".to_owned(),
         )),
     }
 }
@@ -46,7 +51,12 @@ fn roots(settings: &TlsSettings) -> Result<RootCertStore, ClientError> {
     let mut store = RootCertStore::empty();
     let mut files: Vec<_> = settings.ca_file.iter().cloned().collect();
     if let Some(folder) = &settings.ca_path {
-        let unreadable = |error| ClientError::Setup(format!("cannot read {}: {error}", folder.display()));
+        let unreadable = |error| {
+            ClientError::Setup(format!(
+                "failed to read CA directory {}: {error}",
+                folder.display()
+            ))
+        };
         for entry in std::fs::read_dir(folder).map_err(unreadable)? {
             files.push(entry.map_err(unreadable)?.path());
         }
@@ -58,9 +68,9 @@ fn roots(settings: &TlsSettings) -> Result<RootCertStore, ClientError> {
     }
     for file in files {
         for certificate in certificates(&file)? {
-            store
-                .add(certificate)
-                .map_err(|error| ClientError::Setup(format!("{}: {error}", file.display())))?;
+            store.add(certificate).map_err(|error| {
+                ClientError::Setup(format!("invalid CA certificate in {}: {error}", file.display()))
+            })?;
         }
     }
     Ok(store)
@@ -73,7 +83,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError
 }
 
 fn unusable(file: &Path, error: &rustls::pki_types::pem::Error) -> ClientError {
-    ClientError::Setup(format!("cannot use {}: {error}", file.display()))
+    ClientError::Setup(format!("failed to load PEM file {}: {error}", file.display()))
 }
 
 #[cfg(test)]
@@ -92,16 +102,17 @@ mod tests {
 
     /// A certificate for `localhost` that vouches for itself, and its PEM file.
     fn certificate(folder: &TempDir) -> (rustls::ServerConfig, PathBuf) {
-        let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).expect("a certificate");
+        let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])
+            .expect("failed to generate a certificate");
         let file = folder.path().join("ca.pem");
-        std::fs::write(&file, made.cert.pem()).expect("writable");
+        std::fs::write(&file, made.cert.pem()).expect("failed to write the certificate");
         let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
         let config = rustls::ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
-            .expect("known versions")
+            .expect("default TLS versions should be supported")
             .with_no_client_auth()
             .with_single_cert(vec![made.cert.der().clone()], key.into())
-            .expect("key and certificate belong together");
+            .expect("key should match the certificate");
         (config, file)
     }
 
@@ -110,22 +121,33 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .expect("a runtime");
+            .expect("failed to build the runtime");
         runtime.block_on(async {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-            let port = listener.local_addr().expect("bound").port();
+            let listener = TcpListener::bind("127.0.0.1:0")
+                .await
+                .expect("failed to bind a port");
+            let port = listener
+                .local_addr()
+                .expect("failed to get the listener's address")
+                .port();
             tokio::spawn(async move {
-                let (stream, _) = listener.accept().await.expect("a client");
+                let (stream, _) = listener.accept().await.expect("failed to accept a connection");
                 // A client that does not trust the certificate breaks off here.
                 let Ok(mut stream) = TlsAcceptor::from(Arc::new(server)).accept(stream).await else {
                     return;
                 };
                 let mut request = [0; 1024];
-                assert!(stream.read(&mut request).await.expect("a request") > 0);
+                assert!(
+                    stream
+                        .read(&mut request)
+                        .await
+                        .expect("failed to read the request")
+                        > 0
+                );
                 stream
                     .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue")
                     .await
-                    .expect("a reader");
+                    .expect("failed to write the response");
             });
             let address = Address::Tcp {
                 host: "127.0.0.1".to_owned(),
@@ -156,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_server_is_trusted_through_a_file_or_a_folder_of_authorities() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let (server, ca_file) = certificate(&folder);
         let name = Some("localhost".to_owned());
 
@@ -177,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_wrong_name_or_an_unknown_authority_is_refused_unless_verification_is_off() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let (server, ca_file) = certificate(&folder);
 
         let wrong_name = TlsSettings {
@@ -186,10 +208,10 @@ mod tests {
         };
         assert!(
             ask(server.clone(), wrong_name)
-                .expect_err("127.0.0.1 is not localhost")
+                .expect_err("a certificate for localhost should not match 127.0.0.1")
                 .contains("tls: ")
         );
-        let elsewhere = tempfile::tempdir().expect("a temporary folder");
+        let elsewhere = tempfile::tempdir().expect("failed to create a temporary directory");
         let (_, other) = certificate(&elsewhere);
         assert!(
             ask(
@@ -218,9 +240,9 @@ mod tests {
 
         assert!(
             config(&settings)
-                .expect_err("no key")
+                .expect_err("a certificate without a key should be rejected")
                 .to_string()
-                .contains("give both")
+                .contains("must be specified together")
         );
     }
 }

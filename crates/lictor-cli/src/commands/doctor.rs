@@ -49,18 +49,18 @@ impl Findings {
 
     /// Tells of a certificate (DER) that has ended or soon will.
     fn certificate(&mut self, name: &str, certificate: &[u8], now: i64) {
-        let renew = "renew it (lictor tls cert create) and reload";
+        let renew = "Renew it with `lictor tls cert create` and reload the agent";
         let Some(end) = lictor_peer::certs::expires_at(certificate) else {
-            self.add(Severity::Critical, format!("{name} cannot be read: {renew}."));
+            self.add(Severity::Critical, format!("{name} cannot be parsed. {renew}."));
             return;
         };
         let days = (end - now) / (24 * 60 * 60);
         if end <= now {
-            self.add(Severity::Critical, format!("{name} has expired: {renew}."));
+            self.add(Severity::Critical, format!("{name} has expired. {renew}."));
         } else if days < SOON_DAYS {
             self.add(
                 Severity::Warning,
-                format!("{name} expires in {days} days: {renew}."),
+                format!("{name} expires in {days} days. {renew}."),
             );
         }
     }
@@ -83,7 +83,7 @@ pub(crate) async fn run(args: DoctorArgs, ui: &mut Ui<'_>) -> Exit {
             ui.line(format_args!("{word:8}  {text}"))?;
         }
         if found.is_empty() {
-            ui.line("Nothing found.")?;
+            ui.line("No problems found.")?;
         }
     }
     let is_well = found.iter().all(|finding| finding.severity == Severity::Note);

@@ -51,7 +51,7 @@ struct Cluster<'a> {
 type Planned = (PathBuf, String, u32);
 
 pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> Outcome {
-    let unmade = |error: CertificateError| Failure(format!("Error making the certificates: {error}"));
+    let unmade = |error: CertificateError| Failure(format!("Error generating certificates: {error}"));
     let out = std::path::absolute(&args.out)?;
     let authority = Authority {
         common_name: "Lictor Agent CA",
@@ -233,16 +233,16 @@ fn tell(cluster: &Cluster<'_>, ui: &mut Ui<'_>) -> std::io::Result<()> {
     let args = cluster.args;
     let out = args.out.display();
     ui.line(format_args!(
-        "Made {out}/. Keep {out}/authority off the servers: it makes certificates.\n"
+        "Created {out}/. Do not copy {out}/authority to the servers: it contains the CA private key.\n"
     ))?;
     let servers = (1..).zip(&args.bind);
     if cluster.is_in_place() {
-        ui.line("1. Start the servers, each in a terminal of its own:\n")?;
+        ui.line("1. Start each server in a separate terminal:\n")?;
         for (number, _) in servers {
             ui.line(format_args!("   lictor agent -config-dir={out}/server-{number}"))?;
         }
     } else {
-        ui.line("1. Bring each folder to its host:\n")?;
+        ui.line("1. Copy each server's directory to its host:\n")?;
         for (number, address) in servers {
             let host = host(*address);
             ui.line(format_args!(
@@ -250,19 +250,17 @@ fn tell(cluster: &Cluster<'_>, ui: &mut Ui<'_>) -> std::io::Result<()> {
             ))?;
         }
         ui.line(format_args!(
-            "\n   and start it there. {DATA_DIR} must be empty, also of what a first start left:\n\n   \
-             cp -r {CONFIG_DIR}/lictor.service.d /etc/systemd/system/\n   \
+            "\n   Then start Lictor on each host. {DATA_DIR} must be empty, so remove any data from \
+             an earlier start:\n\n   cp -r {CONFIG_DIR}/lictor.service.d /etc/systemd/system/\n   \
              systemctl daemon-reload && systemctl restart lictor"
         ))?;
     }
     let first = args.bind.first().copied().map(host).unwrap_or_default();
     ui.line(format_args!(
-        "\n2. Ask them. This token may do everything, and is not shown again:\n\n   \
-         export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   \
-         export CONSUL_CACERT={out}/ca.pem\n   \
-         export CONSUL_HTTP_TOKEN={}\n   \
-         lictor members\n   \
-         lictor doctor",
+        "\n2. Connect to the cluster. This management token has full access and is printed only \
+         once:\n\n   export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export \
+         CONSUL_CACERT={out}/ca.pem\n   export CONSUL_HTTP_TOKEN={}\n   lictor members\n   lictor \
+         doctor",
         cluster.token
     ))
 }
@@ -284,7 +282,7 @@ mod tests {
 
     #[test]
     fn each_server_gets_all_that_it_needs_and_nobody_else_can_read_it() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         let out = folder.path().join("cluster");
         let line = format!(
             "lictor init -dc=east -bind=10.0.0.1,10.0.0.2,::1 -dnsname=kv.example -out={}",
@@ -300,27 +298,41 @@ mod tests {
             assert_eq!(valid.out, "Configuration is valid!\n", "{valid:?}");
             for secret in ["lictor.hcl", "server-key.pem"] {
                 let mode = fs::metadata(server.join(secret))
-                    .expect("there")
+                    .expect("the secret file should exist")
                     .permissions()
                     .mode();
                 assert_eq!(mode & 0o777, 0o600, "{secret}");
             }
-            let text = fs::read_to_string(server.join("lictor.hcl")).expect("there");
-            let token = text.split("initial_management = \"").nth(1).expect("a token");
-            let token = token.split('"').next().expect("an end");
-            assert_eq!(ran.out.matches(token).count(), 1, "shown once");
+            let text = fs::read_to_string(server.join("lictor.hcl"))
+                .expect("failed to read generated configuration");
+            let token = text
+                .split("initial_management = \"")
+                .nth(1)
+                .expect("the configuration should contain a management token");
+            let token = token
+                .split('"')
+                .next()
+                .expect("the token should be a quoted string");
+            assert_eq!(
+                ran.out.matches(token).count(),
+                1,
+                "the token should be printed exactly once"
+            );
         }
-        let mode = fs::metadata(&out).expect("there").permissions().mode();
+        let mode = fs::metadata(&out)
+            .expect("the output directory should exist")
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o777, 0o700);
         assert!(ran.out.contains("scp -r "), "{}", ran.out);
 
-        let again = run(&line, "", &[]).failed.expect("refused");
+        let again = run(&line, "", &[]).failed.expect("a second run should fail");
         assert!(again.ends_with("cluster: file exists"), "{again}");
     }
 
     #[test]
     fn a_name_that_is_none_is_refused_before_anything_is_written() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         let out = folder.path().join("cluster");
 
         let ran = run(&format!("lictor init -dc=a\"b -out={}", out.display()), "", &[]);
@@ -331,12 +343,12 @@ mod tests {
 
     #[test]
     fn what_is_run_in_place_is_found_to_be_closed() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         let out = folder.path().join("cluster");
         run(&format!("lictor init -in-place -out={}", out.display()), "", &[]);
 
         let ran = run(&format!("lictor doctor {}/server-1", out.display()), "", &[]);
 
-        assert_eq!((ran.out.as_str(), ran.code), ("Nothing found.\n", 0));
+        assert_eq!((ran.out.as_str(), ran.code), ("No problems found.\n", 0));
     }
 }

@@ -19,7 +19,9 @@ pub(super) fn new_key() -> Result<String, Failure> {
     rustls::crypto::ring::default_provider()
         .secure_random
         .fill(&mut key)
-        .map_err(|_| Failure("Error reading random data: the system gives none".to_owned()))?;
+        .map_err(|_| {
+            Failure("Error reading random data: the system random number generator failed".to_owned())
+        })?;
     Ok(STANDARD.encode(key))
 }
 
@@ -36,6 +38,12 @@ mod tests {
         );
 
         assert_ne!(one, two);
-        assert_eq!(STANDARD.decode(one.trim()).expect("base64").len(), KEY_BYTES);
+        assert_eq!(
+            STANDARD
+                .decode(one.trim())
+                .expect("the key should be valid Base64")
+                .len(),
+            KEY_BYTES
+        );
     }
 }

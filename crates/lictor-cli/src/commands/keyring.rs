@@ -30,7 +30,7 @@ pub(crate) async fn run(args: &KeyringArgs, ui: &mut Ui<'_>) -> Outcome {
     match actions + usize::from(lists) + usize::from(lists_primary) {
         0 => {
             return Err(Failure(
-                "One of -install, -list, -list-primary, -remove and -use is needed".to_owned(),
+                "One of -install, -list, -list-primary, -remove or -use is required".to_owned(),
             ));
         }
         1 => {}

@@ -93,7 +93,12 @@ async fn by_browser(
     ui: &mut Ui<'_>,
 ) -> Result<Value, Failure> {
     let address = &args.oidc_callback_listen_addr;
-    let failed = |error: std::io::Error| Failure(format!("Cannot listen on {address}: {}", os_error(&error)));
+    let failed = |error: std::io::Error| {
+        Failure(format!(
+            "Failed to listen on {address} for the OIDC callback: {}",
+            os_error(&error)
+        ))
+    };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let port = listener.local_addr().map_err(failed)?.port();
     let host = address
@@ -108,7 +113,9 @@ async fn by_browser(
     });
     let page = ask("acl/oidc/auth-url", &begin, client).await?;
     let page = page["AuthURL"].as_str().unwrap_or_default();
-    ui.tell(format_args!("Log in on this page:\n\n    {page}\n"))?;
+    ui.tell(format_args!(
+        "Open this URL in your browser to log in:\n\n    {page}\n"
+    ))?;
 
     let (mut browser, back) = loop {
         let (mut browser, _) = listener.accept().await.map_err(failed)?;
@@ -116,7 +123,7 @@ async fn by_browser(
         match read.ok().flatten() {
             Some(back) => break (browser, back),
             // Browsers ask for icons, and open connections that they do not need.
-            None => answer(&mut browser, "404 Not Found", "There is nothing here.").await,
+            None => answer(&mut browser, "404 Not Found", "Not found.").await,
         }
     };
     let field = |name: &str| back.get(name).map_or("", String::as_str);
@@ -132,8 +139,8 @@ async fn by_browser(
         ))
     };
     let said = match &token {
-        Ok(_) => "You are logged in. This page can be closed.",
-        Err(_) => "The login failed. The command line says why.",
+        Ok(_) => "Login successful. You can close this page.",
+        Err(_) => "Login failed. See the terminal for details.",
     };
     answer(&mut browser, "200 OK", said).await;
     token

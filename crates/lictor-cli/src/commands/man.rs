@@ -10,7 +10,7 @@ pub(crate) fn run(args: &ManArgs) -> Outcome {
     let command = crate::args::argv::with_go_switches(Cli::command()).disable_help_subcommand(true);
     clap_mangen::generate_to(command, &args.folder).map_err(|error| {
         let folder = args.folder.display();
-        Failure::error(format_args!("Failed to write the pages to {folder}: {error}"))
+        Failure::error(format_args!("Failed to write man pages to {folder}: {error}"))
     })
 }
 
@@ -20,7 +20,7 @@ mod tests {
 
     #[test]
     fn there_is_a_page_for_each_command() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
 
         let ran = run(&format!("lictor man {}", folder.path().display()), "", &[]);
 

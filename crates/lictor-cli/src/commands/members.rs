@@ -191,7 +191,7 @@ mod tests {
 
         assert!(
             ran.failed
-                .expect("refused")
+                .expect("the command should fail")
                 .starts_with("Failed to compile status regexp: ")
         );
     }

@@ -120,13 +120,19 @@ impl Ui<'_> {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the shape that map_err wants")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "passed to `map_err`, which provides the error by value"
+)]
 fn cannot_connect(error: ClientError) -> Failure {
     Failure(format!("Error connecting to Consul agent: {error}"))
 }
 
 /// Consul's words for a read that failed.
-#[expect(clippy::needless_pass_by_value, reason = "the shape that map_err wants")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "passed to `map_err`, which provides the error by value"
+)]
 pub(crate) fn query_failed(error: ClientError) -> Failure {
     Failure(format!("Error querying Consul agent: {error}"))
 }

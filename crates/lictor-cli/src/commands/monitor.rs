@@ -26,7 +26,7 @@ pub(crate) async fn run(args: &MonitorArgs, ui: &mut Ui<'_>) -> Outcome {
         };
         let Ok(Some(piece)) = piece else {
             return Err(Failure(
-                "The agent has ended the monitor; it may have stopped.".to_owned(),
+                "The agent closed the log stream; it may have shut down.".to_owned(),
             ));
         };
         ui.out.write_all(&piece)?;

@@ -38,7 +38,7 @@ pub(crate) async fn reload(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
 /// Commands on other hosts are nothing that a lock service should run.
 pub(crate) fn exec() -> Outcome {
     Err(Failure(
-        "exec is not available: Lictor does not run commands on other hosts".to_owned(),
+        "exec is not supported: Lictor does not run commands on other hosts".to_owned(),
     ))
 }
 
@@ -75,9 +75,9 @@ mod tests {
     fn exec_says_in_one_line_that_it_is_not_there() {
         let ran = run("lictor exec -node=a uptime", "", &[]);
 
-        let said = ran.failed.expect("refused");
+        let said = ran.failed.expect("the command should fail");
         assert!(
-            said.starts_with("exec is not available") && !said.contains('\n'),
+            said.starts_with("exec is not supported") && !said.contains('\n'),
             "{said}"
         );
     }

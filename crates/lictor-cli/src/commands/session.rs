@@ -61,12 +61,12 @@ async fn create(args: CreateArgs, ui: &mut Ui<'_>) -> Outcome {
     let answer = client
         .send(call)
         .await
-        .map_err(|error| failed("creating session", error))?;
+        .map_err(|error| failed("create session", error))?;
     let created = parse(&answer)?;
     match (args.format, created.get("ID").and_then(Value::as_str)) {
         (Output::Json, _) => ui.line(format_args!("{created:#}"))?,
         (Output::Pretty, Some(id)) => ui.line(id)?,
-        (Output::Pretty, None) => return Err(Failure::error("The answer has no ID in it")),
+        (Output::Pretty, None) => return Err(Failure::error("The server's response has no session ID")),
     }
     Ok(())
 }
@@ -77,7 +77,7 @@ async fn destroy(id: &str, format: Output, args: &ClientArgs, ui: &mut Ui<'_>) -
     let answer = client
         .send(Call::put(&path, ""))
         .await
-        .map_err(|error| failed("destroying session", error))?;
+        .map_err(|error| failed("destroy session", error))?;
     let done = parse(&answer)?;
     match format {
         Output::Json => ui.line(done)?,
@@ -87,7 +87,7 @@ async fn destroy(id: &str, format: Output, args: &ClientArgs, ui: &mut Ui<'_>) -
 }
 
 fn failed(doing: &str, error: impl std::fmt::Display) -> Failure {
-    Failure::error(format_args!("Failed {doing}: {error}"))
+    Failure::error(format_args!("Failed to {doing}: {error}"))
 }
 
 async fn sessions(call: Call<'_>, args: &ClientArgs, ui: &mut Ui<'_>) -> Result<Vec<Value>, Failure> {
@@ -101,13 +101,15 @@ async fn sessions(call: Call<'_>, args: &ClientArgs, ui: &mut Ui<'_>) -> Result<
     };
     match parse(&answer)? {
         Value::Array(found) => Ok(found),
-        other => Err(Failure::error(format_args!("The answer is not a list: {other}"))),
+        other => Err(Failure::error(format_args!(
+            "Expected a list of sessions in the server's response, got: {other}"
+        ))),
     }
 }
 
 fn parse(answer: &Answer) -> Result<Value, Failure> {
     serde_json::from_slice(&answer.body)
-        .map_err(|error| Failure::error(format_args!("Cannot read the answer: {error}")))
+        .map_err(|error| Failure::error(format_args!("Failed to parse the server's response: {error}")))
 }
 
 fn show_one(found: &[Value], id: &str, format: Output, ui: &mut Ui<'_>) -> Outcome {
@@ -209,7 +211,8 @@ mod tests {
 
         let ran = run("lictor session node -format=json vm", "", &[(200, ONE)]);
         assert_eq!(ran.asked, ["GET /v1/session/node/vm"]);
-        let printed: serde_json::Value = serde_json::from_str(&ran.out).expect("JSON");
+        let printed: serde_json::Value =
+            serde_json::from_str(&ran.out).expect("the output should be valid JSON");
         assert_eq!(printed[0]["ID"], "s-1");
     }
 

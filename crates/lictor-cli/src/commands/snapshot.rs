@@ -139,7 +139,7 @@ fn make_consuls(half: &Half, ui: &mut Ui<'_>) -> Outcome {
         .collect();
     if !left_out.is_empty() {
         ui.warn(format_args!(
-            "A Consul does not know, and does not get: {}",
+            "Omitted from the snapshot because Consul does not support them: {}",
             left_out.join(", ")
         ))?;
     }
@@ -277,7 +277,7 @@ async fn open(files: &[String], store: StoreArgs, ui: &Ui<'_>) -> Result<File, F
             settings::place(folder, store, ui.env)?.fetch(file).await
         }
         _ => Err(Failure(format!(
-            "Error opening {name}: write it as in s3://BUCKET/KEY"
+            "Error opening {name}: expected a URL of the form s3://BUCKET/KEY"
         ))),
     }
 }
@@ -340,7 +340,7 @@ mod tests {
             ),
             (
                 "lictor snapshot restore s3://bucket",
-                "Error opening s3://bucket: write it as in s3://BUCKET/KEY",
+                "Error opening s3://bucket: expected a URL of the form s3://BUCKET/KEY",
             ),
         ] {
             assert_eq!(
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_that_is_none_is_not_kept() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         let file = folder.path().join("backup.snap");
         let line = format!("lictor snapshot save {}", file.display());
 
@@ -364,14 +364,19 @@ mod tests {
             ran.failed.as_deref(),
             Some("Error verifying snapshot file: failed to decompress snapshot: unexpected EOF")
         );
-        assert_eq!(fs::read_dir(folder.path()).expect("there").count(), 0);
+        assert_eq!(
+            fs::read_dir(folder.path())
+                .expect("failed to list temporary directory")
+                .count(),
+            0
+        );
     }
 
     #[test]
     fn restore_sends_the_whole_file() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         let file = folder.path().join("backup.snap");
-        fs::write(&file, "x".repeat(300_000)).expect("writable");
+        fs::write(&file, "x".repeat(300_000)).expect("failed to write snapshot file");
         let line = format!("lictor snapshot restore {}", file.display());
 
         let ran = run_line(&line, "", &[(200, "")]);

@@ -32,7 +32,7 @@ fn create_authority(args: CaArgs, folder: &Path, ui: &mut Ui<'_>) -> Outcome {
         permitted_domains: &permitted,
     };
     let made = certs::create_authority(&wanted)
-        .map_err(|error| Failure(format!("Error making the authority: {error}")))?;
+        .map_err(|error| Failure(format!("Error creating the CA: {error}")))?;
     save(folder, &format!("{}-agent-ca", args.domain), &made, ui)
 }
 
@@ -42,10 +42,14 @@ fn create_certificate(args: &CertArgs, folder: &Path, ui: &mut Ui<'_>) -> Outcom
         (true, false, false) => (Use::Server, "server"),
         (false, true, false) => (Use::Client, "client"),
         (false, false, true) => (Use::Client, "cli"),
-        _ => return Err(Failure("Please give one of -server, -client and -cli".to_owned())),
+        _ => {
+            return Err(Failure(
+                "Specify exactly one of -server, -client or -cli".to_owned(),
+            ));
+        }
     };
     if args.node.is_some() && purpose != Use::Server {
-        return Err(Failure("-node is for -server only".to_owned()));
+        return Err(Failure("-node requires -server".to_owned()));
     }
     let (dc, domain) = (&args.dc, &args.domain);
     let authority_file = |file: &Option<PathBuf>, end: &str| {
@@ -58,9 +62,9 @@ fn create_certificate(args: &CertArgs, folder: &Path, ui: &mut Ui<'_>) -> Outcom
     );
     if purpose == Use::Server {
         ui.line(
-            "==> WARNING: Whoever has the key of a server certificate can be a server of the cluster\n    \
-             and read and change everything. Leave it on no other machine than the server's, and\n    \
-             keep it as well as the key of the authority.",
+            "==> WARNING: Anyone with the private key of a server certificate can join the cluster \
+             as a\n    server and read or modify all data. Store the key only on that server, \
+             and\n    protect it as carefully as the CA key.",
         )?;
     }
     let authority = Pair {
@@ -152,7 +156,10 @@ mod tests {
     /// Runs a command line in `folder`; its output, or its error.
     fn tls(folder: &Path, line: &str) -> Result<String, String> {
         let words = line.split(' ').map(OsString::from);
-        let Command::Tls(command) = crate::parse(words).expect("a valid command line").command else {
+        let Command::Tls(command) = crate::parse(words)
+            .expect("the command line should parse")
+            .command
+        else {
             panic!("not a tls command: {line}");
         };
         let mut out = Vec::new();
@@ -166,11 +173,11 @@ mod tests {
         };
         run(command, folder, &mut ui).map_err(|failure| failure.0)?;
         drop(ui);
-        Ok(String::from_utf8(out).expect("text"))
+        Ok(String::from_utf8(out).expect("the output should be valid UTF-8"))
     }
 
     fn servers(folder: &Path, name: &str, datacenter: &str) -> Result<Security, lictor_peer::SecurityError> {
-        let read = |file: &str| std::fs::read(folder.join(file)).expect("a file that was made");
+        let read = |file: &str| std::fs::read(folder.join(file)).expect("failed to read generated file");
         let [certificate, key] = files(name);
         let (ca, certificate, key) = (read("lictor-agent-ca.pem"), read(&certificate), read(&key));
         Security::certificates(&ca, &certificate, &key, datacenter, "lictor")
@@ -178,12 +185,13 @@ mod tests {
 
     #[test]
     fn what_is_made_is_what_servers_take() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
 
-        let ca = tls(folder.path(), "lictor tls ca create").expect("made");
-        let first = tls(folder.path(), "lictor tls cert create -server").expect("issued");
+        let ca = tls(folder.path(), "lictor tls ca create").expect("failed to create CA");
+        let first =
+            tls(folder.path(), "lictor tls cert create -server").expect("failed to issue certificate");
         let line = "lictor tls cert create -server -dc=dc2 -node n1 -additional-ipaddress=10.0.0.1";
-        let other = tls(folder.path(), line).expect("issued");
+        let other = tls(folder.path(), line).expect("failed to issue certificate");
 
         assert_eq!(
             ca,
@@ -206,11 +214,12 @@ mod tests {
 
     #[test]
     fn a_clients_certificate_makes_no_server() {
-        let folder = tempfile::tempdir().expect("a folder");
-        tls(folder.path(), "lictor tls ca create").expect("made");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
+        tls(folder.path(), "lictor tls ca create").expect("failed to create CA");
 
-        let client = tls(folder.path(), "lictor tls cert create -client").expect("issued");
-        tls(folder.path(), "lictor tls cert create -cli").expect("issued");
+        let client =
+            tls(folder.path(), "lictor tls cert create -client").expect("failed to issue certificate");
+        tls(folder.path(), "lictor tls cert create -cli").expect("failed to issue certificate");
 
         assert!(client.starts_with("==> Using"), "{client}");
         for name in ["dc1-client-lictor-0", "dc1-cli-lictor-0"] {
@@ -220,12 +229,13 @@ mod tests {
 
     #[test]
     fn nothing_is_overwritten_and_keys_are_private() {
-        let folder = tempfile::tempdir().expect("a folder");
-        tls(folder.path(), "lictor tls ca create").expect("made");
-        tls(folder.path(), "lictor tls cert create -server").expect("issued");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
+        tls(folder.path(), "lictor tls ca create").expect("failed to create CA");
+        tls(folder.path(), "lictor tls cert create -server").expect("failed to issue certificate");
 
         let again = tls(folder.path(), "lictor tls ca create");
-        let second = tls(folder.path(), "lictor tls cert create -server").expect("issued");
+        let second =
+            tls(folder.path(), "lictor tls cert create -server").expect("failed to issue certificate");
 
         assert_eq!(again, Err("lictor-agent-ca.pem already exists.".to_owned()));
         assert!(
@@ -233,27 +243,33 @@ mod tests {
             "{second}"
         );
         let key = folder.path().join("dc1-server-lictor-0-key.pem");
-        let mode = std::fs::metadata(key).expect("there").permissions().mode();
+        let mode = std::fs::metadata(key)
+            .expect("the key file should exist")
+            .permissions()
+            .mode();
         assert_eq!(mode & 0o077, 0);
     }
 
     #[test]
     fn one_purpose_is_to_be_given() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
 
         for line in ["", " -server -client", " -client -cli"] {
-            let error = tls(folder.path(), &format!("lictor tls cert create{line}")).expect_err("no purpose");
-            assert_eq!(error, "Please give one of -server, -client and -cli");
+            let error = tls(folder.path(), &format!("lictor tls cert create{line}"))
+                .expect_err("exactly one certificate type should be required");
+            assert_eq!(error, "Specify exactly one of -server, -client or -cli");
         }
-        let error = tls(folder.path(), "lictor tls cert create -client -node=x").expect_err("no server");
-        assert_eq!(error, "-node is for -server only");
+        let error = tls(folder.path(), "lictor tls cert create -client -node=x")
+            .expect_err("-node should be rejected without -server");
+        assert_eq!(error, "-node requires -server");
     }
 
     #[test]
     fn a_missing_authority_is_named() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
 
-        let error = tls(folder.path(), "lictor tls cert create -server -domain=x").expect_err("no authority");
+        let error = tls(folder.path(), "lictor tls cert create -server -domain=x")
+            .expect_err("a missing CA should be an error");
 
         assert_eq!(
             error,

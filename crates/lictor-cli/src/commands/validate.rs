@@ -24,7 +24,7 @@ pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> Outcome {
     }
     if !config.absent_keys.is_empty() {
         let keys = config.absent_keys.join(", ");
-        ui.warn(format_args!("These keys have no effect: {keys}"))?;
+        ui.warn(format_args!("These configuration keys have no effect: {keys}"))?;
     }
     for warning in &config.warnings {
         ui.warn(warning)?;
@@ -38,9 +38,9 @@ mod tests {
     use crate::testing::run;
 
     fn file(name: &str, text: &str) -> (tempfile::TempDir, String) {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         let path = folder.path().join(name);
-        std::fs::write(&path, text).expect("a file in a folder of our own");
+        std::fs::write(&path, text).expect("failed to write configuration file");
         let path = path.display().to_string();
         (folder, path)
     }
@@ -67,7 +67,7 @@ mod tests {
 
         let failed = run(&format!("lictor validate {path}"), "", &[])
             .failed
-            .expect("refused");
+            .expect("validation should fail");
         assert!(failed.starts_with("Config validation failed: "), "{failed}");
         assert!(failed.contains("nope"), "{failed}");
         let ran = run("lictor validate", "", &[]);

@@ -16,7 +16,7 @@ pub(crate) fn run(args: &VersionArgs, ui: &mut Ui<'_>) -> Outcome {
     match args.format {
         Output::Pretty => {
             ui.line(format_args!("Lictor v{VERSION}"))?;
-            ui.line(format_args!("Answers like Consul v{CONSUL_VERSION}"))?;
+            ui.line(format_args!("Compatible with Consul v{CONSUL_VERSION}"))?;
         }
         Output::Json => {
             let version = json!({
@@ -39,8 +39,8 @@ mod tests {
 
     #[test]
     fn programs_read_consuls_version_and_people_lictors() {
-        let json: serde_json::Value =
-            serde_json::from_str(&run("consul version -format=json", "", &[]).out).expect("JSON");
+        let json: serde_json::Value = serde_json::from_str(&run("consul version -format=json", "", &[]).out)
+            .expect("the output should be valid JSON");
         assert_eq!(json["Version"], super::CONSUL_VERSION);
         assert_eq!(json["Lictor"], super::VERSION);
 

@@ -20,7 +20,7 @@ pub(super) fn control(given: &Given) -> Result<Option<Access>> {
         "deny" => false,
         other => {
             return invalid(format!(
-                "acl.default_policy: {other:?} is neither \"allow\" nor \"deny\""
+                "acl.default_policy: invalid value {other:?}; expected \"allow\" or \"deny\""
             ));
         }
     };
@@ -65,7 +65,8 @@ pub(super) fn control(given: &Given) -> Result<Option<Access>> {
             "async-cache" => DownPolicy::AsyncCache,
             other => {
                 return invalid(format!(
-                    "acl.down_policy: {other:?} is none of allow, deny, extend-cache and async-cache"
+                    "acl.down_policy: invalid value {other:?}; expected allow, deny, extend-cache or \
+                     async-cache"
                 ));
             }
         },
@@ -82,7 +83,8 @@ fn refuse_foreign_tokens(given: &Given) -> Result<()> {
         return Ok(());
     }
     invalid(format!(
-        "primary_datacenter: tokens and policies are not taken from {primary:?}: give {own:?} its own, and leave this out"
+        "primary_datacenter: ACL replication from datacenter {primary:?} is not supported; remove \
+         this key and create separate tokens and policies in {own:?}"
     ))
 }
 
@@ -109,9 +111,14 @@ mod tests {
     use super::*;
 
     fn read(given: &Value) -> std::result::Result<Access, String> {
-        let given = Given::new(given.as_object().expect("an object").clone());
+        let given = Given::new(
+            given
+                .as_object()
+                .expect("configuration should be a JSON object")
+                .clone(),
+        );
         let access = control(&given).map_err(|error| error.to_string());
-        access.map(|access| access.expect("it is on"))
+        access.map(|access| access.expect("ACLs should be enabled"))
     }
 
     #[test]
@@ -122,7 +129,7 @@ mod tests {
             (json!({"enabled": true, "policy_ttl": "5s"}), 5),
             (json!({"enabled": true, "policy_ttl": "60s", "role_ttl": "7s"}), 7),
         ] {
-            let access = read(&json!({ "acl": acl })).expect("valid");
+            let access = read(&json!({ "acl": acl })).expect("configuration should be valid");
             assert_eq!(access.known_for, Duration::from_secs(seconds), "{acl}");
         }
     }
@@ -132,7 +139,7 @@ mod tests {
         let of = |primary: &str| json!({"acl": {"enabled": true}, "datacenter": "dc2", "primary_datacenter": primary});
 
         assert!(read(&of("DC2")).is_ok());
-        let refused = read(&of("dc1")).expect_err("refused");
+        let refused = read(&of("dc1")).expect_err("a remote primary datacenter should be rejected");
         assert!(refused.starts_with("primary_datacenter: "), "{refused}");
     }
 }

@@ -43,11 +43,11 @@ pub(crate) fn find(key: &str, place: &HostPort) -> Result<SocketAddr, String> {
     }
     let mut found: Vec<SocketAddr> = match (place.host.as_str(), place.port).to_socket_addrs() {
         Ok(found) => found.collect(),
-        Err(error) => return Err(format!("{key}: {place} has no address: {error}")),
+        Err(error) => return Err(format!("{key}: failed to resolve {place}: {error}")),
     };
     found.sort_by_key(SocketAddr::is_ipv6);
     let first = found.into_iter().next();
-    first.ok_or_else(|| format!("{key}: {place} has no address"))
+    first.ok_or_else(|| format!("{key}: failed to resolve {place}: no addresses found"))
 }
 
 /// Reads a list of addresses separated by spaces, each an IP address or `unix://PATH`.
@@ -57,7 +57,7 @@ pub(crate) fn find(key: &str, place: &HostPort) -> Result<SocketAddr, String> {
 pub(crate) fn parse_listen(key: &str, text: &str, port: u16) -> Result<Vec<Listen>, String> {
     text.split_ascii_whitespace()
         .map(|entry| match entry.strip_prefix("unix://") {
-            Some("") => Err(format!("{key}: unix:// needs a path after it")),
+            Some("") => Err(format!("{key}: unix:// must be followed by a socket path")),
             Some(path) => Ok(Listen::Unix(path.into())),
             None => Ok(Listen::Tcp(SocketAddr::new(parse_ip(key, entry)?, port))),
         })
@@ -71,7 +71,7 @@ pub(crate) fn parse_listen(key: &str, text: &str, port: u16) -> Result<Vec<Liste
 pub(crate) fn parse_ip(key: &str, text: &str) -> Result<IpAddr, String> {
     if text.contains("{{") {
         return Err(format!(
-            "{key}: address templates ({{{{ ... }}}}) are not available; write the IP address"
+            "{key}: address templates ({{{{ ... }}}}) are not supported; specify an IP address"
         ));
     }
     let bare = text
@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn lists_of_addresses_and_unix_sockets_are_read() {
-        let all = parse_listen("client_addr", "127.0.0.1 ::1 [::1] unix:///run/l.sock", 8500).expect("valid");
+        let all = parse_listen("client_addr", "127.0.0.1 ::1 [::1] unix:///run/l.sock", 8500)
+            .expect("addresses should parse");
 
         let shown: Vec<_> = all.iter().map(ToString::to_string).collect();
         assert_eq!(
@@ -127,10 +128,10 @@ mod tests {
             let place = parse_host_port("addr", text).expect(text);
             assert_eq!(find("addr", &place).expect(text).to_string(), at);
         }
-        let nowhere = parse_host_port("addr", "no-such-host.invalid:1").expect("a host and a port");
-        let error = find("addr", &nowhere).expect_err("no address");
+        let nowhere = parse_host_port("addr", "no-such-host.invalid:1").expect("HOST:PORT should parse");
+        let error = find("addr", &nowhere).expect_err("an unknown host should not resolve");
         assert!(
-            error.starts_with("addr: no-such-host.invalid:1 has no address"),
+            error.starts_with("addr: failed to resolve no-such-host.invalid:1"),
             "{error}"
         );
     }
@@ -139,7 +140,10 @@ mod tests {
     fn what_is_no_address_is_refused_by_name() {
         for (text, wanted) in [
             ("localhost", "client_addr: \"localhost\" is not an IP address"),
-            ("unix://", "client_addr: unix:// needs a path"),
+            (
+                "unix://",
+                "client_addr: unix:// must be followed by a socket path",
+            ),
             ("{{ GetPrivateIP }}", "client_addr: address templates"),
         ] {
             let error = parse_listen("client_addr", text, 1).expect_err(text);

@@ -16,21 +16,26 @@ pub(super) fn log(given: &Given) -> Result<Option<Audit>> {
         Some(text) if text == choices[1] => Ok(true),
         other => {
             let ([one, another], other) = (choices, other.unwrap_or_default());
-            invalid(format!("{key}: {other:?} is neither {one:?} nor {another:?}"))
+            invalid(format!(
+                "{key}: invalid value {other:?}; expected {one:?} or {another:?}"
+            ))
         }
     };
     if let Some(other) = given.text("audit.sink.format").filter(|format| *format != "json") {
-        return invalid(format!("audit.sink.format: {other:?} is not \"json\""));
+        return invalid(format!(
+            "audit.sink.format: invalid value {other:?}; only \"json\" is supported"
+        ));
     }
     let is_enforced = chosen("audit.sink.delivery_guarantee", ["best-effort", "enforced"])?;
     let path = given.path("audit.sink.path");
     let path = match (chosen("audit.sink.type", ["file", "stdout"])?, path) {
         (true, None) => None,
         (false, Some(path)) => Some(path),
-        (true, Some(_)) => return invalid("audit.sink.path: standard output has none; leave it out"),
+        (true, Some(_)) => return invalid("audit.sink.path: must not be set for a sink of type \"stdout\""),
         (false, None) => {
             return invalid(
-                "audit.sink.path: name the file, as in sink \"NAME\" { path = \"/var/log/lictor/audit.json\" }",
+                "audit.sink.path: required for a file sink, as in sink \"NAME\" { path = \
+                 \"/var/log/lictor/audit.json\" }",
             );
         }
     };
@@ -114,25 +119,28 @@ mod tests {
     fn every_mistake_is_one_line_that_names_the_key() {
         let with = |sink: Value| json!({"enabled": true, "sink": {"a": sink}});
         for (audit, wanted) in [
-            (json!({"enabled": true}), "audit.sink.path: name the file"),
+            (
+                json!({"enabled": true}),
+                "audit.sink.path: required for a file sink",
+            ),
             (json!({"sink": {"path": "a.json"}}), "audit.sink"),
             (json!({"sink": {"a": {}, "b": {}}}), "audit.sink"),
             (with(json!({"pth": "a"})), "audit.sink.pth"),
             (
                 with(json!({"path": "a", "type": "syslog"})),
-                "audit.sink.type: \"syslog\"",
+                "audit.sink.type: invalid value \"syslog\"",
             ),
             (
                 with(json!({"path": "a", "type": "stdout"})),
-                "audit.sink.path: standard output",
+                "audit.sink.path: must not be set",
             ),
             (
                 with(json!({"path": "a", "format": "text"})),
-                "audit.sink.format: \"text\"",
+                "audit.sink.format: invalid value \"text\"",
             ),
             (
                 with(json!({"path": "a", "delivery_guarantee": "all"})),
-                "audit.sink.delivery_guarantee: \"all\" is neither",
+                "audit.sink.delivery_guarantee: invalid value \"all\"",
             ),
             (
                 with(json!({"path": "a", "mode": "rw"})),

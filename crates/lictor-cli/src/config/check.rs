@@ -175,7 +175,7 @@ impl Checker<'_> {
             name.to_owned()
         };
         if matches!(key.kind, Kind::Named(_)) && checked.contains_key(&name) {
-            return Err(self.wrong(&value, &path, "one block with a name"));
+            return Err(self.wrong(&value, &path, "exactly one named block"));
         }
         let value = self.value(value, key.kind, &path)?;
         merge(checked, Map::from_iter([(name, value)]));
@@ -227,7 +227,7 @@ impl Checker<'_> {
             (Kind::Number, Given::Float(number)) => number.into(),
             #[expect(
                 clippy::cast_possible_truncation,
-                reason = "fractions are cut off, and bounds are bounds"
+                reason = "fractions are truncated as in Consul, and the cast saturates"
             )]
             (Kind::Int, Given::Float(number)) => (number as i64).into(),
             (Kind::Text, Given::Null) => "".into(),
@@ -241,12 +241,12 @@ impl Checker<'_> {
             (kind, given) => {
                 let expected = match kind {
                     Kind::Bool => "true or false",
-                    Kind::Int => "a whole number",
+                    Kind::Int => "an integer",
                     Kind::Number => "a number",
-                    Kind::Duration => "a duration in quotes, such as \"10s\"",
+                    Kind::Duration => "a quoted duration such as \"10s\"",
                     Kind::Map(_) => "an object",
-                    Kind::Named(_) => "one block with a name",
-                    _ => "a text in quotes",
+                    Kind::Named(_) => "exactly one named block",
+                    _ => "a quoted string",
                 };
                 return Err(self.wrong(&Value { at, kind: given }, path, expected));
             }
@@ -362,7 +362,7 @@ mod tests {
     use super::*;
 
     fn checked(text: &str) -> std::result::Result<Json, String> {
-        let value = hcl::parse(text, Format::Hcl).expect("HCL");
+        let value = hcl::parse(text, Format::Hcl).expect("test input should be valid HCL");
         let checked = check("f", value, None, &mut Notes::default());
         checked.map(Json::Object).map_err(|error| error.to_string())
     }
@@ -380,12 +380,12 @@ mod tests {
             ),
             (
                 "ports { http = \"8500\" }",
-                "f: line 1, column 16: ports.http must be a whole number, not \"8500\"",
+                "f: line 1, column 16: ports.http must be an integer, not \"8500\"",
             ),
             ("ports = 5", "f: line 1, column 9: ports must be an object, not 5"),
             (
                 "node_meta = { a = 1 }",
-                "f: line 1, column 19: node_meta.a must be a text in quotes, not 1",
+                "f: line 1, column 19: node_meta.a must be a quoted string, not 1",
             ),
             (
                 "service = 1",
@@ -397,11 +397,12 @@ mod tests {
             ),
             (
                 "check { ttl = \"10x\" }",
-                "f: line 1, column 15: check.ttl: \"10x\" is not a duration (write it as in 10s, 1m30s or 1.5h)",
+                "f: line 1, column 15: check.ttl: \"10x\" is not a valid duration (examples: 10s, \
+                 1m30s, 1.5h)",
             ),
             (
                 "encrypt = [\"a\", \"b\"]",
-                "f: line 1, column 11: encrypt must be a text in quotes, not a list",
+                "f: line 1, column 11: encrypt must be a quoted string, not a list",
             ),
             (
                 "bootstrap = \"01234567-89ab-cdef-0123\"",
@@ -420,7 +421,8 @@ mod tests {
             "ports": {"dns": 8600, "grpc": -1}, "version": "1.22.0", "ui_dir": "",
         });
         for origin in ["a", "b"] {
-            check(origin, hcl::placeless(value.clone()), None, &mut notes).expect("all are known");
+            check(origin, hcl::placeless(value.clone()), None, &mut notes)
+                .expect("all keys should be in the schema");
         }
 
         assert_eq!(notes.absent, ["ports.dns", "connect"]);
@@ -503,8 +505,8 @@ mod tests {
         let over = json!({"node_name": "b", "ports": {"http": 3}, "retry_join": ["y"]});
 
         merge(
-            base.as_object_mut().expect("an object"),
-            over.as_object().expect("an object").clone(),
+            base.as_object_mut().expect("value should be a JSON object"),
+            over.as_object().expect("value should be a JSON object").clone(),
         );
 
         assert_eq!(

@@ -17,7 +17,8 @@ fn origin(text: &str) -> Result<HeaderValue, String> {
     let value = HeaderValue::from_str(text).ok();
     value.filter(|_| is_origin(text)).ok_or_else(|| {
         format!(
-            "cors: {text:?} is not an origin: give * or SCHEME://HOST[:PORT], such as http://127.0.0.1:4001"
+            "cors: {text:?} is not an origin; expected * or SCHEME://HOST[:PORT], such as \
+             http://127.0.0.1:4001"
         )
     })
 }
@@ -56,7 +57,8 @@ mod tests {
 
     #[test]
     fn blanks_around_origins_are_ignored() {
-        let read = read(" http://a.example , ,https://b.example:8443,http://[::1]:80,* ").expect("valid");
+        let read = read(" http://a.example , ,https://b.example:8443,http://[::1]:80,* ")
+            .expect("configuration should be valid");
 
         assert_eq!(
             read,
@@ -69,7 +71,7 @@ mod tests {
         );
         assert!(
             origins(&[String::new(), " , ".to_owned()])
-                .expect("valid")
+                .expect("configuration should be valid")
                 .is_empty()
         );
     }

@@ -18,7 +18,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// What to say of a text that is no duration.
 pub(super) fn is_none(text: &str) -> String {
-    format!("{text:?} is not a duration (write it as in 10s, 1m30s or 1.5h)")
+    format!("{text:?} is not a valid duration (examples: 10s, 1m30s, 1.5h)")
 }
 
 #[cfg(test)]
@@ -51,7 +51,7 @@ mod tests {
             "99999999999999999999h",
         ] {
             let error = parse_duration(text).expect_err(text);
-            assert!(error.contains("is not a duration"), "{error}");
+            assert!(error.contains("is not a valid duration"), "{error}");
         }
     }
 }

@@ -30,7 +30,7 @@ impl fmt::Display for Spot {
 #[non_exhaustive]
 pub enum ConfigError {
     /// A file or folder could not be read.
-    #[error("cannot read {path}: {cause}")]
+    #[error("failed to read {path}: {cause}")]
     Read {
         /// The file or folder.
         path: PathBuf,
@@ -38,7 +38,7 @@ pub enum ConfigError {
         cause: std::io::Error,
     },
     /// A file is larger than any configuration should be.
-    #[error("{path} has {bytes} bytes; a configuration file may have {limit}")]
+    #[error("configuration file {path} is too large: {bytes} bytes, limit {limit}")]
     TooLarge {
         /// The file.
         path: PathBuf,

@@ -40,7 +40,9 @@ fn account(given: &Given, key: &str, table: &str) -> Result<Option<u32>> {
         .or_else(|| accounts.lines().find_map(number_of))
     {
         Some(number) => Ok(Some(number)),
-        None => invalid(format!("{key}: {wanted:?} is not in {table}; give its number")),
+        None => invalid(format!(
+            "{key}: {wanted:?} was not found in {table}; specify a numeric ID"
+        )),
     }
 }
 
@@ -55,15 +57,15 @@ mod tests {
     fn given(keys: Value) -> Given {
         match keys {
             Value::Object(keys) => Given::new(keys),
-            other => panic!("{other} is no object"),
+            other => panic!("expected a JSON object, got {other}"),
         }
     }
 
     #[test]
     fn the_log_goes_where_consuls_would() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let there = folder.path().display();
-        std::fs::write(folder.path().join("old"), "").expect("writable");
+        std::fs::write(folder.path().join("old"), "").expect("failed to write a test file");
         for (file, wanted) in [
             (format!("{there}"), "consul.log"),
             (format!("{there}/new/"), "new/consul.log"),
@@ -75,7 +77,9 @@ mod tests {
                 json!({"log_file": file, "log_rotate_bytes": 9, "log_rotate_max_files": -1}),
             ));
 
-            let found = found.expect("valid").expect("given");
+            let found = found
+                .expect("configuration should be valid")
+                .expect("log file should be configured");
             assert_eq!(found.path, folder.path().join(wanted));
             assert_eq!((found.rotate_bytes, found.files_max), (Some(9), Some(0)));
             assert_eq!(found.rotate_after, Some(Duration::from_secs(24 * 3600)));
@@ -86,6 +90,6 @@ mod tests {
     fn sockets_may_belong_to_others() {
         let owner = socket_owner(&given(json!({"unix_sockets": {"user": "root", "group": "12"}})));
 
-        assert_eq!(owner.expect("valid"), [Some(0), Some(12)]);
+        assert_eq!(owner.expect("configuration should be valid"), [Some(0), Some(12)]);
     }
 }

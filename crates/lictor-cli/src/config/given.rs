@@ -38,7 +38,7 @@ impl Given {
     pub(super) fn value(&self, name: &str) -> Option<&Value> {
         debug_assert!(
             schema::leaves().any(|(known, _)| known == name),
-            "{name} is not in the table"
+            "configuration key {name} is not in the schema"
         );
         let mut parts = name.split('.');
         let first = self.0.get(parts.next()?);
@@ -109,7 +109,7 @@ impl Given {
         match N::try_from(value) {
             Ok(value) if value >= least && value <= most => Ok(value),
             _ => Err(ConfigError::Invalid(format!(
-                "{name}: {value} is not within {least} to {most}"
+                "{name}: {value} is out of range; expected {least} to {most}"
             ))),
         }
     }

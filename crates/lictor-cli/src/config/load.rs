@@ -103,7 +103,8 @@ impl Sources {
             let (name, text) = (path.display().to_string(), read(&path)?);
             let Some(format) = self.format.or_else(|| format_of(&path)) else {
                 notes.warnings.push(format!(
-                    "{name} is not read: name it .json or .hcl, or give -config-format"
+                    "skipping configuration file {name}: the extension must be .json or .hcl, or \
+                     -config-format must be set"
                 ));
                 continue;
             };
@@ -199,7 +200,7 @@ mod tests {
 
     fn write(folder: &tempfile::TempDir, name: &str, text: &str) -> PathBuf {
         let path = folder.path().join(name);
-        std::fs::write(&path, text).expect("a file in a folder of our own");
+        std::fs::write(&path, text).expect("failed to write a test file");
         path
     }
 
@@ -207,7 +208,7 @@ mod tests {
         let flags =
             serde_json::json!({"server": true, "bootstrap": true, "data_dir": "d", "bind_addr": "127.0.0.1"});
         Sources {
-            flags: flags.as_object().expect("an object").clone(),
+            flags: flags.as_object().expect("value should be a JSON object").clone(),
             ..Sources::default()
         }
     }
@@ -218,14 +219,14 @@ mod tests {
 
     #[test]
     fn later_files_win_and_empty_ones_count_for_nothing() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let places = vec![
             write(&folder, "a.json", r#"{"node_name": "a", "datacenter": "east"}"#),
             write(&folder, "b.hcl", "node_name = \"b\"\n"),
             write(&folder, "c.json", ""),
         ];
 
-        let config = load(&Sources { places, ..base() }).expect("valid");
+        let config = load(&Sources { places, ..base() }).expect("configuration should be valid");
 
         assert_eq!(
             (config.node_name.as_str(), config.datacenter.as_str()),
@@ -235,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_folder_is_read_in_the_order_of_its_names_and_other_files_are_left_alone() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         write(&folder, "20.json", r#"{"node_name": "second"}"#);
         write(&folder, "10.hcl", "node_name = \"first\"\n");
         write(&folder, "notes.txt", "not a configuration");
@@ -245,12 +246,12 @@ mod tests {
             ..base()
         });
 
-        assert_eq!(config.expect("valid").node_name, "second");
+        assert_eq!(config.expect("configuration should be valid").node_name, "second");
     }
 
     #[test]
     fn flags_win_over_files_and_fragments_over_flags() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let mut sources = base();
         sources.places = vec![write(
             &folder,
@@ -263,7 +264,7 @@ mod tests {
         );
         sources.fragments = vec!["ports { http = 3000 }".to_owned()];
 
-        let config = load(&sources).expect("valid");
+        let config = load(&sources).expect("configuration should be valid");
 
         assert_eq!((config.ports.http, config.ports.https), (Some(3000), Some(2001)));
     }
@@ -272,16 +273,22 @@ mod tests {
     fn the_environment_counts_where_nothing_else_is_said() {
         let mut sources = base();
         let environment = serde_json::json!({"cors": "http://from.environment"});
-        sources.environment = environment.as_object().expect("an object").clone();
-        assert_eq!(load(&sources).expect("valid").cors, ["http://from.environment"]);
+        sources.environment = environment
+            .as_object()
+            .expect("value should be a JSON object")
+            .clone();
+        assert_eq!(
+            load(&sources).expect("configuration should be valid").cors,
+            ["http://from.environment"]
+        );
 
         sources.flags.insert("cors".to_owned(), serde_json::json!(["*"]));
-        assert_eq!(load(&sources).expect("valid").cors, ["*"]);
+        assert_eq!(load(&sources).expect("configuration should be valid").cors, ["*"]);
     }
 
     #[test]
     fn mistakes_are_told_with_their_place() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         for (name, text, wanted) in [
             ("a.json", "{", "a.json: line 1, column 2: expected"),
             ("b.hcl", "x = ", "b.hcl: line 1, column 5: expected a value"),
@@ -299,12 +306,12 @@ mod tests {
             (
                 "e.hcl",
                 "ports { http = 70000 }",
-                "e.hcl: line 1, column 16: ports.http: 70000 is not a port",
+                "e.hcl: line 1, column 16: ports.http: 70000 is not a valid port",
             ),
             (
                 "f.hcl",
                 "tls { defaults { tls_min_version = \"x\" } }",
-                "f.hcl: line 1, column 36: tls_min_version: \"x\"",
+                "f.hcl: line 1, column 36: tls_min_version: invalid value \"x\"",
             ),
         ] {
             let path = write(&folder, name, text);
@@ -320,13 +327,13 @@ mod tests {
 
     #[test]
     fn a_file_of_another_name_is_left_out_with_a_warning() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let places = vec![write(&folder, "d.conf", "x = 1")];
 
-        let config = load(&Sources { places, ..base() }).expect("valid");
+        let config = load(&Sources { places, ..base() }).expect("configuration should be valid");
 
         assert!(
-            config.warnings[0].contains("d.conf is not read"),
+            config.warnings[0].contains("d.conf: the extension must be"),
             "{:?}",
             config.warnings
         );
@@ -335,9 +342,9 @@ mod tests {
     #[test]
     fn a_definition_that_cannot_be_read_is_named_with_its_place() {
         fn refuse(_: &Value) -> Result<(), String> {
-            Err("no good".to_owned())
+            Err("invalid definition".to_owned())
         }
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let definitions = Some(Definitions {
             service: |_| Ok(()),
             check: refuse,
@@ -346,11 +353,11 @@ mod tests {
             ("service { name = \"a\" }", None),
             (
                 "check { Name = \"c\" }",
-                Some("a.hcl: line 1, column 7: check \"c\": no good"),
+                Some("a.hcl: line 1, column 7: check \"c\": invalid definition"),
             ),
             (
                 "checks = [{ notes = \"x\" }]",
-                Some("a.hcl: line 1, column 11: check: no good"),
+                Some("a.hcl: line 1, column 11: check: invalid definition"),
             ),
         ] {
             let places = vec![write(&folder, "a.hcl", text)];
@@ -378,22 +385,24 @@ mod tests {
 
         assert!(
             error
-                .expect_err("no file")
-                .starts_with("cannot read /nowhere/a.json: ")
+                .expect_err("a missing file should be an error")
+                .starts_with("failed to read /nowhere/a.json: ")
         );
     }
 
     /// The agent shows an error with its sources behind it.
     #[test]
     fn the_cause_is_told_once() {
-        let error = anyhow::Error::from(read(Path::new("/nowhere/a.json")).expect_err("no file"));
+        let error = anyhow::Error::from(
+            read(Path::new("/nowhere/a.json")).expect_err("a missing file should be an error"),
+        );
 
         assert_eq!(format!("{error:#}"), format!("{error}"));
     }
 
     #[test]
     fn a_format_given_by_hand_holds_for_all_names() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = write(&folder, "agent.conf", "node_name = \"n\"\n");
 
         let config = load(&Sources {
@@ -402,12 +411,12 @@ mod tests {
             ..base()
         });
 
-        assert_eq!(config.expect("valid").node_name, "n");
+        assert_eq!(config.expect("configuration should be valid").node_name, "n");
     }
 
     #[test]
     fn the_configuration_that_go_test_suites_write_is_accepted() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let text = r#"{"node_name":"node-f0625afb","node_id":"f0625afb-c093-b779-c649-0fb617e77180",
             "performance":{"raft_multiplier":1},"bootstrap":true,"server":true,"data_dir":"/tmp/x/data",
             "segments":null,"disable_update_check":true,"log_level":"debug","bind_addr":"127.0.0.1","addresses":{},
@@ -421,7 +430,7 @@ mod tests {
             places,
             ..Sources::default()
         })
-        .expect("valid");
+        .expect("configuration should be valid");
 
         assert_eq!(
             config.node_id.as_deref(),

@@ -21,7 +21,7 @@ use super::watches::Watch;
 #[derive(Debug, Clone)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "each is a switch of its own in Consul's configuration"
+    reason = "each bool is an independent key in Consul's configuration"
 )]
 pub struct RuntimeConfig {
     /// Development mode.
@@ -228,8 +228,8 @@ pub enum DownPolicy {
 impl fmt::Debug for Access {
     /// Without secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Access")
-            .field("allows_by_default", &self.allows_by_default)
+        f.debug_struct("AclConfig")
+            .field("default_allow", &self.allows_by_default)
             .finish_non_exhaustive()
     }
 }

@@ -127,7 +127,7 @@ const fn absent(name: &'static str) -> Key {
 const fn absent_flag(name: &'static str, flag: &'static str, kind: Kind) -> Key {
     Key {
         usage: Use::Absent,
-        ..key(name, kind, "accepted, and without effect").flag(flag, "VALUE")
+        ..key(name, kind, "accepted for compatibility with Consul and ignored").flag(flag, "VALUE")
     }
 }
 
@@ -148,147 +148,148 @@ const fn silent(name: &'static str) -> Key {
 
 use Kind::{Bool, Definitions, Duration, Int, Map as MapOf, Named, Number, Object, Objects, Text, Texts};
 
-pub(super) const WHO_MAY_JOIN: &str = "agents of every network could still join: protect the cluster with a key (encrypt) or \
-    certificates, and its ports with a firewall, then leave this out";
+pub(super) const WHO_MAY_JOIN: &str = "not supported, so agents from any network could still join; protect the cluster with an encryption \
+ key (encrypt) or TLS certificates, restrict its ports with a firewall, and remove this key";
 
 /// The keys of the top level.
 #[rustfmt::skip]
 pub(crate) const ROOT: &[Key] = &[
     key("acl", Object(ACL), ""),
-    key("acl_agent_master_token", Text, "older name of `acl.tokens.agent_recovery`").reloaded(),
-    key("acl_agent_token", Text, "older name of `acl.tokens.agent`").reloaded(),
-    key("acl_datacenter", Text, "turns `acl.enabled` on, as in Consul"),
-    key("acl_default_policy", Text, "older name of `acl.default_policy`"),
-    key("acl_down_policy", Text, "older name of `acl.down_policy`"),
-    key("acl_enable_key_list_policy", Bool, "older name of `acl.enable_key_list_policy`"),
-    key("acl_master_token", Text, "older name of `acl.tokens.initial_management`"),
-    key("acl_token", Text, "older name of `acl.tokens.default`").reloaded(),
-    key("acl_ttl", Duration, "older name of `acl.token_ttl`"),
+    key("acl_agent_master_token", Text, "deprecated alias of `acl.tokens.agent_recovery`").reloaded(),
+    key("acl_agent_token", Text, "deprecated alias of `acl.tokens.agent`").reloaded(),
+    key("acl_datacenter", Text, "deprecated; setting it enables ACLs unless `acl.enabled` is false, as in Consul"),
+    key("acl_default_policy", Text, "deprecated alias of `acl.default_policy`"),
+    key("acl_down_policy", Text, "deprecated alias of `acl.down_policy`"),
+    key("acl_enable_key_list_policy", Bool, "deprecated alias of `acl.enable_key_list_policy`"),
+    key("acl_master_token", Text, "deprecated alias of `acl.tokens.initial_management`"),
+    key("acl_token", Text, "deprecated alias of `acl.tokens.default`").reloaded(),
+    key("acl_ttl", Duration, "deprecated alias of `acl.token_ttl`"),
     key("addr", Texts,
-        "one more address for HTTP, or a list of them: the same paths on another port, such as etcd's 4001")
+        "additional addresses on which to serve the HTTP API, for example on etcd's port 4001")
         .flag("addr", "HOST:PORT"),
     key("addresses", Object(ADDRESSES), ""),
     key("advertise_addr", Text,
-        "what others are told to reach this one at")
+        "IP address advertised to other agents and to clients")
         .flag("advertise", "IP").otherwise("`bind_addr`, or the address of the default route"),
     key("audit", Object(AUDIT), ""),
     key("auto_config", Object(AUTO_CONFIG), ""),
     key("auto_encrypt", Object(AUTO_ENCRYPT), ""),
     key("autopilot", Object(AUTOPILOT), ""),
     key("bind_addr", Text,
-        "address for other servers")
+        "IP address to bind for communication between agents")
         .flag("bind", "IP").otherwise("`0.0.0.0`; `127.0.0.1` with `-dev`"),
-    key("bootstrap", Bool, "this server forms a cluster of its own").flag("bootstrap", "").default("false"),
+    key("bootstrap", Bool, "bootstrap a cluster with this server as its only member").flag("bootstrap", "").default("false"),
     key("bootstrap_expect", Int,
-        "how many servers form the cluster; 1 is the same as `bootstrap`")
+        "number of servers to wait for before bootstrapping the cluster; 1 is equivalent to `bootstrap`")
         .flag("bootstrap-expect", "COUNT").default("0"),
-    key("ca_file", Text, "older name of `tls.defaults.ca_file`").reloaded(),
-    key("ca_path", Text, "older name of `tls.defaults.ca_path`").reloaded(),
-    key("cert_file", Text, "older name of `tls.defaults.cert_file`").reloaded(),
-    key("check", Definitions("checks", CHECK), "a check definition, or a list of them").reloaded(),
+    key("ca_file", Text, "deprecated alias of `tls.defaults.ca_file`").reloaded(),
+    key("ca_path", Text, "deprecated alias of `tls.defaults.ca_path`").reloaded(),
+    key("cert_file", Text, "deprecated alias of `tls.defaults.cert_file`").reloaded(),
+    key("check", Definitions("checks", CHECK), "a health check definition, or a list of them").reloaded(),
     key("check_output_max_size", Int,
-        "bytes of a check's output that are kept")
+        "maximum size of a health check's output in bytes; longer output is truncated")
         .flag("check_output_max_size", "BYTES").default("4096"),
     key("check_update_interval", Duration,
-        "how long the catalog may lack a check's new output while its status stays; `0s`: it never does")
+        "maximum delay before a health check's changed output is synced to the catalog while its \
+         status is unchanged; `0s` syncs immediately")
         .default("5m"),
-    key("checks", Definitions("checks", CHECK), "check definitions").reloaded(),
+    key("checks", Definitions("checks", CHECK), "a list of health check definitions").reloaded(),
     key("client_addr", Text,
-        "addresses for HTTP and HTTPS, separated by spaces; `unix://PATH` for a socket")
+        "space-separated IP addresses to bind for HTTP and HTTPS; use `unix://PATH` for a Unix socket")
         .flag("client", "ADDRESSES").default("127.0.0.1"),
     key("cors", Texts,
-        "origins whose pages may read the answers, separated by commas, see [below](#pages-of-other-origins)")
+        "comma-separated origins that may make [cross-origin (CORS) requests](#pages-of-other-origins)")
         .flag("cors", "ORIGINS").otherwise("none").reloaded(),
     key("data_dir", Text,
-        "folder for everything durable; created if missing, and readable by its owner alone; required without \
-         `-dev`")
+        "directory for persistent data; created if missing and accessible only to its owner; \
+         required without `-dev`")
         .flag("data-dir", "DIR"),
-    key("datacenter", Text, "name of the datacenter: letters, digits, `-`, `_`").flag("datacenter", "NAME").default("dc1"),
+    key("datacenter", Text, "name of the datacenter; may contain letters, digits, `-` and `_`").flag("datacenter", "NAME").default("dc1"),
     key("default_query_time", Duration,
-        "how long a blocking query waits that names no `wait`")
+        "timeout of a blocking query that has no `wait` parameter")
         .flag("default-query-time", "DURATION").default("300s"),
     key("disable_http_unprintable_char_filter", Bool,
-        "paths may have control characters in them, for keys that were made with such")
+        "allow non-printable characters in request paths, to access keys that contain them")
         .default("false").reloaded(),
-    key("disable_keyring_file", Bool, "cluster keys are not kept on disk: after a restart `encrypt` counts again")
+    key("disable_keyring_file", Bool, "do not persist the keyring, so that a restart reverts to the `encrypt` key")
         .flag("disable-keyring-file", "").default("false"),
-    key("discard_check_output", Bool, "the output of checks is not kept").default("false"),
+    key("discard_check_output", Bool, "discard the output of health checks instead of storing it").default("false"),
     key("domain", Text,
-        "certificates of servers have the name `server.DATACENTER.DOMAIN`")
+        "domain of the cluster; server certificates must have the name `server.DATACENTER.DOMAIN`")
         .flag("domain", "DOMAIN").default("lictor"),
     key("enable_local_script_checks", Bool,
-        "checks from files may run scripts")
+        "allow script checks that are defined in configuration files")
         .flag("enable-local-script-checks", "").default("false"),
     key("enable_script_checks", Bool,
-        "checks may run scripts, also those registered over HTTP")
+        "allow script checks, including those registered through the HTTP API")
         .flag("enable-script-checks", "").default("false"),
-    key("encrypt", Text, "the cluster key, made by `lictor keygen`, the same on all servers").flag("encrypt", "KEY"),
+    key("encrypt", Text, "cluster encryption key from `lictor keygen`; must be the same on all agents").flag("encrypt", "KEY"),
     key("http_config", Object(HTTP_CONFIG), ""),
-    key("key_file", Text, "older name of `tls.defaults.key_file`").reloaded(),
-    key("leave_on_terminate", Bool, "SIGTERM leaves the cluster").otherwise("false; true for a client agent"),
+    key("key_file", Text, "deprecated alias of `tls.defaults.key_file`").reloaded(),
+    key("leave_on_terminate", Bool, "leave the cluster gracefully on SIGTERM").otherwise("false; true for a client agent"),
     key("limits", Object(LIMITS), ""),
-    key("log_file", Text, "also append the log to this file; in a folder, to `consul.log`").flag("log-file", "FILE"),
-    key("log_json", Bool, "write the log as JSON, one object a line").flag("log-json", "").default("false"),
+    key("log_file", Text, "file to append the log to in addition to stderr; for a directory, the file is `consul.log` in it").flag("log-file", "FILE"),
+    key("log_json", Bool, "write the log as JSON, one object per line").flag("log-json", "").default("false"),
     key("log_level", Text,
-        "the lowest level of the log: `trace`, `debug`, `info`, `warn`, `err`, `off`")
+        "minimum log level: `trace`, `debug`, `info`, `warn`, `err` or `off`")
         .flag("log-level", "LEVEL").default("info").reloaded(),
-    key("log_rotate_bytes", Int, "a file that would grow beyond it is put aside; 0 for no bound")
+    key("log_rotate_bytes", Int, "rotate the log file before it exceeds this size in bytes; 0 disables rotation by size")
         .flag("log-rotate-bytes", "BYTES").default("0"),
-    key("log_rotate_duration", Duration, "so is one that is older; `0s` for no bound")
+    key("log_rotate_duration", Duration, "rotate the log file when it reaches this age; `0s` disables rotation by age")
         .flag("log-rotate-duration", "DURATION").default("24h"),
-    key("log_rotate_max_files", Int, "files put aside that are kept; 0 for all, -1 for none")
+    key("log_rotate_max_files", Int, "number of rotated log files to keep; 0 keeps all and -1 keeps none")
         .flag("log-rotate-max-files", "COUNT").default("0"),
     key("max_query_time", Duration,
-        "how long a blocking query waits at most")
+        "maximum timeout of a blocking query")
         .flag("max-query-time", "DURATION").default("600s"),
-    key("node_id", Text, "id of this node, a uuid").flag("node-id", "UUID").otherwise("made once, kept in the data directory"),
+    key("node_id", Text, "ID of this node, as a UUID").flag("node-id", "UUID").otherwise("generated once and stored in the data directory"),
     key("node_meta", MapOf(&Text),
-        "up to 64 pairs that describe this node")
+        "metadata of this node, up to 64 key-value pairs")
         .flag("node-meta", "KEY:VALUE").otherwise("none").reloaded(),
-    key("node_name", Text, "name of the node").flag("node", "NAME").otherwise("the host's name"),
+    key("node_name", Text, "name of this node, unique in the cluster").flag("node", "NAME").otherwise("the host name"),
     key("performance", Object(PERFORMANCE), ""),
-    key("pid_file", Text, "file that holds the process id while the agent runs").flag("pid-file", "FILE"),
+    key("pid_file", Text, "file that holds the process ID while the agent runs").flag("pid-file", "FILE"),
     key("ports", Object(PORTS), ""),
     key("primary_datacenter", Text,
-        "the same name: with access control on another one is refused, as each datacenter has tokens of its own").otherwise("`datacenter`"),
+        "must equal `datacenter` if ACLs are enabled, because ACLs are not replicated between datacenters").otherwise("`datacenter`"),
     key("retry_interval", Duration,
-        "pause between two attempts to join that nobody answered")
-        .flag("retry-interval", "DURATION").otherwise("well below a second"),
-    key("retry_join", Texts, "addresses of servers to join; tried until one answers").flag("retry-join", "ADDRESS"),
+        "interval between join attempts while no address responds")
+        .flag("retry-interval", "DURATION").otherwise("less than a second"),
+    key("retry_join", Texts, "addresses of servers to join at startup; retried until one responds").flag("retry-join", "ADDRESS"),
     key("retry_max", Int,
-        "attempts to join after which the process ends with exit code 1; 0 for no end")
+        "maximum number of join attempts before the agent exits with code 1; 0 retries forever")
         .flag("retry-max", "COUNT").default("0"),
-    key("serf_lan", Text, "address of `ports.serf_lan`").flag("serf-lan-bind", "IP").otherwise("`bind_addr`"),
-    key("serf_wan", Text, "address of `ports.serf_wan`").flag("serf-wan-bind", "IP").otherwise("`bind_addr`"),
+    key("serf_lan", Text, "IP address to bind for `ports.serf_lan`").flag("serf-lan-bind", "IP").otherwise("`bind_addr`"),
+    key("serf_wan", Text, "IP address to bind for `ports.serf_wan`").flag("serf-wan-bind", "IP").otherwise("`bind_addr`"),
     key("server", Bool,
-        "run as a server; else as a [client agent](operations.md#an-agent-on-every-host)")
+        "run as a server instead of a [client agent](operations.md#an-agent-on-every-host)")
         .flag("server", "").otherwise("false; true with `-dev`"),
     key("service", Definitions("services", SERVICE), "a service definition, or a list of them").reloaded(),
-    key("services", Definitions("services", SERVICE), "service definitions").reloaded(),
+    key("services", Definitions("services", SERVICE), "a list of service definitions").reloaded(),
     key("session_ttl_min", Duration,
-        "shortest TTL of a session, 24h at most. The leader's counts on all servers")
+        "minimum session TTL, at most 24h; the leader's setting applies to all servers")
         .default("10s"),
     key("skip_leave_on_interrupt", Bool,
-        "SIGINT stops without leaving the cluster")
+        "shut down on SIGINT without leaving the cluster")
         .otherwise("true; false for a client agent"),
     key("slow_operation_threshold", Duration,
-        "Lictor's own: requests, syncs of the Raft log and applies that take longer are [told in the \
-         log](observability.md#slow-operations); `0s` for none")
+        "[log](observability.md#slow-operations) requests, Raft log syncs and applies that take \
+         longer than this; `0s` disables these messages (Lictor extension)")
         .default("1s").reloaded(),
-    key("start_join", Texts, "the same as `retry_join`").flag("join", "ADDRESS"),
+    key("start_join", Texts, "alias of `retry_join`: addresses of servers to join at startup").flag("join", "ADDRESS"),
     key("tls", Object(TLS), ""),
-    key("tls_cipher_suites", Text, "older name of `tls.defaults.tls_cipher_suites`").reloaded(),
-    key("tls_min_version", Text, "older name of `tls.defaults.tls_min_version`").reloaded(),
-    key("ui", Bool, "older name of `ui_config.enabled`").flag("ui", "").reloaded(),
+    key("tls_cipher_suites", Text, "deprecated alias of `tls.defaults.tls_cipher_suites`").reloaded(),
+    key("tls_min_version", Text, "deprecated alias of `tls.defaults.tls_min_version`").reloaded(),
+    key("ui", Bool, "serve the web UI; deprecated alias of `ui_config.enabled`").flag("ui", "").reloaded(),
     key("ui_config", Object(UI_CONFIG), ""),
-    key("ui_content_path", Text, "older name of `ui_config.content_path`").flag("ui-content-path", "PATH").reloaded(),
+    key("ui_content_path", Text, "URL path of the web UI; deprecated alias of `ui_config.content_path`").flag("ui-content-path", "PATH").reloaded(),
     key("unix_sockets", Object(UNIX_SOCKETS), ""),
-    key("verify_incoming", Bool, "older name of `tls.https.verify_incoming`").reloaded(),
-    key("verify_incoming_https", Bool, "the same, and wins over it").reloaded(),
-    key("verify_incoming_rpc", Bool, "older name of `tls.internal_rpc.verify_incoming`"),
-    key("verify_outgoing", Bool, "older name of `tls.defaults.verify_outgoing`"),
-    key("verify_server_hostname", Bool, "older name of `tls.defaults.verify_server_hostname`"),
-    key("watches", Objects("watches", WATCH), "what to run when something changes, see [below](#watches)")
+    key("verify_incoming", Bool, "deprecated alias of `tls.https.verify_incoming`").reloaded(),
+    key("verify_incoming_https", Bool, "deprecated alias of `tls.https.verify_incoming`; overrides `verify_incoming`").reloaded(),
+    key("verify_incoming_rpc", Bool, "deprecated alias of `tls.internal_rpc.verify_incoming`"),
+    key("verify_outgoing", Bool, "deprecated alias of `tls.defaults.verify_outgoing`"),
+    key("verify_server_hostname", Bool, "deprecated alias of `tls.defaults.verify_server_hostname`"),
+    key("watches", Objects("watches", WATCH), "[watches](#watches) that run a command or send an HTTP request when data changes")
         .otherwise("none").reloaded(),
     absent("acl_disabled_ttl"),
     absent("acl_enforce_version_8"),
@@ -382,35 +383,38 @@ pub(crate) const ROOT: &[Key] = &[
 
 #[rustfmt::skip]
 const ACL: &[Key] = &[
-    key("default_policy", Text, "`deny`, or `allow`: what holds where no rule speaks of a thing").otherwise("`allow`"),
+    key("default_policy", Text, "decision for requests that match no ACL rule: `allow` or `deny`").otherwise("`allow`"),
     key("down_policy", Text,
-        "what tokens may do at a client agent that no server answers: `allow`, `deny`, or what was known last \
-        (`extend-cache`, `async-cache`)")
+        "how a client agent authorizes requests while no server is reachable: `allow`, `deny`, or \
+         use expired cached tokens (`extend-cache`, `async-cache`)")
         .otherwise("`extend-cache`"),
-    key("enable_key_list_policy", Bool, "lists of keys take the right to `list`").otherwise("false"),
-    key("enable_token_persistence", Bool, "tokens that are set by `/v1/agent/token/` outlive a restart")
+    key("enable_key_list_policy", Bool, "require the `list` permission for listing keys").otherwise("false"),
+    key("enable_token_persistence", Bool, "persist tokens that are set through `/v1/agent/token/` across restarts")
         .otherwise("false"),
-    key("enabled", Bool, "requests may do what their token may, see [access control](security.md)").otherwise("false"),
-    key("policy_ttl", Duration, "the same as `acl.token_ttl`: the shortest of them counts").otherwise("`acl.token_ttl`"),
-    key("role_ttl", Duration, "the same").otherwise("`acl.token_ttl`"),
-    key("token_ttl", Duration, "how long a client agent goes by what a server said of a token").default("30s"),
+    key("enabled", Bool, "enforce [ACLs](security.md), which limit each request to the permissions of its token").otherwise("false"),
+    key("policy_ttl", Duration, "how long a client agent caches a policy; the shortest of the token, policy and role TTLs \
+     applies to all three").otherwise("`acl.token_ttl`"),
+    key("role_ttl", Duration, "how long a client agent caches a role; the shortest of the token, policy and role TTLs applies \
+     to all three").otherwise("`acl.token_ttl`"),
+    key("token_ttl", Duration, "how long a client agent caches a resolved token").default("30s"),
     key("tokens", Object(ACL_TOKENS), ""),
     absent("enable_token_replication"),
     refused(absent("msp_disable_bootstrap"),
-        "the first management token could still be made by anybody: set acl.tokens.initial_management instead"),
+        "not supported, so any client could still bootstrap ACLs; set acl.tokens.initial_management \
+         instead"),
 ];
 
 #[rustfmt::skip]
 const ACL_TOKENS: &[Key] = &[
-    key("agent", Text, "the token of this agent's own work").otherwise("`acl.tokens.default`").reloaded(),
-    key("agent_master", Text, "older name of `acl.tokens.agent_recovery`").reloaded(),
-    key("agent_recovery", Text, "a secret by which this agent can be managed while no server answers").reloaded(),
-    key("config_file_service_registration", Text, "the token of services and checks in configuration files that name none")
+    key("agent", Text, "token that the agent uses for its own requests").otherwise("`acl.tokens.default`").reloaded(),
+    key("agent_master", Text, "deprecated alias of `acl.tokens.agent_recovery`").reloaded(),
+    key("agent_recovery", Text, "token that grants access to this agent's endpoints even while no server is reachable").reloaded(),
+    key("config_file_service_registration", Text, "token for registering the services and checks in configuration files that have no token of their own")
         .otherwise("`acl.tokens.default`").reloaded(),
-    key("default", Text, "the token of requests without one").otherwise("the anonymous one").reloaded(),
+    key("default", Text, "token used for requests that carry no token").otherwise("the anonymous token").reloaded(),
     key("initial_management", Text,
-        "a token that may do everything, which the first leader makes").otherwise("`lictor acl bootstrap` makes one"),
-    key("master", Text, "older name of it"),
+        "secret ID of a management token that the first leader creates").otherwise("none; use `lictor acl bootstrap`"),
+    key("master", Text, "deprecated alias of `acl.tokens.initial_management`"),
     absent("dns"),
     absent("managed_service_provider"),
     absent("replication"),
@@ -418,8 +422,8 @@ const ACL_TOKENS: &[Key] = &[
 
 #[rustfmt::skip]
 const ADDRESSES: &[Key] = &[
-    key("http", Text, "addresses for HTTP alone").otherwise("`client_addr`"),
-    key("https", Text, "addresses for HTTPS alone").otherwise("`client_addr`"),
+    key("http", Text, "addresses to bind for HTTP, overriding `client_addr`").otherwise("`client_addr`"),
+    key("https", Text, "addresses to bind for HTTPS, overriding `client_addr`").otherwise("`client_addr`"),
     absent("dns"),
     absent("grpc"),
     absent("grpc_tls"),
@@ -427,32 +431,35 @@ const ADDRESSES: &[Key] = &[
 
 #[rustfmt::skip]
 const AUDIT: &[Key] = &[
-    key("enabled", Bool, "keep an [audit log](security.md#who-did-what)").default("false"),
-    key("modified_by", Bool, "Lictor's own: note with each key [who wrote it last, and when](security.md#who-wrote-a-key); works without `enabled`, too")
+    key("enabled", Bool, "write an [audit log](security.md#who-did-what)").default("false"),
+    key("modified_by", Bool, "record [the author and time of the last write](security.md#who-wrote-a-key) with each key; \
+     independent of `audit.enabled` (Lictor extension)")
         .default("false")
         .reloaded(),
-    key("reads", Bool, "Lictor's own: tell of reads, too; refused ones are always told of").default("false"),
+    key("reads", Bool, "also write audit records for reads; denied reads are always recorded (Lictor extension)").default("false"),
     key("sink", Named(AUDIT_SINK), ""),
 ];
 
 #[rustfmt::skip]
 const AUDIT_SINK: &[Key] = &[
     key("delivery_guarantee", Text,
-        "`best-effort`: lines that cannot be written are dropped; Lictor's own `enforced`: their requests are refused")
+        "`best-effort` drops audit records that cannot be written; `enforced` rejects their requests \
+         instead (Lictor extension)")
         .default("best-effort"),
-    key("format", Text, "`json`").default("json"),
-    key("mode", Text, "permissions of new files, octal, in quotes").default("0600"),
-    key("path", Text, "the file, as in `sink \"NAME\" { path = \"...\" }`"),
-    key("rotate_bytes", Int, "a file that would grow beyond it is put aside; 0 for no bound").default("0"),
-    key("rotate_duration", Duration, "so is one that is older; `0s` for no bound").default("24h"),
-    key("rotate_max_files", Int, "files put aside that are kept; 0 for all, -1 for none").default("0"),
-    key("type", Text, "`file`, or Lictor's own `stdout` for standard output").default("file"),
+    key("format", Text, "format of audit records; only `json` is supported").default("json"),
+    key("mode", Text, "file mode of new audit log files, as a quoted octal number").default("0600"),
+    key("path", Text, "path of the audit log file, as in `sink \"NAME\" { path = \"...\" }`"),
+    key("rotate_bytes", Int, "rotate the audit log before it exceeds this size in bytes; 0 disables rotation by size").default("0"),
+    key("rotate_duration", Duration, "rotate the audit log when it reaches this age; `0s` disables rotation by age").default("24h"),
+    key("rotate_max_files", Int, "number of rotated audit log files to keep; 0 keeps all and -1 keeps none").default("0"),
+    key("type", Text, "destination of audit records: `file`, or `stdout` (Lictor extension)").default("file"),
 ];
 
 #[rustfmt::skip]
 const AUTO_CONFIG: &[Key] = &[
     refused(absent("enabled"),
-        "agents get no settings from servers: give this one its key (encrypt), certificate and rules (acl) itself"),
+        "not supported: servers do not distribute configuration; set this agent's encryption key \
+         (encrypt), certificate and ACL settings (acl) directly"),
     absent("authorization"),
     absent("dns_sans"),
     absent("intro_token"),
@@ -463,7 +470,8 @@ const AUTO_CONFIG: &[Key] = &[
 
 #[rustfmt::skip]
 const AUTO_ENCRYPT: &[Key] = &[
-    key("tls", Bool, "connections to servers are protected by certificates, which are not fetched: give `cert_file`")
+    key("tls", Bool, "use mutual TLS for connections to servers; certificates are not issued automatically, so \
+     `cert_file` is required")
         .otherwise("false"),
     absent("allow_tls"),
     absent("dns_san"),
@@ -472,12 +480,12 @@ const AUTO_ENCRYPT: &[Key] = &[
 
 #[rustfmt::skip]
 const AUTOPILOT: &[Key] = &[
-    key("cleanup_dead_servers", Bool, "remove servers that failed when a new one joins").default("true"),
-    key("last_contact_threshold", Duration, "longest silence of a healthy server").default("200ms"),
-    key("max_trailing_logs", Int, "entries that a healthy server lags at most").default("250"),
-    key("min_quorum", Int, "servers that removals leave at least").default("0"),
+    key("cleanup_dead_servers", Bool, "remove dead servers automatically when a new server joins").default("true"),
+    key("last_contact_threshold", Duration, "maximum time without contact with the leader before a server is considered unhealthy").default("200ms"),
+    key("max_trailing_logs", Int, "maximum number of log entries that a server may lag behind before it is considered unhealthy").default("250"),
+    key("min_quorum", Int, "number of servers below which autopilot does not remove dead servers").default("0"),
     key("server_stabilization_time", Duration,
-        "how long a new server must be healthy before it votes")
+        "time for which a new server must be healthy before it is promoted to voter")
         .default("10s"),
     absent("disable_upgrade_migration"),
     absent("redundancy_zone_tag"),
@@ -487,33 +495,33 @@ const AUTOPILOT: &[Key] = &[
 #[rustfmt::skip]
 const HTTP_CONFIG: &[Key] = &[
     key("allow_write_http_from", Texts,
-        "networks such as `10.0.0.0/8` that may write over HTTP and read the cluster's keys; others, and Unix \
-         sockets, get 403")
+        "networks, such as `10.0.0.0/8`, that may send HTTP write requests and read the keyring; \
+         other clients, including those on Unix sockets, get status 403")
         .flag("allow-write-http-from", "CIDR").otherwise("all").reloaded(),
     key("allowed_hosts", Texts,
-        "Lictor's own: further names that clients on loopback may call this server by, such as `*.example.com`, \
-         see [below](#pages-of-other-origins)")
+        "additional host names, such as `*.example.com`, that [loopback clients may \
+         use](#pages-of-other-origins) in the `Host` header (Lictor extension)")
         .otherwise("none").reloaded(),
     key("block_endpoints", Texts,
-        "paths that begin with one of these answer 403; so does what else leads to keys that are blocked \
-         (`/v1/txn`, `/v1/snapshot`, `/v1/locks`, `/v1/kv-watch`)")
+        "path prefixes to reject with status 403; blocked keys are also rejected through `/v1/txn`, \
+         `/v1/snapshot`, `/v1/locks` and `/v1/kv-watch`")
         .otherwise("none").reloaded(),
-    key("max_header_bytes", Int, "bound of a request's head").otherwise("64 KiB"),
+    key("max_header_bytes", Int, "maximum size of a request's headers in bytes").otherwise("64 KiB"),
     key("response_headers", MapOf(&Text),
-        "headers of every answer; those of the API itself win, but for `Vary`")
+        "headers to add to every HTTP response; headers set by the API take precedence, except for `Vary`")
         .otherwise("none").reloaded(),
     absent("use_cache"),
 ];
 
 #[rustfmt::skip]
 const LIMITS: &[Key] = &[
-    key("http_max_conns_per_client", Int, "connections of one client address; 0 or less for no limit").reloaded().default("200"),
-    key("https_handshake_timeout", Duration, "how long a TLS handshake may take; 0 means a minute").default("5s"),
-    key("kv_max_value_size", Int, "bytes of one value; 2 MiB at most").default("524288"),
+    key("http_max_conns_per_client", Int, "maximum number of HTTP connections per client address; 0 or less disables the limit").reloaded().default("200"),
+    key("https_handshake_timeout", Duration, "timeout of a TLS handshake on the HTTPS port; 0 means one minute").default("5s"),
+    key("kv_max_value_size", Int, "maximum size of a KV value in bytes, at most 2 MiB").default("524288"),
     key("request_limits", Object(REQUEST_LIMITS), ""),
-    key("txn_max_ops", Int, "operations of a transaction; 8192 at most. Not a setting of Consul's").default("128"),
+    key("txn_max_ops", Int, "maximum number of operations in a transaction, at most 8192 (Lictor extension)").default("128"),
     key("txn_max_req_len", Int,
-        "bytes of a transaction; 2 MiB at most")
+        "maximum size of a transaction's request body in bytes, at most 2 MiB")
         .otherwise("524288, or `limits.kv_max_value_size` if that is larger"),
     absent("rpc_client_timeout"),
     absent("rpc_handshake_timeout"),
@@ -525,18 +533,19 @@ const LIMITS: &[Key] = &[
 #[rustfmt::skip]
 const REQUEST_LIMITS: &[Key] = &[
     key("mode", Text,
-        "what happens to requests above the rates: `disabled` (nothing), `permissive` (the log tells), `enforcing` (429)")
+        "handling of requests above the rate limits: `disabled` (no limits), `permissive` (serve and \
+         log), or `enforcing` (reject with status 429)")
         .default("disabled"),
-    key("read_rate", Number, "reads a second, below 0 for no limit").default("-1"),
-    key("write_rate", Number, "writes a second, below 0 for no limit").default("-1"),
+    key("read_rate", Number, "maximum reads per second; a negative value disables the limit").default("-1"),
+    key("write_rate", Number, "maximum writes per second; a negative value disables the limit").default("-1"),
 ];
 
 #[rustfmt::skip]
 const PERFORMANCE: &[Key] = &[
-    key("leave_drain_time", Duration, "how long requests may take to finish when the server stops").default("5s"),
+    key("leave_drain_time", Duration, "time that in-flight requests get to finish during shutdown").default("5s"),
     key("raft_multiplier", Int,
-        "1 to 10, stretches timeouts between servers; at 1 a dead leader is replaced within 0.3 to 0.6 s \
-         (Consul: 5)")
+        "factor from 1 to 10 for the Raft timeouts; at 1, a failed leader is replaced within 0.3 to \
+         0.6 s (Consul's default is 5)")
         .default("1"),
     absent("grpc_keepalive_interval"),
     absent("grpc_keepalive_timeout"),
@@ -545,16 +554,16 @@ const PERFORMANCE: &[Key] = &[
 
 #[rustfmt::skip]
 const PORTS: &[Key] = &[
-    key("http", Int, "port of HTTP; 0 or below: none").flag("http-port", "PORT").default("8500"),
+    key("http", Int, "port of the HTTP API; 0 or less disables it").flag("http-port", "PORT").default("8500"),
     key("https", Int,
-        "port of HTTPS, served when there is a certificate")
+        "port of the HTTPS API; requires a certificate")
         .flag("https-port", "PORT").otherwise("none"),
-    key("serf_lan", Int, "where other servers' `retry_join` points").flag("serf-lan-port", "PORT").default("8301"),
+    key("serf_lan", Int, "port on which other agents join the cluster, as listed in their `retry_join`").flag("serf-lan-port", "PORT").default("8301"),
     key("serf_wan", Int,
-        "where servers of other datacenters may join as well, see [compatibility.md](compatibility.md#http-api)")
+        "additional port on which [servers of other datacenters](compatibility.md#http-api) can join")
         .flag("serf-wan-port", "PORT").otherwise("none"),
     key("server", Int,
-        "port for other servers, shown in `/v1/status/leader`")
+        "server RPC port, used for traffic between agents and shown in `/v1/status/leader`")
         .flag("server-port", "PORT").default("8300"),
     absent_flag("dns", "dns-port", Int),
     absent_flag("grpc", "grpc-port", Int),
@@ -570,43 +579,46 @@ const PORTS: &[Key] = &[
 #[rustfmt::skip]
 const TLS: &[Key] = &[
     key("defaults", Object(TLS_LISTENER),
-        "for what `tls.https` and `tls.internal_rpc` leave out; its `verify_incoming` is for `tls.https` alone"),
+        "defaults for `tls.https` and `tls.internal_rpc`; its `verify_incoming` applies only to \
+         `tls.https`"),
     key("https", Object(TLS_LISTENER),
-        "of the HTTPS listener; `verify_outgoing` and `verify_server_hostname` mean nothing to it"),
-    key("internal_rpc", Object(TLS_INTERNAL_RPC), "between servers, see [operations.md](operations.md#protecting-it)"),
+        "TLS settings of the HTTPS listener; `verify_outgoing` and `verify_server_hostname` have no \
+         effect here"),
+    key("internal_rpc", Object(TLS_INTERNAL_RPC), "[TLS settings for connections between agents](operations.md#protecting-it)"),
     absent("grpc"),
 ];
 
 #[rustfmt::skip]
 const TLS_LISTENER: &[Key] = &[
-    key("ca_file", Text, "PEM file of the authorities that client certificates come from").reloaded(),
-    key("ca_path", Text, "a folder of such files, read where there is no `ca_file`").reloaded(),
-    key("cert_file", Text, "PEM file of the certificate").reloaded(),
-    key("key_file", Text, "PEM file of its key").reloaded(),
-    key("verify_incoming", Bool, "HTTPS clients must present a certificate").otherwise("false").reloaded(),
-    key("verify_outgoing", Bool, "see `tls.internal_rpc`; means nothing to HTTPS").otherwise("false"),
-    key("verify_server_hostname", Bool, "the same").otherwise("false"),
+    key("ca_file", Text, "PEM file of the CA certificates for verifying client certificates").reloaded(),
+    key("ca_path", Text, "directory of PEM files with CA certificates, used if `ca_file` is not set").reloaded(),
+    key("cert_file", Text, "PEM file of the agent's certificate").reloaded(),
+    key("key_file", Text, "PEM file of the private key for `cert_file`").reloaded(),
+    key("verify_incoming", Bool, "require HTTPS clients to present a certificate").otherwise("false").reloaded(),
+    key("verify_outgoing", Bool, "in `tls.defaults`, the default for `tls.internal_rpc.verify_outgoing`; has no effect on HTTPS").otherwise("false"),
+    key("verify_server_hostname", Bool, "in `tls.defaults`, the default for `tls.internal_rpc.verify_server_hostname`; has no effect on HTTPS").otherwise("false"),
     key("tls_cipher_suites", Text,
-        "those of TLS 1.2 that are offered, separated by commas, in Go's names; those of TLS 1.3 always are")
+        "comma-separated TLS 1.2 cipher suites to offer, by their Go names; TLS 1.3 suites are \
+         always offered")
         .otherwise("all").reloaded(),
-    key("tls_min_version", Text, "`TLSv1_2` or `TLSv1_3`; older ones are never spoken").otherwise("`TLSv1_2`").reloaded(),
+    key("tls_min_version", Text, "minimum TLS version: `TLSv1_2` or `TLSv1_3`; older versions are never used").otherwise("`TLSv1_2`").reloaded(),
 ];
 
 /// Between servers.
 #[rustfmt::skip]
 const TLS_INTERNAL_RPC: &[Key] = &[
     key("ca_file", Text,
-        "PEM file of the authorities that servers' certificates come from, see [operations.md](operations.md#protecting-it)")
+        "PEM file of the CA certificates for [verifying other agents](operations.md#protecting-it)")
         .otherwise("`tls.defaults.ca_file`")
         .reloaded(),
-    key("ca_path", Text, "a folder of such files, read where there is no `ca_file`").reloaded(),
-    key("cert_file", Text, "PEM file of the certificate").otherwise("`tls.defaults.cert_file`").reloaded(),
-    key("key_file", Text, "PEM file of its key").otherwise("`tls.defaults.key_file`").reloaded(),
+    key("ca_path", Text, "directory of PEM files with CA certificates, used if `ca_file` is not set").reloaded(),
+    key("cert_file", Text, "PEM file of the certificate that this agent presents to other agents").otherwise("`tls.defaults.cert_file`").reloaded(),
+    key("key_file", Text, "PEM file of the private key for `cert_file`").otherwise("`tls.defaults.key_file`").reloaded(),
     key("verify_incoming", Bool,
-        "with any of these three, servers show and check certificates, both ways, names included")
+        "enable mutual TLS between agents, including verification of server names")
         .otherwise("false"),
-    key("verify_outgoing", Bool, "the same").otherwise("`tls.defaults.verify_outgoing`"),
-    key("verify_server_hostname", Bool, "the same").otherwise("`tls.defaults.verify_server_hostname`"),
+    key("verify_outgoing", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").otherwise("`tls.defaults.verify_outgoing`"),
+    key("verify_server_hostname", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").otherwise("`tls.defaults.verify_server_hostname`"),
     // They speak TLS 1.3 alone.
     silent("tls_cipher_suites"),
     silent("tls_min_version"),
@@ -614,8 +626,8 @@ const TLS_INTERNAL_RPC: &[Key] = &[
 
 #[rustfmt::skip]
 const UI_CONFIG: &[Key] = &[
-    key("enabled", Bool, "serve the web page at `/ui/` and `/mod/dashboard/`").otherwise("true").reloaded(),
-    key("content_path", Text, "where it is served instead of at `/ui/`").otherwise("`/ui/`").reloaded(),
+    key("enabled", Bool, "serve the web UI at `/ui/` and `/mod/dashboard/`").otherwise("true").reloaded(),
+    key("content_path", Text, "URL path at which the web UI is served").otherwise("`/ui/`").reloaded(),
     absent("dashboard_url_templates"),
     absent("dir"),
     absent("metrics_provider"),
@@ -626,9 +638,9 @@ const UI_CONFIG: &[Key] = &[
 
 #[rustfmt::skip]
 const UNIX_SOCKETS: &[Key] = &[
-    key("mode", Text, "permissions of sockets, octal, in quotes").otherwise("by umask"),
-    key("group", Text, "their group: its name or number").otherwise("the process's"),
-    key("user", Text, "their owner, likewise").otherwise("the process's"),
+    key("mode", Text, "file mode of Unix sockets, as a quoted octal number").otherwise("determined by the umask"),
+    key("group", Text, "group that owns Unix sockets, by name or numeric ID").otherwise("the process's group"),
+    key("user", Text, "user that owns Unix sockets, by name or numeric ID").otherwise("the process's user"),
 ];
 
 /// All keys that hold no other ones, by their dotted names.
@@ -703,15 +715,19 @@ mod tests {
     #[test]
     fn the_page_on_configuration_has_this_table() {
         const BEGIN: &str = "<!-- From lictor-cli/src/config/schema.rs -->\n\n";
-        let root = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo names the crate's folder");
+        let root = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR");
         let path = std::path::PathBuf::from(root).join("../../docs/configuration.md");
-        let text = std::fs::read_to_string(&path).expect("a page of the documentation");
-        let (before, after) = text.split_once(BEGIN).expect("the mark of the table");
-        let (_, after) = after.split_once("\n\n").expect("text behind the table");
+        let text = std::fs::read_to_string(&path).expect("failed to read docs/configuration.md");
+        let (before, after) = text
+            .split_once(BEGIN)
+            .expect("docs/configuration.md should contain the table marker");
+        let (_, after) = after
+            .split_once("\n\n")
+            .expect("the table should be followed by a blank line");
         let wanted = format!("{before}{BEGIN}{}\n{after}", page());
 
         if std::env::var_os("LICTOR_WRITE_DOCS").is_some() {
-            std::fs::write(&path, &wanted).expect("writable");
+            std::fs::write(&path, &wanted).expect("failed to write docs/configuration.md");
         }
         let is_same = text == wanted || std::env::var_os("LICTOR_WRITE_DOCS").is_some();
         assert!(

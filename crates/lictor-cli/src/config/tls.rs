@@ -45,7 +45,7 @@ fn needs_tls13(given: &Given) -> Result<bool> {
         "" | "TLS_AUTO" | "TLSv1_0" | "TLSv1_1" | "TLSv1_2" | "tls10" | "tls11" | "tls12" => Ok(false),
         "TLSv1_3" | "tls13" => Ok(true),
         other => invalid(format!(
-            "tls_min_version: {other:?} is neither \"TLSv1_2\" nor \"TLSv1_3\""
+            "tls_min_version: invalid value {other:?}; expected \"TLSv1_2\" or \"TLSv1_3\""
         )),
     }
 }
@@ -64,8 +64,9 @@ fn cipher_suites(given: &Given) -> Result<Vec<CipherSuite>> {
     let allowed: Vec<_> = all.filter(|suite| is_new(suite) || is_named(suite)).collect();
     if allowed.iter().all(|suite| is_new(suite)) {
         return invalid(
-            "tls_cipher_suites: none of these is known; one is TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384. For TLS 1.3 alone \
-             give tls_min_version = \"TLSv1_3\"",
+            "tls_cipher_suites: none of the listed suites is supported; add one such as \
+             TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, or set tls_min_version = \"TLSv1_3\" to allow \
+             only TLS 1.3",
         );
     }
     Ok(allowed.into_iter().map(SupportedCipherSuite::suite).collect())
@@ -91,8 +92,8 @@ pub(super) fn https(given: &Given) -> Result<Option<TlsFiles>> {
     // Overlooked, it would leave open what was to be closed.
     if verify_incoming && (files.ca.is_none() || files.cert.is_none() || files.key.is_none()) {
         return invalid(
-            "verify_incoming needs ca_file, cert_file and key_file: the authorities that clients' certificates come \
-             from, and a certificate and key of the listener",
+            "verify_incoming requires ca_file, cert_file and key_file: a CA to verify client \
+             certificates, and the listener's own certificate and key",
         );
     }
     // Also without a certificate: a slip would else show with the first one.
@@ -108,7 +109,7 @@ pub(super) fn https(given: &Given) -> Result<Option<TlsFiles>> {
         })),
         // A key alone proves nothing; Consul overlooks it as well.
         (None, _) => Ok(None),
-        (Some(_), None) => invalid("cert_file is given without key_file"),
+        (Some(_), None) => invalid("cert_file is set without key_file"),
     }
 }
 
@@ -138,14 +139,15 @@ pub(super) fn between_servers(given: &Given, server: bool) -> Result<Option<Peer
     let (Some(ca_file), Some(cert_file), Some(key_file)) = (files.ca, files.cert, files.key) else {
         if !server {
             return invalid(
-                "verifying servers (verify_outgoing, verify_server_hostname) needs ca_file, cert_file and key_file of a \
-                 client agent too: servers admit nobody without a certificate, and give none out (auto_encrypt); make \
-                 one with \"lictor tls cert create -client\"",
+                "verifying servers (verify_outgoing, verify_server_hostname) requires ca_file, \
+                 cert_file and key_file on a client agent too: servers require a client certificate \
+                 and do not issue one (auto_encrypt); create one with \"lictor tls cert create \
+                 -client\"",
             );
         }
         return invalid(
-            "verifying other servers (verify_incoming_rpc, verify_outgoing, verify_server_hostname) needs ca_file, \
-             cert_file and key_file",
+            "verifying other servers (verify_incoming_rpc, verify_outgoing, verify_server_hostname) \
+             requires ca_file, cert_file and key_file",
         );
     };
     let domain = given.text("domain").unwrap_or_default().trim_end_matches('.');
@@ -167,8 +169,9 @@ pub(super) fn check_open_port(given: &Given) -> Result<()> {
     ];
     if first(given, &names) && given.text("encrypt").is_none() {
         return invalid(
-            "verify_incoming alone leaves the port for other servers open: set tls.internal_rpc.verify_incoming to true, or give \
-             a cluster key (encrypt), or set it to false if that is meant",
+            "verify_incoming does not protect the server RPC port: set \
+             tls.internal_rpc.verify_incoming to true or configure an encryption key (encrypt); to \
+             leave the port open, set tls.internal_rpc.verify_incoming to false",
         );
     }
     Ok(())
@@ -202,7 +205,7 @@ mod tests {
     fn merged(value: Value) -> Given {
         match value {
             Value::Object(map) => Given::new(map),
-            other => panic!("{other} is no object"),
+            other => panic!("expected a JSON object, got {other}"),
         }
     }
 
@@ -219,14 +222,17 @@ mod tests {
             let mut given = files.clone();
             given[key] = value;
 
-            let tls = between_servers(&merged(given), true).expect("valid");
+            let tls = between_servers(&merged(given), true).expect("configuration should be valid");
 
             assert_eq!(tls.map(|tls| tls.domain).as_deref(), Some("lictor"), "{key}");
         }
         let mut clients_alone = files.clone();
         clients_alone["verify_incoming"] = json!(true);
         for open in [files, clients_alone] {
-            assert_eq!(between_servers(&merged(open), true).expect("valid"), None);
+            assert_eq!(
+                between_servers(&merged(open), true).expect("configuration should be valid"),
+                None
+            );
         }
     }
 
@@ -241,13 +247,17 @@ mod tests {
             },
         }));
 
-        let tls = between_servers(&raw, true).expect("valid").expect("asked for");
+        let tls = between_servers(&raw, true)
+            .expect("configuration should be valid")
+            .expect("mutual TLS should be enabled");
 
         assert_eq!(tls.ca_file, PathBuf::from("ca.pem"));
         assert_eq!(tls.cert_file, PathBuf::from("server.pem"));
         assert_eq!(tls.key_file, PathBuf::from("old.key"));
         assert_eq!(tls.domain, "example");
-        let https = https(&raw).expect("valid").expect("there is a certificate");
+        let https = https(&raw)
+            .expect("configuration should be valid")
+            .expect("HTTPS should be configured");
         assert_eq!(
             (https.cert_file, https.verify_incoming),
             (PathBuf::from("c.pem"), false)
@@ -258,12 +268,12 @@ mod tests {
     fn verification_between_servers_needs_all_files() {
         let raw = merged(json!({"verify_outgoing": true, "ca_file": "ca.pem"}));
 
-        let error = between_servers(&raw, true).expect_err("files are missing");
+        let error = between_servers(&raw, true).expect_err("missing TLS files should be an error");
 
         assert!(
             error
                 .to_string()
-                .contains("needs ca_file, cert_file and key_file"),
+                .contains("requires ca_file, cert_file and key_file"),
             "{error}"
         );
     }
@@ -278,10 +288,10 @@ mod tests {
         }));
 
         let error = between_servers(&raw, false)
-            .expect_err("files are missing")
+            .expect_err("missing TLS files should be an error")
             .to_string();
 
-        assert!(error.contains("of a client agent too"), "{error}");
+        assert!(error.contains("on a client agent too"), "{error}");
         assert!(!error.contains('\n'), "{error}");
     }
 
@@ -293,10 +303,12 @@ mod tests {
             json!({"verify_incoming": true, "cert_file": "c.pem", "key_file": "k.pem"}),
             json!({"tls": {"defaults": {"verify_incoming": true}, "https": {"key_file": "k.pem", "ca_file": "a"}}}),
         ] {
-            let error = https(&merged(keys)).expect_err("files are missing").to_string();
+            let error = https(&merged(keys))
+                .expect_err("missing TLS files should be an error")
+                .to_string();
 
             assert!(
-                error.starts_with("verify_incoming needs ca_file, cert_file"),
+                error.starts_with("verify_incoming requires ca_file, cert_file"),
                 "{error}"
             );
         }
@@ -308,7 +320,7 @@ mod tests {
             keys["cert_file"] = json!("c.pem");
             keys["key_file"] = json!("k.pem");
             let read = https(&merged(keys)).map_err(|error| error.to_string())?;
-            let tls = read.expect("there is a certificate");
+            let tls = read.expect("HTTPS should be configured");
             Ok::<_, String>((tls.needs_tls13, tls.cipher_suites.len()))
         };
         let all = ALL_CIPHER_SUITES.len();
@@ -346,6 +358,6 @@ mod tests {
     fn a_key_without_a_certificate_is_overlooked() {
         let raw = merged(json!({"key_file": "k.pem"}));
 
-        assert_eq!(https(&raw).expect("valid"), None);
+        assert_eq!(https(&raw).expect("configuration should be valid"), None);
     }
 }

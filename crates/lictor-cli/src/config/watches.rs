@@ -66,13 +66,14 @@ impl Watch {
             ("" | "script", false) if program.is_empty() || line.is_none() => None,
             ("" | "script" | "http", _) => {
                 return Err(
-                    "give one of args, handler, and handler_type = \"http\" with http_handler_config"
+                    "specify exactly one of args, handler, or handler_type = \"http\" with \
+                     http_handler_config"
                         .to_owned(),
                 );
             }
             (other, _) => {
                 return Err(format!(
-                    "handler_type: {other:?} is neither \"script\" nor \"http\""
+                    "handler_type: invalid value {other:?}; expected \"script\" or \"http\""
                 ));
             }
         };
@@ -91,7 +92,9 @@ fn hook(value: &Value) -> Result<Hook, String> {
     for (name, values) in value["header"].as_object().into_iter().flatten() {
         for value in values.as_array().into_iter().flatten().filter_map(Value::as_str) {
             let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
-                return Err(format!("http_handler_config.header: {name:?} is no header"));
+                return Err(format!(
+                    "http_handler_config.header: invalid name or value of HTTP header {name:?}"
+                ));
             };
             headers.append(name, value);
         }
@@ -99,10 +102,10 @@ fn hook(value: &Value) -> Result<Hook, String> {
     let method = text("method").unwrap_or("POST");
     Ok(Hook {
         url: uri.ok_or_else(|| {
-            format!("http_handler_config.path: {url:?} is no address such as \"https://host/hook\"")
+            format!("http_handler_config.path: {url:?} is not an absolute URL such as \"https://host/hook\"")
         })?,
         method: Method::try_from(method)
-            .map_err(|_| format!("http_handler_config.method: {method:?} is no method"))?,
+            .map_err(|_| format!("http_handler_config.method: {method:?} is not a valid HTTP method"))?,
         headers,
         timeout: text("timeout").map_or(Ok(HOOK_TIMEOUT), parse_duration)?,
         skip_verify: value["tls_skip_verify"].as_bool().unwrap_or(false),
@@ -119,14 +122,21 @@ mod tests {
     fn a_watch_runs_a_program_or_a_line_or_tells_somebody() {
         let read = |value: Value| Watch::read(&value);
 
-        let program = read(json!({"type": "key", "key": "a", "args": ["sh", "-c", "x"]})).expect("valid");
+        let program = read(json!({"type": "key", "key": "a", "args": ["sh", "-c", "x"]}))
+            .expect("configuration should be valid");
         assert_eq!((program.args.shell, program.args.child.len()), (Some(false), 3));
         let line =
             read(json!({"type": "service", "service": "a", "passingonly": true, "handler": "cat >> f"}));
-        assert_eq!(line.expect("valid").args.shell, Some(true));
+        assert_eq!(
+            line.expect("configuration should be valid").args.shell,
+            Some(true)
+        );
         let hook = json!({"type": "nodes", "handler_type": "http",
             "http_handler_config": {"path": "https://h:1/a?b", "header": {"X-A": ["1", "2"]}, "timeout": "3s"}});
-        let hook = read(hook).expect("valid").hook.expect("an address");
+        let hook = read(hook)
+            .expect("configuration should be valid")
+            .hook
+            .expect("watch should have an HTTP handler");
         assert_eq!(
             (hook.method, hook.headers.len(), hook.timeout),
             (Method::POST, 2, Duration::from_secs(3))
@@ -138,14 +148,14 @@ mod tests {
         for (value, why) in [
             (json!({"args": ["x"]}), "Watch type must be specified"),
             (json!({"type": "key", "args": ["x"]}), "Must specify a single key"),
-            (json!({"type": "nodes"}), "give one of args, handler"),
+            (json!({"type": "nodes"}), "specify exactly one of args, handler"),
             (
                 json!({"type": "nodes", "args": ["x"], "handler": "x"}),
-                "give one of args, handler",
+                "specify exactly one of args, handler",
             ),
             (
                 json!({"type": "nodes", "handler_type": "mail", "args": ["x"]}),
-                "handler_type: \"mail\"",
+                "handler_type: invalid value \"mail\"",
             ),
             (
                 json!({"type": "nodes", "handler_type": "http"}),

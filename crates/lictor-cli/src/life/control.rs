@@ -112,9 +112,12 @@ impl Handle {
         let sources = Arc::clone(&self.sources);
         let config = tokio::task::spawn_blocking(move || sources.load())
             .await
-            .map_err(|_| ConfigError::Invalid("reload: the server is shutting down".to_owned()))??;
+            .map_err(|_| {
+                ConfigError::Invalid("failed to reload configuration: the agent is shutting down".to_owned())
+            })??;
         let (done, outcome) = oneshot::channel();
-        let refused = || ConfigError::Invalid("reload: the server is shutting down".to_owned());
+        let refused =
+            || ConfigError::Invalid("failed to reload configuration: the agent is shutting down".to_owned());
         self.reload
             .send(Reload { config, done })
             .await
@@ -153,10 +156,16 @@ pub(crate) fn watch_signals(handle: Handle, config: &RuntimeConfig) -> std::io::
 async fn stop_on(mut signal: Signal, name: &'static str, leave: Leave, handle: Handle) {
     while signal.recv().await.is_some() {
         if handle.stop.borrow().is_some() {
-            tracing::warn!(signal = name, "asked to stop again: exiting at once");
+            tracing::warn!(
+                signal = name,
+                "received a second shutdown signal; exiting immediately"
+            );
             std::process::exit(1);
         }
-        tracing::info!(signal = name, "stopping; a second signal exits at once");
+        tracing::info!(
+            signal = name,
+            "shutting down gracefully; send the signal again to exit immediately"
+        );
         handle.stop(leave);
     }
 }
@@ -165,7 +174,9 @@ async fn reload_on(mut hangup: Signal, handle: Handle) {
     while hangup.recv().await.is_some() {
         match handle.reload().await {
             Ok(()) => tracing::info!("configuration reloaded"),
-            Err(error) => tracing::error!(%error, "configuration not reloaded; the old one stays"),
+            Err(error) => {
+                tracing::error!(%error, "failed to reload configuration; keeping the previous configuration")
+            }
         }
     }
 }
@@ -184,7 +195,7 @@ mod tests {
     fn run<F: Future>(future: F) -> F::Output {
         tokio::runtime::Builder::new_current_thread()
             .build()
-            .expect("a runtime")
+            .expect("failed to build the runtime")
             .block_on(future)
     }
 
@@ -214,9 +225,12 @@ mod tests {
             reload
                 .done
                 .send(Err("port in use".to_owned()))
-                .expect("somebody waits");
+                .expect("the requester should be waiting for the result");
 
-            assert_eq!(asked.await.expect("no panic"), Err("port in use".to_owned()));
+            assert_eq!(
+                asked.await.expect("reload task panicked"),
+                Err("port in use".to_owned())
+            );
         });
     }
 
@@ -233,7 +247,7 @@ mod tests {
                 .handle()
                 .reload()
                 .await
-                .expect_err("unknown key");
+                .expect_err("an unknown key should fail the reload");
 
             assert_eq!(
                 error.to_string(),

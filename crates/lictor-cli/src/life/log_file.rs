@@ -27,7 +27,7 @@ impl LogFile {
     /// When it cannot.
     pub fn open(settings: FileSettings) -> io::Result<Self> {
         if fs::metadata(&settings.path).is_ok_and(|found| !found.is_file()) {
-            return Err(io::Error::other("it is no file"));
+            return Err(io::Error::other("not a regular file"));
         }
         let file = Self {
             settings,

@@ -38,7 +38,10 @@ pub(crate) fn start(settings: &LogSettings, monitors: &Monitors) -> Result<Level
         Some(file) => {
             let path = file.path.clone();
             let file = LogFile::open(file).map_err(|error| {
-                ConfigError::Invalid(format!("log_file: cannot write {}: {error}", path.display()))
+                ConfigError::Invalid(format!(
+                    "log_file: failed to open {} for writing: {error}",
+                    path.display()
+                ))
             })?;
             let file = Arc::new(Mutex::new(file));
             Some(lines(settings.json, move || ToFile(Arc::clone(&file))))
@@ -49,7 +52,9 @@ pub(crate) fn start(settings: &LogSettings, monitors: &Monitors) -> Result<Level
     tracing_subscriber::registry()
         .with(vec![written.with_filter(level).boxed(), monitors.layer()])
         .try_init()
-        .map_err(|error: TryInitError| ConfigError::Invalid(format!("log: {error}")))?;
+        .map_err(|error: TryInitError| {
+            ConfigError::Invalid(format!("failed to initialize logging: {error}"))
+        })?;
     Ok(LevelHandle(handle))
 }
 

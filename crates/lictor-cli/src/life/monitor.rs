@@ -121,8 +121,8 @@ impl Watcher {
         if self.missed > 0 {
             let told = Line {
                 level: Level::WARN,
-                target: "lictor_cli::life::monitor",
-                message: "lines were dropped, because they were not read in time".to_owned(),
+                target: "lictor_cli::lifecycle::monitor",
+                message: "dropped log lines because the monitor client is reading too slowly".to_owned(),
                 fields: vec![("dropped".into(), self.missed.into())],
             };
             if self.lines.try_send(told.shown(self.is_json).into()).is_ok() {
@@ -146,7 +146,7 @@ mod tests {
 
     fn next(lines: &mut mpsc::Receiver<Bytes>) -> Option<String> {
         let line = lines.try_recv().ok()?;
-        Some(String::from_utf8(line.to_vec()).expect("UTF-8"))
+        Some(String::from_utf8(line.to_vec()).expect("log line should be UTF-8"))
     }
 
     #[tokio::test]
@@ -156,17 +156,24 @@ mod tests {
         let _guard = tracing::subscriber::set_default(log);
         tracing::info!("before");
 
-        let mut plain = monitors.watch(LevelFilter::INFO, false).expect("room");
-        let mut json = monitors.watch(LevelFilter::DEBUG, true).expect("room");
+        let mut plain = monitors
+            .watch(LevelFilter::INFO, false)
+            .expect("monitor client limit should not be reached");
+        let mut json = monitors
+            .watch(LevelFilter::DEBUG, true)
+            .expect("monitor client limit should not be reached");
         tracing::debug!(key_len = 3, "fine");
         tracing::info!(node = "n1", why = "a b", "not\nfine");
 
-        let line = next(&mut plain).expect("a line");
-        let (time, rest) = line.split_once(' ').expect("a time");
+        let line = next(&mut plain).expect("a log line should be queued");
+        let (time, rest) = line
+            .split_once(' ')
+            .expect("log line should start with a timestamp");
         assert!(time.ends_with('Z'), "{time}");
         assert_eq!(rest, "[INFO]  agent: not\\nfine: node=n1 why=\"a b\"\n");
         assert_eq!(next(&mut plain), None);
-        let shown: Value = serde_json::from_str(&next(&mut json).expect("a line")).expect("JSON");
+        let shown: Value = serde_json::from_str(&next(&mut json).expect("a log line should be queued"))
+            .expect("log line should be JSON");
         assert_eq!(
             (&shown["@level"], &shown["@message"]),
             (&"debug".into(), &"fine".into())
@@ -183,12 +190,14 @@ mod tests {
         let monitors = Monitors::default();
         let log = tracing_subscriber::registry().with(monitors.layer());
         let _guard = tracing::subscriber::set_default(log);
-        let mut lines = monitors.watch(LevelFilter::TRACE, false).expect("room");
+        let mut lines = monitors
+            .watch(LevelFilter::TRACE, false)
+            .expect("monitor client limit should not be reached");
 
         tracing::info!(target: "h2::codec", "a frame was sent");
         tracing::info!(text = "é".repeat(TEXT_MAX), "long");
 
-        let line = next(&mut lines).expect("a line");
+        let line = next(&mut lines).expect("a log line should be queued");
         assert!(
             line.contains(": long: text=éé") && line.ends_with("é...\n"),
             "{line}"
@@ -202,7 +211,9 @@ mod tests {
         let monitors = Monitors::default();
         let log = tracing_subscriber::registry().with(monitors.layer());
         let _guard = tracing::subscriber::set_default(log);
-        let mut lines = monitors.watch(LevelFilter::INFO, false).expect("room");
+        let mut lines = monitors
+            .watch(LevelFilter::INFO, false)
+            .expect("monitor client limit should not be reached");
 
         for at in 0..QUEUE_LINES + 3 {
             tracing::info!(at, "line");
@@ -220,7 +231,9 @@ mod tests {
     async fn a_watcher_that_leaves_makes_room() {
         let monitors = Monitors::default();
         let watch = || monitors.watch(LevelFilter::INFO, false);
-        let mut all: Vec<_> = (0..WATCHERS_MAX).map(|_| watch().expect("room")).collect();
+        let mut all: Vec<_> = (0..WATCHERS_MAX)
+            .map(|_| watch().expect("monitor client limit should not be reached"))
+            .collect();
         assert!(watch().is_none());
 
         all.pop();

@@ -25,22 +25,27 @@ mod tests {
     use super::*;
 
     fn heard(address: &SocketAddr, socket: &str) -> String {
-        let listener = UnixDatagram::bind_addr(address).expect("a free name");
-        ready(socket.as_ref()).expect("somebody listens");
+        let listener = UnixDatagram::bind_addr(address).expect("failed to bind the notify socket");
+        ready(socket.as_ref()).expect("failed to send the notification");
         let mut bytes = [0; 64];
-        let length = listener.recv(&mut bytes).expect("a message");
+        let length = listener
+            .recv(&mut bytes)
+            .expect("failed to receive the notification");
         String::from_utf8_lossy(&bytes[..length]).into_owned()
     }
 
     #[test]
     fn both_kinds_of_sockets_are_reached() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = folder.path().join("notify");
-        let named = SocketAddr::from_pathname(&path).expect("short enough");
+        let named = SocketAddr::from_pathname(&path).expect("socket path should fit in sun_path");
         let name = format!("lictor-test-{}", std::process::id());
-        let unnamed = SocketAddr::from_abstract_name(&name).expect("short enough");
+        let unnamed = SocketAddr::from_abstract_name(&name).expect("socket name should fit in sun_path");
 
-        assert_eq!(heard(&named, path.to_str().expect("text")), "READY=1");
+        assert_eq!(
+            heard(&named, path.to_str().expect("path should be UTF-8")),
+            "READY=1"
+        );
         assert_eq!(heard(&unnamed, &format!("@{name}")), "READY=1");
     }
 }

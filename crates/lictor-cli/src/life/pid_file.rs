@@ -12,7 +12,7 @@ impl PidFile {
     /// Writes this process's id.
     pub(crate) fn create(path: &Path) -> Result<Self, ConfigError> {
         std::fs::write(path, format!("{}\n", std::process::id())).map_err(|error| {
-            ConfigError::Invalid(format!("pid_file: cannot write {}: {error}", path.display()))
+            ConfigError::Invalid(format!("pid_file: failed to write {}: {error}", path.display()))
         })?;
         Ok(Self(path.to_owned()))
     }
@@ -31,11 +31,11 @@ mod tests {
 
     #[test]
     fn the_file_holds_the_id_and_goes_at_the_end() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = folder.path().join("pid");
 
-        let file = PidFile::create(&path).expect("writable");
-        let text = std::fs::read_to_string(&path).expect("written");
+        let file = PidFile::create(&path).expect("failed to create the PID file");
+        let text = std::fs::read_to_string(&path).expect("failed to read the PID file");
         drop(file);
 
         assert_eq!(text.trim(), std::process::id().to_string());
@@ -44,12 +44,13 @@ mod tests {
 
     #[test]
     fn a_path_that_cannot_be_written_is_named() {
-        let error = PidFile::create(Path::new("/nowhere/pid")).expect_err("no such folder");
+        let error =
+            PidFile::create(Path::new("/nowhere/pid")).expect_err("a missing directory should be an error");
 
         assert!(
             error
                 .to_string()
-                .starts_with("pid_file: cannot write /nowhere/pid: "),
+                .starts_with("pid_file: failed to write /nowhere/pid: "),
             "{error}"
         );
     }

@@ -29,7 +29,7 @@ impl Watches {
             let client = match client(config, watch) {
                 Ok(client) => client,
                 Err(error) => {
-                    tracing::error!(%error, "watches cannot ask this agent");
+                    tracing::error!(%error, "failed to start configured watches: cannot create a client for the local agent");
                     return;
                 }
             };
@@ -56,7 +56,11 @@ fn client(config: &RuntimeConfig, watch: &Watch) -> Result<Client, ClientError> 
             args.client_key = tls.map(|tls| tls.key_file.clone());
             Some(format!("https://{}", within_reach(*address)))
         }
-        _ => return Err(ClientError::Setup("it serves neither HTTP nor HTTPS".to_owned())),
+        _ => {
+            return Err(ClientError::Setup(
+                "the agent has no HTTP or HTTPS listener".to_owned(),
+            ));
+        }
     };
     // Its own certificate need not have the name of a loopback address.
     let own = |name: &str| (name == "LICTOR_HTTP_SSL_VERIFY").then(|| "false".into());

@@ -86,7 +86,11 @@ fn only_a_dead_voter_gives_up_its_place_and_only_to_a_learner_that_is_stable() {
     assert_eq!(changes(60, [60, 0, 60]), []);
     assert_eq!(changes(9, [60, 0, 0]), []);
     assert_eq!(changes(10, [0, 0, 0]), [votes]);
-    assert_eq!(changes(10, [3, 0, 0]), [], "whether it is dead shows in a moment");
+    assert_eq!(
+        changes(10, [3, 0, 0]),
+        [],
+        "promotion must wait while a voter is suspect"
+    );
     assert_eq!(changes(10, [3, 6, 0]), [votes, goes(3)]);
     assert_eq!(changes(10, [6, 3, 0]), [votes, goes(2)]);
 }
@@ -117,7 +121,7 @@ fn an_agent_is_dead_after_its_silence_and_alive_when_it_was_heard() {
     assert_eq!(
         health(never, "critical", 0..=1),
         "stays",
-        "only the leader is new"
+        "a leader change alone must not mark a failed agent as healthy"
     );
     assert_eq!(health(heard(11), "critical", 0..=11), "stays");
     assert_eq!(

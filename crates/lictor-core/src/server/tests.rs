@@ -199,11 +199,11 @@ fn arming(action: &Action) -> bool {
 fn a_leader_serves_once_its_no_op_is_applied_and_its_timers_are_armed() {
     for holds in [applying, arming] {
         let mut pair = Pair::elected(1, holds);
-        assert_eq!((pair.count("Serve(Leads)"), pair.renews()), (0, false));
+        assert_eq!((pair.count("SetRole(Leader)"), pair.renews()), (0, false));
 
         pair.let_go();
 
-        assert_eq!((pair.count("Serve(Leads)"), pair.renews()), (1, true));
+        assert_eq!((pair.count("SetRole(Leader)"), pair.renews()), (1, true));
     }
 }
 
@@ -218,7 +218,10 @@ fn r16_who_is_deposed_wrong_or_stopping_renews_and_ends_nothing_although_it_is_a
             pair.pass(3000);
 
             assert!(!pair.renews() && pair.servers[1].0.role == Role::Leads);
-            assert_eq!((pair.count("Serve(Leads)"), pair.count("Expired")), (reigns, 0));
+            assert_eq!(
+                (pair.count("SetRole(Leader)"), pair.count("SessionsExpired")),
+                (reigns, 0)
+            );
         }
     }
 }
@@ -229,7 +232,7 @@ fn a_leader_whose_state_was_wrong_serves_again_once_it_is_mended() {
     pair.holds = messages;
 
     pair.tell(0, Event::Wrong);
-    assert_eq!((pair.leader().role, pair.count("Rebuild")), (Role::NoLeader, 1));
+    assert_eq!((pair.leader().role, pair.count("Resync")), (Role::NoLeader, 1));
     pair.tell(0, Event::Mended);
 
     assert_eq!((pair.leader().role, pair.renews()), (Role::Leads, true));
@@ -239,12 +242,12 @@ fn a_leader_whose_state_was_wrong_serves_again_once_it_is_mended() {
 fn r16_under_a_lease_an_expiry_needs_no_round() {
     let mut pair = Pair::elected(1, nothing);
     pair.pass(1880);
-    assert_eq!(pair.count("Expired"), 0);
+    assert_eq!(pair.count("SessionsExpired"), 0);
 
     pair.holds = messages;
     pair.pass(60);
 
-    assert_eq!(pair.count("Expired(1)"), 1);
+    assert_eq!(pair.count("SessionsExpired(1)"), 1);
 }
 
 /// Were a long round taken for a stall, a server under load would end sessions late.
@@ -257,12 +260,15 @@ fn r16_without_a_lease_an_expiry_waits_for_a_round_with_the_voters_however_long(
     for _ in 0..5 {
         pair.now += Duration::from_millis(400);
         pair.tell(0, Event::Due);
-        assert!(pair.leader().wakes_at() > Some(pair.now), "it would spin");
+        assert!(
+            pair.leader().wakes_at() > Some(pair.now),
+            "next deadline must be in the future, or the Raft thread would spin"
+        );
     }
-    assert_eq!(pair.count("Expired"), 0);
+    assert_eq!(pair.count("SessionsExpired"), 0);
     pair.let_go();
 
-    assert_eq!(pair.count("Expired(1)"), 1);
+    assert_eq!(pair.count("SessionsExpired(1)"), 1);
 }
 
 #[test]
@@ -271,10 +277,10 @@ fn a_mass_expiry_goes_at_the_pace_of_apply() {
     pair.holds = applying;
 
     pair.pass(3000);
-    assert_eq!(pair.count("Expired(256)"), 4);
+    assert_eq!(pair.count("SessionsExpired(256)"), 4);
     pair.let_go();
 
-    assert_eq!(pair.count("Expired(256)"), 8);
+    assert_eq!(pair.count("SessionsExpired(256)"), 8);
 }
 
 #[test]
@@ -289,7 +295,7 @@ fn r16_what_a_leader_concluded_is_proposed_in_its_term_only() {
 
     assert_eq!(
         (
-            pair.count("Answer(ProposalId(1), Err(NoLeader))"),
+            pair.count("CompleteProposal(ProposalId(1), Err(NoLeader))"),
             pair.count("Proposed(1)")
         ),
         (1, 1)
@@ -304,10 +310,16 @@ fn reads_gather_while_enough_rounds_of_their_proof_are_under_way() {
     for proof in [Proof::Quorum, Proof::Quorum, Proof::Quorum, Proof::Lease] {
         pair.tell(0, Event::Read(proof));
     }
-    assert_eq!((pair.count("Round("), pair.count("RoundOver")), (3, 0));
+    assert_eq!(
+        (pair.count("ReadIndexStarted("), pair.count("ReadIndexFinished")),
+        (3, 0)
+    );
     pair.let_go();
 
-    assert_eq!((pair.count("Round("), pair.count("RoundOver")), (4, 4));
+    assert_eq!(
+        (pair.count("ReadIndexStarted("), pair.count("ReadIndexFinished")),
+        (4, 4)
+    );
 }
 
 /// To tell a member's new address makes it a member again, should it just have been removed.
@@ -334,9 +346,12 @@ fn a_view_is_let_go_when_another_takes_its_place_when_nobody_comes_for_it_and_wi
 
     pair.tell(0, Event::Fetching(3));
     pair.pass(61_000);
-    assert_eq!((pair.count("Unpin(2)"), pair.count("Unpin(3)")), (1, 0));
+    assert_eq!(
+        (pair.count("UnpinSnapshot(2)"), pair.count("UnpinSnapshot(3)")),
+        (1, 0)
+    );
     pair.tell(0, Event::Transfer(None));
-    assert_eq!(pair.count("Unpin(3)"), 1);
+    assert_eq!(pair.count("UnpinSnapshot(3)"), 1);
 }
 
 /// Each look takes long here, though not so long that the server stood still.
@@ -384,7 +399,7 @@ fn who_was_taken_out_while_it_asked_to_join_comes_back_by_invitation_only() {
 
         assert_eq!(
             (
-                pair.count("Answer(ProposalId(1), Err(Refused"),
+                pair.count("CompleteProposal(ProposalId(1), Err(Refused"),
                 pair.count("Raft(ApplyConf")
             ),
             (1, changes)

@@ -73,7 +73,9 @@ impl hyper::body::Body for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         match &mut *self {
             Self::Whole(whole) => Pin::new(whole).poll_frame(cx).map_err(|never| match never {}),
-            Self::Long(..) => Poll::Ready(Some(Err(io::Error::other("nobody writes this answer")))),
+            Self::Long(..) => Poll::Ready(Some(Err(io::Error::other(
+                "list body was polled before streaming was started; this is a bug",
+            )))),
             Self::Pieces(flow) | Self::Flow(flow) => {
                 let piece = flow.0.lock().poll_recv(cx);
                 piece.map(|piece| piece.map(|piece| piece.map(Frame::data)))

@@ -101,7 +101,7 @@ impl Writer {
 }
 
 /// Whether a list gives way here.
-#[must_use = "a list that does not wait keeps all others waiting"]
+#[must_use = "a list encoder that does not await its yield points starves other tasks"]
 pub(crate) struct Pause(bool);
 
 impl Future for Pause {
@@ -129,7 +129,7 @@ pub(crate) struct List {
 
 impl fmt::Debug for List {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("List")
+        f.write_str("ListEncoder")
     }
 }
 

@@ -495,7 +495,7 @@ mod tests {
             match self.payload {
                 Payload::List(list, _) => Ok(list.lock().take().unwrap()),
                 Payload::Json(text) => Err(text),
-                other => panic!("no JSON: {other:?}"),
+                other => panic!("expected a JSON body, got {other:?}"),
             }
         }
 

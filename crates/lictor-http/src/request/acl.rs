@@ -76,8 +76,8 @@ impl fmt::Debug for AccessControl {
     /// Without secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AccessControl")
-            .field("allows_by_default", &self.allows_by_default)
-            .field("guards_lists", &self.guards_lists)
+            .field("default_allow", &self.allows_by_default)
+            .field("enable_key_list_policy", &self.guards_lists)
             .finish_non_exhaustive()
     }
 }
@@ -167,10 +167,11 @@ enum Refusal {
     #[error("{0}")]
     Unreadable(String),
     /// At a client agent.
-    #[error("Permission denied: no server answers that could tell what the token may do")]
+    #[error("Permission denied: no server is reachable to resolve the ACL token")]
     Untold,
     #[error(
-        "Permission denied: this agent controls access and the servers do not: set acl.enabled there too"
+        "Permission denied: ACLs are enabled on this agent but not on the servers; set acl.enabled \
+         on the servers"
     )]
     Uncontrolled,
 }
@@ -435,7 +436,7 @@ impl Tokens {
                 _ => {
                     let rules = Rules::parse(&policy.rules).map_err(|why| {
                         Refusal::Unreadable(format!(
-                            "the rules of policy {:?} cannot be read: {why}",
+                            "failed to parse the rules of ACL policy {:?}: {why}",
                             policy.name
                         ))
                     })?;
@@ -478,7 +479,7 @@ impl Acl {
             // The node is held by the tokens.
             let tokens = Arc::downgrade(tokens);
             node.guard_agents(Box::new(move |secret, command| {
-                let tokens = tokens.upgrade().ok_or("this server stops")?;
+                let tokens = tokens.upgrade().ok_or("server is shutting down")?;
                 let reader = Reader(Some(Asker::new(&tokens, secret.to_owned(), Access::Write)));
                 reader.may_register(command).map_err(ApiError::into_text)
             }));
@@ -564,7 +565,7 @@ impl fmt::Debug for Reader {
     /// What tells apart whoever sees something else. Never the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(asker) = &self.0 else {
-            return f.write_str("anybody");
+            return f.write_str("unrestricted");
         };
         match asker.grants() {
             Ok(grants) => {
@@ -572,7 +573,7 @@ impl fmt::Debug for Reader {
                 let token = token.map(|token| (&token.accessor, token.modify_index));
                 write!(f, "{token:?} {}", grants.policies_at)
             }
-            Err(_) => f.write_str("nobody"),
+            Err(_) => f.write_str("unresolved"),
         }
     }
 }
@@ -826,7 +827,8 @@ impl Reader {
         if reply.status().is_success() && !has_asked {
             tracing::error!(
                 ?takes,
-                "an endpoint answered without asking for the right that it takes"
+                "handler did not check the ACL permission that its route requires; denying the \
+                 request; this is a bug"
             );
             return Err(ApiError::forbidden("Permission denied"));
         }

@@ -152,7 +152,7 @@ impl Lines {
         while let Some(batch) = self.next() {
             if let Err(error) = write(&batch.text) {
                 if since.is_none() {
-                    tracing::error!(%error, "the audit log cannot be written");
+                    tracing::error!(%error, "failed to write audit log; dropping entries until writes succeed again");
                     since = Some(self.lost.get());
                 }
                 self.lost.add(batch.lines);
@@ -166,7 +166,7 @@ impl Lines {
                 && let Some(before) = since.take()
             {
                 let lost = self.lost.get() - before;
-                tracing::warn!(lost, "the audit log is written again");
+                tracing::warn!(lost, "audit log writes have recovered; some entries were lost");
             }
         }
     }

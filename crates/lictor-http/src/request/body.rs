@@ -203,7 +203,7 @@ where
 }
 
 fn too_slow() -> ApiError {
-    ApiError::new(StatusCode::REQUEST_TIMEOUT, "Request body came too slowly")
+    ApiError::new(StatusCode::REQUEST_TIMEOUT, "Timeout while reading request body")
 }
 
 fn too_large(len_bytes: usize, limit_bytes: usize) -> ApiError {
@@ -279,7 +279,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_body_that_trickles_is_given_up() {
-        let refused = Err("Request body came too slowly".to_owned());
+        let refused = Err("Timeout while reading request body".to_owned());
 
         assert_eq!(read_of([(60, 1)]).await, refused);
         assert_eq!(read_of([(1, 1); 60]).await, refused);

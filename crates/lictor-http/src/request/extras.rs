@@ -17,7 +17,10 @@ const LIMIT_MAX: usize = 1_000_000;
 
 /// What is asked for, see `docs/extensions.md`.
 #[derive(Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a parameter of its own")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each field is an independent query parameter"
+)]
 pub(crate) struct Extras<'a> {
     /// `?limit=`: the most entries of a page.
     pub(crate) limit: Option<usize>,
@@ -102,9 +105,9 @@ impl<'a> Extras<'a> {
     fn check(&self) -> Result<(), ApiError> {
         let pages = self.limit.is_some() || self.after.is_some() || self.is_reverse || self.is_count;
         let together = if self.is_changed && (pages || self.is_export || self.matching.is_some()) {
-            "changed stands alone, or with novalue"
+            "changed cannot be combined with limit, after, reverse, count, match or export"
         } else if self.is_export && (pages || self.no_value || self.matching.is_some()) {
-            "export stands alone"
+            "export cannot be combined with limit, after, reverse, count, match or novalue"
         } else {
             return Ok(());
         };
@@ -136,7 +139,7 @@ pub(crate) fn ttl_ms(query: Query<'_>) -> Result<Option<u64>, ApiError> {
     let nanos = go::parse_duration(&text).map_err(|why| refused("ttl", &value, &why))?;
     let ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(0));
     if !(KV_TTL_MIN..=KV_TTL_MAX).contains(&ttl) {
-        return Err(refused("ttl", &value, "not between 1s and 366 days"));
+        return Err(refused("ttl", &value, "must be between 1s and 366 days"));
     }
     // A part of a millisecond counts whole: never before the time.
     Ok(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).ok())
@@ -146,7 +149,7 @@ fn limit(value: &[u8]) -> Result<usize, ApiError> {
     let limit = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
     limit
         .filter(|limit| (1..=LIMIT_MAX).contains(limit))
-        .ok_or_else(|| refused("limit", value, &format!("not a number from 1 to {LIMIT_MAX}")))
+        .ok_or_else(|| refused("limit", value, &format!("must be a number from 1 to {LIMIT_MAX}")))
 }
 
 /// 400 with one line.
@@ -228,7 +231,7 @@ mod tests {
         }
         assert_eq!(
             read("limit=x").unwrap_err(),
-            "Invalid limit \"x\": not a number from 1 to 1000000\n"
+            "Invalid limit \"x\": must be a number from 1 to 1000000\n"
         );
     }
 }

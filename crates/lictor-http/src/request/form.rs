@@ -130,7 +130,7 @@ mod tests {
         for end in 0..MULTIPART.len() {
             let form = Form::new(Kind::Multipart, Bytes::from_static(&MULTIPART[..end]));
             let Form::Multipart(fields) = form else {
-                panic!("another form")
+                panic!("expected a multipart form")
             };
             assert!(fields.len() <= 2, "{end}");
         }

@@ -28,15 +28,17 @@ impl Glob {
     /// What is wrong with it.
     pub(crate) fn new(pattern: &[u8]) -> Result<Self, String> {
         if pattern.len() > PATTERN_MAX_BYTES {
-            return Err(format!("longer than {PATTERN_MAX_BYTES} bytes"));
+            return Err(format!("pattern is longer than {PATTERN_MAX_BYTES} bytes"));
         }
-        let pattern = std::str::from_utf8(pattern).map_err(|_| "not UTF-8".to_owned())?;
+        let pattern = std::str::from_utf8(pattern).map_err(|_| "pattern is not valid UTF-8".to_owned())?;
         let expression = expression(pattern)?;
         let regex = RegexBuilder::new(&expression)
             .size_limit(COMPILED_MAX_BYTES)
             .build();
         // Of what `expression` writes only the order of a range and the size can be wrong.
-        regex.map(Self).map_err(|_| "no pattern".to_owned())
+        regex
+            .map(Self)
+            .map_err(|_| "pattern has an invalid character range or is too complex".to_owned())
     }
 
     pub(crate) fn is_match(&self, name: &[u8]) -> bool {
@@ -56,7 +58,10 @@ fn expression(pattern: &str) -> Result<String, String> {
             '*' => out.push_str("(?-u:[^/]*)"),
             '?' => out.push_str("[^/]"),
             '[' => class(&mut rest, &mut out)?,
-            '\\' => literal(rest.next().ok_or("a \\ at the end")?, &mut out),
+            '\\' => literal(
+                rest.next().ok_or("pattern ends with an unescaped backslash")?,
+                &mut out,
+            ),
             c => literal(c, &mut out),
         }
     }
@@ -87,7 +92,7 @@ fn class(rest: &mut impl Iterator<Item = char>, out: &mut String) -> Result<(), 
         }
         is_first = false;
     }
-    Err("a [ that is not closed".to_owned())
+    Err("pattern has a [ without a closing ]".to_owned())
 }
 
 fn literal(c: char, out: &mut String) {
@@ -129,7 +134,10 @@ mod tests {
         ] {
             assert!(!is_match(pattern, name), "{pattern} {name}");
         }
-        assert!(Glob::new(b"a*").unwrap().is_match(b"a\xff\n"), "names are bytes");
+        assert!(
+            Glob::new(b"a*").unwrap().is_match(b"a\xff\n"),
+            "keys are matched as raw bytes"
+        );
     }
 
     #[test]

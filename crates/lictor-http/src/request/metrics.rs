@@ -185,7 +185,7 @@ impl Metrics {
 
     /// Adds all that is counted here.
     pub(crate) fn add_to(&self, page: &mut Page) {
-        let help = "Requests that were answered.";
+        let help = "Total number of completed HTTP requests, by method, route and status class.";
         let requests = page.family(Kind::Counter, "lictor.http.requests_total", help);
         for (labels, cell) in self.cells() {
             for (class, name) in CLASSES.iter().enumerate() {
@@ -199,13 +199,14 @@ impl Metrics {
                 }
             }
         }
-        let help =
-            "Time from a request's head to its answer, without the time that the client asked to wait.";
+        let help = "HTTP request latency in seconds, from receiving the headers until the response is \
+             ready. Excludes the time that blocking queries wait for a change.";
         let durations = page.family(Kind::Histogram, "lictor.http.request_duration_seconds", help);
         for (labels, cell) in self.cells() {
             durations.distribution(&labels, cell.durations());
         }
-        let help = "The same in milliseconds, as Consul has it.";
+        let help = "HTTP request latency in milliseconds, excluding the time that blocking queries wait for a \
+         change.";
         let consul = page.family(Kind::Summary, "consul.api.http", help);
         for ([(_, method), (_, route)], cell) in self.cells() {
             let path = route.trim_start_matches('/').replace('/', "_");
@@ -215,32 +216,32 @@ impl Metrics {
         let total = |shares: &[Share]| shares.iter().map(|share| share.0.get()).sum();
         page.counter(
             "lictor.http.received_bytes_total",
-            "Bytes of requests.",
+            "Total bytes received on HTTP connections.",
             total(&self.received),
         );
         page.counter(
             "lictor.http.sent_bytes_total",
-            "Bytes of answers.",
+            "Total bytes sent on HTTP connections.",
             total(&self.sent),
         );
         page.counter(
             "lictor.http.connections_opened_total",
-            "Connections that were accepted.",
+            "Total number of accepted HTTP connections.",
             self.opened.get(),
         );
         page.gauge(
             "lictor.http.connections",
-            "Connections of clients.",
+            "Number of open HTTP client connections.",
             self.connections(),
         );
         page.counter(
             "lictor.http.connections_refused_total",
-            "Connections above the limit of their client's address, or of all.",
+            "Total number of HTTP connections rejected by the per-client or server-wide connection limit.",
             self.refused.get(),
         );
         page.counter(
             "lictor.http.connections_stalled_total",
-            "HTTP/2 connections that were closed since their clients took nothing.",
+            "Total number of HTTP/2 connections closed because the client stopped reading responses.",
             self.stalled.get(),
         );
     }
@@ -259,28 +260,32 @@ impl Metrics {
         let summaries = [
             (
                 "consul.kvs.apply",
-                "Writes of keys.",
+                "Latency of KV write and delete requests, in milliseconds.",
                 of(&["/v1/kv/"], &["PUT", "DELETE"]),
             ),
-            ("consul.txn.apply", "Transactions.", of(&["/v1/txn"], &["PUT"])),
+            (
+                "consul.txn.apply",
+                "Latency of transaction requests, in milliseconds.",
+                of(&["/v1/txn"], &["PUT"]),
+            ),
             (
                 "consul.session.apply",
-                "Sessions that were made or destroyed.",
+                "Latency of session create and destroy requests, in milliseconds.",
                 of(&["/v1/session/create", "/v1/session/destroy/"], &["PUT"]),
             ),
             (
                 "consul.session.renew",
-                "Renewals of sessions.",
+                "Latency of session renewal requests, in milliseconds.",
                 of(&["/v1/session/renew/"], &["PUT"]),
             ),
             (
                 "consul.catalog.register",
-                "Registrations in the catalog.",
+                "Latency of catalog register requests, in milliseconds.",
                 of(&["/v1/catalog/register"], &["PUT"]),
             ),
             (
                 "consul.catalog.deregister",
-                "Deregistrations in the catalog.",
+                "Latency of catalog deregister requests, in milliseconds.",
                 of(&["/v1/catalog/deregister"], &["PUT"]),
             ),
         ];

@@ -57,7 +57,7 @@ impl Rate {
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "a rate of nothing takes for ever"
+        reason = "the cast saturates, so a rate of zero gives an infinite cost per request"
     )]
     fn new(per_second: f64) -> Self {
         Self {
@@ -122,7 +122,7 @@ impl Rates {
             route,
             is_read,
             is_enforced,
-            "more requests than request_limits allows"
+            "request rate exceeds limits.request_limits"
         );
         if !is_enforced {
             Ok(())

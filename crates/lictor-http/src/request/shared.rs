@@ -106,7 +106,7 @@ impl Limits {
 #[derive(Debug, Clone, Default)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "each is a switch of its own in the configuration"
+    reason = "each field is an independent configuration setting"
 )]
 pub struct Options {
     /// Indent all JSON by four spaces, as Consul does in development mode.
@@ -289,7 +289,7 @@ impl Shared {
             return Ok(());
         }
         self.metrics.answers_refused.one();
-        let text = "too many long answers are under way on this server, try again later\n";
+        let text = "too many large responses are being streamed by this server, try again later\n";
         Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text))
     }
 

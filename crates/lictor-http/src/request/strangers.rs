@@ -57,7 +57,8 @@ pub(crate) fn refuse<B>(
     let host = without_port(authority);
     if !hosts.has(host) {
         return Err(format!(
-            "Host {host:?} is not known as this server's; if it is, add it to http_config.allowed_hosts\n"
+            "Host {host:?} is not allowed; if it is a name of this server, add it to \
+             http_config.allowed_hosts\n"
         ));
     }
     match request.headers().get(header::ORIGIN) {
@@ -69,7 +70,8 @@ pub(crate) fn refuse<B>(
                 return Ok(());
             }
             Err(format!(
-                "Pages of {origin:?} may not come here; if they may, add it to cors\n"
+                "Cross-origin requests from {origin:?} are not allowed; to allow them, add the \
+                 origin to the cors setting\n"
             ))
         }
         _ => Ok(()),

@@ -105,10 +105,7 @@ async fn propose(ctx: &Ctx, command: Command) -> Result<bool, ApiError> {
         Outcome::Bool(done) => Ok(done),
         Outcome::Failed(error) => Err(ApiError::internal(error.to_string())),
         outcome => {
-            tracing::error!(
-                ?outcome,
-                "a command of access control was answered in another's terms"
-            );
+            tracing::error!(?outcome, "unexpected result type for ACL command; this is a bug");
             Err(ApiError::internal("unexpected outcome"))
         }
     }
@@ -142,7 +139,7 @@ async fn read<T: Serialize>(
 /// The 16 bytes of an id that was given as text; of `what` says the refusal.
 fn parse_id(text: &str, what: &str) -> Result<Bytes, ApiError> {
     let id = Uuid::try_parse(text).ok().filter(|_| text.len() == 36);
-    let refused = || ApiError::internal(format!("failed acl {what} lookup: {text:?} is no UUID"));
+    let refused = || ApiError::internal(format!("failed acl {what} lookup: {text:?} is not a valid UUID"));
     let id = id.ok_or_else(|| refused().with_failed_read_headers())?;
     Ok(Bytes::copy_from_slice(id.as_bytes()))
 }
@@ -278,7 +275,7 @@ impl Given {
             };
             if kind.needs_name() && template.name.is_empty() {
                 return refused(format!(
-                    "templated policy {:?} needs the variable Name",
+                    "templated policy {:?} requires the Name variable",
                     template.template
                 ));
             }
@@ -407,5 +404,5 @@ pub(crate) fn show_time(ns: u64) -> String {
 fn parse_time(text: &str) -> Result<i128, String> {
     let time = OffsetDateTime::parse(text, &Rfc3339);
     time.map(OffsetDateTime::unix_timestamp_nanos)
-        .map_err(|_| format!("parsing time {text:?}: it is not as RFC 3339 says"))
+        .map_err(|_| format!("parsing time {text:?}: not a valid RFC 3339 timestamp"))
 }

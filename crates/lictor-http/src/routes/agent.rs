@@ -51,7 +51,7 @@ impl From<Error> for ApiError {
         match error {
             Error::Local(error) => error.into(),
             other => {
-                tracing::error!(error = %other, "the agent could not keep a registration");
+                tracing::error!(error = %other, "failed to persist service or check registration");
                 Self::internal(other.to_string())
             }
         }

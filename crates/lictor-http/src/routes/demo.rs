@@ -105,7 +105,7 @@ async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     let Some(level) = level(query) else {
         return Ok(refusal(
             StatusCode::BAD_REQUEST,
-            "level is default, stale or consistent",
+            "level must be default, stale or consistent",
         ));
     };
     let Some(key) = text(query, "key") else {
@@ -128,7 +128,7 @@ async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
         Err(_) => {
             return Ok(refusal(
                 StatusCode::SERVICE_UNAVAILABLE,
-                "leadership cannot be confirmed",
+                "timed out confirming leadership",
             ));
         }
     };
@@ -160,14 +160,14 @@ async fn post(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let Some(Entry { key, value }) = Entry::read(&body) else {
         return Ok(refusal(
             StatusCode::BAD_REQUEST,
-            "the body is not of the form {\"key\":\"K\",\"value\":\"V\"}",
+            "the body must have the form {\"key\":\"K\",\"value\":\"V\"}",
         ));
     };
     if key.is_empty() {
         return Ok(missing("key"));
     }
     if value.len() > value_max_bytes || key.len() > key_max_bytes {
-        let text = format!("a key has {key_max_bytes} bytes at most, and a value {value_max_bytes}");
+        let text = format!("keys are limited to {key_max_bytes} bytes and values to {value_max_bytes} bytes");
         return Ok(refusal(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     ctx.authorize(Resource::Key(key.as_bytes()), Access::Write)?;
@@ -204,7 +204,7 @@ async fn write(ctx: &Ctx, command: Command) -> Reply {
         Ok(Err(error)) => refusal(StatusCode::SERVICE_UNAVAILABLE, error),
         Err(_) => refusal(
             StatusCode::SERVICE_UNAVAILABLE,
-            "not committed in time; it may be later",
+            "timed out waiting for the write to commit; it may still be applied",
         ),
     }
 }
@@ -227,7 +227,7 @@ async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
         Ok(Err(error)) => error,
         Err(error) => return Err(ApiError::internal(error.to_string())),
     };
-    tracing::info!(%error, "a server was not taken in");
+    tracing::info!(%error, "failed to add server to the cluster");
     Ok(match error {
         // Who leads now finishes it.
         EnlistError::NotLeader => match leads_here(&ctx).await {
@@ -245,12 +245,12 @@ fn newcomer(query: Query<'_>) -> Result<Newcomer, &'static str> {
         name: name(query)?,
         address: match place("addr") {
             Some(Ok(address)) if !address.is_wildcard() => address,
-            _ => return Err("addr is the HOST:PORT at which other nodes reach the new one"),
+            _ => return Err("addr must be the HOST:PORT at which other nodes can reach the new node"),
         },
         http_address: match place("http") {
             None => None,
             Some(Ok(address)) if !address.is_wildcard() => Some(address),
-            Some(_) => return Err("http is the HOST:PORT at which clients reach the new node"),
+            Some(_) => return Err("http must be the HOST:PORT at which clients can reach the new node"),
         },
     })
 }
@@ -280,7 +280,7 @@ fn name(query: Query<'_>) -> Result<String, &'static str> {
         query.is_valid() && name.len() <= NAME_MAX_BYTES && !name.chars().any(char::is_control)
     });
     name.map(std::borrow::Cow::into_owned)
-        .ok_or("id is the name of a node")
+        .ok_or("id must be a valid node name")
 }
 
 /// How fresh a read is to be; `None` for a level that is none.
@@ -374,7 +374,10 @@ fn redirect(ctx: &Ctx, to: &str) -> Reply {
     }
     match HeaderValue::from_bytes(&target) {
         Ok(location) => Reply::empty(StatusCode::TEMPORARY_REDIRECT).with_header(header::LOCATION, location),
-        Err(_) => refusal(StatusCode::BAD_REQUEST, "the query cannot be passed on"),
+        Err(_) => refusal(
+            StatusCode::BAD_REQUEST,
+            "the query string is not valid in a redirect",
+        ),
     }
 }
 
@@ -448,6 +451,10 @@ mod tests {
         assert_eq!(verb("/key", Method::PATCH), None);
         assert_eq!(verb("/join", Method::PATCH), Some(Get));
         assert_eq!(verb("/remove", Method::PUT), Some(Get));
-        assert_eq!(verb("/remove", Method::OPTIONS), None, "a question about it");
+        assert_eq!(
+            verb("/remove", Method::OPTIONS),
+            None,
+            "OPTIONS must not change the membership"
+        );
     }
 }

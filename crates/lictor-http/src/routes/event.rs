@@ -112,7 +112,9 @@ pub(crate) async fn hear(shared: &Shared) {
         match heard.recv().await {
             Ok(message) => take_in(shared, message),
             // As with Consul's gossip: an event may be lost.
-            Err(RecvError::Lagged(count)) => tracing::warn!(count, "user events were lost"),
+            Err(RecvError::Lagged(count)) => {
+                tracing::warn!(count, "dropped user events because the receiver fell behind")
+            }
             Err(RecvError::Closed) => return std::future::pending().await,
         }
     }

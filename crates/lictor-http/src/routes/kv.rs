@@ -146,7 +146,7 @@ impl Extras<'_> {
             Form::Keys { .. } if self.is_changed || self.is_export => "?recurse without ?keys",
             _ => return Ok(()),
         };
-        let text = format!("Conflicting parameters: this is for lists and needs {needs}\n");
+        let text = format!("Conflicting parameters: these list options require {needs}\n");
         Err(ApiError::bad_request(text))
     }
 }
@@ -351,7 +351,7 @@ impl PutOptions {
         };
         if options.is_queued && options.acquire.is_none() {
             return Err(ApiError::bad_request(
-                "Conflicting parameters: queue is for acquire\n",
+                "Conflicting parameters: queue requires acquire\n",
             ));
         }
         if options.ttl_ms.is_some() && (options.acquire.is_some() || options.release.is_some()) {
@@ -450,7 +450,7 @@ fn told(ctx: &Ctx, outcome: Outcome) -> Result<Reply, ApiError> {
         Outcome::Explained(explained) => Ok(Reply::bool(explained.done)),
         Outcome::Failed(error) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         outcome => {
-            tracing::error!(?outcome, "a KV command was answered in another's terms");
+            tracing::error!(?outcome, "unexpected result type for KV command; this is a bug");
             Err(ApiError::internal("unexpected outcome"))
         }
     }
@@ -511,7 +511,7 @@ mod tests {
                 form: Form::Keys { separator },
                 ..
             }) => separator.into_owned(),
-            _ => panic!("not a list of keys: {raw}"),
+            _ => panic!("expected a ?keys query: {raw}"),
         };
 
         assert_eq!(separator("recurse&keys&raw"), b"");

@@ -59,7 +59,7 @@ fn asked(ctx: &Ctx) -> Result<Vec<Asked<'_>>, ApiError> {
         return Err(ApiError::bad_request("Missing key or prefix\n"));
     }
     if asked.len() > SPANS_MAX {
-        let text = format!("Too many keys and prefixes: {SPANS_MAX} at most\n");
+        let text = format!("Too many keys and prefixes: the limit is {SPANS_MAX}\n");
         return Err(ApiError::bad_request(text));
     }
     if asked.iter().any(|(is_key, name)| *is_key && name.is_empty()) {

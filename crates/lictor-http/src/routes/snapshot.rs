@@ -39,7 +39,7 @@ async fn save(ctx: &Ctx, read: lictor_node::ReadMeta) -> Result<Reply, ApiError>
     ctx.shared.admit_long_answer()?;
     let (node, writers) = (ctx.shared.node.clone(), &ctx.shared.writers);
     let saved = writers.block(move || node.save()).await;
-    let saved = saved.unwrap_or_else(|| Err(io::Error::other("the server stops")));
+    let saved = saved.unwrap_or_else(|| Err(io::Error::other("the server is shutting down")));
     let saved = saved.map_err(|error| failed("save", &error))?;
     let index = saved.meta().index;
     let pieces = writers.pour(ctx.shared.limits.piece_timeout(), move |pipe| saved.send(pipe));

@@ -76,9 +76,9 @@ pub(crate) async fn serve(ctx: Ctx, route: Route, last_id: Option<HeaderValue>) 
         return Ok(first);
     };
     let is_full = first.has(&changes::X_FULL);
-    let text = first
-        .into_text()
-        .ok_or_else(|| ApiError::bad_request("Invalid Accept: only JSON is sent as text/event-stream\n"))?;
+    let text = first.into_text().ok_or_else(|| {
+        ApiError::bad_request("Invalid Accept: only JSON responses can be sent as text/event-stream\n")
+    })?;
     let (pieces, body) = mpsc::channel(PIECES_MAX);
     let stream = Stream {
         ctx,
@@ -95,7 +95,7 @@ pub(crate) async fn serve(ctx: Ctx, route: Route, last_id: Option<HeaderValue>) 
 }
 
 fn parse_id(id: &[u8]) -> Result<u64, ApiError> {
-    lictor_proto::go::parse_uint(id).map_err(|_| extras::refused("Last-Event-ID", id, "not an index"))
+    lictor_proto::go::parse_uint(id).map_err(|_| extras::refused("Last-Event-ID", id, "not a valid index"))
 }
 
 /// A stream and its client.

@@ -118,7 +118,10 @@ macro_rules! to {
 const KV_NUMBER: u16 = 1;
 const FIRST: u16 = 2;
 /// The first number of the routes of Raft-KV-Demo.
-#[expect(clippy::cast_possible_truncation, reason = "there are some hundred")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "there are only a few hundred routes"
+)]
 pub(crate) const DEMO_FIRST: u16 = FIRST + LISTED.len() as u16;
 /// How many numbers there are.
 const NUMBERS: usize = DEMO_FIRST as usize + demo::ROUTES_LEN;
@@ -140,7 +143,10 @@ pub(crate) fn label(number: usize) -> &'static str {
 }
 
 /// All listed routes, each with its number.
-#[expect(clippy::cast_possible_truncation, reason = "there are some hundred")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "there are only a few hundred routes"
+)]
 const fn numbered() -> [Route; LISTED.len()] {
     let mut routes = [LISTED[0]; LISTED.len()];
     let mut at = 0;
@@ -154,7 +160,7 @@ const fn numbered() -> [Route; LISTED.len()] {
 
 /// Endpoints that this release does not have yet. They are known, so that methods and redirects are right.
 async fn not_built(ctx: Ctx) -> Result<Reply, ApiError> {
-    let text = format!("{} is not supported by this release of Lictor\n", ctx.route);
+    let text = format!("{} is not supported by this version of Lictor\n", ctx.route);
     Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text))
 }
 

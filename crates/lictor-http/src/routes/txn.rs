@@ -76,7 +76,9 @@ async fn read(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError>
     }
     // Small requests are not to wait for many rows.
     let read = ctx.shared.writers.block(move || node.view().txn_read(&txn));
-    let mut outcome = read.await.ok_or_else(|| ApiError::internal("the server stops"))?;
+    let mut outcome = read
+        .await
+        .ok_or_else(|| ApiError::internal("the server is shutting down"))?;
     let is_filtered = filter(ctx, &mut outcome.results);
     Ok(read_reply(outcome, 1, meta, is_filtered))
 }
@@ -100,7 +102,7 @@ async fn write(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError
         }
         Ok(Outcome::Failed(error)) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         Ok(outcome) => {
-            tracing::error!(?outcome, "a transaction was answered in another's terms");
+            tracing::error!(?outcome, "unexpected result type for transaction; this is a bug");
             Err(ApiError::internal("unexpected outcome"))
         }
         Err(ProposeError::LockDelay(ops)) => {

@@ -178,7 +178,7 @@ where
             biased;
             result = connection.as_mut() => {
                 if let Err(error) = result {
-                    tracing::debug!(%error, "connection ended");
+                    tracing::debug!(%error, "HTTP connection closed with an error");
                 }
                 return;
             }
@@ -204,7 +204,7 @@ pub(crate) fn refuse(stream: &TcpStream, text: &str) {
         text.len()
     );
     if let Err(error) = stream.try_write(answer.as_bytes()) {
-        tracing::debug!(%error, "a client over its connection limit could not be told");
+        tracing::debug!(%error, "failed to send 429 response to a client over the connection limit");
     }
 }
 

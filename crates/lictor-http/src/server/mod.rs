@@ -205,7 +205,9 @@ impl Handle {
             .await
             .is_err()
         {
-            tracing::warn!("closing HTTP connections whose requests did not finish in time");
+            tracing::warn!(
+                "timeout waiting for HTTP requests to finish during shutdown; closing their connections"
+            );
             self.stage.send_replace(Stage::Kill);
             self.tasks.wait().await;
         }
@@ -256,7 +258,7 @@ impl Accepting {
                         }
                     }
                     Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
-                    Err(_) => tracing::debug!("TLS handshake took too long"),
+                    Err(_) => tracing::debug!("TLS handshake timed out"),
                 }
             });
         }
@@ -298,7 +300,7 @@ impl Accepting {
             };
             // Answers are small and waited for; nothing is gained by collecting them.
             if let Err(error) = stream.set_nodelay(true) {
-                tracing::debug!(%error, "TCP_NODELAY was refused");
+                tracing::debug!(%error, "failed to set TCP_NODELAY on HTTP connection");
             }
             let shared = &self.server.shared;
             if shared.metrics.connections() >= self.connections_max {
@@ -350,7 +352,7 @@ fn connections_max(limits: &Limits) -> u64 {
 /// A stream in the runtime of the worker that serves it.
 fn adopted<S>(stream: io::Result<S>) -> Option<S> {
     stream
-        .inspect_err(|error| tracing::warn!(%error, "a connection could not be taken over by its worker"))
+        .inspect_err(|error| tracing::warn!(%error, "failed to register HTTP connection with a worker thread; dropping the connection"))
         .ok()
 }
 
@@ -361,6 +363,6 @@ fn canonical(address: IpAddr) -> IpAddr {
 
 /// Out of file descriptors, or a client that went away: neither ends the listener, and neither may spin.
 async fn pause_after(error: &std::io::Error) {
-    tracing::warn!(%error, "a connection could not be accepted");
+    tracing::warn!(%error, "failed to accept HTTP connection; will retry");
     tokio::time::sleep(Duration::from_millis(50)).await;
 }

@@ -64,7 +64,7 @@ pub(super) fn call(
             if record.begin().await {
                 record.end(service::untold(&server, request, &caller)).await
             } else {
-                record.refusal("the audit log cannot be written, and nothing is done without it")
+                record.refusal("request was not executed: failed to write the audit log")
             }
         }));
     }
@@ -168,7 +168,7 @@ impl Record {
         if !self.audit.is_enforced {
             self.audit.tell(&line);
         } else if !self.audit.write(&line).await {
-            return self.refusal("the audit log cannot be written; the outcome is unknown");
+            return self.refusal("failed to write the audit log; the outcome is unknown");
         }
         response
     }

@@ -110,7 +110,7 @@ mod tests {
         let mut future = pin!(future);
         let mut last = None;
         poll_fn(|cx| {
-            let waker = relayed(cx.waker(), &mut last).expect("this thread has a relay");
+            let waker = relayed(cx.waker(), &mut last).expect("this thread should have a wake queue");
             future.as_mut().poll(&mut Context::from_waker(&waker))
         })
         .await

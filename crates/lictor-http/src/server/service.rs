@@ -305,7 +305,7 @@ fn run(route: &Route, ctx: Ctx) -> Answer {
 /// Runs what may take long away from the threads that serve small requests.
 async fn aside(shared: Arc<Shared>, answer: Answer) -> Result<Reply, ApiError> {
     let done = shared.writers.run(journey::carried(answer)).await;
-    let (reply, journey) = done.ok_or_else(|| ApiError::internal("the server stops"))?;
+    let (reply, journey) = done.ok_or_else(|| ApiError::internal("server is shutting down"))?;
     journey::join(journey);
     reply
 }

@@ -104,7 +104,7 @@ impl Trace {
         if let Some(span) = &self.span {
             let _in = span.enter();
             let (index, spent) = (self.journey.index, self.spent(took, now));
-            tracing::trace!(status = status.as_u16(), ?took, index, %spent, "answered");
+            tracing::trace!(status = status.as_u16(), ?took, index, %spent, "request completed");
         }
         if status.is_server_error()
             && let Some(untold) = metrics.failed_lines.pass(now)
@@ -190,7 +190,7 @@ fn tell(
             duration_ms = took.as_secs_f64() * 1000.0,
             %spent,
             untold,
-            "a slow request"
+            "slow HTTP request"
         );
     }
 }
@@ -225,9 +225,9 @@ impl fmt::Display for Spent {
         let before = [
             ("body", waited(Stage::Body)),
             ("leader", waited(Stage::Leader)),
-            ("room", waited(Stage::Room)),
+            ("capacity", waited(Stage::Room)),
             ("forward", waited(Stage::Forward)),
-            ("read_gate", waited(Stage::Gate)),
+            ("read_index", waited(Stage::Gate)),
         ];
         let known: Duration = before.iter().map(|(_, took)| *took).sum();
         let (queue, after) = match self.passage {
@@ -241,7 +241,7 @@ impl fmt::Display for Spent {
             ("log_sync", after.log),
             ("commit", after.commit),
             ("apply", after.apply),
-            ("answer", after.since_taken.saturating_sub(stages)),
+            ("response", after.since_taken.saturating_sub(stages)),
         ];
         let mut between = "";
         for (name, took) in before.iter().chain(&rest).filter(|(_, took)| !took.is_zero()) {
@@ -281,7 +281,8 @@ mod tests {
 
         assert_eq!(
             spent.to_string(),
-            "queue=2.000ms log_wait=1.000ms log_sync=20.000ms commit=2.000ms apply=4.000ms answer=1.000ms"
+            "queue=2.000ms log_wait=1.000ms log_sync=20.000ms commit=2.000ms apply=4.000ms \
+             response=1.000ms"
         );
     }
 }

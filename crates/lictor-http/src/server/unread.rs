@@ -113,7 +113,7 @@ pub(crate) struct Held {
 /// A piece that keeps the place of its answer.
 struct Kept(
     Bytes,
-    #[expect(dead_code, reason = "dropped with the piece")] Arc<Place>,
+    #[expect(dead_code, reason = "held only to be dropped together with the chunk")] Arc<Place>,
 );
 
 impl AsRef<[u8]> for Kept {
@@ -204,7 +204,10 @@ mod tests {
                 .await
                 .is_ok()
         };
-        assert!(!is_stalled(10).await, "nothing is held");
+        assert!(
+            !is_stalled(10).await,
+            "a connection without pending responses must not be stalled"
+        );
 
         let body = answer(&unread);
         assert!(is_stalled(3).await);
@@ -216,7 +219,7 @@ mod tests {
         };
         tokio::select! {
             () = taking => {}
-            () = unread.stalled(PATIENCE) => panic!("the client takes something"),
+            () = unread.stalled(PATIENCE) => panic!("a client that makes progress must not be reported as stalled"),
         }
         drop(body);
     }

@@ -81,7 +81,7 @@ impl From<Refusal> for ApiError {
         match refusal {
             Refusal::Busy => Self::new(
                 StatusCode::TOO_MANY_REQUESTS,
-                "too many requests wait for servers at this client agent",
+                "too many requests are being forwarded to servers by this client agent, try again later",
             ),
             Refusal::Stopping => Self::new(StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down"),
             Refusal::Failed(why) => Self::internal(why.to_string()),
@@ -216,7 +216,7 @@ impl Upstream {
                     let answer = tokio::select! {
                         biased;
                         answer = seat.write(request.clone(), &mut body) => answer,
-                        () = gone => return Err(unknown("the server is gone")),
+                        () = gone => return Err(unknown("lost connection to the server")),
                     };
                     match answer {
                         Ok(answer) => return Ok(passed(answer)),
@@ -308,7 +308,7 @@ impl Upstream {
             biased;
             answer = answer => answer.map_err(lost),
             () = gone => Err(Failure::Lost(Lost {
-                why: "the server is gone".to_owned(),
+                why: "lost connection to the server".to_owned(),
                 server: Some(server),
             })),
         }

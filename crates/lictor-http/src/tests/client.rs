@@ -126,7 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             assert!(
                 self.fill().await,
-                "closed within a head: {:?}",
+                "connection closed in the middle of the response headers: {:?}",
                 String::from_utf8_lossy(&self.rest)
             );
         };
@@ -143,7 +143,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let line = loop {
             match self.rest.windows(2).position(|w| w == b"\r\n") {
                 Some(at) => break self.exactly(at + 2).await,
-                None => assert!(self.fill().await, "closed before a chunk"),
+                None => assert!(self.fill().await, "connection closed before the next chunk"),
             }
         };
         let len = usize::from_str_radix(std::str::from_utf8(&line).unwrap().trim(), 16).unwrap();
@@ -154,7 +154,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     async fn exactly(&mut self, len: usize) -> Vec<u8> {
         while self.rest.len() < len {
-            assert!(self.fill().await, "closed within a body");
+            assert!(
+                self.fill().await,
+                "connection closed in the middle of the response body"
+            );
         }
         self.rest.drain(..len).collect()
     }

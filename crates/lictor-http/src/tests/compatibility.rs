@@ -35,7 +35,7 @@ async fn the_page_on_compatibility_lists_every_endpoint() {
 
     assert!(
         listed == expected,
-        "the table of endpoints in docs/compatibility.md must be:\n{}",
+        "the endpoint table in docs/compatibility.md is out of date; expected:\n{}",
         expected.join("\n")
     );
 }

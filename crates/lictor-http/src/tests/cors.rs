@@ -70,7 +70,11 @@ async fn pages_of_other_origins_are_told_nothing() {
             "{method} {target}"
         );
     }
-    assert_eq!(allowed(&client.get("/v1/kv/a").await), None, "no origin at all");
+    assert_eq!(
+        allowed(&client.get("/v1/kv/a").await),
+        None,
+        "a request without an Origin header must get no CORS headers"
+    );
 }
 
 #[tokio::test]

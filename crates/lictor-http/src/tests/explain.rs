@@ -26,7 +26,11 @@ async fn writes_explain_themselves_to_whoever_asks_and_to_nobody_else() {
         (told.text(), told.header(INDEX)),
         ("true", Some(index.to_string().as_str()))
     );
-    assert_eq!(told.header(TOKEN), None, "nothing was locked");
+    assert_eq!(
+        told.header(TOKEN),
+        None,
+        "a write without a lock must not report a lock index"
+    );
 
     let refused = client.put("/v1/kv/k?cas=1&explain", "3").await;
     assert_eq!(

@@ -8,7 +8,7 @@ use super::{Server, until};
 
 /// Waits until so many queries sleep.
 async fn sleepers(server: &Server, count: usize) {
-    until("the expected number of queries sleeps", || {
+    until("the expected number of queries is blocking", || {
         // One is the agent's, who waits for a restore.
         server.node.watches().waiters() == count + 1
     })
@@ -67,7 +67,10 @@ async fn r14_who_knows_that_a_key_is_missing_sleeps_through_writes_elsewhere() {
         writer.request("DELETE", "/v1/kv/a", "").await;
         writer.request("DELETE", "/v1/kv/d/?recurse", "").await;
         let gone = watcher.get(&format!("{target}index={}", told.index())).await;
-        assert_eq!(gone.status, 404, "what was deleted meanwhile is told: {target}");
+        assert_eq!(
+            gone.status, 404,
+            "a delete between two queries must be reported: {target}"
+        );
     }
 }
 

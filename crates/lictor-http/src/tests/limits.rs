@@ -118,7 +118,7 @@ async fn a_body_that_trickles_is_cut_off() {
 
         assert_eq!(
             (answer.status, answer.text()),
-            (408, "Request body came too slowly")
+            (408, "Timeout while reading request body")
         );
         client.closed().await;
     }
@@ -198,7 +198,7 @@ async fn a_client_that_does_not_read_its_answer_is_closed_and_who_waits_is_not()
         deaf.try_write(b"x")
             .is_err_and(|error| error.kind() != ErrorKind::WouldBlock)
     };
-    until("the connection that is not read is closed", is_closed).await;
+    until("the connection of the stalled client is closed", is_closed).await;
 
     server.connect().await.put("/v1/kv/w", "1").await;
     assert_eq!(waiter.answer().await.status, 200);

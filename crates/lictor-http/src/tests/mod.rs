@@ -105,7 +105,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
         }
         tokio::time::sleep(std::time::Duration::from_micros(500)).await;
     }
-    panic!("never: {what}");
+    panic!("timed out waiting until {what}");
 }
 
 fn size_of_future<F>(_: fn(Ctx) -> F) -> usize {

@@ -50,7 +50,7 @@ async fn a_query_that_waits_is_answered_though_the_index_goes_back() {
     waiting
         .ask("GET", &format!("/v1/kv/a?index={index}&wait=5m"), "")
         .await;
-    super::until("the query sleeps", || server.node.watches().waiters() >= 2).await;
+    super::until("the query is blocking", || server.node.watches().waiters() >= 2).await;
 
     put_archive(&mut client, &snapshot.body).await;
 

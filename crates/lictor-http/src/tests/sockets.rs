@@ -143,14 +143,14 @@ async fn who_sends_no_more_while_a_query_waits_is_let_go() {
     let waiters = || server.node.watches().waiters();
     // The agent's own, which learns of a restore.
     let before = 1;
-    until("the agent watches", || waiters() == before).await;
+    until("the agent has registered its watch", || waiters() == before).await;
     let mut client = server.connect().await;
     client.ask("GET", "/v1/kv/h?index=1&wait=10m", "").await;
-    until("the query waits", || waiters() > before).await;
+    until("the query is blocking", || waiters() > before).await;
     client.close_half().await;
     client.closed().await;
 
-    until("nobody waits", || waiters() == before).await;
+    until("the blocking query is cancelled", || waiters() == before).await;
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use super::{Server, until};
 
 /// Waits until so many queries sleep.
 async fn sleepers(server: &Server, count: usize) {
-    until("the expected number of queries sleeps", || {
+    until("the expected number of queries is blocking", || {
         // One is the agent's, who waits for a restore.
         server.node.watches().waiters() == count + 1
     })

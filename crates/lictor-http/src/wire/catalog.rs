@@ -11,7 +11,10 @@ use serde_json::{Value, json};
 /// A node in lists, health answers and transactions.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-#[expect(clippy::struct_field_names, reason = "the names are Consul's")]
+#[expect(
+    clippy::struct_field_names,
+    reason = "the field names are defined by Consul's API"
+)]
 pub(crate) struct Node<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
@@ -76,7 +79,10 @@ pub(super) fn tagged_addresses(row: &v1::ServiceRow) -> BTreeMap<&str, ServiceAd
 /// A service instance in health answers and transactions.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-#[expect(clippy::struct_field_names, reason = "the names are Consul's")]
+#[expect(
+    clippy::struct_field_names,
+    reason = "the field names are defined by Consul's API"
+)]
 pub(crate) struct Service<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     kind: &'a str,
@@ -148,7 +154,10 @@ impl<'a> Service<'a> {
 /// A check in health answers and transactions.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-#[expect(clippy::struct_field_names, reason = "the names are Consul's")]
+#[expect(
+    clippy::struct_field_names,
+    reason = "the field names are defined by Consul's API"
+)]
 pub(crate) struct Check<'a> {
     node: &'a str,
     #[serde(rename = "CheckID")]

@@ -22,7 +22,7 @@ pub(crate) fn push<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     let before = out.len();
     let mut serializer = serde_json::Serializer::with_formatter(&mut *out, GoFormatter);
     if let Err(error) = value.serialize(&mut serializer) {
-        tracing::error!(%error, "a value could not be written as JSON");
+        tracing::error!(%error, "failed to serialize value as JSON; writing null instead; this is a bug");
         out.truncate(before);
         out.extend_from_slice(b"null");
     }

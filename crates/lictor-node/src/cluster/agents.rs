@@ -68,8 +68,8 @@ pub struct Tunnel {
 
 impl fmt::Debug for Agents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Agents")
-            .field("heard", &self.heard)
+        f.debug_struct("ClientAgents")
+            .field("last_heartbeats", &self.heard)
             .finish_non_exhaustive()
     }
 }
@@ -254,7 +254,7 @@ impl Node {
             Ok(node) if node.node.eq_ignore_ascii_case(agent) => {
                 self.remove_agent(node).await.map_err(|error| error.to_string())
             }
-            _ => Err("the request cannot be read, or is about another node".to_owned()),
+            _ => Err("leave request is malformed or names a different node".to_owned()),
         };
         done_reply(done)
     }

@@ -119,7 +119,7 @@ async fn receive(node: &Node, digest: &Digest, reader: &mut BulkReader) -> io::R
     if upload.digest() != *digest {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "the archive is not what was announced",
+            "received snapshot file does not match its SHA-256 checksum",
         ));
     }
     Ok(upload)
@@ -135,7 +135,7 @@ pub(super) async fn answer(node: Node, kind: u16, head: Bytes, mut stream: BulkS
         let path = node.shared().staging.path(&digest);
         // Closing the stream tells the other server that the archive is not here.
         if let Err(error) = pour(&path, &mut stream.writer).await {
-            tracing::debug!(%error, "an archive was not given away");
+            tracing::debug!(%error, "failed to serve snapshot file to peer");
         }
         return;
     }
@@ -175,7 +175,7 @@ async fn reply(node: &Node, done: Done, writer: &mut BulkWriter) {
         writer.finish().await
     };
     if let Err(error) = moving(sent).await {
-        tracing::debug!(%error, "an answer could not be sent");
+        tracing::debug!(%error, "failed to respond to snapshot file transfer");
     }
 }
 

@@ -108,9 +108,9 @@ impl Digests {
                 shared.digests.end(taken);
             }
         };
-        let thread = std::thread::Builder::new().name("digest".to_owned());
+        let thread = std::thread::Builder::new().name("state-hash".to_owned());
         if let Err(error) = thread.spawn(compute) {
-            tracing::warn!(%error, "no thread for the comparison of states");
+            tracing::warn!(%error, "failed to spawn state hash thread; skipping this consistency check");
             shared.digests.end(None);
         }
     }
@@ -162,7 +162,7 @@ pub(crate) async fn watch_over(shared: Weak<Shared>) {
                 compared = comparison.index;
                 pause = EVERY.max(comparison.took * SHARE);
             }
-            Err(error) => tracing::debug!(%error, "the servers' states could not be compared"),
+            Err(error) => tracing::debug!(%error, "failed to run state consistency check"),
         }
     }
 }
@@ -294,7 +294,8 @@ impl Node {
         }
         tracing::error!(
             index = wrong.index,
-            "the state of this server is not that of the others: it serves nothing until it has fetched it anew"
+            "local state is corrupt: its hash differs from the quorum; not serving reads until it is \
+             resynced from another server"
         );
         shared.tell(Event::Wrong);
     }
@@ -345,7 +346,7 @@ pub(crate) async fn rebuild(
     while !shared.progress.is_stopping() {
         if let Some(state) = fetch_from_any(&shared, at_least).await {
             if !deliver(ApplyWork::Rebuilt(Box::new(state))) {
-                tracing::debug!("a state came while the server was stopping");
+                tracing::debug!("discarding fetched state because the server is shutting down");
             }
             return;
         }
@@ -383,14 +384,14 @@ async fn fetch(shared: &Shared, server: RaftId, at_least: LogIndex) -> Result<St
         at_least: at_least.0,
         ..DigestOf::default()
     };
-    let link = shared.link.get().ok_or("there is no transport")?;
+    let link = shared.link.get().ok_or("peer transport is not configured")?;
     let received = link
         .fetch(server, kind::STATE, wanted.encode_to_vec().into())
         .await?;
     let index = received.state.applied().0;
     if index < at_least {
         return Err(format!(
-            "it ends at {index}, before this server's own at {at_least}"
+            "fetched state ends at index {index}, before the required index {at_least}"
         ));
     }
     Ok(received.state)

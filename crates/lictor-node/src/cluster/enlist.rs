@@ -51,16 +51,16 @@ pub struct Newcomer {
 #[non_exhaustive]
 pub enum EnlistError {
     /// This server does not lead, or leads no more.
-    #[error("this server does not lead")]
+    #[error("this server is not the leader")]
     NotLeader,
     /// The members are as before.
-    #[error("no server can be reached at that address: {0}")]
+    #[error("failed to reach a server at the given address: {0}")]
     Unreachable(String),
     /// The members are as before.
     #[error("{0}")]
     Refused(String),
     /// It is a member that does not vote yet, and will once it has caught up.
-    #[error("it has not caught up within {} s, and will vote once it has", CATCH_UP.as_secs())]
+    #[error("the new server did not catch up within {} s; it will be promoted to voter once it does", CATCH_UP.as_secs())]
     Lags,
     /// The members could not be changed.
     #[error(transparent)]
@@ -93,7 +93,7 @@ impl Node {
         if let (true, Err(EnlistError::Unreachable(_))) = (is_new, &voted) {
             let removed = self.change_members(vec![MemberChange::Remove(id)], Vec::new());
             if let Err(error) = removed.await {
-                tracing::warn!(server = server.name, %error, "a learner that cannot be reached was not removed");
+                tracing::warn!(server = server.name, %error, "failed to remove unreachable learner");
             }
         }
         voted
@@ -114,7 +114,7 @@ impl Node {
     async fn who_is_at(&self, newcomer: &Newcomer) -> Result<ServerRow, EnlistError> {
         let refused = |text: String| Err(EnlistError::Refused(text));
         let Some(peers) = self.peers() else {
-            return refused("this server has no port for other servers".to_owned());
+            return refused("this server has no server RPC port".to_owned());
         };
         // Without a name of ours: it is not to join before all is checked.
         let question = Hello {
@@ -129,21 +129,34 @@ impl Node {
                 return Ok(self.identity().server(self.raft_id()));
             }
             Err(CallError::NotSent(NotSent::Itself)) => {
-                return refused(format!("{asked} is the address of {}", self.identity().node));
+                return refused(format!(
+                    "address {asked} belongs to the leader, {}",
+                    self.identity().node
+                ));
             }
             Err(error) => return Err(EnlistError::Unreachable(error.to_string())),
         };
         let server = reply.server.unwrap_or_default();
         if server.name != newcomer.name {
-            return refused(format!("the server at {asked} calls itself {:?}", server.name));
+            return refused(format!(
+                "the server at {asked} has a different node name, {:?}",
+                server.name
+            ));
         }
         if reply.vow.is_some_and(|vow| !vow.formed) {
-            return refused(format!("{} is about to form a cluster of its own", server.name));
+            return refused(format!(
+                "server {} is bootstrapping a separate cluster",
+                server.name
+            ));
         }
         let roster = self.roster();
         let mut others = roster.servers().filter(|other| other.name != server.name);
         match others.find(|other| address(other) == address(&server)) {
-            Some(other) => refused(format!("{} is the address of {}", address(&server), other.name)),
+            Some(other) => refused(format!(
+                "address {} already belongs to member {}",
+                address(&server),
+                other.name
+            )),
             None => Ok(server),
         }
     }
@@ -177,14 +190,18 @@ impl Node {
                 return Ok(());
             }
             if !roster.members().names(id) {
-                return Err(EnlistError::Refused("it was removed meanwhile".to_owned()));
+                return Err(EnlistError::Refused(
+                    "the new server was removed before it became a voter".to_owned(),
+                ));
             }
             if begun.elapsed() > CATCH_UP {
                 return Err(EnlistError::Lags);
             }
             if !self.is_heard_of(id).await {
                 if begun.elapsed() > REACH {
-                    return Err(EnlistError::Unreachable("it is silent".to_owned()));
+                    return Err(EnlistError::Unreachable(
+                        "timed out waiting for the new server to respond".to_owned(),
+                    ));
                 }
                 if greeted.is_none_or(|at| at.elapsed() >= GREET_AGAIN) {
                     greeted = Some(Instant::now());

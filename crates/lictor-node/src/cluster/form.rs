@@ -104,10 +104,10 @@ pub struct JoinPace {
 #[non_exhaustive]
 pub enum FormError {
     /// What must be durable could not be kept.
-    #[error("cannot write CLUSTER in the data directory: {0}")]
+    #[error("failed to write bootstrap record (file CLUSTER in the data directory): {0}")]
     Io(#[from] io::Error),
     /// See [`JoinPace::attempts_max`].
-    #[error("no other server answered in {0} attempts to join (retry_max)")]
+    #[error("failed to join a cluster: no other server responded in {0} attempts (retry_max)")]
     Silence(u32),
 }
 
@@ -128,7 +128,7 @@ struct Met {
 
 impl fmt::Debug for Forming {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Forming")
+        f.debug_struct("Bootstrapper")
             .field("me", &self.me)
             .field("expect", &self.expect)
             .field("state", &self.state)
@@ -294,7 +294,7 @@ impl Forming {
             && fits
             && let Err(error) = self.keep(&mut state, Some(wanted.clone()))
         {
-            tracing::error!(%error, "a promise could not be kept in the data directory");
+            tracing::error!(%error, "failed to persist bootstrap record");
         }
         PromiseReply {
             promised: state
@@ -448,7 +448,7 @@ impl Forming {
             // Alone it needs nobody's promise.
             formed: self.expect == 1,
         };
-        tracing::info!(servers = ?names(&vow.servers), "asking servers to form a cluster");
+        tracing::info!(servers = ?names(&vow.servers), "starting cluster bootstrap as coordinator");
         let mut state = self.state.lock();
         // Another coordinator may have asked meanwhile.
         if state.vow.is_none() {
@@ -463,7 +463,7 @@ impl Forming {
             .iter()
             .any(|reply| reply.vow.as_ref().is_some_and(|other| other.formed))
         {
-            tracing::info!("a cluster exists already: giving up the attempt to form one");
+            tracing::info!("aborting bootstrap: a cluster already exists");
             return self.keep(&mut self.state.lock(), None);
         }
         let promise = Promise {
@@ -487,12 +487,14 @@ impl Forming {
             let other = reply.vow.filter(|other| other.cluster_id != vow.cluster_id);
             // Somebody who is bound to a coordinator that is not to yield, or belongs to a cluster.
             if other.is_some_and(|other| other.formed || other.coordinator < self.me.raft_id) {
-                tracing::info!("another server forms a cluster: giving up the attempt");
+                tracing::info!(
+                    "aborting bootstrap: another server is bootstrapping or has bootstrapped a cluster"
+                );
                 return self.keep(&mut self.state.lock(), None);
             }
         }
         if all {
-            tracing::info!(servers = ?names(&vow.servers), "the cluster is formed");
+            tracing::info!(servers = ?names(&vow.servers), "cluster bootstrap complete");
             return self.keep(&mut self.state.lock(), Some(Vow { formed: true, ..vow }));
         }
         Ok(())
@@ -508,8 +510,9 @@ impl Forming {
         };
         let Some(reply) = met.iter().find(is_coordinator) else {
             complaints.tell(&format!(
-                "this server has promised to form a cluster with {:?} and waits for one of them; if that will never \
-                 come back, stop this server and empty its data directory, which holds no data yet",
+                "bootstrap with initial members {:?} is waiting for an unreachable coordinator; if \
+                 that server is permanently lost, stop this server and empty its data directory, \
+                 which holds no user data yet",
                 names(&vow.servers)
             ));
             return Ok(());
@@ -518,7 +521,7 @@ impl Forming {
         if reply.vow.as_ref().is_some_and(is_it) {
             return Ok(());
         }
-        tracing::info!("the coordinator has given up: released from the promise");
+        tracing::info!("discarding bootstrap record: the coordinator aborted the bootstrap");
         self.keep(&mut self.state.lock(), None)
     }
 
@@ -567,7 +570,7 @@ impl Forming {
                 join_reply::Outcome::Refused
                 | join_reply::Outcome::Later
                 | join_reply::Outcome::Unspecified => {
-                    complaints.tell(&format!("{to} does not let this server join: {}", reply.text));
+                    complaints.tell(&format!("server {to} rejected the join request: {}", reply.text));
                     return Ok(());
                 }
             }
@@ -586,7 +589,11 @@ pub(super) async fn ask<R: Message + Default>(
     let body = Bytes::from(question.encode_to_vec());
     let deadline = now() + ASK_TIMEOUT;
     let answer = peers.call(to, kind, body, deadline).await?;
-    let unreadable = |_| NotSent::Unreachable("it gave an answer that this release does not know".to_owned());
+    let unreadable = |_| {
+        NotSent::Unreachable(
+            "failed to decode the response; the peer may run an incompatible version".to_owned(),
+        )
+    };
     Ok(R::decode(answer).map_err(unreadable)?)
 }
 
@@ -605,13 +612,13 @@ struct Complaints {
 impl Complaints {
     fn tell(&mut self, problem: &str) {
         if self.is_unheard {
-            tracing::debug!("looking for the leader: {problem}");
+            tracing::debug!("failed to contact server while searching for the leader: {problem}");
             return;
         }
         let now = now();
         self.told.retain(|_, told| now.duration_since(*told) < TELL_AGAIN);
         if !self.told.contains_key(problem) {
-            tracing::warn!("no cluster yet: {problem}");
+            tracing::warn!("no cluster yet; will retry bootstrap or join: {problem}");
             self.told.insert(problem.to_owned(), now);
         }
     }

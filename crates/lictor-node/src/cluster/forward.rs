@@ -49,7 +49,10 @@ impl Node {
     /// Answers [`Self::forward`] of another server.
     pub(crate) async fn take_forwarded(&self, entry: Bytes, telling: Telling) -> Bytes {
         let Ok(Some(command)) = Command::from_entry_bytes(entry) else {
-            return refusal(RefusalKind::Malformed, "no command that this release knows");
+            return refusal(
+                RefusalKind::Malformed,
+                "forwarded command is malformed or unknown to this version",
+            );
         };
         // Before anything is written. What rows there are by then, and what the transaction writes itself, shows when
         // it was applied.
@@ -72,8 +75,8 @@ impl Node {
         let command = match Command::from_entry_bytes(proposal.entry) {
             Ok(Some(command)) if self.is_own(agent, &command) => command,
             _ => {
-                let text =
-                    "a client agent registers its own node alone, by a name and an ID that no other has";
+                let text = "a client agent can modify only its own node, and its node name and ID must not \
+                     belong to another node";
                 return refusal(RefusalKind::Refused, text);
             }
         };
@@ -179,8 +182,8 @@ fn position(index: u64, term: u64) -> LogPosition {
 /// Nothing is done of a transaction whose results could not be told.
 fn reads_too_much(op_index: usize) -> TxnOutcome {
     let what = format!(
-        "transaction reads too much for one that writes and was sent to a server which does not lead: its results may \
-         have {RESULTS_MAX_BYTES} bytes. Send it to the leader"
+        "results of this write transaction exceed the limit of {RESULTS_MAX_BYTES} bytes for \
+         requests forwarded by a follower; send it to the leader"
     );
     TxnOutcome {
         results: Vec::new(),
@@ -244,7 +247,9 @@ fn to_error(refusal: Refusal) -> ProposeError {
         RefusalKind::ResultsTooLarge => ProposeError::ResultsTooLarge(numbers.next().unwrap_or_default()),
         RefusalKind::TooLarge => ProposeError::TooLarge(numbers.next().unwrap_or_default()),
         RefusalKind::LockDelay => ProposeError::LockDelay(numbers.collect()),
-        RefusalKind::Malformed => ProposeError::Storage(format!("the leader refused: {}", refusal.text)),
+        RefusalKind::Malformed => {
+            ProposeError::Storage(format!("leader rejected the forwarded command: {}", refusal.text))
+        }
         RefusalKind::OutcomeUnknown | RefusalKind::Unspecified => ProposeError::OutcomeUnknown,
     }
 }
@@ -275,7 +280,7 @@ mod tests {
         for error in errors {
             let reply = ProposeReply::decode(reply(to_refusal(&error))).unwrap();
             let Some(propose_reply::Result::Refusal(refusal)) = reply.result else {
-                panic!("no refusal");
+                panic!("expected the reply to be a rejection");
             };
             assert_eq!(format!("{:?}", to_error(refusal)), format!("{error:?}"));
         }

@@ -72,11 +72,14 @@ where
 impl Handler for PeerHandler {
     fn admit(&self, remote: &Remote) -> Result<(), String> {
         let Some(shared) = self.shared.upgrade() else {
-            return Err("the server is stopping".to_owned());
+            return Err("the server is shutting down".to_owned());
         };
         let identity = &remote.identity;
         if identity.raft_id == shared.me || identity.name == shared.identity.node {
-            return Err(format!("the node name {} is this server's own", identity.name));
+            return Err(format!(
+                "node name conflict: the server that received the connection is also named {}",
+                identity.name
+            ));
         }
         if let Some(net) = shared.net.get() {
             let roster = shared.roster.load();

@@ -65,8 +65,8 @@ impl Node {
         for server in &reply.servers {
             self.shared().net.get()?.note_stranger(&self.roster(), server);
         }
-        let words = "this server was removed from its cluster while it was away, since another had taken its place; it joins it \
-                     again, and votes once it has caught up";
+        let words = "this server was removed from the cluster and replaced while it was offline; rejoining as a \
+         learner until it has caught up";
         reply.is_new.then(|| words.to_owned())
     }
 

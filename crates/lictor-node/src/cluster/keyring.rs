@@ -47,9 +47,9 @@ enum KeyringError {
     Unknown,
     #[error("Removing the primary key is not allowed")]
     Primary,
-    #[error("the keyring has {KEYS_MAX} keys; remove one first")]
+    #[error("the keyring is full ({KEYS_MAX} keys); remove a key first")]
     Full,
-    #[error("{0} client agents have not got the primary key yet; try again")]
+    #[error("{0} client agents have not received the primary key yet; try again")]
     AgentsBehind(usize),
     #[error("{0}")]
     Ring(#[from] SecurityError),
@@ -177,7 +177,7 @@ impl Node {
         let order = KeyringOrder::decode(body).ok().and_then(|order| order.order);
         let done = match order {
             Some(order) => self.obey(order).await.map_err(|error| error.to_string()),
-            None => Err("the request cannot be read".to_owned()),
+            None => Err("malformed keyring request".to_owned()),
         };
         let reply = match done {
             Ok(keys) => KeyringReply {
@@ -220,12 +220,12 @@ impl Node {
         let what = match &order {
             Order::List(_) => None,
             Order::Install(_) => Some("installed"),
-            Order::MakePrimary(_) => Some("made the primary"),
+            Order::MakePrimary(_) => Some("made primary"),
             Order::Remove(_) => Some("removed"),
         };
         self.change_keys_here(peers, order).await?;
         if let Some(what) = what {
-            tracing::info!("a cluster key was {what}");
+            tracing::info!("keyring changed: a key was {what}");
         }
         let (agents, behind) = agents.count(&peers.keys_digest());
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);

@@ -64,10 +64,10 @@ fn refused(text: String) -> JoinReply {
 pub(super) async fn join(node: &Node, forming: &Forming, join: Join) -> JoinReply {
     let server = join.server.unwrap_or_default();
     let Some(formed) = forming.formed() else {
-        return refused("this server belongs to no cluster itself".to_owned());
+        return refused("the contacted server is not a member of a cluster yet".to_owned());
     };
     if server.raft_id == 0 || server.name.is_empty() {
-        return refused("it says nothing of itself".to_owned());
+        return refused("join request lacks a Raft ID or node name".to_owned());
     }
     let (roster, id) = (node.roster(), RaftId(server.raft_id));
     if roster.was_taken_out(id) {
@@ -179,7 +179,8 @@ impl Node {
             return Ok(());
         }
         Err(ProposeError::Refused(format!(
-            "without this server the cluster would have no quorum: first start {0} again, or force-leave {0}",
+            "removing this server would leave the cluster without a quorum; first restart {0}, or \
+             force-leave {0}",
             dead.join(", ")
         )))
     }

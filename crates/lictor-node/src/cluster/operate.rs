@@ -108,7 +108,7 @@ impl Node {
     pub(super) async fn take_order(&self, operate: Operate) -> OperateReply {
         let progress = &self.shared().progress;
         let done = match operate.order {
-            None => Done::Refused("the request cannot be read".to_owned()),
+            None => Done::Refused("malformed operator request".to_owned()),
             _ if !progress.is_serving() => Done::NotNow(true),
             Some(Order::Census(_)) => self.census_here().await.map_or(Done::NotNow(true), Done::Census),
             Some(Order::TransferTo(to)) => self.transfer(RaftId(to)).await,
@@ -163,7 +163,7 @@ impl Node {
             return refused("cannot transfer leadership to itself");
         }
         if to.is_some_and(|to| !roster.members().voters().any(|voter| voter == to)) {
-            return refused("the server is no voter");
+            return refused("cannot transfer leadership to a server that is not a voter");
         }
         if roster.members().is_sole_voter(me) {
             return refused("cannot find peer");

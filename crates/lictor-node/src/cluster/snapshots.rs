@@ -167,15 +167,15 @@ pub(crate) async fn install(
     let started = Instant::now();
     let fetched = match shared.link.get() {
         Some(link) => link.fetch(from, kind::SNAPSHOT, descriptor.into()).await,
-        None => Err("there is no transport".to_owned()),
+        None => Err("peer transport is not configured".to_owned()),
     };
     let fetched = fetched.and_then(|received| {
         let members = Roster::decode(&received.meta.conf_state);
         let (index, term) = received.state.applied();
         match members {
             Some(members) if (LogPosition { index, term }) == position => Ok((received.state, members)),
-            Some(_) => Err("it ends at another entry than the leader said".to_owned()),
-            None => Err("its list of members is damaged".to_owned()),
+            Some(_) => Err("snapshot ends at a different log position than the leader announced".to_owned()),
+            None => Err("snapshot contains a corrupt membership record".to_owned()),
         }
     });
     shared.metrics.snapshots_received.one(fetched.is_ok());
@@ -198,7 +198,7 @@ pub(crate) async fn install(
         }
     };
     if !delivered {
-        tracing::debug!("a snapshot came while the server was stopping");
+        tracing::debug!("discarding Raft snapshot because the server is shutting down");
     }
 }
 
@@ -299,7 +299,10 @@ mod tests {
     async fn given_up<T>(task: JoinHandle<T>) -> T {
         let began = std::time::Instant::now();
         while !task.is_finished() {
-            assert!(began.elapsed() < Duration::from_secs(60), "it waits for ever");
+            assert!(
+                began.elapsed() < Duration::from_secs(60),
+                "stalled transfer did not time out"
+            );
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         task.await.unwrap()
@@ -363,7 +366,7 @@ mod tests {
 
         assert_eq!(rest_at(5, 0), 0);
         assert_eq!(rest_at(12, 1), 21);
-        assert_eq!(rest_at(36, 2), 9, "a rest is no work");
+        assert_eq!(rest_at(36, 2), 9, "pause time must not count as work time");
         assert_eq!(rest_at(50, 2), 0);
         assert_eq!(rest_at(9000, 3), REST_MAX.as_millis());
     }

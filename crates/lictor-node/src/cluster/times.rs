@@ -98,7 +98,7 @@ mod tests {
         let reply = node.times_here(&most).await;
 
         let Some(Told::Left(left)) = reply.result else {
-            panic!("it leads");
+            panic!("expected remaining TTLs, because the node is the leader");
         };
         let told = [left.sessions, left.lock_delays, left.fair_locks].map(|list| list.len());
         assert_eq!(told, [TIMES_MAX - 1, 1, 0]);

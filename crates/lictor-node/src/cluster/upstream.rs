@@ -124,7 +124,7 @@ struct NoServer;
 
 impl Handler for NoServer {
     fn admit(&self, _: &Remote) -> Result<(), String> {
-        Err("this agent is no server".to_owned())
+        Err("this is a client agent, not a server".to_owned())
     }
 
     fn raft(&self, _: RaftId, _: Bytes) {}
@@ -268,7 +268,7 @@ impl Node {
     /// None is there, or none was found in time.
     pub async fn join_at(&self, contact: &str) -> Result<(), String> {
         let Some(upstream) = self.shared().upstream.get() else {
-            return Err("this agent is a server".to_owned());
+            return Err("this agent is a server, not a client agent".to_owned());
         };
         let deadline = Instant::now() + ATTEND_TIMEOUT;
         let asked = upstream
@@ -279,7 +279,7 @@ impl Node {
             let mut contacts = upstream.contacts.lock();
             if !contacts.iter().any(|known| known == contact) {
                 if contacts.len() >= CONTACTS_MAX {
-                    return Err("too many addresses are known already".to_owned());
+                    return Err("failed to add join address: too many addresses are already known".to_owned());
                 }
                 contacts.push(contact.to_owned());
             }
@@ -291,7 +291,7 @@ impl Node {
         let found = tokio::time::timeout(ORDER_TIMEOUT, current.wait_for(Option::is_some)).await;
         match found {
             Ok(Ok(_)) => Ok(()),
-            _ => Err("no server answers there".to_owned()),
+            _ => Err("timed out waiting for a connection to a server".to_owned()),
         }
     }
 
@@ -378,7 +378,7 @@ impl Upstream {
                 addresses.push(contact.clone());
             }
         }
-        let mut why = "no address of a server is known; give one with -retry-join".to_owned();
+        let mut why = "no server address is known; specify one with -retry-join".to_owned();
         let count = addresses.len().max(1);
         addresses.rotate_left(turn % count);
         for at in addresses {
@@ -397,7 +397,7 @@ impl Upstream {
                         self.current.send_replace(Some(server));
                         return Ok(server);
                     }
-                    why = format!("{at}: that server belongs to no cluster yet");
+                    why = format!("{at}: server is not a member of a cluster yet");
                 }
                 Err(error) => why = format!("{at}: {error}"),
             }
@@ -455,8 +455,8 @@ impl Upstream {
             })
         });
         match changed.await {
-            Ok(Ok(())) => tracing::info!("the cluster keys have changed"),
-            Ok(Err(error)) => tracing::warn!(%error, "the cluster keys have changed, but not here"),
+            Ok(Ok(())) => tracing::info!("updated keyring from upstream server"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to update keyring from upstream server"),
             // The process ends.
             Err(_) => {}
         }
@@ -608,7 +608,7 @@ mod tests {
         assert_eq!(
             events.window_ms(later(2)),
             2000,
-            "what was before it began is not asked for"
+            "the window must not reach back before the agent started"
         );
         for number in 0..2 * EVENTS_KNOWN_MAX {
             events.news(vec![event(number)], later(20));

@@ -107,12 +107,12 @@ impl Node {
     /// Nobody is there, or it is of another cluster of the same datacenter.
     pub async fn join_abroad(&self, contact: &str) -> Result<(), String> {
         let Some(peers) = self.peers() else {
-            return Err("this agent cannot reach other servers".to_owned());
+            return Err("this agent has no server RPC transport".to_owned());
         };
         let remote = self.ask_abroad(peers, contact).await?;
         if remote.identity.datacenter == self.identity().datacenter && remote.cluster != peers.cluster() {
             return Err(format!(
-                "{} is of another cluster, but of the same datacenter",
+                "server {} belongs to a different cluster with the same datacenter name",
                 remote.identity.name
             ));
         }

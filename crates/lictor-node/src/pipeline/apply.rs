@@ -258,11 +258,14 @@ impl ApplyWorker {
                 }
             }
             Ok(None) => {
-                tracing::warn!(index = index.0, "skipped a log entry of a later release");
+                tracing::warn!(
+                    index = index.0,
+                    "skipping Raft log entry with an unknown command from a newer version"
+                );
                 self.state.apply_empty(index, term);
                 Outcome::Bool(true)
             }
-            Err(error) => fatal("a committed log entry cannot be applied", &error),
+            Err(error) => fatal("failed to decode committed Raft log entry", &error),
         }
     }
 
@@ -317,8 +320,8 @@ impl ApplyWorker {
     fn checkpoint_takes(&self, work: CheckpointWork, weight: usize) {
         if self.checkpoint.push_weighing(work, weight).is_err() {
             fatal(
-                "the checkpoint thread ended before the apply thread",
-                &"its mailbox is closed",
+                "failed to pass work to the checkpoint thread",
+                &"the thread has already stopped",
             );
         }
     }
@@ -328,7 +331,7 @@ impl ApplyWorker {
         // What was applied before is answered from the state that it was applied to.
         self.publish();
         let Ok(digest) = sha256.try_into() else {
-            fatal("a restore names no archive", &index)
+            fatal("invalid snapshot checksum in restore entry at Raft index", &index)
         };
         let archive = match self.archive(index, digest) {
             Some(Replacement::Archive(archive)) => *archive,
@@ -342,7 +345,7 @@ impl ApplyWorker {
             }
         };
         let state = self.state.restored(archive, index, term);
-        tracing::info!(index = index.0, keys = state.kv_len(), "restored an archive");
+        tracing::info!(index = index.0, keys = state.kv_len(), "restored snapshot");
         self.install(state, Installation::Archive(Some(digest)));
         Outcome::Bool(true)
     }
@@ -357,13 +360,16 @@ impl ApplyWorker {
             };
             let net = self.shared.net.get().filter(|_| self.shared.has_others());
             let Some(net) = net else {
-                fatal("a restored archive is not on this server", &error)
+                fatal(
+                    "failed to read the staged snapshot file for a committed restore",
+                    &error,
+                )
             };
             tracing::warn!(
                 index = index.0,
                 archive = hex::encode(digest),
                 %error,
-                "a restored archive is not here, and is fetched from another server"
+                "failed to read snapshot file for restore; fetching it from another server"
             );
             let (done, fetched) = mpsc::channel();
             let shared = Arc::clone(&self.shared);
@@ -426,7 +432,7 @@ impl ApplyWorker {
     fn go_on(&mut self, index: LogIndex, members: Membership) {
         let Some(entry) = self.stopped_at.take_if(|entry| entry.index == index) else {
             fatal(
-                "members were changed at an entry that apply has not reached",
+                "apply stage is not paused at the membership change that Raft reported at index",
                 &index,
             );
         };

@@ -33,7 +33,10 @@ const SPACE_EVERY: Duration = Duration::from_millis(250);
 pub(crate) const SPACE_MIN_BYTES: u64 = 256 * 1024 * 1024;
 
 /// What this thread is told.
-#[expect(clippy::large_enum_variant, reason = "nearly all are the large one")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all items are the large `Write` variant, so boxing would only add allocations"
+)]
 #[derive(Debug)]
 pub(crate) enum CheckpointWork {
     /// Rows that changed.
@@ -227,15 +230,19 @@ impl<C: Checkpoint> CheckpointThread<C> {
                 Ok(done) => return Some(done),
                 Err(CheckpointError::Full(error)) if self.shared.progress.is_stopping() => {
                     tracing::warn!(
-                        "stopping without the last rows in the durable copy of the state: {error}"
+                        "failed to write the checkpoint during shutdown because the disk is full; \
+                         the next start will replay the Raft log: {error}"
                     );
                     self.gave_up = true;
                 }
                 Err(CheckpointError::Full(error)) => {
-                    tracing::warn!("the durable copy of the state waits for room on the disk: {error}");
+                    tracing::warn!(
+                        "failed to write the checkpoint because the disk is full; will retry until space \
+                     is freed: {error}"
+                    );
                     std::thread::sleep(FULL_RETRY);
                 }
-                Err(CheckpointError::Failed(error)) => fatal("the durable copy of the state failed", &error),
+                Err(CheckpointError::Failed(error)) => fatal("failed to write the checkpoint", &error),
             }
         }
         None
@@ -261,12 +268,14 @@ impl<C: Checkpoint> CheckpointThread<C> {
                 self.shared.tell(Input::Flushed(needless));
             }
             Err(CheckpointError::Full(error)) => {
-                tracing::warn!("the state is flushed later, when the disk has room: {error}");
+                tracing::warn!(
+                    "failed to flush the checkpoint because the disk is full; will retry: {error}"
+                );
                 self.unflushed.since = Some(Instant::now());
                 self.unflushed.rows = 0;
                 self.unflushed.bytes = 0;
             }
-            Err(CheckpointError::Failed(error)) => fatal("the durable copy of the state failed", &error),
+            Err(CheckpointError::Failed(error)) => fatal("failed to flush the checkpoint", &error),
         }
     }
 
@@ -275,7 +284,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
         let (free, total) = match self.checkpoint.space() {
             Ok(space) => space,
             Err(error) => {
-                tracing::warn!("cannot read the free space of the data directory: {error}");
+                tracing::warn!("failed to read the free disk space of the data directory: {error}");
                 return false;
             }
         };
@@ -284,10 +293,13 @@ impl<C: Checkpoint> CheckpointThread<C> {
             if full {
                 tracing::error!(
                     free_bytes = free,
-                    "the disk is nearly full: writes are refused until there is room"
+                    "disk is nearly full; rejecting writes until space is freed"
                 );
             } else {
-                tracing::info!(free_bytes = free, "the disk has room again: writes are accepted");
+                tracing::info!(
+                    free_bytes = free,
+                    "disk has enough free space again; accepting writes"
+                );
             }
         }
         full

@@ -49,7 +49,7 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
                     // What was to be cut is gone with all the rest.
                     compact_to = None;
                     if let Err(error) = self.writer.reset(to) {
-                        fatal("resetting the raft log failed", &error);
+                        fatal("failed to reset the Raft log", &error);
                     }
                 }
             }
@@ -58,7 +58,7 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
         if let Some(to) = compact_to
             && let Err(error) = self.writer.compact(to)
         {
-            fatal("cutting the raft log failed", &error);
+            fatal("failed to compact the Raft log", &error);
         }
     }
 }
@@ -71,7 +71,7 @@ impl<W: LogWriter> LogWorker<W> {
         let from = Instant::now();
         if let Err(error) = self.writer.append(tasks) {
             // Never tried again: after a failed fsync nobody knows what the disk holds.
-            fatal("writing the raft log failed", &error);
+            fatal("failed to write the Raft log", &error);
         }
         self.measure(tasks, from);
         self.shared.tell(Input::Persisted(last));
@@ -106,7 +106,7 @@ impl<W: LogWriter> LogWorker<W> {
             last = last.index.0,
             bytes,
             ?took,
-            "synced the raft log"
+            "appended and synced Raft log entries"
         );
         metrics.slow.synced(took, to, count, bytes);
     }

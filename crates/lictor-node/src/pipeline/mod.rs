@@ -87,8 +87,6 @@ thread_local! {
 /// Ends the process after a failure that must not be survived: what memory holds may no longer be what the
 /// disk holds, and recovery from the log is the only safe way on.
 pub(crate) fn fatal(what: &str, error: &dyn fmt::Display) -> ! {
-    tracing::error!(
-        "{what}: {error}; the process ends here and recovers from the raft log at its next start"
-    );
+    tracing::error!("{what}: {error}; aborting, the server will recover from the Raft log at its next start");
     std::process::abort();
 }

@@ -67,7 +67,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
     fn serve(shared: &Shared, desk: &Desk<Box<Self>>, first: Option<Box<Self>>) {
         desk.serve(&shared.relief, first, |mut raft, relieves| {
             if relieves {
-                tracing::debug!("the disk keeps a raft thread: another goes on");
+                tracing::debug!("Raft thread stalled on a log write; standby thread is taking over");
                 raft.sync_here_from = Instant::now() + SLOW_DISK;
             }
             raft.run(desk)
@@ -190,7 +190,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             Action::Free(timers) => self.free(timers),
             Action::Judged(nodes) => shared.spawn(async move {
                 for (node, status) in nodes {
-                    tracing::warn!(node, status, "the health of a node changed");
+                    tracing::warn!(node, status, "serfHealth status of node is changing");
                 }
             }),
             Action::Rebuild => {
@@ -216,7 +216,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             Output::Append(task) => {
                 if let (Some(first), Some(last)) = (task.entries.first(), task.entries.last()) {
                     let (first, last) = (first.index.0, last.index.0);
-                    tracing::trace!(first, last, "entries go to the log");
+                    tracing::trace!(first, last, "appending entries to the Raft log");
                     shared.metrics.passages.taken(first, last, began);
                 }
                 let work = LogWork::Append(task);
@@ -251,7 +251,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 shared.spawn(install);
             }
             other => fatal(
-                "consensus asks for what this build does not do",
+                "unsupported Raft output; this is a bug",
                 &format_args!("{other:?}"),
             ),
         }
@@ -310,8 +310,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
 fn taken<T>(sent: Result<(), T>) {
     sent.unwrap_or_else(|_| {
         fatal(
-            "a pipeline thread ended before the raft thread",
-            &"its mailbox is closed",
+            "failed to pass work from the Raft thread to another pipeline thread",
+            &"the receiving thread has already stopped",
         )
     });
 }

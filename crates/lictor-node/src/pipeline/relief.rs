@@ -160,7 +160,11 @@ mod tests {
                 thread::yield_now();
             }
             relief.look(|| MonoTime(100 + PATIENCE_MS - 1));
-            assert_eq!(*relief.call.lock(), Call::None, "too early");
+            assert_eq!(
+                *relief.call.lock(),
+                Call::None,
+                "standby must not be woken before the timeout"
+            );
             relief.look(|| MonoTime(100 + PATIENCE_MS));
             assert_eq!(took.recv().unwrap(), ("second", 1, true));
             drop(stands_still);

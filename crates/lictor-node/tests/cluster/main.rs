@@ -1,6 +1,9 @@
 //! Three servers in one process, over real sockets.
 
-#![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic on unwrap is the intended way to fail a test"
+)]
 
 mod stalls;
 
@@ -346,7 +349,11 @@ async fn the_leader_decides_on_the_shortest_ttl_whoever_is_asked() {
     );
     for server in [leader, follower] {
         let known = servers[server].node.view().session_ttl_min();
-        assert_eq!(known, Duration::from_secs(1), "it is replicated");
+        assert_eq!(
+            known,
+            Duration::from_secs(1),
+            "the leader's minimum TTL must be replicated"
+        );
     }
     for server in servers {
         server.stop().await;
@@ -371,10 +378,17 @@ async fn a_restore_through_a_follower_reaches_all_servers() {
         .unwrap()
         .value()
         .to_vec();
-    assert_eq!(stale, b"then", "whoever restores through a server sees it there");
+    assert_eq!(
+        stale, b"then",
+        "a restore must be visible on the server that received it"
+    );
     for server in &servers {
         assert_eq!(get(&server.node, "k").await.as_deref(), Some("then"));
-        assert_eq!(archives(server).len(), 1, "it is kept for servers that lag");
+        assert_eq!(
+            archives(server).len(),
+            1,
+            "the snapshot file must be kept for lagging servers"
+        );
     }
     for server in servers {
         server.stop().await;
@@ -441,7 +455,10 @@ async fn a_leader_that_takes_a_state_in_place_of_an_archive_minds_its_timers() {
     without.node.propose(Command::Restore(again)).await.ok();
 
     assert_eq!(get(&without.node, "k").await.as_deref(), Some("for a while"));
-    until("the key to go", || without.node.view().kv_get(b"k").is_none()).await;
+    until("the restored key to expire", || {
+        without.node.view().kv_get(b"k").is_none()
+    })
+    .await;
     for server in servers {
         server.stop().await;
     }
@@ -483,14 +500,14 @@ async fn a_server_that_finds_the_archive_nowhere_takes_the_state_of_another() {
         server.stop().await;
     }
     let waiting = place.start(&founders, 3).await;
-    until("what is committed to be known", || {
+    until("the restarted server to load its commit index", || {
         waiting.node.status().commit > LogIndex(1)
     })
     .await;
     let status = waiting.node.status();
     assert!(
         status.applied < status.commit,
-        "{} {}",
+        "expected apply to block at the restore entry: applied={} commit={}",
         status.applied,
         status.commit
     );
@@ -525,13 +542,13 @@ async fn a_transaction_through_a_follower_that_reads_too_much_is_refused_or_said
     let all = |key| txn(vec![op(KvVerb::Set, key, "v"), op(KvVerb::GetTree, "large/", "")]);
 
     let Ok(Outcome::Txn(refused)) = follower.propose(all("through a follower")).await else {
-        panic!("no outcome");
+        panic!("expected a transaction outcome from the follower");
     };
     assert_eq!((refused.errors.len(), refused.errors[0].op_index), (1, 1));
     assert_eq!(get(follower, "through a follower").await, None);
 
     let Ok(Outcome::Txn(done)) = leader.propose(all("at the leader")).await else {
-        panic!("no outcome");
+        panic!("expected a transaction outcome from the leader");
     };
     assert_eq!((done.results.len(), done.errors.len()), (81, 0));
 
@@ -616,13 +633,13 @@ async fn until(what: &str, mut done: impl FnMut() -> bool) {
     };
     tokio::time::timeout(PATIENCE, wait)
         .await
-        .unwrap_or_else(|_| panic!("{what}"));
+        .unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
 /// Makes this server the leader.
 async fn lead(servers: &[Server], at: usize) {
     let id = servers[at].node.raft_id();
-    until("the leadership to move", || {
+    until("the leadership transfer", || {
         if servers[at].node.status().is_leader {
             return true;
         }
@@ -698,7 +715,10 @@ async fn a_server_whose_state_differs_serves_nothing_until_it_has_rebuilt_it() {
         while read.is_err() {
             read = servers[0].node.read(Consistency::Stale).await;
         }
-        assert!(!holds_ghost(&servers[0]), "what was served was not rebuilt");
+        assert!(
+            !holds_ghost(&servers[0]),
+            "server served a read from its corrupt state"
+        );
         writes.await.unwrap();
 
         set(&servers[0].node, "after", "v").await;

@@ -90,7 +90,10 @@ async fn a_leader_shows_no_less_than_its_learner_has_shown() {
     }
     writes.push(tokio::spawn(write(&leader.node, "k".to_owned(), b"new".to_vec())));
     let value = |node: &Node| node.view().kv_get(b"k").unwrap().value().to_vec();
-    until("the learner to show the write", || value(&learner.node) == b"new").await;
+    until("the learner to apply the write", || {
+        value(&learner.node) == b"new"
+    })
+    .await;
 
     for consistency in [Consistency::Default, Consistency::Consistent] {
         let read = leader.node.read(consistency);

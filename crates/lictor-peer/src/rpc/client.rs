@@ -30,7 +30,7 @@ type Answer = Result<Bytes, CallError>;
 const HELD_BACK: Duration = Duration::from_secs(1);
 
 /// Why a connection ends that the other side closes in good order.
-const STOPS: &str = "it stops";
+const STOPS: &str = "the peer is shutting down";
 
 /// What callers want of the connection's task.
 #[derive(Debug)]
@@ -114,7 +114,7 @@ impl Caller {
         let answer = answer.await;
         waiting.id = None;
         // The task answers every call it took; only when it is killed, with its runtime, does it not.
-        answer.unwrap_or_else(|_| Err(Lost::Connection("the server stops".to_owned()).into()))
+        answer.unwrap_or_else(|_| Err(Lost::Connection("this server is shutting down".to_owned()).into()))
     }
 }
 
@@ -170,7 +170,7 @@ pub(crate) async fn drive(
         handed: 0,
         contact,
         unanswered_pings: 0,
-        why: "cut by this server".to_owned(),
+        why: "connection closed by this server".to_owned(),
     };
     let ended = calls.run(stream, &caller.outbox, limits, pings).await;
     match ended {
@@ -313,7 +313,7 @@ impl Calls<'_> {
                 _ => {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
-                        "it sent something unknown",
+                        "peer sent an unknown or malformed RPC frame",
                     ));
                 }
             };
@@ -337,7 +337,10 @@ impl Calls<'_> {
 
     fn ping(&mut self, limits: &Limits) -> io::Result<()> {
         if limits.ping_interval * self.unanswered_pings >= limits.silence_max {
-            let text = format!("no sign of life for {} ms", limits.silence_max.as_millis());
+            let text = format!(
+                "timeout: no response to pings for {} ms",
+                limits.silence_max.as_millis()
+            );
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
         self.unanswered_pings += 1;
@@ -411,7 +414,10 @@ mod tests {
         let unknown = |answer: &Answer| matches!(answer, Err(CallError::OutcomeUnknown(Lost::Connection(_))));
         let not_sent = |answer: &Answer| matches!(answer, Err(CallError::NotSent(_)));
         let left = answers.iter().take_while(|answer| unknown(answer)).count();
-        assert!((3..CALLS).contains(&left), "{left} calls left");
+        assert!(
+            (3..CALLS).contains(&left),
+            "{left} RPCs were written to the connection"
+        );
         assert!(answers[left..].iter().all(not_sent));
     }
 }

@@ -72,7 +72,7 @@ pub(crate) async fn serve(
         taken: 0,
     };
     match calls.run(stream, heard, closing).await {
-        Ok(()) => io::Error::new(io::ErrorKind::ConnectionAborted, "this server stops"),
+        Ok(()) => io::Error::new(io::ErrorKind::ConnectionAborted, "this server is shutting down"),
         Err(error) => error,
     }
 }
@@ -130,7 +130,7 @@ impl Calls<'_> {
                     }
                 }
                 Some(Frame::Ping { stamp }) => Frame::Pong { stamp }.put(&mut self.out),
-                _ => return Err(invalid("it sent something unknown")),
+                _ => return Err(invalid("peer sent an unknown or malformed RPC frame")),
             }
         }
         Ok(())
@@ -145,7 +145,7 @@ impl Calls<'_> {
         let (handle, registration) = AbortHandle::new_pair();
         let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
         if self.stop.insert(id, Stop { handle, deadline }).is_some() {
-            return Err(invalid("it used the id of a call twice"));
+            return Err(invalid("peer reused the ID of an in-flight RPC"));
         }
         let call = Abortable::new(self.handler.call(self.remote, kind, body), registration);
         self.running.push(Running { id, call });

@@ -153,7 +153,7 @@ async fn a_call_to_who_cannot_be_reached_or_is_unknown_was_not_sent() {
         match a.call(b.id, ECHO, b"x").await {
             Err(CallError::NotSent(error)) => break error,
             Err(CallError::OutcomeUnknown(_)) => {}
-            Ok(answer) => panic!("an answer of a server that has stopped: {answer:?}"),
+            Ok(answer) => panic!("received a response from a stopped server: {answer:?}"),
         }
     };
     assert!(matches!(error, NotSent::Unreachable(_)), "{error:?}");

@@ -77,7 +77,7 @@ async fn another_cluster_key_is_refused_and_named() {
 
     let text = a.ask_refused(b.address).await;
 
-    assert_eq!(text, "the other side has another cluster key");
+    assert_eq!(text, "the peer uses a different cluster key");
 }
 
 #[tokio::test]
@@ -147,12 +147,12 @@ async fn ways_of_protection_do_not_mix() {
 
     let text = a.ask_refused(b.address).await;
     assert!(
-        text.contains("this server uses no protection, the other a cluster key"),
+        text.contains("this server uses plaintext, the peer uses a cluster key"),
         "{text}"
     );
     let text = b.ask_refused(a.address).await;
     assert!(
-        text.contains("this server uses a cluster key, the other no protection"),
+        text.contains("this server uses a cluster key, the peer uses plaintext"),
         "{text}"
     );
 }
@@ -167,10 +167,13 @@ async fn clusters_and_datacenters_do_not_mix() {
     let c = plan.start().await;
 
     let text = a.ask_refused(b.address).await;
-    assert!(text.contains("different clusters: lictor-2 is of"), "{text}");
+    assert!(
+        text.contains("different clusters: lictor-2 belongs to cluster"),
+        "{text}"
+    );
     let text = a.ask_refused(c.address).await;
     assert!(
-        text.contains("different datacenters: lictor-3 is in dc2, lictor-1 in dc1"),
+        text.contains("different datacenters: lictor-3 is in dc2, but lictor-1 is in dc1"),
         "{text}"
     );
 }
@@ -186,7 +189,7 @@ async fn a_server_outside_can_ask_and_do_nothing_else_until_it_joins() {
     assert_eq!(a.ask(b.address).await.unwrap().0.cluster, None);
     a.knows(&b);
     let error = a.call(b.id, ECHO, b"x").await.unwrap_err();
-    let refused = NotSent::Refused("refused: lictor-2 has not joined a cluster yet".to_owned());
+    let refused = NotSent::Refused("rejected by peer: lictor-2 has not joined a cluster yet".to_owned());
     assert_eq!(error, CallError::NotSent(refused));
 
     b.peers.set_cluster(a.peers.cluster().unwrap());
@@ -207,7 +210,7 @@ async fn the_owner_decides_about_names() {
 
     assert_eq!(
         a.ask_refused(b.address).await,
-        "refused: the name lictor-1 is taken"
+        "rejected by peer: the name lictor-1 is taken"
     );
 }
 
@@ -229,7 +232,7 @@ async fn another_server_at_the_address_is_not_taken_for_the_peer() {
     let error = a.call(third, ECHO, b"x").await.unwrap_err();
 
     let text = error.to_string();
-    assert!(text.contains("another server than expected, lictor-2"), "{text}");
+    assert!(text.contains("the address belongs to server lictor-2"), "{text}");
 }
 
 #[tokio::test]
@@ -280,7 +283,7 @@ async fn servers_of_other_datacenters_may_ask_from_abroad_and_not_else() {
             .contains("different datacenters")
     );
     let refused = ask(&stranger).await.unwrap_err();
-    assert!(refused.to_string().contains("another cluster key"), "{refused}");
+    assert!(refused.to_string().contains("different cluster key"), "{refused}");
 }
 
 /// Who has the certificate of a client agent may ask, and take no part in raft.
@@ -302,9 +305,15 @@ async fn an_agents_certificate_is_told_from_a_servers() {
     assert_eq!(a.call(b.id, ECHO, b"call").await.unwrap(), "call");
     assert_eq!(b.handler.last_role(), Some(Role::Agent));
     b.peers.set_called(a.id, &a.address.to_string());
-    assert!(b.call(a.id, ECHO, b"back").await.is_err(), "it is no server");
+    assert!(
+        b.call(a.id, ECHO, b"back").await.is_err(),
+        "a client agent certificate must not be accepted as a server certificate"
+    );
     let (to, body) = (b.address.to_string(), bytes::Bytes::new());
     let deadline = std::time::Instant::now() + crate::server::PATIENCE;
     let refused = a.peers.call_abroad(&to, ECHO, body, deadline).await.unwrap_err();
-    assert!(refused.to_string().contains("one of a client agent"), "{refused}");
+    assert!(
+        refused.to_string().contains("has a client agent certificate"),
+        "{refused}"
+    );
 }

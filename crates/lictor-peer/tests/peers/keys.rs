@@ -103,7 +103,7 @@ async fn who_has_a_removed_key_alone_is_cut_and_stays_outside() {
     let lost = cut.await.unwrap();
     assert!(matches!(lost, Err(CallError::OutcomeUnknown(_))), "{lost:?}");
     let text = a.ask_refused(b.address).await;
-    assert_eq!(text, "the other side has another cluster key");
+    assert_eq!(text, "the peer uses a different cluster key");
 }
 
 /// Each shows its own primary key to the other, which has it too.

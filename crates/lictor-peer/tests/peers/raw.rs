@@ -20,7 +20,7 @@ async fn rest(mut socket: TcpStream) -> Vec<u8> {
     // A reset is an end too.
     let _ = tokio::time::timeout(PATIENCE, socket.read_to_end(&mut said))
         .await
-        .expect("the server closes the connection");
+        .expect("the server should close the connection");
     said
 }
 
@@ -98,7 +98,7 @@ async fn another_version_is_named_to_both_sides() {
     let text = a.ask_refused(address).await;
 
     assert!(
-        text.contains("this server speaks 1 to 1, the other 8 to 9"),
+        text.contains("this server supports versions 1 to 1, the peer supports 8 to 9"),
         "{text}"
     );
     assert_eq!(answer.await.unwrap().len(), 8);

@@ -228,7 +228,11 @@ impl Server {
     pub(crate) async fn event<T>(&mut self, wanted: impl Fn(Happened) -> Option<T>) -> T {
         let search = async {
             loop {
-                let event = self.events.recv().await.expect("the handler lives");
+                let event = self
+                    .events
+                    .recv()
+                    .await
+                    .expect("the handler should keep the event channel open");
                 if let Some(found) = wanted(event) {
                     return found;
                 }
@@ -236,7 +240,7 @@ impl Server {
         };
         tokio::time::timeout(PATIENCE, search)
             .await
-            .expect("what the test waits for happens")
+            .expect("timeout while waiting for the expected event")
     }
 
     pub(crate) async fn raft_message(&mut self) -> (RaftId, Bytes) {
@@ -282,7 +286,7 @@ impl Server {
     pub(crate) async fn ask_refused(&self, address: SocketAddr) -> String {
         match self.ask(address).await {
             Err(CallError::NotSent(NotSent::Refused(why))) => why,
-            other => panic!("not refused: {other:?}"),
+            other => panic!("expected the handshake to be rejected, got {other:?}"),
         }
     }
 }

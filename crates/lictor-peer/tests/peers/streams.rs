@@ -146,7 +146,10 @@ async fn a_slow_reader_slows_the_writer_of_a_bulk_stream() {
             assert_eq!(chunk.len(), BULK_CHUNK_MAX_BYTES);
             read += 1;
             let ahead = written.load(SeqCst).saturating_sub(read);
-            assert!(ahead <= AHEAD_MAX, "{ahead} chunks were written ahead");
+            assert!(
+                ahead <= AHEAD_MAX,
+                "the writer is {ahead} chunks ahead of the reader"
+            );
         }
         stream.writer.write(b"thanks").await.unwrap();
 

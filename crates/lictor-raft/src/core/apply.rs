@@ -129,7 +129,7 @@ impl<R: LogReader> Core<R> {
     pub(super) fn applied(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         assert!(
             index <= self.applying.given,
-            "applied {index} was never given to apply"
+            "entry {index} was reported as applied but was never dispatched to the apply thread"
         );
         if self
             .applying
@@ -139,7 +139,8 @@ impl<R: LogReader> Core<R> {
         {
             assert!(
                 self.applying.barrier.take().is_some_and(|barrier| barrier.done),
-                "apply went past the conf change at {index} without its members"
+                "the apply thread passed the membership change at index {index} without waiting for \
+                 the new membership"
             );
         }
         if index <= self.applying.applied {
@@ -166,7 +167,7 @@ impl<R: LogReader> Core<R> {
         if *echo == ConfEcho::Accept {
             if let Err(error) = self.raw.apply_conf_change(&barrier.change) {
                 // Every member refuses it alike.
-                tracing::error!(%index, %error, "a change of members cannot be made");
+                tracing::error!(%index, %error, "failed to apply Raft membership change; the membership is unchanged");
             }
             self.lease.end();
             let voters = self.raw.raft.prs().conf().voters();
@@ -192,5 +193,10 @@ fn conf_change(entry: &Entry) -> ConfChangeV2 {
     } else {
         ConfChangeV2::decode(entry.data.as_slice())
     }
-    .unwrap_or_else(|error| panic!("conf change at {} does not decode: {error}", entry.index))
+    .unwrap_or_else(|error| {
+        panic!(
+            "failed to decode the membership change at index {}: {error}",
+            entry.index
+        )
+    })
 }

@@ -40,18 +40,24 @@ impl History {
         for (&id, node) in &cluster.nodes {
             let status = node.core.status();
             if status.is_leader && *self.leaders.entry(status.term).or_insert(id) != id {
-                return Err(format!("two leaders in term {}", status.term));
+                return Err(format!("two leaders were elected in term {}", status.term));
             }
             let mut before = LogIndex(1);
             for entry in &node.applied {
                 if entry.index.0 != before.0 + 1 {
-                    return Err(format!("member {id} applied {} after {before}", entry.index));
+                    return Err(format!(
+                        "member {id} applied index {} directly after index {before}",
+                        entry.index
+                    ));
                 }
                 before = entry.index;
                 let now = (entry.term, entry.data.clone());
                 let first = self.applied.entry(entry.index).or_insert_with(|| now.clone());
                 if *first != now {
-                    return Err(format!("member {id} applied another entry at {}", entry.index));
+                    return Err(format!(
+                        "member {id} applied a conflicting entry at index {}",
+                        entry.index
+                    ));
                 }
                 if entry.proposal.is_some() {
                     self.acknowledged.insert(entry.data.clone());
@@ -65,13 +71,15 @@ impl History {
             for (read, index) in &node.reads {
                 if self.reads.get(&(id, *read)).is_some_and(|floor| index < floor) {
                     return Err(format!(
-                        "member {id} reads at {index}, before what was acknowledged"
+                        "stale read: member {id} got read index {index}, which precedes an \
+                         acknowledged write"
                     ));
                 }
             }
             if cluster.has_lease(id) && status.commit < self.last() {
                 return Err(format!(
-                    "member {id} would read at {} by its lease, before what was acknowledged",
+                    "stale lease read: member {id} has commit index {}, which precedes an \
+                     acknowledged write",
                     status.commit
                 ));
             }
@@ -183,12 +191,12 @@ fn members_agree_and_nothing_acknowledged_is_lost_under_any_fault() {
 
         history
             .check(&mut cluster)
-            .unwrap_or_else(|error| panic!("seed {seed}, healed: {error}"));
+            .unwrap_or_else(|error| panic!("seed {seed}, after the faults stopped: {error}"));
         for (&id, node) in &cluster.nodes {
             let data: BTreeSet<_> = node.applied.iter().map(|entry| entry.data.clone()).collect();
             assert!(
                 data.contains("command 1000000".as_bytes()),
-                "seed {seed}: member {id} hangs behind"
+                "seed {seed}: member {id} did not catch up"
             );
             assert!(
                 history.acknowledged.is_subset(&data),
@@ -196,7 +204,7 @@ fn members_agree_and_nothing_acknowledged_is_lost_under_any_fault() {
             );
             assert!(
                 history.replaced.is_disjoint(&data),
-                "seed {seed}: member {id} applied a command that was said to be replaced"
+                "seed {seed}: member {id} applied a command that was reported as replaced"
             );
         }
         replaced += history.replaced.len();
@@ -206,8 +214,8 @@ fn members_agree_and_nothing_acknowledged_is_lost_under_any_fault() {
     }
     assert!(
         acknowledged > 600 && replaced > 15 && reads > 150 && installs > 20 && leases > 500,
-        "too little happened: {acknowledged} writes, {replaced} replaced, {reads} reads, {installs} snapshots, \
-         {leases} leases"
+        "the runs covered too few events: {acknowledged} writes, {replaced} replaced proposals, \
+         {reads} reads, {installs} snapshots, {leases} leases"
     );
 }
 
@@ -225,7 +233,7 @@ fn the_checker_sees_members_that_disagree() {
         history
             .check(&mut cluster)
             .unwrap_err()
-            .starts_with("member 2 applied another entry")
+            .starts_with("member 2 applied a conflicting entry")
     );
 }
 

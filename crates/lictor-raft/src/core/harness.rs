@@ -43,7 +43,7 @@ pub(super) enum Work {
 
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "each is a fault that a test switches on"
+    reason = "each flag is an independent fault that a test can inject"
 )]
 pub(super) struct Node {
     pub(super) core: Core<MemReader>,
@@ -258,7 +258,7 @@ impl Cluster {
                 return steps;
             }
         }
-        panic!("the cluster never comes to rest");
+        panic!("the cluster did not become idle within 100,000 steps");
     }
 
     /// Lets one thing happen; answers whether anything could.
@@ -459,7 +459,8 @@ impl Cluster {
             });
             if let Some((rival, _)) = rival {
                 return Err(format!(
-                    "{id} has a lease in term {term} although {rival} leads later"
+                    "member {id} holds a lease in term {term} although member {rival} is leader in a \
+                     later term"
                 ));
             }
         }
@@ -482,7 +483,7 @@ impl Cluster {
             self.tick();
             self.settle();
         }
-        panic!("it never came about");
+        panic!("the condition was not met within 500 ticks");
     }
 
     pub(super) fn propose(&mut self, id: u64, proposals: std::ops::Range<u64>) {

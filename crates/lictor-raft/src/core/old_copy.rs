@@ -30,9 +30,10 @@ use crate::{LogPosition, LogReader, Output, PeerMessage};
 const OLD_COPY: &[u8] = b"old copy";
 
 /// Nobody here can tell which of two histories is to count.
-const TWO_HISTORIES: &str = "servers were started on old copies of their data, and the cluster has two histories. Save each server \
-                             (`lictor snapshot save -stale`), then empty the data directories of those that were restored, and \
-                             restart the others; if nobody leads then, go on with `lictor recover`";
+const TWO_HISTORIES: &str = "the Raft logs have diverged (split brain) because servers were started with stale data directories. \
+ Save a snapshot of each server (`lictor snapshot save -stale`), empty the data directories of the \
+ servers that were restored from a backup, and restart the others. If no leader is elected after \
+ that, run `lictor recover`";
 
 /// An entry. In this order, as in an election, a log that holds it ends with no lower one.
 type Entry = (Term, LogIndex);
@@ -196,7 +197,10 @@ impl<R: LogReader> Core<R> {
             && log.match_term(has, raft.term)
             && self.acknowledged().of(raft.id) <= (Term(raft.term), LogIndex(has))
         {
-            tracing::info!("this server has got back the entries that its data directory lacked");
+            tracing::info!(
+                "recovered the Raft log entries that were missing from the stale data directory; this \
+             server can vote again"
+            );
             self.old_copies.acknowledged.0.remove(&raft.id);
         }
         if self.leader().is_none()
@@ -467,7 +471,11 @@ mod tests {
     #[test]
     fn a_member_with_an_old_copy_says_so_and_gets_what_it_lacks_without_a_write() {
         let mut cluster = restored();
-        assert_eq!(cluster.node(1).core.peers()[1].lag_entries, 0, "nobody knows yet");
+        assert_eq!(
+            cluster.node(1).core.peers()[1].lag_entries,
+            0,
+            "the leader should not have detected the reversion yet"
+        );
 
         cluster.tick_until(|cluster| cluster.node(1).core.peers()[1].is_old_copy);
         cluster.ticks(20);
@@ -500,7 +508,11 @@ mod tests {
         cluster.tick_until(|cluster| cluster.node(3).core.is_old_copy());
         cluster.cut_off = [1].into();
         cluster.ticks(200);
-        assert_eq!(cluster.leader(), None, "the entries would be lost");
+        assert_eq!(
+            cluster.leader(),
+            None,
+            "electing a leader would lose committed entries"
+        );
 
         cluster.cut_off.clear();
         cluster.cut_links.clear();
@@ -555,7 +567,11 @@ mod tests {
 
         cluster.ticks(200);
 
-        assert_eq!(cluster.leader(), None, "the last 20 entries would be lost");
+        assert_eq!(
+            cluster.leader(),
+            None,
+            "electing a leader would lose the last 20 committed entries"
+        );
         restart(&mut cluster, 3);
         assert!(cluster.node(3).core.is_old_copy());
     }

@@ -209,7 +209,7 @@ impl<R: LogReader> Core<R> {
         };
         message.set_msg_type(MessageType::MsgPropose);
         if let Err(error) = self.raw.step(message) {
-            tracing::debug!(%error, count = ids.len(), "raft refused proposals");
+            tracing::debug!(%error, count = ids.len(), "failed to append proposals to the Raft log");
             // A leader refuses for one reason only that was not checked: too many bytes are uncommitted.
             out.extend(ids.iter().map(|&id| Output::Rejected(id, Why::Overloaded)));
             return;
@@ -252,7 +252,7 @@ mod tests {
 
         let replaced = |output: &Output| match output {
             Output::Rejected(ProposalId(id), Why::Replaced) => *id,
-            other => panic!("{other:?}"),
+            other => panic!("unexpected output: {other:?}"),
         };
         assert_eq!(out.iter().map(replaced).collect::<Vec<_>>(), [3, 2, 4]);
         assert_eq!(pending.len(), 0);

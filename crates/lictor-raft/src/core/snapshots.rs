@@ -210,7 +210,7 @@ impl<R: LogReader> Core<R> {
             Incoming::Following { .. } => false,
         };
         let Some(Incoming::Installing(mut message)) = self.snapshots.incoming.take_if(due) else {
-            tracing::warn!(%position, "an installation was reported that is not under way");
+            tracing::warn!(%position, "ignoring the result of a Raft snapshot installation that is not in progress");
             return;
         };
         if !ok {
@@ -228,7 +228,7 @@ impl<R: LogReader> Core<R> {
         }
         assert!(
             self.raw.snap().is_some(),
-            "raft refused a snapshot at {position}, which the state already is"
+            "raft-rs rejected the snapshot at {position}, which has already replaced the state"
         );
         self.applying.restart(position.index);
         self.pending.skip(position.index, out);

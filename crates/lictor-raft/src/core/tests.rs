@@ -7,13 +7,16 @@ use crate::{Input, MemberChange, Proposal, ProposalId, ReadId, SimDisk, Why};
 #[test]
 fn a_sole_voter_leads_at_once_and_commits_what_its_own_disk_has() {
     let mut cluster = Cluster::of(1);
-    assert!(cluster.node(1).core.status().is_leader, "before any tick");
+    assert!(
+        cluster.node(1).core.status().is_leader,
+        "a sole voter should become leader before the first tick"
+    );
     assert!(cluster.node(1).core.is_sole_voter());
     cluster.propose(1, 0..3);
     assert_eq!(
         cluster.node(1).core.status().commit,
         LogIndex(1),
-        "nothing is durable yet"
+        "the commit index should not advance before the entries are durable"
     );
 
     cluster.settle();
@@ -26,7 +29,10 @@ fn a_sole_voter_leads_at_once_and_commits_what_its_own_disk_has() {
         .collect();
     let id = |id| Some(ProposalId(id));
     assert_eq!(found, [(2, None), (3, id(0)), (4, id(1)), (5, id(2))]);
-    assert!(node.applied[0].data.is_empty(), "the no-op");
+    assert!(
+        node.applied[0].data.is_empty(),
+        "the first applied entry should be the leader's no-op"
+    );
     assert_eq!(node.applied[3].data, "command 2");
     assert_eq!(node.roles.last().map(|role| role.no_op), Some(LogIndex(2)));
 }
@@ -64,7 +70,7 @@ fn a_leader_sends_before_its_own_sync_and_applies_only_after_it() {
     assert_eq!(
         cluster.node(1).core.status().commit,
         last,
-        "the followers are a quorum"
+        "the two followers should form a quorum without the leader"
     );
     assert!(
         cluster
@@ -133,7 +139,7 @@ fn a_follower_rejects_proposals_and_names_the_leader() {
     );
     assert!(
         cluster.sent(MessageType::MsgPropose).is_empty(),
-        "raft-rs would have forwarded it silently"
+        "the follower should not forward proposals through raft-rs"
     );
 }
 
@@ -166,7 +172,11 @@ fn a_read_before_the_first_commit_of_the_term_is_answered_after_it() {
             leased: false,
         },
     );
-    assert_eq!(cluster.node(1).reads, [], "raft-rs dropped it");
+    assert_eq!(
+        cluster.node(1).reads,
+        [],
+        "the read should not complete before the first commit"
+    );
 
     cluster.settle();
 
@@ -205,7 +215,10 @@ fn a_read_whose_message_was_lost_is_asked_again() {
 
     let ticks = cluster.tick_until(|cluster| !cluster.node(2).reads.is_empty());
 
-    assert!((9..=11).contains(&ticks), "200 ms are 10 ticks: {ticks}");
+    assert!(
+        (9..=11).contains(&ticks),
+        "expected a retry after 200 ms (10 ticks), took {ticks} ticks"
+    );
 }
 
 #[test]
@@ -290,7 +303,11 @@ fn a_deposed_leader_tells_what_became_of_its_last_entries() {
     let leader = cluster.leader().unwrap();
     cluster.propose(leader, 10..11);
     cluster.settle();
-    assert_eq!(cluster.node(1).rejected, [], "it does not know yet");
+    assert_eq!(
+        cluster.node(1).rejected,
+        [],
+        "the isolated leader should not know the outcome yet"
+    );
     cluster.cut_off.clear();
     cluster.ticks(5);
 
@@ -312,7 +329,11 @@ fn a_deposed_leader_answers_what_the_next_one_commits() {
     cluster.settle();
 
     let ticks = cluster.tick_until(|cluster| (2..=3).any(|id| cluster.node(id).core.status().is_leader));
-    assert_eq!(cluster.node(1).core.pending(), 1, "after {ticks} ticks");
+    assert_eq!(
+        cluster.node(1).core.pending(),
+        1,
+        "the proposal should still be pending after {ticks} ticks"
+    );
     cluster.cut_links.clear();
     cluster.ticks(5);
 
@@ -335,7 +356,10 @@ fn a_deposed_leader_that_hears_of_no_commit_gives_up() {
 
     let ticks = cluster.tick_until(|cluster| !cluster.node(1).rejected.is_empty());
 
-    assert!(ticks >= 100, "two seconds after it stepped down: {ticks} ticks");
+    assert!(
+        ticks >= 100,
+        "expected the proposal to time out 2 s (100 ticks) after the leader stepped down, took {ticks} ticks"
+    );
     let unknown = Why::OutcomeUnknown { term };
     assert_eq!(cluster.node(1).rejected, [(ProposalId(0), unknown)]);
     assert_eq!(cluster.node(1).core.pending(), 0);
@@ -448,7 +472,10 @@ fn entries_wait_for_a_busy_apply_and_all_come_in_order() {
         cluster.settle();
     }
     let given = cluster.node(1).applied.len() - before;
-    assert!((5000..5600).contains(&given), "{given} given to a busy apply");
+    assert!(
+        (5000..5600).contains(&given),
+        "{given} entries were dispatched to a stalled apply thread"
+    );
 
     cluster.node(1).hold_apply = false;
     cluster.settle();
@@ -489,7 +516,11 @@ fn a_conf_change_is_a_barrier_for_apply() {
             .map(|id| id.0)
             .collect()
     };
-    assert_eq!(applied(&mut cluster), [0, 1], "what is behind the barrier waits");
+    assert_eq!(
+        applied(&mut cluster),
+        [0, 1],
+        "entries after the membership change should be held back"
+    );
 
     cluster.node(1).hold_apply = false;
     cluster.settle();
@@ -505,7 +536,7 @@ fn a_conf_change_is_a_barrier_for_apply() {
     let (index, members) = node.members.last().unwrap();
     assert_eq!(*index, entry.index);
     assert_eq!(members.learners().collect::<Vec<_>>(), [RaftId(9)]);
-    assert!(node.core.is_sole_voter(), "a learner has no vote");
+    assert!(node.core.is_sole_voter(), "a learner should not count as a voter");
 }
 
 #[test]
@@ -557,7 +588,7 @@ fn a_new_leader_leaves_a_joint_step_it_did_not_enter() {
     cluster.ticks(3);
     assert!(
         cluster.node(2).core.members().is_joint(),
-        "applied on 2, not on the leader"
+        "member 2 should have entered joint consensus, although the leader has not applied the change"
     );
 
     cluster.cut_off.insert(1);
@@ -583,7 +614,7 @@ fn a_member_that_restarted_gives_no_vote_for_one_election_timeout() {
 
     assert!(
         ticks >= 15,
-        "member 3 holds its vote for 15 ticks, elected after {ticks}"
+        "member 3 should withhold its vote for 15 ticks, but a leader was elected after {ticks}"
     );
 }
 
@@ -667,7 +698,10 @@ fn r8_a_leader_with_a_stuck_disk_hands_over() {
 
     let ticks = cluster.tick_until(|cluster| cluster.leader().is_some_and(|leader| leader != 1));
 
-    assert!((19..=25).contains(&ticks), "400 ms are 20 ticks: {ticks}");
+    assert!(
+        (19..=25).contains(&ticks),
+        "expected a transfer after 400 ms (20 ticks), took {ticks} ticks"
+    );
     // Whoever proposed something there is not kept waiting for its disk.
     let term = Term(2);
     cluster.ticks(2);
@@ -843,7 +877,10 @@ fn a_follower_that_lags_gets_many_messages_and_no_large_one() {
     let appends = cluster.sent(MessageType::MsgAppend);
     let largest = appends.iter().map(|append| bytes(append)).max();
     let most = usize::try_from(config(1, 1).max_append_bytes).unwrap();
-    assert!(largest <= Some(most), "{largest:?} bytes in a message");
+    assert!(
+        largest <= Some(most),
+        "the largest append has {largest:?} bytes, which exceeds the limit"
+    );
 }
 
 #[test]
@@ -891,9 +928,16 @@ fn a_follower_without_room_takes_no_entries_and_catches_up_once_there_is() {
         cluster.ticks(10);
     }
     let commit = cluster.node(1).core.status().commit;
-    assert!(commit.0 >= before.0 + 50, "the others go on");
+    assert!(
+        commit.0 >= before.0 + 50,
+        "the other members should keep committing"
+    );
     assert_eq!(cluster.node(3).core.status().last, before);
-    assert_eq!(cluster.leader(), Some(1), "it hears the leader");
+    assert_eq!(
+        cluster.leader(),
+        Some(1),
+        "the leader should not change while the follower's disk is full"
+    );
 
     cluster.node(3).core.set_no_room(false);
     cluster.tick_until(|cluster| cluster.node(3).core.status().commit >= commit);

@@ -195,7 +195,10 @@ mod tests {
             holes += usize::from(sectors.windows(2).any(|pair| !pair[0].1 && pair[1].1));
         }
 
-        assert!(whole > 20 && torn > 20 && holes > 20, "{whole} {torn} {holes}");
+        assert!(
+            whole > 20 && torn > 20 && holes > 20,
+            "too few cases of some kind: {whole} intact, {torn} torn, {holes} reordered"
+        );
     }
 
     #[test]

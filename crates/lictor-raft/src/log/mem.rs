@@ -76,8 +76,9 @@ impl MemLog {
         let mut contents = Contents::default();
         let mut at = 0;
         while let Some((payload, next)) = record_at(&bytes, at) {
-            let record = Record::decode(payload)
-                .map_err(|DecodeError| LogError::Corrupt(format!("record at byte {at} has no meaning")))?;
+            let record = Record::decode(payload).map_err(|DecodeError| {
+                LogError::Corrupt(format!("failed to decode the record at byte offset {at}"))
+            })?;
             contents.take_in(record);
             at = next;
         }
@@ -218,7 +219,7 @@ impl MemWriter {
         let last = lock(&self.shared).last().index;
         let synced = self.disk.as_ref().map_or(Ok(()), SimDisk::sync);
         synced.map_err(|text| LogError::Io {
-            what: "sync failed",
+            what: "failed to sync the simulated disk",
             source: text.into(),
         })?;
         lock(&self.shared).synced = last;

@@ -118,7 +118,7 @@ pub struct LogTask {
 #[non_exhaustive]
 pub enum LogError {
     /// The disk or the database failed.
-    #[error("raft log: {what}")]
+    #[error("Raft log I/O error: {what}")]
     Io {
         /// What was tried.
         what: &'static str,
@@ -127,7 +127,7 @@ pub enum LogError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// What was read makes no sense.
-    #[error("raft log is damaged: {0}")]
+    #[error("the Raft log is corrupt: {0}")]
     Corrupt(String),
 }
 
@@ -194,5 +194,5 @@ pub trait LogStore {
 
 /// A stored entry's bytes make no sense.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("bytes are no log entry")]
+#[error("failed to decode a Raft log record: the data is malformed")]
 pub struct DecodeError;

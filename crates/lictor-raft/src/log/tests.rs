@@ -142,8 +142,8 @@ proptest! {
                     disk.crash(seed);
                     let (recovered, new_reader, new_writer) = MemLog::open(&disk).unwrap().split();
                     let found = Model::of(&recovered, &new_reader);
-                    prop_assert!(recovered.synced_through <= recovered.last.index, "a tear taken for a loss");
-                    prop_assert!(versions.contains(&found), "{found:?} was never the log since {:?}", versions[0]);
+                    prop_assert!(recovered.synced_through <= recovered.last.index, "a torn write was mistaken for lost data");
+                    prop_assert!(versions.contains(&found), "the recovered log {found:?} matches no version since the last sync, {:?}", versions[0]);
                     (reader, writer) = (new_reader, new_writer);
                     versions = vec![found];
                 }
@@ -184,7 +184,11 @@ fn the_checker_sees_a_lost_entry() {
     disk.damage(length - 1);
 
     let (recovered, _, _) = MemLog::open(&disk).unwrap().split();
-    assert_eq!(recovered.last.index, LogIndex(3), "the damaged batch is gone");
+    assert_eq!(
+        recovered.last.index,
+        LogIndex(3),
+        "the corrupt batch should be discarded"
+    );
     disk.damage(20);
     assert_eq!(MemLog::open(&disk).unwrap().split().0.last.index, LogIndex(0));
 }
@@ -218,7 +222,10 @@ fn a_failed_sync_is_an_error_and_its_batch_is_not_durable() {
         .append(&[task(&Model::default(), 1, 3, 0, true)])
         .unwrap_err();
 
-    assert_eq!(error.to_string(), "raft log: sync failed");
+    assert_eq!(
+        error.to_string(),
+        "Raft log I/O error: failed to sync the simulated disk"
+    );
     assert_eq!(disk.durable_bytes(), 0);
 }
 
@@ -231,7 +238,7 @@ fn reading_stops_at_the_byte_limit_but_gives_one_entry_at_least() {
     assert_eq!((read(0), read(90 + 180), read(u64::MAX)), (1, 2, 6));
     assert!(
         reader.entries(LogIndex(6), LogIndex(8), u64::MAX).is_err(),
-        "a missing entry is an error"
+        "reading a missing entry should fail"
     );
 }
 
@@ -249,5 +256,9 @@ fn compaction_keeps_the_file_small() {
         model.compact(to);
     }
 
-    assert!(disk.len_bytes() < 400 << 10, "{} bytes", disk.len_bytes());
+    assert!(
+        disk.len_bytes() < 400 << 10,
+        "the file grew to {} bytes",
+        disk.len_bytes()
+    );
 }

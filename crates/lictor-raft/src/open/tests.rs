@@ -89,9 +89,12 @@ fn r6_an_installed_state_ahead_of_the_log_resets_the_log() {
     assert_eq!(
         (again.truncated, again.last),
         (state.applied, state.applied),
-        "it is durable"
+        "the log reset should be durable"
     );
-    assert_eq!(again.hard_state.vote, ME, "the vote is not forgotten");
+    assert_eq!(
+        again.hard_state.vote, ME,
+        "the log reset should preserve the vote"
+    );
     assert_eq!(again.hard_state.term, Term(1));
 }
 
@@ -115,18 +118,22 @@ fn a_log_that_ends_before_the_applied_state_has_lost_entries() {
 
     assert_eq!(
         text,
-        "the raft log ends at 10 but the applied state proves that it reached 11: it has lost acknowledged entries"
+        "the Raft log has lost acknowledged entries: it ends at index 10, but the applied state \
+         shows that it had reached index 11"
     );
 }
 
 #[test]
 fn a_missing_log_beside_a_state_is_a_loss() {
-    assert!(error(&SimDisk::default(), &state(2, 1, false)).contains("ends at 0"));
+    assert!(error(&SimDisk::default(), &state(2, 1, false)).contains("ends at index 0"));
 }
 
 #[test]
 fn a_log_of_another_history_than_the_state_is_refused() {
-    assert!(error(&disk(10, 3), &state(8, 4, false)).starts_with("the state applied entry 8 of term 4"));
+    assert!(
+        error(&disk(10, 3), &state(8, 4, false))
+            .starts_with("the state does not match the Raft log: the state last applied entry 8 of term 4")
+    );
 }
 
 #[test]
@@ -135,7 +142,7 @@ fn a_log_that_begins_behind_the_state_is_refused() {
     let (_, _, mut writer) = MemLog::open(&disk).unwrap().split();
     writer.compact(LogPosition::new(6, 1)).unwrap();
 
-    assert!(error(&disk, &state(4, 1, false)).starts_with("the raft log begins after 6"));
+    assert!(error(&disk, &state(4, 1, false)).starts_with("the Raft log is compacted up to index 6"));
     assert!(opened(&disk, &state(6, 1, false)).is_ok());
 }
 
@@ -162,7 +169,7 @@ fn r7_a_torn_tail_is_cut() {
         let last = core.status().last;
         assert!(
             last == LogIndex(10) || last == LogIndex(59),
-            "a batch is whole or gone: {last}"
+            "a batch should be recovered completely or not at all, but the log ends at {last}"
         );
     }
 }
@@ -194,7 +201,10 @@ fn r7_unsynced_batches_that_reached_the_disk_out_of_order_are_a_tear() {
         assert!(core.status().last >= LogIndex(10), "seed {seed}");
         later_survived += usize::from(disk.len_bytes() < length && core.status().last < LogIndex(30));
     }
-    assert!(later_survived > 10, "the crashes were too kind: {later_survived}");
+    assert!(
+        later_survived > 10,
+        "only {later_survived} crashes left data after a lost batch"
+    );
 }
 
 #[test]
@@ -211,14 +221,17 @@ fn r7_damage_before_a_synced_mark_is_corruption() {
             // The newest mark proves the batch before its own; the last two may be taken for a tear.
             Ok(core) => assert!(
                 core.status().last >= LogIndex(18),
-                "byte {at}: {}",
+                "after corrupting byte {at}, the log opened with last index {}",
                 core.status().last
             ),
             Err(OpenError::LogLost { .. }) => proven += 1,
-            Err(other) => panic!("byte {at}: {other}"),
+            Err(other) => panic!("unexpected error after corrupting byte {at}: {other}"),
         }
     }
-    assert!(proven > length * 3 / 4, "{proven} of {length}");
+    assert!(
+        proven > length * 3 / 4,
+        "only {proven} of {length} corrupted bytes were detected"
+    );
 }
 
 #[test]
@@ -233,7 +246,7 @@ fn a_new_cluster_begins_at_its_founding_position() {
     core.handle(Input::Start, MonoTime(0), &mut out);
 
     let Some(Output::Append(task)) = out.iter().find(|output| matches!(output, Output::Append(_))) else {
-        panic!("no task in {out:?}");
+        panic!("expected an append task in {out:?}");
     };
     assert_eq!(task.entries[0].index, LogIndex(2));
     assert_eq!(

@@ -125,7 +125,10 @@ fn an_entry_goes_when_all_who_came_are_known_to_have_left() {
     manager.queue_lease(&waiting, at(0));
     manager.queue_lease(&joined(&waiting, 3), at(10));
 
-    assert!(!manager.queue_left(ME, 1, 1, at(20)), "others came");
+    assert!(
+        !manager.queue_left(ME, 1, 1, at(20)),
+        "the entry should stay while two other callers remain"
+    );
     assert_eq!(dropped(&mut manager, 20), []);
     assert!(manager.queue_left(OTHER, 1, 2, at(31)));
     assert_eq!(manager.next_deadline(), Some(at(31)));
@@ -144,7 +147,10 @@ fn one_who_is_on_the_way_keeps_the_entry() {
 
     assert!(!manager.queue_left(ME, 1, 1, at(11)));
     assert_eq!(run(&mut manager, 12, 50_000), []);
-    assert!(manager.queue_left(ME, 1, 2, at(50_000)), "both are gone");
+    assert!(
+        manager.queue_left(ME, 1, 2, at(50_000)),
+        "the entry should be abandoned once both callers have left"
+    );
 }
 
 #[test]
@@ -158,7 +164,10 @@ fn an_old_report_says_nothing_of_those_who_came_since() {
     assert!(!manager.queue_left(OTHER, 1, 1, at(11)));
     assert_eq!(dropped(&mut manager, 11), []);
     assert!(manager.queue_left(OTHER, 1, 2, at(12)));
-    assert!(manager.queue_left(OTHER, 1, 1, at(13)), "late");
+    assert!(
+        manager.queue_left(OTHER, 1, 1, at(13)),
+        "a late report with a lower count should not revive the entry"
+    );
 }
 
 #[test]
@@ -200,7 +209,7 @@ fn a_new_leader_ends_a_lock_that_nobody_was_told_of() {
     assert!(manager.queue_left(ME, 1, 1, at(100)));
     assert!(
         !manager.queue_left(ME, 2, 1, at(100)),
-        "another may have been told that it has the lock"
+        "the entry should stay because its other caller may have seen the grant"
     );
     assert!(manager.queue_left(ME, 3, 1, at(100)));
 
@@ -229,7 +238,7 @@ fn after_a_stall_servers_are_heard_before_their_waits_end() {
     assert_eq!(
         dropped(&mut manager, 30_000),
         [],
-        "the process stood still for 29 s"
+        "no entry should be evicted directly after a stall of 29 s"
     );
     manager.queue_waited_for([1], at(30_100));
 
@@ -269,10 +278,26 @@ fn what_a_lease_still_lasts_is_told_of_whoever_holds() {
     let left_ms = |manager: &SessionManager, index, now| manager.times_left(at(now)).fair_lock_ms(index);
 
     assert_eq!(left_ms(&manager, 1, 600), Some(4_500));
-    assert_eq!(left_ms(&manager, 2, 600), None, "waits");
-    assert_eq!(left_ms(&manager, 3, 600), None, "has no end");
-    assert_eq!(left_ms(&manager, 4, 600), None, "is not there");
+    assert_eq!(
+        left_ms(&manager, 2, 600),
+        None,
+        "a waiting entry should have no remaining TTL"
+    );
+    assert_eq!(
+        left_ms(&manager, 3, 600),
+        None,
+        "a holder without a TTL should have no remaining TTL"
+    );
+    assert_eq!(
+        left_ms(&manager, 4, 600),
+        None,
+        "an unknown entry should have no remaining TTL"
+    );
     manager.queue_lease(&again(&granted), at(2_000));
     assert_eq!(left_ms(&manager, 1, 2_000), Some(5_000));
-    assert_eq!(left_ms(&manager, 1, 9_000), Some(0), "its end is due");
+    assert_eq!(
+        left_ms(&manager, 1, 9_000),
+        Some(0),
+        "an overdue holder should have 0 ms remaining"
+    );
 }

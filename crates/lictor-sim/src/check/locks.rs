@@ -111,7 +111,7 @@ impl Locks {
         holders.insert(id);
         let other = holders.iter().find(|&other| *other != id && good(other));
         ensure(other.is_none(), || {
-            format!("{key:?} is held by {id} and by {other:?}, and both live")
+            format!("lock {key:?} is held by two live sessions: {id} and {other:?}")
         })
     }
 
@@ -135,7 +135,10 @@ impl Locks {
     pub fn taken(&self, key: &Bytes, now: u64) -> Checked {
         let end = self.delays.get(key).copied().unwrap_or(0);
         ensure(now >= end, || {
-            format!("{key:?} was locked {} ms before its delay was over", end - now)
+            format!(
+                "lock {key:?} was acquired {} ms before its lock-delay ended",
+                end - now
+            )
         })
     }
 }
@@ -143,7 +146,7 @@ impl Locks {
 fn no_early_end(id: SessionId, session: &Session) -> Checked {
     match session.ended {
         Some(ended) if !session.given_up && ended < session.good_until() => Err(Breach(format!(
-            "session {id} of {} ms ended {} ms after its last sign of life",
+            "session {id} with a TTL of {} ms expired only {} ms after its last renewal",
             session.ttl_ms,
             ended.saturating_sub(session.sign)
         ))),

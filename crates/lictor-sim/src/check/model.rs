@@ -47,19 +47,25 @@ impl Model {
         let (applied, term) = shown.applied();
         for index in context.model.state.applied().0.0 + 1..=applied.0 {
             let entry = entries.get(&LogIndex(index));
-            let entry = entry.ok_or_else(|| Breach(format!("{server} applied {index}, which no log has")))?;
+            let entry = entry.ok_or_else(|| {
+                Breach(format!(
+                    "server {server} applied entry {index}, which is not in its log"
+                ))
+            })?;
             apply(entry, context)?;
         }
         if let Some(entry) = entries.get(&applied) {
             ensure(entry.term == term, || {
-                format!("{server} applied another entry at {applied} than its log has")
+                format!("server {server} applied an entry at index {applied} whose term differs from its log")
             })?;
         }
         let Some(state) = context.model.states.get(&applied) else {
             return Ok(());
         };
         let is_equal = state.applied() == shown.applied() && digest_of(state)? == digest_of(shown)?;
-        ensure(is_equal, || format!("the state of {server} differs at {applied}"))
+        ensure(is_equal, || {
+            format!("state of server {server} differs from the reference state at index {applied}")
+        })
     }
 }
 
@@ -72,7 +78,7 @@ fn apply(entry: &LogEntry, context: &mut Context<'_>) -> Checked {
         model.state.apply_empty(index, term);
     } else {
         let command = Command::from_entry_bytes(entry.data.clone()).ok().flatten();
-        let command = command.ok_or_else(|| Breach(format!("entry {index} is no command")))?;
+        let command = command.ok_or_else(|| Breach(format!("log entry {index} is not a valid command")))?;
         let is_free = |state: &State, key: &[u8]| state.kv_get(key).is_none_or(|row| row.session().is_none());
         let was_free = match &command {
             Command::KvLock(lock) | Command::KvLockEnter(KvLockEnter { lock: Some(lock), .. }) => {
@@ -141,7 +147,9 @@ fn note_queues(index: u64, effects: &Effects, ends_ttls: bool, context: &mut Con
                 let place = *place;
                 let key = context.queues.name_of(place)?;
                 if state.lock_wait(&key, place).is_some() {
-                    return Err(Breach(format!("{place} got a lock and stays in line")));
+                    return Err(Breach(format!(
+                        "waiter {place} was granted a lock but is still in the lock queue"
+                    )));
                 }
                 context.counts.in_line += 1;
                 context.locks.taken(&key, now)?;
@@ -162,6 +170,7 @@ fn note_queues(index: u64, effects: &Effects, ends_ttls: bool, context: &mut Con
 /// A digest of all rows and indexes.
 pub(crate) fn digest_of(state: &State) -> Result<[u8; 32], Breach> {
     let written = snapshot::write(state, &state.meta(), &mut std::io::sink());
-    let summary = written.map_err(|error| Breach(format!("a state cannot be written: {error}")))?;
+    let summary =
+        written.map_err(|error| Breach(format!("failed to serialize the state for hashing: {error}")))?;
     Ok(summary.sha256)
 }

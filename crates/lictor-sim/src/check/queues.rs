@@ -50,7 +50,7 @@ impl Queues {
         let (session, holds) = (session.to_owned(), false);
         line.insert(place, Place { session, holds });
         ensure(last.is_none_or(|last| last < place), || {
-            format!("{place} came to {name:?} before {last:?}")
+            format!("waiter {place} joined queue {name:?} ahead of waiter {last:?}")
         })
     }
 
@@ -68,7 +68,7 @@ impl Queues {
     pub fn name_of(&self, place: u64) -> Result<Bytes, Breach> {
         let line = self.standing.iter().find(|(_, line)| line.contains_key(&place));
         line.map(|(name, _)| name.clone())
-            .ok_or_else(|| Breach(format!("{place} stands in no line")))
+            .ok_or_else(|| Breach(format!("waiter {place} is not in any queue")))
     }
 
     /// An entry of a fair queue was given the lock.
@@ -84,7 +84,10 @@ impl Queues {
         }
         let holders = line.values().filter(|entry| entry.holds).count();
         ensure(was_first && holders == 1, || {
-            format!("{place} holds {name:?}, {first:?} is the first, {holders} hold it")
+            format!(
+                "fair lock {name:?} was granted to waiter {place}, but the first waiter is {first:?} and \
+             there are {holders} holders"
+            )
         })
     }
 
@@ -96,13 +99,15 @@ impl Queues {
         let line = self.standing.entry(name.clone()).or_default();
         let first = line.first_key_value().map(|(first, _)| *first);
         let Some(session) = line.get(&place).map(|entry| entry.session.clone()) else {
-            return Err(Breach(format!("{place} got {name:?}, but does not stand there")));
+            return Err(Breach(format!(
+                "lock {name:?} was granted to waiter {place}, which is not in its queue"
+            )));
         };
         let now = (index, session);
         let is_same = self.last.get(name) == Some(&now);
         self.last.insert(name.clone(), now);
         ensure(first == Some(place) || is_same, || {
-            format!("{place} got {name:?} before {first:?}")
+            format!("lock {name:?} was granted to waiter {place} ahead of waiter {first:?}")
         })
     }
 
@@ -113,7 +118,7 @@ impl Queues {
     pub fn taken_past(&self, name: &Bytes) -> Checked {
         let line = self.standing.get(name).filter(|line| !line.is_empty());
         ensure(line.is_none(), || {
-            format!("{name:?} was taken past {line:?}, who stand in line")
+            format!("lock {name:?} was acquired ahead of its queued waiters {line:?}")
         })
     }
 
@@ -162,7 +167,9 @@ impl Queues {
     pub fn ttl_over(&mut self, key: &Bytes, now: u64) -> Checked {
         let set = self.ttls.remove(key);
         let early = set.is_none_or(|(set, ttl_ms)| now < set + at_least(ttl_ms));
-        ensure(!early, || format!("{key:?} went at {now}, its TTL is {set:?}"))
+        ensure(!early, || {
+            format!("key {key:?} expired early at {now} ms; its TTL as (set at, duration) is {set:?}")
+        })
     }
 }
 
@@ -170,7 +177,7 @@ impl Lease {
     fn check(&self, place: u64) -> Checked {
         match self.gone {
             Some(gone) if !self.is_given_up && gone < self.good_until => Err(Breach(format!(
-                "{place} was taken out at {gone}, its client relies on it until {}",
+                "waiter {place} was removed at {gone} ms, but its lease is valid until {} ms",
                 self.good_until
             ))),
             _ => Ok(()),
@@ -224,10 +231,17 @@ mod tests {
         let mut queues = line(&places);
         assert_eq!(queues.granted(&name(), 5, 20), Ok(()));
         assert_eq!(queues.gone(5, 0), Ok(()));
-        assert_eq!(queues.granted(&name(), 7, 20), Ok(()), "the same session's");
+        assert_eq!(
+            queues.granted(&name(), 7, 20),
+            Ok(()),
+            "waiters of the same session may be granted together"
+        );
         queues.gone(7, 0).unwrap();
         assert!(queues.granted(&name(), 8, 21).is_err());
-        assert!(queues.granted(&name(), 5, 22).is_err(), "it is gone");
+        assert!(
+            queues.granted(&name(), 5, 22).is_err(),
+            "a waiter that has left cannot be granted the lock"
+        );
     }
 
     #[test]
@@ -272,8 +286,11 @@ mod tests {
             queues.ttl_over(&name(), now)
         };
 
-        assert!(gone(1099).is_err(), "the later write counts");
+        assert!(gone(1099).is_err(), "the TTL of the later write applies");
         assert_eq!(gone(1100), Ok(()));
-        assert!(Queues::default().ttl_over(&name(), 9_999).is_err(), "it has none");
+        assert!(
+            Queues::default().ttl_over(&name(), 9_999).is_err(),
+            "a key without a TTL cannot expire"
+        );
     }
 }

@@ -25,7 +25,7 @@ impl Raft {
             return Ok(true);
         };
         ensure(first == member, || {
-            format!("two leaders in term {term}: {first} and {member}")
+            format!("two leaders in term {term}: servers {first} and {member}")
         })?;
         Ok(false)
     }
@@ -43,14 +43,18 @@ impl Raft {
     ) -> Checked {
         let known = self.entries.entry(at).or_insert((digest, before));
         ensure(known.0 == digest, || {
-            format!("entry {} of term {} differs on {member}", at.0, at.1)
+            format!(
+                "entry {} of term {} on server {member} differs from the same entry in another log",
+                at.0, at.1
+            )
         })?;
         if let (Some(known), Some(before)) = (known.1, before)
             && known != before
         {
             let (index, term) = at;
             return Err(Breach(format!(
-                "entry {index} of term {term} follows term {before} on {member} and term {known} elsewhere"
+                "entry {index} of term {term} follows term {before} on server {member}, but term \
+                 {known} in another log"
             )));
         }
         known.1 = known.1.or(before);
@@ -68,7 +72,10 @@ impl Raft {
                 .iter()
                 .find(|&&(id, later, leads, _)| id != holder && leads && later > term);
             if let Some((rival, later, _, _)) = rival {
-                let text = format!("{holder} has a lease in term {term}, but {rival} leads in term {later}");
+                let text = format!(
+                    "server {holder} holds a lease in term {term}, but server {rival} is the leader in \
+                 term {later}"
+                );
                 return Err(Breach(text));
             }
         }

@@ -46,13 +46,16 @@ pub(crate) fn check_total(rows: &[Row]) -> Checked {
     let mut total = 0;
     for row in rows {
         let text = std::str::from_utf8(&row.value).unwrap_or_default();
-        let balance: u64 = text
-            .parse()
-            .map_err(|_| Breach(format!("{:?} holds {text:?}", row.key)))?;
+        let balance: u64 = text.parse().map_err(|_| {
+            Breach(format!(
+                "account {:?} has the non-numeric balance {text:?}",
+                row.key
+            ))
+        })?;
         total += balance;
     }
     ensure(rows.is_empty() || total == TOTAL, || {
-        format!("the accounts hold {total}, not {TOTAL}")
+        format!("account balances add up to {total}, expected {TOTAL}")
     })
 }
 

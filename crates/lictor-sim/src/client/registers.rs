@@ -48,7 +48,12 @@ pub(crate) fn parse(row: &Row) -> Result<(u64, u64), Breach> {
     let text = std::str::from_utf8(&row.value).unwrap_or_default();
     let parts = text.split_once(':');
     let parts = parts.and_then(|(value, count)| Some((value.parse().ok()?, count.parse().ok()?)));
-    parts.ok_or_else(|| Breach(format!("{:?} holds {text:?}, which nobody wrote", row.key)))
+    parts.ok_or_else(|| {
+        Breach(format!(
+            "key {:?} has the value {text:?}, which no client wrote",
+            row.key
+        ))
+    })
 }
 
 impl Registers {
@@ -188,7 +193,10 @@ impl Registers {
             }
             Reply::Done(outcome) => {
                 let Outcome::Bool(answer) = **outcome else {
-                    return Err(Breach(format!("{:?} was answered {outcome:?}", asked.action)));
+                    return Err(Breach(format!(
+                        "unexpected outcome for {:?}: {outcome:?}",
+                        asked.action
+                    )));
                 };
                 if let Action::Cas { done, .. } = &mut operation.action {
                     *done = Some(answer);

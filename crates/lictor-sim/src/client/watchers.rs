@@ -39,7 +39,10 @@ impl Watcher {
         if let Reply::Changed(rows, version) = reply {
             let shown = rows.iter().map(|row| (row.key.clone(), row.modify_index));
             ensure(shown.eq(version.iter().cloned()), || {
-                format!("a query for {:?} shows other rows than it says", WATCHED[at])
+                format!(
+                    "blocking query for {:?} returned rows that do not match its reported version",
+                    WATCHED[at]
+                )
             })?;
             self.known[at].clone_from(version);
         }

@@ -142,7 +142,10 @@ impl Tasks {
             }
             let now = version(state, query);
             ensure(now == *known, || {
-                format!("a query for {query:?} on {server} sleeps on: it knows {known:?}, there is {now:?}")
+                format!(
+                    "missed wakeup: blocking query for {query:?} on server {server} still waits at \
+                 version {known:?}, but the current version is {now:?}"
+                )
             })?;
         }
         Ok(())

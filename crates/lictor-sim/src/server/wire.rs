@@ -39,7 +39,7 @@ struct Ends {
 
 impl std::fmt::Debug for Ends {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Ends")
+        f.debug_struct("TransportState")
             .field("out", &self.out)
             .finish_non_exhaustive()
     }
@@ -135,7 +135,11 @@ impl Link for Wire {
         Box::pin(async move {
             let rows = tokio::time::timeout(STALLED, answer).await;
             let Ok(Ok(Some(rows))) = rows else {
-                return Err("there are no rows".to_owned());
+                return Err(
+                    "failed to fetch the Raft snapshot: the peer timed out, was unreachable or had no \
+                 snapshot"
+                        .to_owned(),
+                );
             };
             let received = Receiver::new(STATE_MAX_BYTES).read(&mut rows.as_ref());
             received.map_err(|error| error.to_string())

@@ -16,7 +16,7 @@ const HEALING: Micros = 30 * SECOND;
 
 impl World {
     pub(super) fn heal(&mut self) {
-        self.say(|| "all faults end".to_owned());
+        self.say(|| "healing all faults".to_owned());
         self.healed = true;
         self.network.heal();
         for id in self.servers.keys().copied().collect::<Vec<_>>() {
@@ -35,7 +35,10 @@ impl World {
     pub(super) fn look(&mut self) -> Checked {
         self.done = self.is_well();
         ensure(self.done || self.now < self.heals_at + HEALING, || {
-            format!("the cluster does not come back: {}", self.describe())
+            format!(
+                "the cluster did not recover after the faults ended: {}",
+                self.describe()
+            )
         })?;
         self.schedule(SECOND / 5, Event::Look);
         Ok(())
@@ -73,7 +76,8 @@ impl World {
                 (format!("{:?}", roster.members()), roster.level())
             });
             format!(
-                "\n  {id}: applied {applied}, {sessions} sessions, {queued} in queues, level {level}, {members}, {status:?}"
+                "\n  server {id}: applied {applied}, {sessions} sessions, {queued} waiters, cluster \
+                 version {level}, {members}, {status:?}"
             )
         });
         servers.collect()
@@ -86,7 +90,10 @@ impl World {
             let Some(state) = server.state() else { continue };
             let now = digest_of(&state)?;
             ensure(*digest.get_or_insert(now) == now, || {
-                format!("the state of {} differs at the end", server.id)
+                format!(
+                    "state hash of server {} differs from the other servers' at the end of the run",
+                    server.id
+                )
             })?;
         }
         self.check_counters()?;
@@ -105,7 +112,7 @@ impl World {
             let (least, most) = self.histories.counters.get(&row.key).copied().unwrap_or_default();
             ensure((least..=most).contains(&count), || {
                 format!(
-                    "{:?} counted {count}, but {least} to {most} increments were made",
+                    "counter {:?} is {count}, but {least} to {most} increments were applied",
                     row.key
                 )
             })?;
@@ -138,7 +145,10 @@ impl World {
                 Verdict::Violation => {
                     let shown = history.iter().filter(|_| self.verbose);
                     let shown: Vec<_> = shown.map(|operation| format!("\n  {operation:?}")).collect();
-                    let text = format!("the history of {key:?} has no order:{}", shown.concat());
+                    let text = format!(
+                        "the history of key {key:?} is not linearizable:{}",
+                        shown.concat()
+                    );
                     return Err(Breach(text));
                 }
             }

@@ -35,7 +35,7 @@ impl World {
             0..12 => self.isolate(id),
             12..24 => self.cut_one_way(),
             24..40 => {
-                self.say(|| "the network is whole again".to_owned());
+                self.say(|| "removing all network partitions".to_owned());
                 self.network.reconnect();
             }
             40..52 => {
@@ -53,7 +53,7 @@ impl World {
             84..92 => {
                 let (leader, to) = (self.leader(), RaftId(self.pick()));
                 if let Some(leader) = leader {
-                    self.say(|| format!("server {leader} is to hand over to {to}"));
+                    self.say(|| format!("transferring leadership from server {leader} to server {to}"));
                     self.with(leader, |server, context| {
                         if let Some(process) = &server.process {
                             process.node().transfer_leadership(Some(to));
@@ -69,7 +69,7 @@ impl World {
     }
 
     fn isolate(&mut self, id: u64) {
-        self.say(|| format!("server {id} is cut off"));
+        self.say(|| format!("isolating server {id}"));
         for other in self.servers.keys().copied().filter(|&other| other != id) {
             self.network.cut(id, other);
             self.network.cut(other, id);
@@ -79,13 +79,13 @@ impl World {
     fn cut_one_way(&mut self) {
         for _ in 0..=self.random.below(3) {
             let (from, to) = (self.pick(), self.pick());
-            self.say(|| format!("nothing gets from {from} to {to}"));
+            self.say(|| format!("dropping all packets from server {from} to server {to}"));
             self.network.cut(from, to);
         }
     }
 
     fn crash(&mut self, id: u64, power: bool) -> Checked {
-        self.say(|| format!("server {id} dies, power cut: {power}"));
+        self.say(|| format!("crashing server {id}; power loss: {power}"));
         self.kill(id, power)?;
         let after = 20_000 + self.random.below(3 * SECOND);
         self.schedule(after, Event::Start(id));
@@ -100,7 +100,7 @@ impl World {
         if tempted == leader || voter == leader || voter == tempted {
             return;
         }
-        self.say(|| format!("server {tempted} is tempted to lead in the place of {leader}"));
+        self.say(|| format!("provoking server {tempted} to campaign against leader {leader}"));
         let after = 500_000 + self.random.below(600_000);
         self.quiet_until = self.now + 2 * after;
         // What is under way comes to its end first.
@@ -112,7 +112,7 @@ impl World {
         if self.healed || !self.servers.contains_key(&voter) {
             return Ok(());
         }
-        self.say(|| format!("server {voter} restarts, and hears {leader} no more"));
+        self.say(|| format!("restarting server {voter}, partitioned from leader {leader}"));
         self.network.cut(leader, voter);
         self.network.cut(voter, leader);
         self.kill(voter, false)?;
@@ -131,13 +131,13 @@ impl World {
         }
         server.paused = true;
         let life = server.life;
-        self.say(|| format!("server {id} is paused"));
+        self.say(|| format!("pausing server {id}"));
         self.schedule(after, Event::Resume { id, life });
     }
 
     fn slow_disk(&mut self, id: u64) {
         let (long, sync) = (self.random.below(4 * SECOND), 5_000 + self.random.below(SECOND));
-        self.say(|| format!("the disk of {id} needs {} ms for a sync", sync / 1000));
+        self.say(|| format!("slowing the disk of server {id} to {} ms per sync", sync / 1000));
         let now = self.now;
         if let Some(server) = self.servers.get_mut(&id) {
             (server.slow_until, server.slow_sync) = (now + long, sync);
@@ -150,7 +150,7 @@ impl World {
         self.network.late = self.random.below(200);
         self.network.late_by = self.random.below(SECOND / 2);
         let network = &self.network;
-        self.say(|| format!("{network:?}"));
+        self.say(|| format!("degrading the network: {network:?}"));
     }
 
     /// A machine is backed up, and now and then put back to that: once all others know that it has had more.
@@ -164,7 +164,7 @@ impl World {
             return Ok(());
         }
         self.crash(id, true)?;
-        self.say(|| format!("server {id} gets a copy of its disks that ends at {last}"));
+        self.say(|| format!("restoring server {id} from a stale disk image that ends at {last}"));
         self.servers.entry(id).and_modify(Server::restore);
         self.operator.has_restored = true;
         self.counts.restored += 1;
@@ -186,7 +186,7 @@ impl World {
             .values()
             .map(|server| member(server.id, server.reads));
         let server = Server::new(new, clock(&mut self.random), lost.reads, members.collect(), false);
-        self.say(|| format!("server {old} is lost, {new} is to take its place"));
+        self.say(|| format!("replacing lost server {old} with server {new}"));
         self.servers.insert(new, server);
         self.operator.lost = Some(old);
         self.schedule(0, Event::Start(new));
@@ -236,7 +236,7 @@ impl World {
             };
         }
         if let Some(old) = self.operator.lost.take() {
-            self.say(|| format!("server {old} has been replaced"));
+            self.say(|| format!("finished replacing server {old}"));
             self.counts.replaced += 1;
         }
         self.upgrade(&roster)
@@ -267,7 +267,7 @@ impl World {
         let Some(&id) = among.get(usize::try_from(at).unwrap_or(0)) else {
             return Ok(());
         };
-        self.say(|| format!("server {id} gets the release that reads level {reads}"));
+        self.say(|| format!("restarting server {id} with a build that supports cluster version {reads}"));
         self.kill(id, false)?;
         self.counts.releases += 1;
         if let Some(server) = self.servers.get_mut(&id) {

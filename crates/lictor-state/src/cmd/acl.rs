@@ -35,7 +35,7 @@ impl Apply<'_> {
             Some(acl_set::Row::Role(row)) => self.acl_role(row, set.is_new),
             Some(acl_set::Row::AuthMethod(row)) => self.acl_auth_method(row, set.is_new),
             Some(acl_set::Row::BindingRule(row)) => self.acl_binding_rule(row, set.is_new),
-            None => refused("there is nothing to write"),
+            None => refused("ACL command contains no object to write"),
         }
         .map(|()| true)
     }
@@ -93,7 +93,7 @@ impl Apply<'_> {
         let old = self.state.acl_policy(&row.id);
         if row.id.len() != 16 || is_new == old.is_some() {
             return refused(format!(
-                "Invalid Policy: ID {:?} is taken, or there is none",
+                "Invalid Policy: ID {:?} is already in use (on create) or does not exist (on update)",
                 text(&row.id)
             ));
         }
@@ -123,7 +123,7 @@ impl Apply<'_> {
         let old = self.state.acl_role(&row.id);
         if row.id.len() != 16 || is_new == old.is_some() {
             return refused(format!(
-                "Invalid Role: ID {:?} is taken, or there is none",
+                "Invalid Role: ID {:?} is already in use (on create) or does not exist (on update)",
                 text(&row.id)
             ));
         }
@@ -261,7 +261,7 @@ impl Apply<'_> {
             return refused(format!("ACL bootstrap no longer allowed (reset index: {last})"));
         }
         let Some(token) = &bootstrap.token else {
-            return refused("there is nothing to write");
+            return refused("ACL bootstrap command contains no token");
         };
         self.acl_token(token, true)?;
         self.state.acl_bootstrap_index = self.index;

@@ -120,7 +120,9 @@ impl<'a> Apply<'a> {
             Command::QueueDrop(drop) => return self.queue(|apply| apply.queue_drop(drop)),
             Command::QueueForget(forget) => return self.queue(|apply| apply.queue_forget(forget.index)),
             // The archive is not here: whoever has it calls `State::restored` instead.
-            Command::Restore(_) => Err(ApplyError::Other("a restore needs its archive".to_owned())),
+            Command::Restore(_) => Err(ApplyError::Other(
+                "cannot apply a restore command without its snapshot".to_owned(),
+            )),
         };
         self.flush();
         done.map_or_else(Outcome::Failed, Outcome::Bool)

@@ -20,7 +20,7 @@ impl Apply<'_> {
     pub(super) fn session_create(&mut self, row: &SessionRow) -> Result<bool, ApplyError> {
         let id = SessionId::from_slice(&row.id).ok_or(ApplyError::MissingSession)?;
         if self.state.sessions.get(&id.0).is_some() {
-            return Err(ApplyError::Other(format!("session {id} exists")));
+            return Err(ApplyError::Other(format!("session {id} already exists")));
         }
         let node = self
             .state

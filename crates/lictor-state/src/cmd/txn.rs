@@ -21,7 +21,7 @@ type Done = Result<Vec<TxnResult>, String>;
 pub(crate) fn txn_read(state: &State, txn: &Txn) -> TxnOutcome {
     collect(&txn.ops, |op| {
         read(state, op)
-            .unwrap_or_else(|| Err("this operation writes, in a transaction that reads".to_owned()))
+            .unwrap_or_else(|| Err("write operation is not allowed in a read-only transaction".to_owned()))
     })
 }
 
@@ -82,8 +82,8 @@ impl Size {
 
 fn too_large(op_index: usize) -> TxnOutcome {
     let what = format!(
-        "transaction reads too much: its results may have {TXN_RESULT_ROWS_MAX} rows and {TXN_RESULT_BYTES_MAX} bytes \
-         of keys and values"
+        "transaction results are too large: the limit is {TXN_RESULT_ROWS_MAX} rows and \
+         {TXN_RESULT_BYTES_MAX} bytes of keys and values"
     );
     TxnOutcome {
         results: Vec::new(),

@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     fn again(outcome: &Outcome) -> Outcome {
-        Outcome::from_message(outcome.to_message()).expect("it was written by this release")
+        Outcome::from_message(outcome.to_message()).expect("an outcome encoded by this build should decode")
     }
 
     #[test]
@@ -278,8 +278,8 @@ mod tests {
 
         let takes = Outcome::Txn(txn).to_message().encoded_len();
 
-        assert!(takes <= told, "{takes} {told}");
-        assert!(told < takes + 1000, "{takes} {told}");
+        assert!(takes <= told, "actual size {takes}, estimate {told}");
+        assert!(told < takes + 1000, "actual size {takes}, estimate {told}");
     }
 
     #[test]
@@ -321,7 +321,7 @@ mod tests {
 
         for explained in refused.chain([done, Explained::refused(None)]) {
             let Outcome::Explained(back) = again(&Outcome::Explained(explained.clone())) else {
-                panic!("{explained:?} became something else");
+                panic!("{explained:?} decoded as a different variant");
             };
             assert_eq!(back, explained);
         }
@@ -340,7 +340,7 @@ mod tests {
 
         for error in errors {
             let Outcome::Failed(back) = again(&Outcome::Failed(error.clone())) else {
-                panic!("{error} became something else");
+                panic!("error `{error}` decoded as a different variant");
             };
             assert_eq!(back, error);
         }

@@ -79,27 +79,27 @@ impl Summary {
 #[non_exhaustive]
 pub enum SnapshotError {
     /// They do not begin as a snapshot does.
-    #[error("not a snapshot of Lictor")]
+    #[error("not a Lictor snapshot")]
     NotASnapshot,
     /// A later release wrote it.
-    #[error("the snapshot has format {found}, this build reads formats 1 to {FORMAT}")]
+    #[error("unsupported snapshot format {found}; this build supports formats 1 to {FORMAT}")]
     OtherFormat {
         /// The format of the stream.
         found: u32,
     },
     /// It ends before its trailer.
-    #[error("the snapshot is cut off")]
+    #[error("the snapshot is truncated")]
     CutOff,
     /// What is there is not what was written.
-    #[error("the snapshot is damaged: {0}")]
+    #[error("the snapshot is corrupt: {0}")]
     Damaged(&'static str),
     /// It holds more than the caller allows.
-    #[error("the snapshot holds more than {limit_bytes} bytes")]
+    #[error("the snapshot exceeds the size limit of {limit_bytes} bytes")]
     TooLarge {
         /// What is allowed, unpacked.
         limit_bytes: u64,
     },
     /// Its rows do not make a state.
-    #[error("the snapshot is damaged: {0}")]
+    #[error("the snapshot is corrupt: {0}")]
     Rows(#[from] LoadError),
 }

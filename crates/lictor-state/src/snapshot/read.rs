@@ -16,7 +16,7 @@ use crate::{Loader, State, Table};
 
 const HEAD_LEN: usize = MAGIC.len() + 4;
 const LENGTHS_LEN: usize = 8;
-const NO_RECORD: SnapshotError = SnapshotError::Damaged("a record does not decode");
+const NO_RECORD: SnapshotError = SnapshotError::Damaged("failed to decode a record");
 
 /// What a stream holds, piece by piece.
 #[derive(Debug)]
@@ -168,7 +168,7 @@ impl Decoder {
             plain.resize(plain_len, 0);
             match lz4_flex::block::decompress_into(packed, &mut plain) {
                 Ok(len) if len == plain_len => &plain[..],
-                _ => return Err(SnapshotError::Damaged("a frame does not unpack")),
+                _ => return Err(SnapshotError::Damaged("failed to decompress a frame")),
             }
         };
         if self.at == At::Meta {
@@ -192,10 +192,10 @@ impl Decoder {
             .enumerate()
             .find(|(_, table)| table.number() == number);
         let Some((at, table)) = found else {
-            return Err(SnapshotError::Damaged("a row of an unknown table"));
+            return Err(SnapshotError::Damaged("a row belongs to an unknown table"));
         };
         if number < self.table {
-            return Err(SnapshotError::Damaged("tables out of order"));
+            return Err(SnapshotError::Damaged("tables are out of order"));
         }
         self.table = number;
         self.rows[at] += 1;
@@ -204,13 +204,13 @@ impl Decoder {
 
     fn trailer(&self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let Ok(trailer) = SnapshotTrailer::decode(bytes) else {
-            return Err(SnapshotError::Damaged("its trailer"));
+            return Err(SnapshotError::Damaged("failed to decode the trailer"));
         };
         if trailer.sha256[..] != self.digest.clone().finalize()[..] {
-            return Err(SnapshotError::Damaged("its digest is another"));
+            return Err(SnapshotError::Damaged("SHA-256 checksum mismatch"));
         }
         if self.at != At::Rows || trailer.rows != self.rows[..self.table_count] {
-            return Err(SnapshotError::Damaged("rows are missing"));
+            return Err(SnapshotError::Damaged("row counts do not match the trailer"));
         }
         Ok(())
     }
@@ -229,7 +229,7 @@ fn check_lengths(plain_len: usize, len: usize) -> Result<(), SnapshotError> {
     };
     is_right
         .then_some(())
-        .ok_or(SnapshotError::Damaged("a frame of impossible length"))
+        .ok_or(SnapshotError::Damaged("invalid frame length"))
 }
 
 /// The next `SnapshotRow`, read where it lies: the number of its table, its key, its value.
@@ -294,7 +294,7 @@ impl Receiver {
                 (Piece::Row(table, key, value), Some((_, loader))) => {
                     Ok(loader.push_bytes(table, key, value)?)
                 }
-                (Piece::Row(..), None) => Err(SnapshotError::Damaged("rows before the meta row")),
+                (Piece::Row(..), None) => Err(SnapshotError::Damaged("a row precedes the meta row")),
             })
     }
 
@@ -314,7 +314,9 @@ impl Receiver {
             };
             if matches!(self.push(&buffer[..len]).map_err(invalid)?, Progress::Done { unused } if unused > 0)
             {
-                return Err(invalid(SnapshotError::Damaged("something follows its end")));
+                return Err(invalid(SnapshotError::Damaged(
+                    "unexpected data after the trailer",
+                )));
             }
         }
         self.finish().map_err(invalid)

@@ -74,7 +74,11 @@ fn many_frames_make_one_state() {
     );
     assert_eq!(received.summary.rows[..6], [10_000, 0, 0, 0, 0, 1]);
     assert!(received.summary.rows[6..].iter().all(|count| *count == 0));
-    assert!(stream.len() < 10_000 * 100, "it is packed: {}", stream.len());
+    assert!(
+        stream.len() < 10_000 * 100,
+        "the stream should be compressed, but has {} bytes",
+        stream.len()
+    );
 }
 
 #[test]
@@ -107,7 +111,11 @@ fn frames_that_are_left_out_or_swapped_are_refused() {
         let len = u32::from_le_bytes([lengths[4], lengths[5], lengths[6], lengths[7]]);
         ends.push(ends[ends.len() - 1] + 8 + len as usize);
     }
-    assert!(ends.len() > 5, "{} frames", ends.len());
+    assert!(
+        ends.len() > 5,
+        "expected several frames, found {} frame boundaries",
+        ends.len()
+    );
     let frame = |at: usize| &stream[ends[at]..ends[at + 1]];
 
     let without = [&stream[..ends[1]], &stream[ends[2]..]].concat();
@@ -182,7 +190,11 @@ fn a_stream_beyond_the_limit_is_refused_before_it_is_unpacked() {
     });
 
     assert_eq!(refused, Some(SnapshotError::TooLarge { limit_bytes: 600_000 }));
-    assert!(pushed < stream.len() / 2, "{pushed} of {}", stream.len());
+    assert!(
+        pushed < stream.len() / 2,
+        "the limit was hit only after {pushed} of {} bytes",
+        stream.len()
+    );
 }
 
 #[test]

@@ -327,7 +327,7 @@ impl<R: Row> Inner<R> {
                 left.seps = Seps::pack(left.seps.iter().chain(middle).chain(right.seps.iter()));
                 left.children.extend(right.children);
             }
-            _ => unreachable!("all leaves are at one depth"),
+            _ => unreachable!("sibling nodes have the same type because all leaves are at the same depth"),
         }
         self.drop_seps(at, 1);
     }

@@ -36,7 +36,7 @@ impl<R: Row> Tree<R> {
     fn check(&self) {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         if let Some(root) = &self.root {
-            assert!(root.node.len() > 0, "an empty root must go");
+            assert!(root.node.len() > 0, "an empty root should have been removed");
             check_child(root, None, None, &mut keys);
         }
         assert!(keys.is_sorted_by(|a, b| a < b), "rows out of order");

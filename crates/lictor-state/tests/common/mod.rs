@@ -1,5 +1,5 @@
 //! A state with a log position, and short names for commands.
-#![allow(dead_code, reason = "each test binary uses a part")]
+#![allow(dead_code, reason = "each test binary uses only some of these helpers")]
 #![allow(clippy::expect_used, reason = "tests may panic")]
 
 use std::collections::BTreeMap;
@@ -31,13 +31,13 @@ impl Log {
     pub(crate) fn ask(&mut self, command: &Command) -> bool {
         match self.apply(command) {
             Outcome::Bool(answer) => answer,
-            other => panic!("{other:?}"),
+            other => panic!("expected a boolean outcome, got {other:?}"),
         }
     }
 
     /// Applies a command that is done.
     pub(crate) fn done(&mut self, command: &Command) -> u64 {
-        assert!(self.ask(command), "refused: {command:?}");
+        assert!(self.ask(command), "command was refused: {command:?}");
         self.at
     }
 
@@ -45,7 +45,7 @@ impl Log {
     pub(crate) fn fail(&mut self, command: &Command) -> String {
         match self.apply(command) {
             Outcome::Failed(error) => error.to_string(),
-            other => panic!("{other:?}"),
+            other => panic!("expected the command to fail, got {other:?}"),
         }
     }
 
@@ -53,7 +53,7 @@ impl Log {
     pub(crate) fn queue(&mut self, command: &Command) -> QueueAnswer {
         match self.apply(command) {
             Outcome::Queue(answer) => answer,
-            other => panic!("{other:?}"),
+            other => panic!("expected a queue outcome, got {other:?}"),
         }
     }
 
@@ -64,7 +64,7 @@ impl Log {
             author: None,
         })) {
             Outcome::Txn(outcome) => outcome,
-            other => panic!("{other:?}"),
+            other => panic!("expected a transaction outcome, got {other:?}"),
         }
     }
 
@@ -275,7 +275,7 @@ pub(crate) fn create(row: v1::SessionRow) -> Command {
 }
 
 pub(crate) fn destroy(session: &str) -> Command {
-    let id = SessionId::parse(session).expect("a session id");
+    let id = SessionId::parse(session).expect("session ID should be a valid UUID");
     Command::SessionDestroy(v1::SessionDestroy {
         id: Bytes::copy_from_slice(&id.0),
         author: None,
@@ -386,7 +386,7 @@ impl Mirror {
                 Write::Gone(table, key) => {
                     assert!(
                         self.0.remove(&(*table, key.clone())).is_some(),
-                        "removes what is not there: {write:?}"
+                        "write deletes a row that does not exist: {write:?}"
                     );
                 }
                 Write::TreeGone(table, prefix) => self

@@ -1,6 +1,9 @@
 //! Random commands against a naive model: maps of whole rows, full scans, no derived tables.
 
-#![expect(clippy::unnecessary_wraps, reason = "one signature for all commands")]
+#![expect(
+    clippy::unnecessary_wraps,
+    reason = "all command handlers share one signature"
+)]
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 mod commands;
@@ -666,7 +669,7 @@ fn dirty_is_exact(command: &Command, before: &Rows, log: &Log) -> Result<(), Tes
     };
     prop_assert!(
         keys.iter().all(covered),
-        "{:?} misses some of {:?}",
+        "dirty list {:?} does not cover all changed keys {:?}",
         log.out.dirty,
         keys
     );
@@ -745,7 +748,7 @@ proptest! {
                 Outcome::Queue(QueueAnswer::Waits { .. } | QueueAnswer::Done) => Some(true),
                 Outcome::Failed(_) | Outcome::Queue(_) => None,
                 Outcome::Explained(explained) => {
-                    prop_assert!(matches!(command, Command::KvLockEnter(_)), "nobody asked");
+                    prop_assert!(matches!(command, Command::KvLockEnter(_)), "only KvLockEnqueue should return write details by default");
                     Some(explained.done)
                 }
             };
@@ -753,16 +756,16 @@ proptest! {
             same_rows(&log.state, &model)?;
             for prefix in &prefixes {
                 let index = log.list_index(prefix);
-                prop_assert_eq!(index, model.list_index(prefix.as_bytes()), "{:?} after {:?}", prefix, command);
+                prop_assert_eq!(index, model.list_index(prefix.as_bytes()), "list index of prefix {:?} differs after {:?}", prefix, command);
                 let last = seen.insert(prefix, index).unwrap_or(0);
-                prop_assert!(index >= last, "{:?} went back from {} to {} by {:?}", prefix, last, index, command);
+                prop_assert!(index >= last, "list index of prefix {:?} decreased from {} to {} after {:?}", prefix, last, index, command);
             }
             copy.take(&log.out);
-            prop_assert_eq!(copy.rows(), rows(&log.state), "the writes do not make the copy");
+            prop_assert_eq!(copy.rows(), rows(&log.state), "the row writes do not reproduce the state");
             if answer != Some(true) {
                 prop_assert!(log.silent());
             }
-            prop_assert_eq!(log.state.verify(), Ok(()), "after {:?}", command);
+            prop_assert_eq!(log.state.verify(), Ok(()), "derived indexes are inconsistent after {:?}", command);
             dirty_is_exact(command, &before, &log)?;
         }
     }
@@ -842,7 +845,7 @@ proptest! {
             match log.state.kv_changes(spans, since) {
                 None => prop_assert!(since.0 == 0 || log.state.tombstone_horizon() > since),
                 Some(changes) => {
-                    prop_assert!(changed || changes.is_empty(), "nobody would wake for {:?}", changes);
+                    prop_assert!(changed || changes.is_empty(), "the change index did not advance for {:?}", changes);
                     prop_assert_eq!(replayed(then.clone(), &changes), now.clone(), "{:?}", changes);
                 }
             }

@@ -69,9 +69,9 @@ proptest! {
                 prop_assert_eq!(log.list_index(prefix), model.list_index(prefix.as_bytes()), "{:?}", prefix);
             }
             copy.take(&log.out);
-            prop_assert_eq!(log.state.verify(), Ok(()), "after {:?}", command);
+            prop_assert_eq!(log.state.verify(), Ok(()), "derived indexes are inconsistent after {:?}", command);
         }
-        prop_assert_eq!(copy.rows(), rows(&log.state), "the writes do not make the copy");
+        prop_assert_eq!(copy.rows(), rows(&log.state), "the row writes do not reproduce the state");
 
         // And from what is stored or sent comes the same state, on which the same can be done.
         let mut loader = Loader::new(&log.state.meta());
@@ -89,7 +89,7 @@ proptest! {
                 again.apply(command);
                 model.apply(command);
                 same_rows(&again.state, &model)?;
-                prop_assert_eq!(again.state.verify(), Ok(()), "after {:?}", command);
+                prop_assert_eq!(again.state.verify(), Ok(()), "derived indexes are inconsistent after {:?}", command);
             }
         }
     }

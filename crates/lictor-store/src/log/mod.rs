@@ -123,15 +123,13 @@ impl RocksLog {
             // what may be damage and not a torn tail is looked at first without touching it.
             look(path, &marks, proven)?;
         }
-        let db =
-            DB::open(&database_options(options), path).map_err(|error| failed("cannot open it", error))?;
+        let db = DB::open(&database_options(options), path)
+            .map_err(|error| failed("failed to open the database", error))?;
         let recovered = recovered(&db, &marks)?;
         if has_room(path, 2 * WAL_FILES_AHEAD * options.written_ahead_bytes)? {
             write_ahead(&db, options.written_ahead_bytes)?;
         } else {
-            tracing::warn!(
-                "hardly any room on the disk: the log's files grow while they are written, which is slower"
-            );
+            tracing::warn!("not enough free disk space to preallocate Raft log files; writes will be slower");
         }
         Ok(Self {
             db: Arc::new(db),
@@ -187,13 +185,13 @@ impl RocksLog {
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         let written = self.db.write_opt(batch, &synced);
-        written.map_err(|error| failed("cannot change entries", error))
+        written.map_err(|error| failed("failed to overwrite membership change entries", error))
     }
 }
 
 fn marks(path: &Path) -> Result<Vec<wal::Found>, LogError> {
     wal::marks(path, &meta_key(b'm')).map_err(|source| LogError::Io {
-        what: "cannot read its files",
+        what: "failed to read the WAL files",
         source: Box::new(source),
     })
 }
@@ -201,13 +199,13 @@ fn marks(path: &Path) -> Result<Vec<wal::Found>, LogError> {
 /// What the log holds, unless that is less than it held.
 fn look(path: &Path, marks: &[wal::Found], proven: LogIndex) -> Result<RocksLog, LogError> {
     let options = database_options(LogOptions::default());
-    let db =
-        DB::open_for_read_only(&options, path, false).map_err(|error| failed("cannot read it", error))?;
+    let db = DB::open_for_read_only(&options, path, false)
+        .map_err(|error| failed("failed to open the database read-only", error))?;
     // RocksDB makes the next such file before it removes the last, and does not miss them.
     if db.latest_sequence_number() > 0 && wal::files(path).is_ok_and(|files| files.is_empty()) {
         return Err(LogError::Corrupt(format!(
-            "the files *.log in {} are gone, and the newest entries with them: they are data, and no messages. Put them back, or \
-             in a cluster empty the data directory",
+            "the *.log files in {} are missing. They hold the newest Raft log entries, not log \
+             messages. Restore them or, if other servers have the data, empty the data directory",
             path.display()
         )));
     }
@@ -219,7 +217,7 @@ fn look(path: &Path, marks: &[wal::Found], proven: LogIndex) -> Result<RocksLog,
 
 fn has_room(path: &Path, bytes: usize) -> Result<bool, LogError> {
     let found = rustix::fs::statvfs(path).map_err(|error| LogError::Io {
-        what: "cannot ask for the free space",
+        what: "failed to determine the free disk space",
         source: Box::new(error),
     })?;
     Ok(found.f_bavail.saturating_mul(found.f_frsize) >= bytes as u64)
@@ -234,7 +232,7 @@ fn write_ahead(db: &DB, bytes: usize) -> Result<(), LogError> {
     if bytes == 0 {
         return Ok(());
     }
-    let failed = |error| failed("cannot write ahead", error);
+    let failed = |error| failed("failed to preallocate WAL files", error);
     let key = meta_key(b'f');
     let filling = vec![0x5a; PIECE];
     let mut synced = WriteOptions::default();
@@ -268,9 +266,9 @@ fn refuse_loss(path: &Path, found: &Recovered, proven: LogIndex) -> Result<(), L
         return Ok(());
     }
     Err(LogError::Corrupt(format!(
-        "{} can be read up to entry {last}, but entries up to {reached} were acknowledged. Nothing was changed; \
-         move the data directory away and keep it; the data then come from other servers, or from a backup by \
-         `lictor snapshot restore`",
+        "{} is readable only up to entry {last}, but entries up to {reached} were acknowledged. No \
+         data was modified. Move the data directory aside and keep it, then let the server resync \
+         from other servers, or restore a backup with `lictor snapshot restore`",
         path.display()
     )))
 }
@@ -319,7 +317,7 @@ impl LogReader for RocksReader {
             let row = rows.item().filter(|(key, _)| *key == entry_key(index));
             let Some((_, value)) = row else {
                 rows.status()
-                    .map_err(|error| failed("cannot read entries", error))?;
+                    .map_err(|error| failed("failed to read entries", error))?;
                 return Err(missing(index));
             };
             let entry = LogEntry::decode(index, value).map_err(|error| senseless(index, error))?;
@@ -338,7 +336,7 @@ impl LogReader for RocksReader {
         let value = self
             .db
             .get_pinned(entry_key(index))
-            .map_err(|error| failed("cannot read an entry", error))?;
+            .map_err(|error| failed("failed to read the term of an entry", error))?;
         let value = value.ok_or_else(|| missing(index))?;
         LogEntry::decode_term(&value).map_err(|error| senseless(index, error))
     }
@@ -378,7 +376,7 @@ impl LogWriter for RocksWriter {
         if batch.is_empty() {
             return Ok(());
         }
-        self.write(batch, sync, "cannot append")?;
+        self.write(batch, sync, "failed to append entries")?;
         if sync {
             self.synced = self.last;
         }
@@ -394,7 +392,7 @@ impl LogWriter for RocksWriter {
         batch.delete_range(after(self.truncated.index), after(to.index));
         batch.put(meta_key(b't'), encode_position(to));
         self.truncated = to;
-        self.write(batch, false, "cannot compact")
+        self.write(batch, false, "failed to compact the log")
     }
 
     fn reset(&mut self, to: LogPosition) -> Result<(), LogError> {
@@ -404,7 +402,7 @@ impl LogWriter for RocksWriter {
         batch.delete_range(entry_key(LogIndex(0)).as_slice(), meta_key(0).as_slice());
         batch.put(meta_key(b't'), encode_position(to));
         (self.truncated, self.last) = (to, to.index);
-        self.write(batch, true, "cannot reset")?;
+        self.write(batch, true, "failed to reset the log")?;
         self.synced = to.index;
         Ok(())
     }
@@ -454,11 +452,11 @@ fn database_options(log: LogOptions) -> Options {
 fn recover(db: &DB) -> Result<Recovered, LogError> {
     let read = |key| {
         db.get(key)
-            .map_err(|error| failed("cannot read its state", error))
+            .map_err(|error| failed("failed to read the log metadata", error))
     };
     let mark = read(meta_key(b'm'))?;
     let mark = mark.map_or(Ok(Mark::default()), |bytes| Mark::decode(&bytes));
-    let mark = mark.map_err(|error| LogError::Corrupt(format!("its mark: {error}")))?;
+    let mark = mark.map_err(|error| LogError::Corrupt(format!("invalid sync marker: {error}")))?;
     let truncated = read(meta_key(b't'))?.map_or(Ok(LogPosition::ZERO), |bytes| decode_position(&bytes))?;
 
     let mut options = ReadOptions::default();
@@ -477,7 +475,7 @@ fn recover(db: &DB) -> Result<Recovered, LogError> {
         None => truncated,
     };
     rows.status()
-        .map_err(|error| failed("cannot read its ends", error))?;
+        .map_err(|error| failed("failed to read the first and last entries", error))?;
     if first.is_some_and(|first| first.0 != truncated.index.0 + 1) {
         return Err(missing(LogIndex(truncated.index.0 + 1)));
     }
@@ -508,7 +506,7 @@ fn decode_index(key: &[u8]) -> Result<LogIndex, LogError> {
         .map(u64::from_be_bytes);
     index
         .map(LogIndex)
-        .ok_or_else(|| LogError::Corrupt(format!("a key of {} bytes", key.len())))
+        .ok_or_else(|| LogError::Corrupt(format!("entry key has an invalid length of {} bytes", key.len())))
 }
 
 fn encode_position(position: LogPosition) -> [u8; 16] {
@@ -527,7 +525,10 @@ fn decode_position(bytes: &[u8]) -> Result<LogPosition, LogError> {
     };
     match (word(0..8), word(8..16), bytes.len()) {
         (Some(index), Some(term), 16) => Ok(LogPosition::new(index, term)),
-        _ => Err(LogError::Corrupt(format!("its start has {} bytes", bytes.len()))),
+        _ => Err(LogError::Corrupt(format!(
+            "compaction position has an invalid length of {} bytes",
+            bytes.len()
+        ))),
     }
 }
 
@@ -546,5 +547,5 @@ fn missing(index: LogIndex) -> LogError {
 }
 
 fn senseless(index: LogIndex, error: DecodeError) -> LogError {
-    LogError::Corrupt(format!("entry {index}: {error}"))
+    LogError::Corrupt(format!("failed to decode entry {index}: {error}"))
 }

@@ -60,7 +60,7 @@ fn copy(from: &Path) -> tempfile::TempDir {
         match fs::copy(file.path(), to.path().join(file.file_name())) {
             // RocksDB removes files it does not need in its own time.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            copied => assert!(copied.is_ok(), "{copied:?}"),
+            copied => assert!(copied.is_ok(), "failed to copy a log file: {copied:?}"),
         }
     }
     to
@@ -117,7 +117,10 @@ fn a_log_is_found_again() {
     );
     let entries = reader.entries(LogIndex(5), LogIndex(9), u64::MAX).unwrap();
     assert_eq!(entries, [entry(5, 2), entry(6, 3), entry(7, 3), entry(8, 3)]);
-    assert!(reader.term(LogIndex(4)).is_err(), "it is cut off");
+    assert!(
+        reader.term(LogIndex(4)).is_err(),
+        "a compacted entry should not be readable"
+    );
 }
 
 #[test]
@@ -136,7 +139,7 @@ fn a_batch_of_tasks_may_replace_its_own_entries() {
     assert_eq!(terms, [1, 1, 1, 2, 3]);
     assert!(
         reader.term(LogIndex(6)).is_err(),
-        "no entry outlives one before it"
+        "overwriting an entry should remove all later entries"
     );
 }
 
@@ -178,7 +181,7 @@ fn a_torn_tail_is_cut() {
     assert_eq!(
         recovered.last.index,
         LogIndex(197 - 1),
-        "the last batch of four is gone, whole"
+        "the torn batch of four entries should be dropped completely"
     );
     assert_eq!(
         reader
@@ -211,16 +214,19 @@ fn r7_damage_before_a_synced_mark_is_corruption_and_behind_it_a_tear() {
                 let (recovered, ..) = opened(crashed.path());
                 assert!(
                     recovered.last.index >= LogIndex(192),
-                    "byte {at}: silently lost after {}",
+                    "corrupting byte {at} silently lost the entries after {}",
                     recovered.last
                 );
                 cut += 1;
             }
             Err(OpenError::LogLost { .. } | OpenError::Log(LogError::Corrupt(_))) => refused += 1,
-            Err(other) => panic!("byte {at}: {other}"),
+            Err(other) => panic!("corrupting byte {at} caused an unexpected error: {other}"),
         }
     }
-    assert!(refused > 50 && cut < 8, "{refused} refused, {cut} cut");
+    assert!(
+        refused > 50 && cut < 8,
+        "{refused} cases were reported as corrupt and {cut} were truncated"
+    );
 }
 
 #[test]
@@ -242,9 +248,14 @@ fn unsynced_batches_lost_in_any_order_are_a_tear() {
         bytes[at] ^= 0x55;
         fs::write(wal_file(crashed.path()), &bytes).unwrap();
 
-        check(crashed.path()).unwrap_or_else(|error| panic!("byte {at}: {error}"));
+        check(crashed.path()).unwrap_or_else(|error| {
+            panic!("corrupting unsynced byte {at} prevented opening the log: {error}")
+        });
 
-        assert!(opened(crashed.path()).0.last.index >= LogIndex(49), "byte {at}");
+        assert!(
+            opened(crashed.path()).0.last.index >= LogIndex(49),
+            "corrupting unsynced byte {at} lost synced entries"
+        );
     }
 }
 
@@ -284,7 +295,7 @@ fn damage_is_found_behind_the_first_block_and_in_recycled_files() {
     let written = bytes.iter().rposition(|&byte| byte != 0).unwrap();
     assert!(
         written > 150_000,
-        "the file is not a recycled one: {written} bytes"
+        "expected a recycled WAL file, but it has only {written} bytes"
     );
     let open_at = |path: &Path| {
         let members = Membership::of_voters([RaftId(1)]);
@@ -310,7 +321,7 @@ fn damage_is_found_behind_the_first_block_and_in_recycled_files() {
     assert_eq!(
         fs::read(&path).unwrap(),
         bytes,
-        "what was refused is left as it was"
+        "a corrupt log should be left unmodified"
     );
 }
 
@@ -340,7 +351,7 @@ fn entries_are_written_to_files_that_do_not_grow() {
     let length = |path: &Path| fs::metadata(path).unwrap().len();
     let first = wal_file(directory.path());
     let ahead = length(&first);
-    assert!(ahead >= 320 << 10, "{ahead} bytes");
+    assert!(ahead >= 320 << 10, "the first WAL file has only {ahead} bytes");
 
     let mut last = 0;
     let mut append = || {
@@ -357,7 +368,11 @@ fn entries_are_written_to_files_that_do_not_grow() {
     };
     for _ in 0..20 {
         assert_eq!(append(), second);
-        assert!(length(&second) >= 320 << 10, "{} bytes", length(&second));
+        assert!(
+            length(&second) >= 320 << 10,
+            "the second WAL file has only {} bytes",
+            length(&second)
+        );
     }
 
     drop(writer);
@@ -382,7 +397,7 @@ fn entries_that_are_compacted_in_time_never_reach_a_table_file() {
     let bytes: u64 = tables.map(|file| file.metadata().unwrap().len()).sum();
     assert!(
         bytes < 400 << 10,
-        "{bytes} bytes of table files for 3 MB of entries"
+        "3 MB of compacted entries produced {bytes} bytes of SST files"
     );
 }
 

@@ -32,9 +32,7 @@ pub(super) fn load(db: &Db, path: &Path) -> Result<(MetaRow, State), StoreError>
     let state = loader.finish();
     if found.is_none() && state.dump().next().is_some() {
         let rows = state.dump().count();
-        return Err(source.damaged(format!(
-            "{rows} rows, but none that says which state they belong to"
-        )));
+        return Err(source.damaged(format!("the checkpoint has {rows} rows but no meta row")));
     }
     Ok((meta, state))
 }
@@ -49,8 +47,8 @@ impl Source<'_> {
     fn meta(self) -> Result<Option<MetaRow>, StoreError> {
         let mut meta = None;
         self.scan(Table::Meta, WHOLE, |_, value| {
-            let row =
-                MetaRow::decode(value).map_err(|error| self.damaged(format!("the meta row: {error}")))?;
+            let row = MetaRow::decode(value)
+                .map_err(|error| self.damaged(format!("failed to decode the meta row: {error}")))?;
             if row.format != FORMAT {
                 let found = row.format.to_string();
                 let path = self.path.to_owned();
@@ -87,7 +85,7 @@ impl Source<'_> {
             for part in parts {
                 let part = part
                     .join()
-                    .map_err(|_| self.damaged("reading it failed".to_owned()))??;
+                    .map_err(|_| self.damaged("a thread panicked while loading the KV table".to_owned()))??;
                 loader
                     .append(part)
                     .map_err(|error| self.damaged(error.to_string()))?;
@@ -127,7 +125,7 @@ impl Source<'_> {
         let Some(column) = self.db.cf_handle(table.name()) else {
             // It is made when its first row comes.
             return if table.is_of_level_0() {
-                Err(self.damaged(format!("the state has no table {}", table.name())))
+                Err(self.damaged(format!("table {} is missing from the checkpoint", table.name())))
             } else {
                 Ok(())
             };

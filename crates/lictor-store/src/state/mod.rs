@@ -178,7 +178,12 @@ impl StateStore {
         }
         open::make_table(&self.db, table, self.memtables_bytes).map_err(failure)?;
         let made = self.db.cf_handle(table.name());
-        made.ok_or_else(|| CheckpointError::Failed(format!("the state has no table {}", table.name())))
+        made.ok_or_else(|| {
+            CheckpointError::Failed(format!(
+                "failed to create table {} in the checkpoint",
+                table.name()
+            ))
+        })
     }
 }
 
@@ -232,7 +237,7 @@ impl Checkpoint for StateStore {
         let old = replaced.path.clone();
         drop(replaced);
         if let Err(error) = fs::remove_dir_all(&old) {
-            tracing::warn!(path = %old.display(), %error, "a copy of the state that was replaced is removed at the next start");
+            tracing::warn!(path = %old.display(), %error, "failed to remove the previous checkpoint directory; will retry at the next startup");
         }
         Ok(LogIndex(self.meta.applied_index))
     }
@@ -291,7 +296,7 @@ fn behind_all(db: &Db, column: &Arc<BoundColumnFamily<'_>>, highest: Option<Byte
     end
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "used as a function for map_err")]
+#[expect(clippy::needless_pass_by_value, reason = "passed directly to map_err")]
 fn failure(error: rocksdb::Error) -> CheckpointError {
     failure_of(error.as_ref())
 }

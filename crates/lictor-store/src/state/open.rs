@@ -78,7 +78,7 @@ fn refuse_unknown_tables(path: &Path, options: &Options) -> Result<(), StoreErro
         None => Ok(()),
         Some(name) => Err(StoreError::LaterRelease {
             path: path.to_owned(),
-            found: format!("a later release, which has a table {name:?}"),
+            found: format!("a newer version (found unknown table {name:?})"),
             ours: RELEASE,
         }),
     }
@@ -118,7 +118,7 @@ pub(super) fn has_current(path: &Path) -> Result<bool, StoreError> {
     if has_rows {
         return Err(StoreError::Damaged {
             path: path.to_owned(),
-            what: "CURRENT is missing".to_owned(),
+            what: "RocksDB's CURRENT file is missing".to_owned(),
         });
     }
     Ok(false)

@@ -34,7 +34,7 @@ pub(super) fn in_force(first: &Path) -> Result<PathBuf, StoreError> {
             if number(first, &folder).is_none() || !folder.join("CURRENT").exists() {
                 return Err(StoreError::Damaged {
                     path: pointer(first),
-                    what: "it names no copy of the state".to_owned(),
+                    what: "the file does not name a valid checkpoint directory".to_owned(),
                 });
             }
             Ok(folder)

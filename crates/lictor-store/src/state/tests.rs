@@ -289,7 +289,10 @@ fn a_crash_leaves_the_state_of_one_applied_index() {
         found.insert(applied);
     }
 
-    assert!(found.len() > 3, "it flushed nothing by itself: {found:?}");
+    assert!(
+        found.len() > 3,
+        "expected RocksDB to flush on its own several times; recovered indexes: {found:?}"
+    );
 }
 
 #[test]
@@ -357,7 +360,7 @@ fn a_creation_that_was_cut_short_is_made_again() {
     assert_eq!(pair.store.flush().unwrap(), LogIndex(1));
     assert!(
         !dir.path().join("MANIFEST-000001").exists(),
-        "a whole copy never stands on the first manifest"
+        "a fully created database should no longer use the first manifest"
     );
 }
 
@@ -381,7 +384,11 @@ fn compaction_goes_on_after_a_restart() {
         files.iter().filter(is_flushed).count()
     };
     while flushed_files() > 3 {
-        assert!(Instant::now() < deadline, "{} files", flushed_files());
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for compaction; {} level-0 files remain",
+            flushed_files()
+        );
         std::thread::yield_now();
     }
 }
@@ -420,8 +427,7 @@ fn rows_in_many_files_are_all_found() {
 /// On a file system of 24 MB of its own, in a mount namespace of its own, in a process of its own.
 #[test]
 fn a_full_disk_is_told_apart_and_the_same_calls_succeed_when_there_is_room() {
-    const TEST: &str =
-        "state::tests::a_full_disk_is_told_apart_and_the_same_calls_succeed_when_there_is_room";
+    const TEST: &str = "checkpoint::tests::full_disk_is_reported_and_writes_succeed_after_space_is_freed";
     const INSIDE: &str = "LICTOR_TEST_FULL_DISK";
     if let Some(disk) = std::env::var_os(INSIDE) {
         return fill_and_recover(Path::new(&disk));
@@ -438,7 +444,7 @@ fn a_full_disk_is_told_apart_and_the_same_calls_succeed_when_there_is_room() {
         .status()
         .is_ok_and(|status| status.success())
     {
-        eprintln!("skipped: this machine lets nobody mount a small file system");
+        eprintln!("skipped: mounting a tmpfs in a user namespace is not permitted on this host");
         return;
     }
 
@@ -463,7 +469,7 @@ fn fill_and_recover(disk: &Path) {
         match what() {
             Ok(()) => return,
             Err(CheckpointError::Full(_)) if Instant::now() < deadline => std::thread::yield_now(),
-            Err(error) => panic!("{error:?}"),
+            Err(error) => panic!("the write failed after disk space was freed: {error:?}"),
         }
     };
     let ballast = disk.join("ballast");
@@ -477,7 +483,7 @@ fn fill_and_recover(disk: &Path) {
         if let Err(error) = pair.store.write(&set).and_then(|()| pair.store.flush().map(drop)) {
             break (set, error);
         }
-        assert!(number < 2_000, "the disk does not fill");
+        assert!(number < 2_000, "the disk never became full");
     };
     let (set, error) = refused;
     assert!(matches!(error, CheckpointError::Full(_)), "{error:?}");
@@ -587,7 +593,10 @@ fn an_installed_state_takes_the_place_of_the_whole_copy() {
     assert_eq!(opened.members.as_deref(), Some(&b"members"[..]));
     assert!(!opened.is_installed);
     let folders = std::fs::read_dir(root.path()).unwrap().count();
-    assert_eq!(folders, 2, "the copy and the file that names it");
+    assert_eq!(
+        folders, 2,
+        "expected only the current checkpoint directory and its pointer file"
+    );
 }
 
 #[test]

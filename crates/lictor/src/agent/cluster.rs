@@ -57,8 +57,8 @@ impl Member {
         let forming = Forming::new(node.identity().server(me), config.bootstrap_expect, dir.vow())
             .with_context(|| {
                 format!(
-                    "cannot read {}, which says what cluster this server belongs to; put it back from a copy, or \
-                     empty the data directory and let the server join anew",
+                    "failed to read bootstrap record {}; restore the file from a backup, or empty \
+                     the data directory so that the server rejoins as a new member",
                     dir.path().join("CLUSTER").display()
                 )
             })?;
@@ -68,7 +68,7 @@ impl Member {
         if is_alone && place.members().is_none() && forming.formed().is_none() {
             forming
                 .note_alone(&dir.identity().cluster_id)
-                .context("cannot write CLUSTER in the data directory")?;
+                .context("failed to write the bootstrap record (CLUSTER) in the data directory")?;
         }
         let peers = match connect(config, dir, &node, &forming).await {
             Ok(peers) => Some(peers),
@@ -100,10 +100,12 @@ impl Member {
         let formed = match (self.forming.formed(), &self.peers) {
             (Some(formed), _) => formed,
             (None, Some(peers)) => self.forming.form(peers, &self.contacts, self.pace).await?,
-            (None, None) => bail!("a server that belongs to no cluster needs its peer port"),
+            (None, None) => {
+                bail!("cannot bootstrap or join a cluster because the server RPC port is not open")
+            }
         };
         if let Some(peers) = &self.peers {
-            let cluster = Uuid::parse_str(formed.cluster_id()).context("the cluster's id is no uuid")?;
+            let cluster = Uuid::parse_str(formed.cluster_id()).context("cluster ID is not a valid UUID")?;
             peers.set_cluster(ClusterId(cluster));
             let (node, forming, contacts) = (self.node.clone(), self.forming, self.contacts);
             tokio::spawn(async move { node.keep_in_touch(&forming, &contacts).await });
@@ -111,7 +113,7 @@ impl Member {
         let (node, raft, place) = (self.node, self.raft, self.place);
         tokio::task::spawn_blocking(move || place.start(&node, raft, formed))
             .await
-            .context("starting the node")?
+            .context("failed to start the Raft pipeline")?
     }
 }
 
@@ -147,8 +149,10 @@ async fn connect(
         let address = std::net::SocketAddr::new(address, port);
         let bound = TcpListener::bind(address).await;
         listeners.push(bound.with_context(|| {
-            format!("cannot listen for other servers on {address}; choose other ports (ports.server, ports.serf_lan, \
-                 ports.serf_wan)")
+            format!(
+                "failed to listen for peer connections on {address}; choose other ports (ports.server, \
+             ports.serf_lan, ports.serf_wan)"
+            )
         })?);
     }
     let peers_config = peers_config(config, dir, node)?;
@@ -170,7 +174,7 @@ fn peers_config(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::R
     };
     Ok(lictor_peer::Config {
         identity: lictor_peer::Identity {
-            node_id: Uuid::parse_str(&identity.node_id).context("the node id is no uuid")?,
+            node_id: Uuid::parse_str(&identity.node_id).context("node ID is not a valid UUID")?,
             raft_id: node.raft_id(),
             name: identity.node.clone(),
             address: format!("{host}:{}", server.port),
@@ -188,7 +192,7 @@ fn peers_config(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::R
 fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
     if let Some(certificates) = certificates(config)? {
         if config.encrypt.is_some() {
-            tracing::info!("certificates prove who may connect: the cluster key (encrypt) is not needed");
+            tracing::info!("ignoring the encryption key (encrypt) because peer connections use mutual TLS");
         }
         return Ok(certificates);
     }
@@ -196,24 +200,27 @@ fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
         return Ok(Security::open());
     };
     let first = go::decode_base64(key, |text| BASE64_STANDARD.decode(text))
-        .context("encrypt: the key is not base64")?;
+        .context("encrypt: the encryption key is not valid base64")?;
     if !config.keeps_cluster_keys {
-        return Security::keyring(&[first], |_| Ok(())).context("encrypt");
+        return Security::keyring(&[first], |_| Ok(())).context("encrypt: invalid encryption key");
     }
     let file = dir.keyring();
     let kept = file.load().with_context(|| {
         format!(
-            "cannot read {}, which has the cluster keys; remove it to begin with that of the configuration (encrypt)",
+            "failed to read keyring file {}; remove it to start over with the configured encryption \
+             key (encrypt)",
             dir.path().join("KEYRING").display()
         )
     })?;
     if kept.as_ref().is_some_and(|keys| !keys.contains(&first)) {
         tracing::warn!(
-            "the cluster key of the configuration (encrypt) is not used: the keyring in the data directory is newer"
+            "ignoring the configured encryption key (encrypt) because the keyring in the data \
+             directory does not contain it and takes precedence"
         );
     }
     let keys = kept.unwrap_or_else(|| vec![first]);
-    Security::keyring(&keys, move |keys| file.save(keys)).context("encrypt")
+    Security::keyring(&keys, move |keys| file.save(keys))
+        .context("encrypt: invalid encryption key in the configuration or the keyring file")
 }
 
 /// The certificates between servers, if these go by them.
@@ -225,7 +232,7 @@ pub(super) fn certificates(config: &RuntimeConfig) -> anyhow::Result<Option<Secu
         return Ok(None);
     };
     let read = |key: &str, file: &Path| {
-        read_pem(file).with_context(|| format!("{key}: cannot read {}", file.display()))
+        read_pem(file).with_context(|| format!("{key}: failed to read {}", file.display()))
     };
     let authorities = read("ca_file", &tls.ca_file)?;
     let certificate = read("cert_file", &tls.cert_file)?;
@@ -238,7 +245,7 @@ pub(super) fn certificates(config: &RuntimeConfig) -> anyhow::Result<Option<Secu
     let security = of_role(&authorities, &certificate, &key, &config.datacenter, &tls.domain);
     let security = security.with_context(|| {
         format!(
-            "certificates between servers: {}, {} and {}",
+            "invalid TLS configuration for peer connections (CA {}, certificate {}, key {})",
             tls.ca_file.display(),
             tls.cert_file.display(),
             tls.key_file.display()

@@ -16,18 +16,21 @@ pub(super) fn check(config: &RuntimeConfig, node: &Node, members: Option<&[u8]>)
     let Some(demo) = &config.demo else { return Ok(()) };
     let Some(members) = members else {
         if config.bootstrap && demo.join.is_some() {
-            bail!("-bootstrap forms a new cluster, and -join joins one: give one of them");
+            bail!(
+                "-bootstrap and -join are mutually exclusive: -bootstrap creates a new cluster, and \
+             -join joins an existing one"
+            );
         }
         return Ok(());
     };
     if config.bootstrap {
-        tracing::info!("-bootstrap does nothing: this node has data already, and goes on from there");
+        tracing::info!("ignoring -bootstrap because this node already has data");
     }
     let roster = Roster::decode(members);
     let listed = roster.as_ref().and_then(|roster| roster.get(node.raft_id()));
     match listed.filter(|listed| listed.name != config.node_name) {
         Some(listed) => bail!(
-            "the data is that of {}; start it with -id {0}, or another -data-dir",
+            "the data directory belongs to node {}; start it with -id {0}, or use another -data-dir",
             listed.name
         ),
         None => Ok(()),
@@ -46,7 +49,7 @@ pub(super) async fn join(demo: Option<Demo>, node: Node) -> anyhow::Result<()> {
         let why = match timeout_at(deadline, asked).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(why)) => why,
-            Err(_) => format!("{member} gave no answer in time"),
+            Err(_) => format!("join request to {member} timed out"),
         };
         if Instant::now() + pause < deadline {
             tracing::info!(why, "not joined yet; trying again");
@@ -55,7 +58,7 @@ pub(super) async fn join(demo: Option<Demo>, node: Node) -> anyhow::Result<()> {
             continue;
         }
         if node.roster().get(node.raft_id()).is_none() {
-            bail!("cannot join through {member}: {why}");
+            bail!("failed to join the cluster through {member}: {why}");
         }
         tracing::warn!(
             why,

@@ -43,7 +43,10 @@ pub(super) async fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener
             Listen::Tcp(address) => {
                 listeners.push(Listener::Tls(bind_tcp(address).await?, certificate.subscribe()));
             }
-            Listen::Unix(path) => bail!("addresses.https: {} is no TCP address", path.display()),
+            Listen::Unix(path) => bail!(
+                "addresses.https: {} is a Unix socket, but HTTPS requires a TCP address",
+                path.display()
+            ),
         }
     }
     Ok((listeners, Some(certificate)))
@@ -68,20 +71,26 @@ pub(super) fn hosts(config: &RuntimeConfig) -> Hosts {
 
 async fn bind_tcp(address: &std::net::SocketAddr) -> anyhow::Result<TcpListener> {
     let bound = TcpListener::bind(address).await;
-    bound.with_context(|| format!("cannot listen on {address}; choose another address or port"))
+    bound.with_context(|| format!("failed to listen on {address}; choose another address or port"))
 }
 
 /// A socket that a process which is gone has left behind is replaced; any other file is not.
 fn bind_unix(path: &Path, config: &RuntimeConfig) -> anyhow::Result<UnixListener> {
-    let what = || format!("cannot listen on {}", path.display());
+    let what = || format!("failed to listen on {}", path.display());
     match fs::symlink_metadata(path) {
         Ok(found) if found.file_type().is_socket() => {
             if UnixStream::connect(path).is_ok() {
-                bail!("cannot listen on {}: another process does", path.display());
+                bail!(
+                    "failed to listen on {}: the socket is in use by another process",
+                    path.display()
+                );
             }
             fs::remove_file(path).with_context(what)?;
         }
-        Ok(_) => bail!("cannot listen on {}: it exists and is no socket", path.display()),
+        Ok(_) => bail!(
+            "failed to listen on {}: the path exists and is not a socket",
+            path.display()
+        ),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(what),
     }
@@ -99,7 +108,7 @@ fn bind_unix(path: &Path, config: &RuntimeConfig) -> anyhow::Result<UnixListener
     });
     given.with_context(|| {
         format!(
-            "unix_sockets: cannot give {} to its owner and group",
+            "unix_sockets: failed to set the owner, group or mode of {}",
             path.display()
         )
     })?;
@@ -117,8 +126,12 @@ pub(super) fn tls(config: &RuntimeConfig) -> anyhow::Result<Option<Arc<rustls::S
 
 fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
     let chain = certificates(&files.cert_file)?;
-    let key = PrivateKeyDer::from_pem_file(&files.key_file)
-        .with_context(|| format!("key_file: cannot read {}", files.key_file.display()))?;
+    let key = PrivateKeyDer::from_pem_file(&files.key_file).with_context(|| {
+        format!(
+            "key_file: failed to read private key from {}",
+            files.key_file.display()
+        )
+    })?;
     let mut provider = rustls::crypto::ring::default_provider();
     let allowed = &files.cipher_suites;
     provider
@@ -132,7 +145,7 @@ fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
     };
     let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(versions)
-        .context("TLS")?;
+        .context("failed to configure the TLS versions and cipher suites for HTTPS")?;
     let builder = match &files.ca_file {
         None => builder.with_no_client_auth(),
         Some(ca_file) => {
@@ -140,7 +153,7 @@ fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
             for certificate in certificates(ca_file)? {
                 roots
                     .add(certificate)
-                    .with_context(|| format!("ca_file: {}", ca_file.display()))?;
+                    .with_context(|| format!("ca_file: invalid CA certificate in {}", ca_file.display()))?;
             }
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
             let verifier = if files.verify_incoming {
@@ -148,26 +161,32 @@ fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
             } else {
                 verifier.allow_unauthenticated()
             };
-            let verifier = verifier
-                .build()
-                .with_context(|| format!("ca_file: {}", ca_file.display()))?;
+            let verifier = verifier.build().with_context(|| {
+                format!(
+                    "ca_file: failed to set up client certificate verification with {}",
+                    ca_file.display()
+                )
+            })?;
             builder.with_client_cert_verifier(verifier)
         }
     };
-    let mut config = builder
-        .with_single_cert(chain, key)
-        .with_context(|| format!("cert_file: {} and its key", files.cert_file.display()))?;
+    let mut config = builder.with_single_cert(chain, key).with_context(|| {
+        format!(
+            "cert_file: certificate {} is invalid or does not match key_file",
+            files.cert_file.display()
+        )
+    })?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
 
 fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let what = || format!("cannot read certificates from {}", path.display());
+    let what = || format!("failed to read certificates from {}", path.display());
     let pem = read_pem(path).with_context(what)?;
     let found = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
     let found = found.with_context(what)?;
     if found.is_empty() {
-        bail!("{} holds no certificate", path.display());
+        bail!("no PEM certificate found in {}", path.display());
     }
     Ok(found)
 }

@@ -28,15 +28,18 @@ pub(super) fn check(config: &RuntimeConfig) -> anyhow::Result<()> {
 
 pub(crate) fn keeps_nothing() -> anyhow::Result<()> {
     bail!(
-        "data_dir: this program was built quickly, for development, and keeps nothing on disk; `make install` builds and \
-         installs the full one"
+        "data_dir: this development build cannot persist data because it lacks the `durable` \
+         feature; run `make install` to build and install the full binary"
     )
 }
 
 impl Place {
     #[cfg_attr(
         not(feature = "durable"),
-        expect(unused_variables, reason = "nothing is kept there")
+        expect(
+            unused_variables,
+            reason = "the in-memory backend does not use the data directory"
+        )
     )]
     pub(super) fn open(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Self> {
         match config.data_dir {
@@ -129,11 +132,12 @@ mod disk {
             let position = LogPosition { index, term };
             let is_first = position <= LogPosition::FOUNDING;
             let shown = Shown::open(&self.shown, (!is_first).then_some(position))
-                .with_context(|| format!("cannot open {}", self.shown.display()))?;
+                .with_context(|| format!("failed to open read watermark file {}", self.shown.display()))?;
             let mut begin = if let Some(members) = self.opened.members {
                 Begin {
                     raft,
-                    roster: Roster::decode(&members).context("the state's list of members is damaged")?,
+                    roster: Roster::decode(&members)
+                        .context("the cluster membership in the state checkpoint is corrupt")?,
                     installed: self.opened.is_installed || is_first,
                     state: self.opened.state,
                     shown: Shown::default(),

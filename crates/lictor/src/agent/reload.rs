@@ -52,7 +52,7 @@ impl<'a> Reloaded<'a> {
         self.agent
             .reload(definitions, config.node_meta.clone(), run::tokens(&config))
             .await
-            .context("definitions of services and checks")?;
+            .context("failed to reload service and check definitions")?;
         // From here on nothing fails.
         self.start.log_level.set(config.log.level);
         self.node.set_slow_after(config.log.slow_after);
@@ -79,7 +79,7 @@ impl<'a> Reloaded<'a> {
         if !keys.is_empty() {
             tracing::warn!(
                 keys = keys.join(", "),
-                "these changed configuration keys count from the next start on"
+                "some changed configuration keys cannot be reloaded; restart the agent to apply them"
             );
         }
         Ok(())

@@ -64,7 +64,8 @@ pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
         options: http_options(config, &start.monitors),
         audit,
     };
-    let http = lictor_http::serve(listeners, api, limits(config)).context("cannot start serving HTTP")?;
+    let http =
+        lictor_http::serve(listeners, api, limits(config)).context("failed to start the HTTP server")?;
     start.ready();
     let peers = node.peers().cloned();
     let reloaded = Reloaded::new(&start, &node, &agent, &http, certificate, peers.clone());
@@ -80,7 +81,7 @@ pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
     }
     tokio::task::spawn_blocking(move || node.stop())
         .await
-        .context("stopping the node")?;
+        .context("failed to stop the Raft pipeline")?;
     if let Some(peers) = peers {
         peers.stop().await;
     }
@@ -100,8 +101,8 @@ async fn leads_alone(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool
     }
     anyhow::ensure!(
         !node.is_led_elsewhere(&cluster::contacts(config)).await,
-        "the data directory is an old copy, from when this server was alone, and another leads its cluster: move it away, \
-         and start this server again"
+        "stale data directory: it dates from when this server was the only member, but another \
+         server now leads the cluster; move the directory away and restart this server"
     );
     Ok(read.is_ok())
 }
@@ -129,7 +130,8 @@ async fn run_client(
         options: http_options(config, &start.monitors),
         audit,
     };
-    let http = lictor_http::serve(listeners, api, limits(config)).context("cannot start serving HTTP")?;
+    let http =
+        lictor_http::serve(listeners, api, limits(config)).context("failed to start the HTTP server")?;
     start.ready();
     let reloaded = Reloaded::new(start, &node, &agent, &http, certificate, Some(peers.clone()));
     let stopped = serve_until_stop(start, reloaded, None).await;
@@ -152,7 +154,9 @@ async fn register(node: Node, agent: Agent) {
         if node.read(Consistency::Default).await.is_ok() {
             match agent.register_self().await {
                 Ok(()) => return,
-                Err(error) => tracing::warn!(%error, "this server could not be registered; trying again"),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to register this server in the catalog; will retry")
+                }
             }
         }
         tokio::time::sleep(REGISTER_AGAIN).await;
@@ -181,7 +185,7 @@ async fn serve_until_stop(
                 return Ok(leave);
             }
             formed = formed => {
-                formed.context("forming a cluster")??;
+                formed.context("failed to bootstrap or join the cluster")??;
                 forming = None;
             }
             reload = control.reload_requested() => {
@@ -272,7 +276,12 @@ fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
             Some(settings) => {
                 let opened = LogFile::open(settings.clone());
                 let file = opened.and_then(|file| file.may_rotate().map(|()| file));
-                let what = || format!("audit.sink.path: cannot write {}", settings.path.display());
+                let what = || {
+                    format!(
+                        "audit.sink.path: failed to open {} for writing and rotation",
+                        settings.path.display()
+                    )
+                };
                 let file = file.with_context(what)?;
                 let mut was_full = false;
                 Box::new(move |text| {
@@ -289,7 +298,9 @@ fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
         is_enforced: audit.is_enforced,
         has_reads: audit.has_reads,
     };
-    Audit::start(settings).map(Some).context("the audit log")
+    Audit::start(settings)
+        .map(Some)
+        .context("failed to start the audit log")
 }
 
 /// How the API behaves with this configuration.

@@ -51,7 +51,9 @@ fn keys_that_look_like_paths_are_reached_by_their_names() -> Result<()> {
 fn members_and_the_agent_are_shown() -> Result<()> {
     with_each(|server, program| {
         let members = program.output(&["members"])?;
-        let (head, row) = members.split_once('\n').context("one line")?;
+        let (head, row) = members
+            .split_once('\n')
+            .context("the members output has no header line")?;
         let head: Vec<_> = head.split_whitespace().collect();
         let names = "Node Address Status Type Build Protocol DC Partition Segment";
         assert_eq!(head, names.split(' ').collect::<Vec<_>>());
@@ -80,7 +82,10 @@ fn members_and_the_agent_are_shown() -> Result<()> {
 fn events_are_fired() -> Result<()> {
     with_each(|server, program| {
         let said = program.output(&["event", "-name=deploy", "now"])?;
-        let id = said.trim().strip_prefix("Event ID: ").context("no id")?;
+        let id = said
+            .trim()
+            .strip_prefix("Event ID: ")
+            .context("the output has no event ID")?;
         until("the event to be listed", SOON, || {
             let events = server.get("/v1/event/list?name=deploy")?.json()?;
             let listed = events[0]["ID"] == id && events[0]["Payload"] == "bm93";
@@ -141,7 +146,7 @@ fn services_are_registered_listed_and_removed() -> Result<()> {
         assert_eq!(service["EnableTagOverride"], json!(true));
         assert_eq!(service["Meta"]["some_key"], json!("v"));
         assert!(server.get("/v1/agent/checks")?.json()?["service:web1"].is_object());
-        until("the catalog to follow", SOON, || {
+        until("the service to appear in the catalog", SOON, || {
             let listed = program.output(&["catalog", "services"])?;
             Ok((listed == "consul\nweb\n").then_some(()))
         })?;
@@ -212,7 +217,7 @@ fn snapshots_are_saved_looked_into_and_restored() -> Result<()> {
 fn servers_of_all_datacenters_are_listed() -> Result<()> {
     with_each(|server, program| {
         let members = program.output(&["members", "-wan"])?;
-        let row = members.lines().nth(1).context("no member")?;
+        let row = members.lines().nth(1).context("the members output has no rows")?;
         let row: Vec<_> = row.split_whitespace().collect();
         let name = format!("{}.dc1", server.node());
         assert_eq!(
@@ -284,11 +289,11 @@ fn keys_of_the_cluster_are_listed_and_changed() -> Result<()> {
         Ok(())
     };
     let server = start()?;
-    scenario(&Program::own(&server)?).context("with the binary under test")?;
+    scenario(&Program::own(&server)?).context("failed with Lictor's CLI")?;
     let server = start()?;
     match Program::consul(&server)? {
-        Some(consul) => scenario(&consul).context("with a real Consul"),
-        None => crate::skip("no Consul binary as $CONSUL_BIN or on $PATH"),
+        Some(consul) => scenario(&consul).context("failed with Consul's CLI"),
+        None => crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH"),
     }
 }
 
@@ -296,10 +301,12 @@ fn keys_of_the_cluster_are_listed_and_changed() -> Result<()> {
 fn peers_of_raft_are_listed() -> Result<()> {
     with_each(|server, program| {
         if !has(server, "/v1/operator/raft/configuration")? {
-            return crate::skip("the server has no /v1/operator/raft yet");
+            return crate::skip("the server does not implement /v1/operator/raft");
         }
         let peers = program.output(&["operator", "raft", "list-peers"])?;
-        let (head, row) = peers.split_once('\n').context("one line")?;
+        let (head, row) = peers
+            .split_once('\n')
+            .context("the list-peers output has no header line")?;
         assert!(
             head.starts_with("Node") && head.ends_with("Trails Leader By"),
             "{peers}"
@@ -316,7 +323,7 @@ fn peers_of_raft_are_listed() -> Result<()> {
 fn autopilot_is_shown_and_changed() -> Result<()> {
     with_each(|server, program| {
         if !has(server, "/v1/operator/autopilot/configuration")? {
-            return crate::skip("the server has no /v1/operator/autopilot yet");
+            return crate::skip("the server does not implement /v1/operator/autopilot");
         }
         let changed = program.output(&["operator", "autopilot", "set-config", "-max-trailing-logs=300"])?;
         assert_eq!(changed, "Configuration updated!\n");
@@ -340,7 +347,7 @@ fn the_log_is_streamed_until_a_signal() -> Result<()> {
         assert!(said.starts_with("Error starting monitor: "), "{said}");
         // Asked with a level that is none, the server does not stream, whether it can or not.
         if server.get("/v1/agent/monitor?loglevel=none")?.status == 501 {
-            return crate::skip("the server has no /v1/agent/monitor yet");
+            return crate::skip("the server does not implement /v1/agent/monitor");
         }
         let monitor = program.start(&["monitor", "-log-level=trace"])?;
         server.await_open_connections(1)?;
@@ -355,7 +362,7 @@ fn the_log_is_streamed_until_a_signal() -> Result<()> {
 #[test]
 fn a_support_bundle_is_gathered() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul's bundle takes a minute and has other files");
+        return crate::skip("Consul's debug bundle takes a minute and contains different files");
     }
     let server = Server::start()?;
     let folder = tempfile::tempdir()?;

@@ -11,7 +11,7 @@ use super::{Program, SOON};
 
 fn fresh() -> Result<Option<Server>> {
     if lictor_tests::is_consul()? {
-        crate::skip("Consul has no demo")?;
+        crate::skip("Consul has no demo command")?;
         return Ok(None);
     }
     let options = Options {
@@ -37,11 +37,11 @@ fn the_demo_moves_a_lock_fails_a_service_and_leaves_what_is_not_its_own() -> Res
     let demo = program.start(&["demo"])?;
     server.put("/v1/kv/demo/mine", "1")?;
 
-    let first = until("a worker to hold the lock", SOON, || holder(&server))?;
-    until("the other worker to hold it", SOON, || {
+    let first = until("a demo worker to acquire the lock", SOON, || holder(&server))?;
+    until("the other demo worker to acquire the lock", SOON, || {
         Ok(holder(&server)?.filter(|now| *now != first))
     })?;
-    until("a service to fail", SOON, || {
+    until("a demo service to become critical", SOON, || {
         let failing = server.get("/v1/health/state/critical")?.json()?;
         Ok((failing[0]["ServiceName"] == json!("demo-payments")).then_some(()))
     })?;
@@ -61,13 +61,13 @@ fn a_demo_that_was_killed_is_followed_by_another() -> Result<()> {
     let Some(server) = fresh()? else { return Ok(()) };
     let program = Program::own(&server)?;
     let demo = program.start(&["demo"])?;
-    until("a worker to hold the lock", SOON, || holder(&server))?;
+    until("a demo worker to acquire the lock", SOON, || holder(&server))?;
     let sessions = server.get("/v1/session/list")?.json()?;
-    let killed = sessions[0]["ID"].as_str().context("no session")?;
+    let killed = sessions[0]["ID"].as_str().context("the session ID is missing")?;
     drop(demo);
 
     let demo = program.start(&["demo"])?;
-    until("a worker of the second demo to hold the lock", SOON, || {
+    until("a worker of the second demo to acquire the lock", SOON, || {
         let held_by = server.get("/v1/kv/demo/shop/leader")?.text();
         Ok((held_by.contains("Session") && !held_by.contains(killed)).then_some(()))
     })?;
@@ -81,12 +81,15 @@ fn a_demo_that_was_killed_is_followed_by_another() -> Result<()> {
 #[test]
 fn the_lines_to_try_of_a_fresh_server_work_as_they_are_printed() -> Result<()> {
     let Some(server) = fresh()? else { return Ok(()) };
-    let log = until("the server to say where it is", SOON, || {
+    let log = until("the server to print its startup banner", SOON, || {
         let log = server.log();
         Ok(log.contains(" demo -http-addr").then_some(log))
     })?;
     let page = log.lines().find_map(|line| line.trim().strip_prefix("Its page:"));
-    let page = page.context("no page")?.trim().to_owned();
+    let page = page
+        .context("the startup banner has no web UI address")?
+        .trim()
+        .to_owned();
     let lines = log
         .lines()
         .map(|line| line.trim().trim_start_matches("Try:").trim());

@@ -64,7 +64,7 @@ fn the_end_of_the_session_ends_the_command() -> Result<()> {
         );
         let lock = program.start(&["lock", "-verbose", "lost", &script])?;
         await_file(&file, "held")?;
-        let session = holder(server, "lost/.lock")?.context("nobody holds it")?;
+        let session = holder(server, "lost/.lock")?.context("no session holds the lock")?;
 
         server.put(&format!("/v1/session/destroy/{session}"), "")?;
 
@@ -143,7 +143,7 @@ fn waiting_ends_with_a_signal() -> Result<()> {
         let flags = 0x2ddc_cbc0_58a5_0c18_u64;
         server.put(&format!("/v1/kv/busy/.lock?acquire={session}&flags={flags}"), "")?;
         let lock = program.start(&["lock", "busy", "true"])?;
-        until("the session of the one who waits", SOON, || {
+        until("the waiting command to create its session", SOON, || {
             let sessions = server.get("/v1/session/list")?.json()?;
             Ok((sessions.as_array().map_or(0, Vec::len) == 2).then_some(()))
         })?;
@@ -243,7 +243,7 @@ fn holders_of_both_programs_exclude_each_other() -> Result<()> {
     let server = Server::start()?;
     let own = Program::own(&server)?;
     let Some(consul) = Program::consul(&server)? else {
-        return crate::skip("no Consul binary as $CONSUL_BIN or on $PATH");
+        return crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH");
     };
     for n in ["-n=1", "-n=2"] {
         for (first, second) in [(&own, &consul), (&consul, &own)] {
@@ -280,8 +280,8 @@ fn the_session_is_renewed_while_the_command_runs() -> Result<()> {
     };
     let lock = program.start(&["lock", "renewed", &until_released(folder.path(), "held")])?;
 
-    until("a renewal", SOON, || {
-        let seen = seen.lock().map_err(|_| anyhow!("a thread has panicked"))?;
+    until("the lock command to renew its session", SOON, || {
+        let seen = seen.lock().map_err(|_| anyhow!("a proxy thread panicked"))?;
         Ok(seen.contains("PUT /v1/session/renew/").then_some(()))
     })?;
 

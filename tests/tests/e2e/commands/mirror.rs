@@ -54,7 +54,7 @@ impl Pair {
 
     /// Waits until the target has what the source has.
     fn await_alike(&self) -> Result<()> {
-        until("both sides to be alike", SOON, || {
+        until("the target to have the same keys as the source", SOON, || {
             Ok((keys(&self.source)? == keys(&self.target)?).then_some(()))
         })
     }
@@ -67,7 +67,7 @@ fn keys(server: &Server) -> Result<Vec<Value>> {
         return Ok(Vec::new());
     }
     let rows = answer.json()?;
-    let rows = rows.as_array().context("no list")?;
+    let rows = rows.as_array().context("the response is not a JSON array")?;
     let rows = rows
         .iter()
         .map(|row| json!([row["Key"], row["Value"], row["Flags"]]));
@@ -82,16 +82,16 @@ fn keys(server: &Server) -> Result<Vec<Value>> {
 
 /// With a Lictor as the source, and with a Consul.
 fn from_each(scenario: impl Fn(Pair) -> Result<()>) -> Result<()> {
-    scenario(Pair::new(Server::start()?)?).context("from a Lictor")?;
+    scenario(Pair::new(Server::start()?)?).context("failed with Lictor as the source")?;
     match lictor_tests::consul()? {
         Some(consul) => {
             let source = Server::with(Options {
                 program: Some(consul),
                 ..Options::default()
             })?;
-            scenario(Pair::new(source)?).context("from a Consul")
+            scenario(Pair::new(source)?).context("failed with Consul as the source")
         }
-        None => crate::skip("no Consul binary as $CONSUL_BIN or on $PATH"),
+        None => crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH"),
     }
 }
 
@@ -117,7 +117,7 @@ fn a_mirror_copies_follows_resumes_and_is_switched() -> Result<()> {
         source.put("/v1/kv/long", vec![b'x'; 500_000])?;
         fill(source, "app//./", 3)?;
         let session = source.put("/v1/session/create", "")?.json()?;
-        let session = session["ID"].as_str().context("no session")?;
+        let session = session["ID"].as_str().context("the session ID is missing")?;
         source.put(&format!("/v1/kv/held?acquire={session}"), "mine")?;
 
         let planned = pair.output(&["-dry-run"])?;
@@ -218,7 +218,7 @@ fn nothing_is_deleted_for_a_source_that_lost_its_keys() -> Result<()> {
     pair.source.delete("/v1/kv/brief")?;
     let index = pair.source.get("/v1/kv/?recurse")?.index()?;
     let mirror = pair.start(&[])?;
-    until("the mirror to have seen the source", SOON, || {
+    until("the mirror to reach the source's index", SOON, || {
         let position = pair.target.get("/v1/kv/lictor-mirror/?raw")?.json()?;
         Ok((position["Index"].as_u64() >= Some(index)).then_some(()))
     })?;
@@ -315,7 +315,12 @@ fn a_token_that_sees_only_a_part_is_refused() -> Result<()> {
         r#"{"Name": "app", "Rules": "key_prefix \"app/\" { policy = \"read\" }"}"#,
     )?;
     let token = put("acl/token", r#"{"Policies": [{"Name": "app"}]}"#)?.json()?;
-    let token = format!("-from-token={}", token["SecretID"].as_str().context("no token")?);
+    let token = format!(
+        "-from-token={}",
+        token["SecretID"]
+            .as_str()
+            .context("the response has no SecretID field")?
+    );
 
     for more in [&[&token, "-verify"], &[token.as_str(), "-switch"]] {
         let said = pair.failure(more)?;

@@ -64,7 +64,7 @@ impl Program {
         child
             .stdin
             .take()
-            .context("no input")?
+            .context("the child process has no stdin pipe")?
             .write_all(input.as_bytes())?;
         Ok(child.wait_with_output()?)
     }
@@ -80,8 +80,11 @@ impl Program {
     /// The exit code and standard error of a command that must fail.
     fn failure(&self, args: &[&str]) -> Result<(i32, String)> {
         let output = self.run(args)?;
-        ensure!(!output.status.success(), "{args:?} succeeded");
-        let code = output.status.code().context("ended by a signal")?;
+        ensure!(!output.status.success(), "{args:?} should have failed");
+        let code = output
+            .status
+            .code()
+            .context("the command was terminated by a signal")?;
         Ok((code, String::from_utf8(output.stderr)?))
     }
 
@@ -101,13 +104,17 @@ struct Running(Option<Child>);
 
 impl Running {
     fn signal(&self, signal: Signal) -> Result<()> {
-        let child = self.0.as_ref().context("ended")?;
+        let child = self.0.as_ref().context("the command has already been reaped")?;
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
     /// Waits for its end; answers its exit code, standard output and standard error.
     fn end(mut self) -> Result<(Option<i32>, String, String)> {
-        let output = self.0.take().context("ended")?.wait_with_output()?;
+        let output = self
+            .0
+            .take()
+            .context("the command has already been reaped")?
+            .wait_with_output()?;
         Ok((
             output.status.code(),
             String::from_utf8(output.stdout)?,
@@ -129,16 +136,16 @@ impl Drop for Running {
 /// Runs a scenario with each program on a server of its own.
 fn with_each(scenario: impl Fn(&Server, &Program) -> Result<()>) -> Result<()> {
     let server = Server::start()?;
-    scenario(&server, &Program::own(&server)?).context("with the binary under test")?;
+    scenario(&server, &Program::own(&server)?).context("failed with Lictor's CLI")?;
     let server = Server::start()?;
     match Program::consul(&server)? {
-        Some(consul) => scenario(&server, &consul).context("with a real Consul"),
-        None => crate::skip("no Consul binary as $CONSUL_BIN or on $PATH"),
+        Some(consul) => scenario(&server, &consul).context("failed with Consul's CLI"),
+        None => crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH"),
     }
 }
 
 fn await_file(path: &Path, wanted: &str) -> Result<()> {
-    until("a file to be written", SOON, || {
+    until("the file to contain the expected text", SOON, || {
         let text = std::fs::read_to_string(path).unwrap_or_default();
         Ok(text.contains(wanted).then_some(()))
     })

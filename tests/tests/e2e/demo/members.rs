@@ -10,7 +10,7 @@ use crate::skip;
 #[test]
 fn followers_send_clients_to_the_leader_with_what_they_asked() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let nodes = Nodes::cluster(3)?;
     nodes.post(1, "raft", "paxos")?;
@@ -40,7 +40,7 @@ fn followers_send_clients_to_the_leader_with_what_they_asked() -> Result<()> {
     assert_eq!(
         nodes.get(1, "via", "consistent")?.status,
         404,
-        "a redirect stores nothing"
+        "a redirected write should not be stored"
     );
 
     assert_eq!(nodes.follow(3, "POST", "/key", body)?.status, 200);
@@ -53,7 +53,7 @@ fn followers_send_clients_to_the_leader_with_what_they_asked() -> Result<()> {
     assert_eq!(
         nodes.follow(2, "GET", &join, "")?.status,
         200,
-        "it is a member already"
+        "joining an existing member should succeed"
     );
     nodes.await_value(&[1, 2, 3], "via", "follower")?;
     assert_eq!(nodes.follow(3, "DELETE", "/key/?key=via", "")?.status, 200);
@@ -64,7 +64,7 @@ fn followers_send_clients_to_the_leader_with_what_they_asked() -> Result<()> {
 #[test]
 fn all_nodes_stop_and_start_without_flags() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let mut nodes = Nodes::cluster(3)?;
     nodes.post(1, "raft", "paxos")?;
@@ -91,7 +91,7 @@ fn all_nodes_stop_and_start_without_flags() -> Result<()> {
 #[test]
 fn a_node_without_flags_waits_until_it_is_joined() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /join");
+        return skip("Consul has no /join endpoint");
     }
     let mut nodes = Nodes::cluster(2)?;
     nodes.add()?;
@@ -120,7 +120,7 @@ fn a_node_without_flags_waits_until_it_is_joined() -> Result<()> {
 #[test]
 fn what_cannot_be_joined_leaves_a_cluster_of_one_at_work() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /join");
+        return skip("Consul has no /join endpoint");
     }
     let mut nodes = Nodes::cluster(1)?;
     nodes.add()?;
@@ -140,7 +140,7 @@ fn what_cannot_be_joined_leaves_a_cluster_of_one_at_work() -> Result<()> {
 #[test]
 fn a_removed_node_keeps_quiet_and_comes_back() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /remove");
+        return skip("Consul has no /remove endpoint");
     }
     let mut nodes = Nodes::cluster(3)?;
     nodes.post(1, "raft", "paxos")?;
@@ -150,7 +150,7 @@ fn a_removed_node_keeps_quiet_and_comes_back() -> Result<()> {
     nodes.post(1, "raft", "multi-paxos")?;
 
     assert_eq!(nodes.get(3, "raft", "stale")?.text(), "paxos");
-    until("it to know", LONG, || {
+    until("the removed node to learn of its removal", LONG, || {
         Ok((nodes.get(3, "raft", "default")?.status == 503).then_some(()))
     })?;
     for (method, target) in [
@@ -159,11 +159,15 @@ fn a_removed_node_keeps_quiet_and_comes_back() -> Result<()> {
     ] {
         assert_eq!(nodes.ask(3, method, target, "")?.status, 503, "{method} {target}");
     }
-    assert_eq!(nodes.leader(&[1])?, 1, "nobody was disturbed");
+    assert_eq!(
+        nodes.leader(&[1])?,
+        1,
+        "the removed node should not cause an election"
+    );
     assert_eq!(
         nodes.ask(1, "GET", "/remove?id=node3", "")?.status,
         200,
-        "once more"
+        "removing the node again should succeed"
     );
 
     let join = format!("/join?id=node3&addr={}", nodes.raddr(3));
@@ -183,7 +187,7 @@ fn a_removed_node_keeps_quiet_and_comes_back() -> Result<()> {
 #[test]
 fn a_node_comes_back_to_a_leader_that_it_never_met() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /remove");
+        return skip("Consul has no /remove endpoint");
     }
     let mut nodes = Nodes::cluster(3)?;
     assert_eq!(nodes.ask(1, "GET", "/remove?id=node3", "")?.status, 200);
@@ -191,7 +195,7 @@ fn a_node_comes_back_to_a_leader_that_it_never_met() -> Result<()> {
     let member = nodes.haddr(1);
     nodes.start(4, &["-join", &member])?;
     nodes.await_vote(4)?;
-    until("node4 to lead", LONG, || {
+    until("node4 to become the leader", LONG, || {
         let leader = nodes.leader(&[1, 2, 4])?;
         if leader != 4 {
             nodes.hand_over(leader, 4)?;
@@ -208,7 +212,7 @@ fn a_node_comes_back_to_a_leader_that_it_never_met() -> Result<()> {
 #[test]
 fn a_node_that_lost_its_data_takes_its_old_place() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /join");
+        return skip("Consul has no /join endpoint");
     }
     let mut nodes = Nodes::cluster(3)?;
     nodes.post(1, "raft", "paxos")?;
@@ -227,7 +231,7 @@ fn a_node_that_lost_its_data_takes_its_old_place() -> Result<()> {
 #[test]
 fn when_the_leader_dies_another_takes_over_and_nothing_is_lost() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let mut nodes = Nodes::cluster(3)?;
     for number in 0..20 {
@@ -253,7 +257,7 @@ fn when_the_leader_dies_another_takes_over_and_nothing_is_lost() -> Result<()> {
 #[test]
 fn a_leader_that_is_removed_hands_over_until_one_node_is_left() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /remove");
+        return skip("Consul has no /remove endpoint");
     }
     let nodes = Nodes::cluster(3)?;
     nodes.post(1, "raft", "paxos")?;
@@ -275,7 +279,7 @@ fn a_leader_that_is_removed_hands_over_until_one_node_is_left() -> Result<()> {
 #[test]
 fn without_a_majority_nothing_is_answered_but_stale_reads() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let mut nodes = Nodes::cluster(2)?;
     nodes.post(1, "raft", "paxos")?;
@@ -297,7 +301,7 @@ fn without_a_majority_nothing_is_answered_but_stale_reads() -> Result<()> {
 #[test]
 fn a_leader_that_was_paused_answers_with_nothing_old() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let nodes = Nodes::cluster(3)?;
     nodes.post(1, "raft", "old")?;
@@ -328,7 +332,7 @@ fn a_leader_that_was_paused_answers_with_nothing_old() -> Result<()> {
 #[test]
 fn clients_are_sent_to_where_the_leader_is_now() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let mut nodes = Nodes::cluster(3)?;
     nodes.stop(1)?;
@@ -339,19 +343,21 @@ fn clients_are_sent_to_where_the_leader_is_now() -> Result<()> {
     nodes.start(1, &[])?;
 
     // Whoever leads now, the others know its place, also the new one.
-    let wrote = until("a write", LONG, || {
+    let wrote = until("a write to succeed", LONG, || {
         let wrote = nodes.follow(5 - leader, "POST", "/key", r#"{"key":"a","value":"1"}"#)?;
         Ok((wrote.status == 200).then_some(wrote))
     })?;
     assert!(wrote.body.is_empty());
-    until("the move to be known", LONG, || {
+    until("redirects to use the new HTTP address", LONG, || {
         let to = nodes.leader(&[1, 2, 3])?;
         if to != leader {
             nodes.hand_over(to, leader)?;
             return Ok(None);
         }
         let answer = nodes.get(5 - leader, "a", "default")?;
-        let location = answer.header("Location").context("no redirect")?;
+        let location = answer
+            .header("Location")
+            .context("the response is not a redirect")?;
         Ok(location
             .starts_with(&format!("http://{}/", nodes.haddr(leader)))
             .then_some(()))
@@ -362,7 +368,7 @@ fn clients_are_sent_to_where_the_leader_is_now() -> Result<()> {
 #[test]
 fn an_http_address_may_be_given_with_the_join() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /join");
+        return skip("Consul has no /join endpoint");
     }
     let mut nodes = Nodes::cluster(1)?;
     nodes.add()?;
@@ -374,7 +380,7 @@ fn an_http_address_may_be_given_with_the_join() -> Result<()> {
     let back = format!("/join?id=node1&addr={}", nodes.raddr(1));
     assert_eq!(nodes.ask(2, "GET", &back, "")?.status, 200);
 
-    let location = until("a redirect", LONG, || {
+    let location = until("the follower to redirect to the leader", LONG, || {
         Ok(nodes
             .get(1, "a", "default")?
             .header("Location")

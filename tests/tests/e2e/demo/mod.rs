@@ -12,7 +12,7 @@ use crate::skip;
 #[test]
 fn the_commands_of_the_demo_do_what_they_say() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let node = Nodes::cluster(1)?;
 
@@ -40,7 +40,7 @@ fn the_commands_of_the_demo_do_what_they_say() -> Result<()> {
 #[test]
 fn requests_that_are_wrong_are_refused_and_change_nothing() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let node = Nodes::cluster(1)?;
     node.post(1, "a", "1")?;
@@ -81,7 +81,7 @@ fn requests_that_are_wrong_are_refused_and_change_nothing() -> Result<()> {
 #[test]
 fn there_is_one_set_of_keys_whichever_way_they_are_asked_for() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let node = Nodes::cluster(1)?;
     node.post(1, "raft", "paxos")?;
@@ -92,7 +92,9 @@ fn there_is_one_set_of_keys_whichever_way_they_are_asked_for() -> Result<()> {
     let watch = std::thread::scope(|scope| {
         let watch = scope.spawn(|| node.ask(1, "GET", &format!("/v1/kv/raft?index={index}&wait=60s"), ""));
         node.post(1, "raft", "multi-paxos")?;
-        watch.join().map_err(|_| anyhow::anyhow!("the watch panicked"))?
+        watch
+            .join()
+            .map_err(|_| anyhow::anyhow!("the watcher thread panicked"))?
     })?;
     assert_eq!(watch.value()?, b"multi-paxos");
 
@@ -116,7 +118,7 @@ fn an_ordinary_agent_has_no_such_paths() -> Result<()> {
 #[test]
 fn a_page_may_follow_a_redirect() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no /key");
+        return skip("Consul has no /key endpoint");
     }
     let mut nodes = Nodes::cluster(1)?;
     let leader = nodes.haddr(1);
@@ -135,11 +137,11 @@ fn a_page_may_follow_a_redirect() -> Result<()> {
 #[test]
 fn flags_that_do_not_go_together_end_the_start_in_one_line() -> Result<()> {
     if is_consul()? {
-        return skip("Consul has no raft-kv-demo");
+        return skip("Consul has no raft-kv-demo mode");
     }
     let folder = tempfile::tempdir()?;
     let data = folder.path().join("data");
-    let data = data.to_str().context("odd path")?;
+    let data = data.to_str().context("the path is not valid UTF-8")?;
     let (raddr, haddr) = (lictor_tests::free_port()?, lictor_tests::free_port()?);
     let (raddr, haddr) = (format!("localhost:{raddr}"), format!("localhost:{haddr}"));
     let dead = format!("localhost:{}", lictor_tests::free_port()?);

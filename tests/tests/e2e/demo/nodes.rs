@@ -94,9 +94,9 @@ impl Nodes {
     /// Starts a node, and waits until it serves HTTP.
     pub(super) fn start(&mut self, number: usize, flags: &[&str]) -> Result<()> {
         self.launch(number, flags)?;
-        until("HTTP", LONG, || {
+        until("the node to serve HTTP", LONG, || {
             if let Some(status) = self.ended(number)? {
-                bail!("it ended with {status}");
+                bail!("the node exited with {status}");
             }
             self.get(number, "none", "stale").map(Some)
         })
@@ -127,17 +127,21 @@ impl Nodes {
         let child = self.nodes[number - 1]
             .child
             .as_mut()
-            .context("it was not started")?;
+            .context("the node has not been started")?;
         Ok(child.try_wait()?)
     }
 
     /// Waits until a node has ended by itself.
     pub(super) fn await_exit(&mut self, number: usize) -> Result<ExitStatus> {
-        until("the node to end", LONG, || self.ended(number))
+        until("the node to exit", LONG, || self.ended(number))
     }
 
     pub(super) fn signal(&self, number: usize, signal: Signal) -> Result<()> {
-        let child = self.node(number).child.as_ref().context("it was not started")?;
+        let child = self
+            .node(number)
+            .child
+            .as_ref()
+            .context("the node has not been started")?;
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
@@ -169,7 +173,7 @@ impl Nodes {
         let log = std::fs::read_to_string(self.dir.path().join(format!("log{number}"))).unwrap_or_default();
         let lines: Vec<_> = log.lines().collect();
         let last = &lines[lines.len().saturating_sub(15)..];
-        format!("the last words of node{number}:\n{}", last.join("\n"))
+        format!("last log lines of node{number}:\n{}", last.join("\n"))
     }
 
     /// Asks a node, and follows nothing.
@@ -195,12 +199,14 @@ impl Nodes {
             if answer.status != 307 {
                 return Ok(answer);
             }
-            let location = answer.header("Location").context("no Location")?;
+            let location = answer
+                .header("Location")
+                .context("the redirect has no Location header")?;
             let rest = location
                 .strip_prefix("http://localhost:")
-                .context("another host")?;
-            let (to, path) = rest.split_once('/').context("no path")?;
-            ensure!(to.parse() != Ok(port), "a redirect to itself");
+                .context("the redirect points to a host other than localhost")?;
+            let (to, path) = rest.split_once('/').context("the redirect URL has no path")?;
+            ensure!(to.parse() != Ok(port), "the node redirected to itself");
             port = to.parse()?;
             target = format!("/{path}");
         }
@@ -209,7 +215,7 @@ impl Nodes {
 
     /// The node that answers a consistent read itself.
     pub(super) fn leader(&self, among: &[usize]) -> Result<usize> {
-        until("a leader", LONG, || {
+        until("a leader to be elected", LONG, || {
             let leads = |number: &usize| {
                 let answer = self.get(*number, "none", "consistent");
                 answer.is_ok_and(|answer| answer.status == 404)
@@ -220,7 +226,7 @@ impl Nodes {
 
     /// Waits until a node has a vote, and answers by itself what a client stores.
     pub(super) fn await_vote(&self, number: usize) -> Result<()> {
-        until("the node to vote", LONG, || {
+        until("the node to become a voter", LONG, || {
             let name = Self::name(number);
             let servers = self.servers(number)?;
             let is_it = |server: &Value| server["Node"] == name.as_str() && server["Voter"] == true;
@@ -231,7 +237,7 @@ impl Nodes {
 
     /// Waits until nodes have a value themselves.
     pub(super) fn await_value(&self, at: &[usize], key: &str, value: &str) -> Result<()> {
-        until("the value", LONG, || {
+        until("the value to be replicated", LONG, || {
             for &number in at {
                 let answer = self.get(number, key, "stale")?;
                 ensure!(
@@ -250,7 +256,10 @@ impl Nodes {
         let seen = self
             .ask(at, "GET", "/v1/operator/raft/configuration", "")?
             .json()?;
-        Ok(seen["Servers"].as_array().context("no servers")?.clone())
+        Ok(seen["Servers"]
+            .as_array()
+            .context("the response has no Servers field")?
+            .clone())
     }
 
     /// The names of all members, in order.
@@ -271,7 +280,7 @@ impl Nodes {
         let server = servers.iter().find(|server| server["Node"] == name.as_str());
         let id = server
             .and_then(|server| server["ID"].as_str())
-            .context("no member")?;
+            .context("the target node is not a member")?;
         self.ask(
             from,
             "POST",

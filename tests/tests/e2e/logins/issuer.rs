@@ -114,7 +114,10 @@ fn respond(stream: impl Read + Write, answer: &Answer) -> Result<()> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         let read = reader.read_line(&mut head)?;
-        anyhow::ensure!(read > 0, "the client went away");
+        anyhow::ensure!(
+            read > 0,
+            "the client disconnected before sending the request head"
+        );
     }
     let length = head.lines().find_map(|line| {
         line.to_ascii_lowercase()
@@ -124,7 +127,7 @@ fn respond(stream: impl Read + Write, answer: &Answer) -> Result<()> {
     });
     let mut body = vec![0; length.unwrap_or(0)];
     reader.read_exact(&mut body)?;
-    let first = head.lines().next().context("a request line")?;
+    let first = head.lines().next().context("the request has no request line")?;
     let what = first.rsplit_once(' ').map_or(first, |(what, _)| what);
     let (status, answer) = answer(what, &head, &String::from_utf8_lossy(&body));
     let answer = answer.to_string();

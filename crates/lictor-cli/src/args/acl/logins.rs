@@ -50,7 +50,7 @@ pub(crate) struct MethodArgs {
     #[arg(long, value_name = "DURATION")]
     pub(crate) max_token_ttl: Option<String>,
     /// Where its tokens hold: `local` for this datacenter, or `global`.
-    #[arg(long, value_name = "WHERE")]
+    #[arg(long, value_name = "LOCALITY")]
     pub(crate) token_locality: Option<String>,
     /// What its tokens are called, such as '${auth_method_name}-${value.user}'.
     #[arg(long, value_name = "TEXT")]

@@ -28,7 +28,7 @@ pub(super) async fn run(args: ExplainArgs, ui: &mut Ui<'_>) -> Outcome {
     let answer: Value = client
         .fetch(call)
         .await
-        .map_err(|error| Failure(format!("Error asking what the token may do: {error}")))?;
+        .map_err(|error| Failure(format!("Error fetching token permissions: {error}")))?;
     if args.format == Output::Json {
         return json(ui, &answer);
     }

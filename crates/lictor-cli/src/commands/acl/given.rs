@@ -92,7 +92,8 @@ pub(super) fn some(kind: &Kind, given: &Given) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure(format!(
-        "Cannot create a {} that is given nothing: name a policy, a role or an identity, such as -policy-name",
+        "Cannot create a {} without a policy, role or identity; specify at least one, for example \
+         with -policy-name",
         kind.name
     )))
 }

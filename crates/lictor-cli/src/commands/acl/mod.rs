@@ -91,7 +91,7 @@ async fn set_agent_token(args: &AgentTokenArgs, ui: &mut Ui<'_>) -> Outcome {
 /// Text that is given itself, as `@FILE`, or as `-` for standard input.
 fn text(argument: &str, ui: &mut Ui<'_>) -> Result<String, Failure> {
     let text = String::from_utf8(ui.data(argument)?);
-    text.map_err(|error| Failure::error(format_args!("{argument} is no text: {error}")))
+    text.map_err(|error| Failure::error(format_args!("{argument} is not valid UTF-8: {error}")))
 }
 
 /// The fields of a row that were given.
@@ -108,7 +108,7 @@ fn variables(given: &[String]) -> Result<Value, Failure> {
     for pair in given {
         let (name, value) = pair
             .split_once([':', '='])
-            .ok_or_else(|| Failure(format!("{pair:?} is no variable; write NAME:VALUE")))?;
+            .ok_or_else(|| Failure(format!("Invalid variable {pair:?}: expected NAME:VALUE")))?;
         variables.insert(name.to_owned(), value.into());
     }
     Ok(variables.into())

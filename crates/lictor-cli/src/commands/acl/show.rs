@@ -82,7 +82,7 @@ fn title(kind: &Kind) -> Option<&'static str> {
 pub(super) fn expanded(kind: &Kind, row: &Value, args: &ShowArgs, ui: &mut Ui<'_>) -> Outcome {
     let Some(policies) = row.get("ExpandedPolicies") else {
         return Err(Failure(
-            "This server does not expand tokens; leave -expanded out".to_owned(),
+            "The server does not support expanded token output; retry without -expanded".to_owned(),
         ));
     };
     if args.format == Output::Json {

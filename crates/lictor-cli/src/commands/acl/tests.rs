@@ -31,9 +31,14 @@ Roles:
 
 /// Where the last request went, and what it carried.
 fn last(ran: &Ran) -> (&str, Value) {
-    let request = ran.asked.last().expect("a request");
-    let (target, body) = request.split_once(" {").expect("a body");
-    (target, serde_json::from_str(&format!("{{{body}")).expect("JSON"))
+    let request = ran.asked.last().expect("the command should send a request");
+    let (target, body) = request
+        .split_once(" {")
+        .expect("the request should have a JSON body");
+    (
+        target,
+        serde_json::from_str(&format!("{{{body}")).expect("the body should be valid JSON"),
+    )
 }
 
 #[test]
@@ -55,8 +60,8 @@ fn bootstrap_shows_the_first_token_and_takes_a_secret() {
 
 #[test]
 fn a_policy_is_created_of_rules_in_a_file_or_on_standard_input() {
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(file.path(), "acl = \"read\"").expect("writable");
+    let file = tempfile::NamedTempFile::new().expect("failed to create temporary file");
+    std::fs::write(file.path(), "acl = \"read\"").expect("failed to write rules file");
     let from_file = format!(
         "lictor acl policy create -name=p1 -rules @{}",
         file.path().display()
@@ -110,7 +115,7 @@ fn an_id_may_be_abbreviated_while_it_means_one() {
         read("9a3").asked[1],
         "GET /v1/acl/policy/9a313a23-7bff-3f1a-951c-7d07fa89dd3a"
     );
-    let failed = |part| read(part).failed.expect("refused");
+    let failed = |part| read(part).failed.expect("the command should fail");
     assert_eq!(
         failed("9a"),
         "Error determining policy ID: Partial policy ID is not unique"
@@ -194,8 +199,8 @@ fn a_token_is_created_with_everything_that_flags_name() {
 #[test]
 fn what_cannot_be_meant_is_refused_before_anything_is_written() {
     for (line, said) in [
-        ("token create", "given nothing"),
-        ("role create -name=r", "given nothing"),
+        ("token create", "without a policy, role or identity"),
+        ("role create -name=r", "without a policy, role or identity"),
         (
             "token create -service-identity=a:b:c",
             "Malformed -service-identity argument: \"a:b:c\"",
@@ -234,7 +239,7 @@ fn a_token_keeps_what_is_not_named_and_what_is_merged() {
         assert_eq!(body["Roles"][0]["Name"], "r1");
         let names = body["Policies"]
             .as_array()
-            .expect("a list")
+            .expect("`Policies` should be an array")
             .iter()
             .map(|policy| policy["Name"].to_string());
         names.collect::<String>()
@@ -264,16 +269,16 @@ fn a_token_is_read_by_its_id_or_as_the_one_in_use() {
 
 #[test]
 fn an_expanded_token_shows_the_rules_behind_it() {
-    let mut token: Value = serde_json::from_str(TOKEN).expect("JSON");
-    let parsed = |text| serde_json::from_str::<Value>(text).expect("JSON");
+    let mut token: Value = serde_json::from_str(TOKEN).expect("the fixture should be valid JSON");
+    let parsed = |text| serde_json::from_str::<Value>(text).expect("the fixture should be valid JSON");
     let id = "31111111-2222-4333-8444-555555555550";
     let line = format!("lictor acl token read -expanded -id {id}");
 
     let ran = run(&line, "", &[(200, TOKEN)]);
     assert!(
         ran.failed
-            .expect("a server that cannot")
-            .contains("does not expand")
+            .expect("the command should fail if the server does not expand tokens")
+            .contains("does not support expanded")
     );
 
     token["ExpandedPolicies"] = json!([parsed(POLICY)]);
@@ -326,8 +331,8 @@ fn programs_get_what_the_server_said() {
 
     assert!(ran.out.starts_with("{\n    \"AccessorID\": "), "{}", ran.out);
     let (printed, sent): (Value, Value) = (
-        serde_json::from_str(&ran.out).expect("JSON"),
-        serde_json::from_str(TOKEN).expect("JSON"),
+        serde_json::from_str(&ran.out).expect("the output should be valid JSON"),
+        serde_json::from_str(TOKEN).expect("the fixture should be valid JSON"),
     );
     assert_eq!(printed, sent);
 }

@@ -12,9 +12,9 @@ use serde_json::{Map, Value};
 /// Something on the disk does not work.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BundleError {
-    #[error("output {} exists already", .0.display())]
+    #[error("output path {} already exists", .0.display())]
     Exists(PathBuf),
-    #[error("cannot write {}: {source}", path.display())]
+    #[error("failed to write {}: {source}", path.display())]
     Write { path: PathBuf, source: io::Error },
 }
 

@@ -141,7 +141,10 @@ fn default_folder() -> PathBuf {
     PathBuf::from(format!("lictor-debug-{now}"))
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the shape that map_err wants")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "passed to `map_err`, which provides the error by value"
+)]
 fn cannot_write(error: bundle::BundleError) -> Failure {
     Failure(format!("==> {error}"))
 }
@@ -167,7 +170,7 @@ async fn gather_once(client: &mut Client, targets: &[&str], bundle: &mut Bundle,
 
 /// One thing that is not there is no reason to have nothing.
 fn missed(name: &str, error: &ClientError, bundle: &mut Bundle, ui: &mut Ui<'_>) -> Outcome {
-    ui.warn(format_args!("==> Cannot capture {name}: {error}"))?;
+    ui.warn(format_args!("==> Failed to capture {name}: {error}"))?;
     bundle.miss(name, error.to_string());
     Ok(())
 }
@@ -227,7 +230,7 @@ impl Gathering {
                 }
                 () = &mut end => return Ok(()),
                 _ = stops.next() => {
-                    ui.tell("==> Stopped early; what is there is kept")?;
+                    ui.tell("==> Capture interrupted; saving the data collected so far")?;
                     return Ok(());
                 }
             }
@@ -263,7 +266,7 @@ async fn read_prometheus(client: &mut Client, bundle: &mut Bundle, round: u64, u
         Ok(answer) => bundle
             .write(&format!("metrics-{round}.prom"), &answer.body)
             .map_err(cannot_write),
-        Err(error) => missed("metrics in the format of Prometheus", &error, bundle, ui),
+        Err(error) => missed("Prometheus metrics", &error, bundle, ui),
     }
 }
 
@@ -274,7 +277,7 @@ mod tests {
 
     #[test]
     fn what_does_not_change_is_gathered_at_once() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         let output = folder.path().join("d");
         let shown = output.display();
         let line = format!("lictor debug -capture=members -capture=raft -archive=false -output={shown}");
@@ -295,10 +298,11 @@ mod tests {
             "{}",
             ran.out
         );
-        assert!(ran.err.contains("Cannot capture raft"), "{}", ran.err);
+        assert!(ran.err.contains("Failed to capture raft"), "{}", ran.err);
         let read = |name: &str| std::fs::read_to_string(output.join(name)).expect(name);
         assert_eq!(read("members.json"), "[]\n");
-        let index: Value = serde_json::from_str(&read("index.json")).expect("JSON");
+        let index: Value =
+            serde_json::from_str(&read("index.json")).expect("index.json should be valid JSON");
         assert_eq!(index["Targets"], json!(["members", "raft"]));
         assert!(
             index["Missing"]["raft"]
@@ -309,23 +313,23 @@ mod tests {
 
     #[test]
     fn the_archive_holds_the_folder_which_is_gone_then() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         let output = folder.path().join("d");
         let line = format!("lictor debug -capture=members -output={}", output.display());
         let about = r#"{"Config":{"Version":"1.20.6"}}"#;
         let ran = run(&line, "", &[(200, about), (200, "[]")]);
 
         assert_eq!(ran.failed, None);
-        let file = std::fs::File::open(folder.path().join("d.tar.gz")).expect("an archive");
+        let file = std::fs::File::open(folder.path().join("d.tar.gz")).expect("the archive should exist");
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file));
         let names: Vec<_> = archive
             .entries()
-            .expect("a list")
+            .expect("failed to list archive entries")
             .map(|entry| {
                 entry
-                    .expect("an entry")
+                    .expect("failed to read archive entry")
                     .path()
-                    .expect("a name")
+                    .expect("the archive entry should have a valid path")
                     .display()
                     .to_string()
             })
@@ -357,13 +361,13 @@ mod tests {
 
     #[test]
     fn nothing_is_overwritten() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         let line = format!(
             "lictor debug -capture=members -output={}",
             folder.path().display()
         );
         let ran = run(&line, "", &[(200, r#"{"Config":{"Version":"1.20.6"}}"#)]);
 
-        assert!(ran.failed.expect("refused").contains("exists"));
+        assert!(ran.failed.expect("the command should fail").contains("exists"));
     }
 }

@@ -44,7 +44,7 @@ pub(crate) async fn run(args: &DemoArgs, ui: &mut Ui<'_>) -> Outcome {
         .await
         .and_then(|closed| closed.map_err(query_failed));
     played.and(closed)?;
-    ui.line("The demo is over, and what it made is gone.")?;
+    ui.line("Demo finished. Its keys, sessions and services have been removed.")?;
     Ok(())
 }
 
@@ -71,7 +71,7 @@ async fn play(shop: &mut Shop, length: Option<Duration>, stops: &mut Stops) -> O
 }
 
 async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, Failure> {
-    let late = |_| Failure::error("The server does not answer");
+    let late = |_| Failure::error("Timed out waiting for the server to respond");
     timeout(STEP_TIMEOUT, step).await.map_err(late)
 }
 
@@ -80,8 +80,11 @@ fn introduce(address: &Address, flag: Option<&str>, ui: &mut Ui<'_>) -> Outcome 
     let program = crate::out::started_as();
     // Who has the address in the environment has it there for these commands, too.
     let at = flag.map(|flag| format!(" -http-addr={flag}")).unwrap_or_default();
-    ui.line("A small shop runs here until you press Ctrl-C: its configuration, its orders, a lock that two workers share,")?;
-    ui.line("and three services, one of which fails now and then. Look at it:")?;
+    ui.line(
+        "Simulating a small shop until you press Ctrl-C: configuration keys, an order counter, a lock \
+     shared by two workers,",
+    )?;
+    ui.line("and three service instances, one of which fails periodically. To explore it:")?;
     if let Address::Tcp { .. } = address {
         ui.line(format_args!("    {address}/ui/"))?;
     }
@@ -105,7 +108,7 @@ mod tests {
         let ran = run("lictor demo", "", &[(200, r#"["app/","demo/"]"#)]);
 
         assert_eq!(ran.asked, ["GET /v1/kv/?keys&separator=%2F&limit=2"]);
-        let said = ran.failed.expect("refused");
+        let said = ran.failed.expect("the command should fail");
         assert!(said.contains("\"app/\"") && said.contains("-force"), "{said}");
     }
 
@@ -115,7 +118,7 @@ mod tests {
         let ran = run("lictor demo -force", "", &[(200, key)]);
 
         assert_eq!(ran.asked, ["GET /v1/kv/demo/?recurse"]);
-        let said = ran.failed.expect("refused");
+        let said = ran.failed.expect("the command should fail");
         assert!(said.contains("\"demo/shop/orders\""), "{said}");
     }
 

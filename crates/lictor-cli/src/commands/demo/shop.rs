@@ -73,8 +73,9 @@ impl Shop {
             };
             if let Some(other) = names.iter().find(|name| *name != FOLDER) {
                 return Err(Failure(format!(
-                    "This server is in use: it holds {other:?}. The demo is for a fresh one, such as `lictor agent -dev` \
-                     starts; with -force it runs here, below {FOLDER:?}, and leaves all else alone."
+                    "The server already has data ({other:?}). Run the demo against an empty server, \
+                     such as one started with `lictor agent -dev`, or pass -force to run it under \
+                     {FOLDER:?} without changing other keys."
                 )));
             }
         }
@@ -89,7 +90,8 @@ impl Shop {
         match entries.iter().find(taken) {
             None => Ok(()),
             Some(entry) => Err(Failure(format!(
-                "The demo needs the key {0:?}, which somebody else has written. If it is not needed: lictor kv delete {0}",
+                "The demo would overwrite the existing key {0:?}. If you do not need the key, delete \
+                 it with: lictor kv delete {0}",
                 entry.key
             ))),
         }
@@ -123,7 +125,7 @@ impl Shop {
         self.hand_over(WORKERS[usize::from(!beat.is_multiple_of(2))])
             .await?;
         let payments = if beat % 4 == 2 {
-            json!({ "Status": "critical", "Output": "the bank answers 503" })
+            json!({ "Status": "critical", "Output": "payment provider returned 503" })
         } else {
             json!({ "Status": "passing", "Output": "paid in 80 ms" })
         };

@@ -20,11 +20,11 @@ const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 
 /// What is asked in the name of nobody, and what it means if that is allowed.
 const STRANGERS: [(&str, &str, &str); 5] = [
-    ("acl", "write", "make themselves a token that may do everything"),
-    ("operator", "write", "change the cluster"),
-    ("key", "write", "write every key"),
-    ("session", "write", "end every session, and so take every lock"),
-    ("key", "read", "read every key"),
+    ("acl", "write", "create a management token"),
+    ("operator", "write", "change the cluster configuration"),
+    ("key", "write", "write any key"),
+    ("session", "write", "destroy any session and take over its locks"),
+    ("key", "read", "read any key"),
 ];
 
 pub(super) async fn look(client: Client, now: i64) -> Result<Findings, Failure> {
@@ -41,8 +41,8 @@ pub(super) async fn look(client: Client, now: i64) -> Result<Findings, Failure> 
         .map_err(query_failed)?;
     doctor.way(now).await;
     if leader.is_empty() {
-        let text =
-            "No server leads, so nothing can be written or looked at: start the servers that are away.";
+        let text = "The cluster has no leader, so writes fail and the remaining checks were skipped. Start \
+             the offline servers to restore quorum.";
         doctor.findings.add(Critical, text);
         return Ok(doctor.findings);
     }
@@ -55,7 +55,10 @@ pub(super) async fn look(client: Client, now: i64) -> Result<Findings, Failure> 
     doctor.sessions().await?;
     if !doctor.unseen.is_empty() {
         let what = doctor.unseen.join(", ");
-        let text = format!("Not looked at: {what}; give a token that may (-token, CONSUL_HTTP_TOKEN).");
+        let text = format!(
+            "Skipped checks because the ACL token lacks permissions: {what}. Pass a token with these \
+         permissions (-token or CONSUL_HTTP_TOKEN)."
+        );
         doctor.findings.add(Note, text);
     }
     Ok(doctor.findings)
@@ -158,9 +161,8 @@ impl Doctor {
         if let Address::Tcp { host, tls: false, .. } = &address
             && !is_loopback(host)
         {
-            let text = format!(
-                "Tokens and values cross the network in clear at {address}: use HTTPS (ports.https)."
-            );
+            let text =
+                format!("Tokens and values are sent to {address} unencrypted. Use HTTPS (ports.https).");
             self.findings.add(Warning, text);
         }
         if let Some(certificate) = self.client.certificate().await {
@@ -177,8 +179,8 @@ impl Doctor {
         let answers = match self.client.fetch::<Vec<Allowed>>(call.anonymous()).await {
             Ok(answers) => answers,
             Err(ClientError::Refused { status, .. }) if status == StatusCode::UNAUTHORIZED => {
-                let text = "Access control is off: whoever reaches a server may read and change everything; set \
-                            acl.enabled = true and acl.default_policy = \"deny\" on all servers.";
+                let text = "ACLs are disabled: anyone who can reach a server can read and modify all data. Set \
+                 acl.enabled = true and acl.default_policy = \"deny\" on all servers.";
                 self.findings.add(Critical, text);
                 return Ok(false);
             }
@@ -188,8 +190,8 @@ impl Doctor {
         let allowed: Vec<_> = allowed.map(|((_, _, meaning), _)| *meaning).collect();
         if !allowed.is_empty() {
             let text = format!(
-                "Requests without a token may {}: set acl.default_policy = \"deny\", and take the policies from the \
-                 anonymous token.",
+                "Requests without a token can {}. Set acl.default_policy = \"deny\" and remove the \
+                 policies from the anonymous token.",
                 allowed.join(", ")
             );
             self.findings.add(Critical, text);
@@ -211,15 +213,15 @@ impl Doctor {
             // A token of a few hours is renewed by whoever makes such.
             if let Some(days @ 1..SOON_DAYS) = days {
                 let text = format!(
-                    "Token {} ({}) expires in {days} days: give its users another.",
+                    "Token {} ({}) expires in {days} days. Issue a replacement to its clients.",
                     token.accessor, token.description
                 );
                 self.findings.add(Note, text);
             }
         }
         if managers == 0 {
-            let text = "No token has the policy global-management: make one while some token may (acl:write), or see \
-                        acl-bootstrap-reset.";
+            let text = "No token has the global-management policy. Create one using a token with acl:write, or \
+             reset the ACL bootstrap with the acl-bootstrap-reset file.";
             self.findings.add(Warning, text);
         }
         Ok(())
@@ -227,7 +229,7 @@ impl Doctor {
 
     async fn servers(&mut self) -> Result<(), Failure> {
         let path = "operator/autopilot/state";
-        let Some(health) = self.see::<Health>("servers (operator:read)", path).await? else {
+        let Some(health) = self.see::<Health>("server health (operator:read)", path).await? else {
             return Ok(());
         };
         for server in health.servers.values().filter(|server| !server.healthy) {
@@ -235,17 +237,22 @@ impl Doctor {
                 name, node_status, ..
             } = server;
             let text = if node_status == "alive" {
-                format!("Server {name} is silent or lags behind: look at its log, disk and network.")
+                format!(
+                    "Server {name} is unresponsive or lagging behind the leader. Check its logs, disk \
+                 and network."
+                )
             } else {
-                format!("Server {name} is away ({node_status}): start it, or another in its place.")
+                format!("Server {name} is offline (status: {node_status}). Restart or replace it.")
             };
             self.findings.add(Critical, text);
         }
         if health.servers.len() == 1 {
-            let text = "There is one server: three go on when one is lost.";
+            let text = "The cluster has a single server and no fault tolerance. Run three servers to tolerate \
+             one failure.";
             self.findings.add(Note, text);
         } else if health.failure_tolerance == 0 {
-            let text = "The cluster stops when one more server is lost: have three healthy ones, or five.";
+            let text =
+                "The cluster will lose quorum if one more server fails. Run three or five healthy servers.";
             self.findings.add(Warning, text);
         }
         Ok(())
@@ -253,14 +260,16 @@ impl Doctor {
 
     async fn releases(&mut self) -> Result<(), Failure> {
         let path = "operator/version";
-        let Some(Releases { servers }) = self.see("releases (operator:read)", path).await? else {
+        let Some(Releases { servers }) = self.see("server versions (operator:read)", path).await? else {
             return Ok(());
         };
         let highest = servers.iter().map(|server| server.level).max();
         for Release { node, version, level } in servers {
             if Some(level) < highest {
-                let text =
-                    format!("Server {node} runs {version} and holds back what others can do: upgrade it.");
+                let text = format!(
+                    "Server {node} runs version {version}, which keeps the cluster from enabling \
+                     newer features. Upgrade the server."
+                );
                 self.findings.add(Warning, text);
             }
         }
@@ -270,15 +279,16 @@ impl Doctor {
     /// Whether everybody can join as a server.
     async fn ports(&mut self) -> Result<(), Failure> {
         let Some(about) = self
-            .see::<Value>("the server itself (agent:read)", "agent/self")
+            .see::<Value>("agent configuration (agent:read)", "agent/self")
             .await?
         else {
             return Ok(());
         };
         let bound = about["DebugConfig"]["BindAddr"].as_str().unwrap_or_default();
         if about["Stats"]["serf_lan"]["encrypted"] == "false" && !is_loopback(bound) {
-            let text = "Whoever reaches the port for other servers can join as one and change everything: set encrypt to \
-                        what `lictor keygen` prints, the same on all servers.";
+            let text = "The server RPC port is unauthenticated: anyone who can reach it can join as a server \
+             and modify all data. Generate a key with `lictor keygen` and set it as `encrypt` on all \
+             servers.";
             self.findings.add(Critical, text);
         }
         Ok(())
@@ -301,8 +311,8 @@ impl Doctor {
                 more => format!(" and {more} more"),
             };
             let text = format!(
-                "Session {}{more} has neither a TTL nor a check: its locks stay when its holder dies; make sessions \
-                 with a TTL.",
+                "Session {}{more}: no TTL or health check, so locks are never released if the holder \
+                 crashes. Create sessions with a TTL.",
                 first.id
             );
             self.findings.add(Note, text);

@@ -35,7 +35,10 @@ pub(super) fn look(places: Vec<PathBuf>, definitions: Option<Definitions>, now: 
     let config = match sources.load() {
         Ok(config) => config,
         Err(error) => {
-            findings.add(Critical, format!("No server starts with this: {error}."));
+            findings.add(
+                Critical,
+                format!("The configuration is invalid, so the agent will not start: {error}."),
+            );
             return findings;
         }
     };
@@ -59,7 +62,7 @@ pub(super) fn look(places: Vec<PathBuf>, definitions: Option<Definitions>, now: 
     }
     if !config.absent_keys.is_empty() {
         let keys = config.absent_keys.join(", ");
-        findings.add(Note, format!("These keys have no effect: {keys}."));
+        findings.add(Note, format!("These configuration keys have no effect: {keys}."));
     }
     findings
 }
@@ -76,24 +79,26 @@ fn access(config: &RuntimeConfig, findings: &mut Findings) {
     let from = plain.clone().or(secure);
     // On this host alone it is a matter of who else uses it.
     let (severity, who) = match &from {
-        Some(address) => (Critical, format!("whoever reaches {address}")),
-        None => (Warning, "every user of this host".to_owned()),
+        Some(address) => (Critical, format!("anyone who can reach {address}")),
+        None => (Warning, "any user on this host".to_owned()),
     };
     let open = match &config.access {
-        None => Some("Access control is off"),
-        Some(access) if access.allows_by_default => Some("Access control allows what no rule forbids"),
+        None => Some("ACLs are disabled"),
+        Some(access) if access.allows_by_default => Some("The ACL default policy is \"allow\""),
         Some(_) => None,
     };
     if let Some(open) = open {
         findings.add(
             severity,
             format!(
-                "{open}: {who} may read and change everything; set acl.enabled = true and acl.default_policy = \"deny\"."
+                "{open}: {who} can read and modify all data. Set acl.enabled = true and \
+                 acl.default_policy = \"deny\"."
             ),
         );
         if config.enable_script_checks {
             let text = format!(
-                "enable_script_checks lets {who} run programs as this server: set enable_local_script_checks instead."
+                "enable_script_checks lets {who} run arbitrary commands as the agent's user. Use \
+                 enable_local_script_checks instead."
             );
             findings.add(severity, text);
         }
@@ -102,8 +107,8 @@ fn access(config: &RuntimeConfig, findings: &mut Findings) {
         findings.add(
             Warning,
             format!(
-                "Tokens and values cross the network in clear at http://{address}: serve ports.https, and set \
-                 ports.http = -1 or addresses.http = \"127.0.0.1\"."
+                "Tokens and values are sent to http://{address} unencrypted. Enable ports.https, and \
+                 set ports.http = -1 or addresses.http = \"127.0.0.1\"."
             ),
         );
     }
@@ -115,8 +120,9 @@ fn between_servers(config: &RuntimeConfig, findings: &mut Findings) {
         findings.add(
             Critical,
             format!(
-                "Whoever reaches port {} of {} can join as a server and change everything: set encrypt to what \
-                 `lictor keygen` prints, the same on all servers.",
+                "Server RPC port {} on {} is unauthenticated: anyone who can reach it can join as a \
+                 server and modify all data. Generate a key with `lictor keygen` and set it as \
+                 `encrypt` on all servers.",
                 config.ports.server,
                 host(config.bind_addr)
             ),
@@ -138,7 +144,10 @@ fn certificates(config: &RuntimeConfig, now: i64, findings: &mut Findings) {
     if let Some(tls) = config.tls.as_ref().filter(|_| !config.https.is_empty()) {
         files.extend(tls.ca_file.iter().chain([&tls.cert_file]));
         if let Err(why) = fit(&tls.cert_file, &tls.key_file) {
-            findings.add(Critical, format!("HTTPS cannot be served: {why}."));
+            findings.add(
+                Critical,
+                format!("The HTTPS certificate or key is unusable: {why}."),
+            );
         }
     }
     if let Some(tls) = &config.peer_tls {
@@ -152,7 +161,10 @@ fn certificates(config: &RuntimeConfig, now: i64, findings: &mut Findings) {
         };
         if let Err(error) = of_role(&ca, &own, &key, &config.datacenter, &tls.domain) {
             let file = tls.cert_file.display();
-            findings.add(Critical, format!("Other servers refuse {file}: {error}."));
+            findings.add(
+                Critical,
+                format!("Servers will reject the certificate {file}: {error}."),
+            );
         }
     }
     for file in files {
@@ -169,7 +181,8 @@ fn certificates(config: &RuntimeConfig, now: i64, findings: &mut Findings) {
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let unreadable = |error: &dyn std::fmt::Display| format!("{} cannot be read: {error}", file.display());
+    let unreadable =
+        |error: &dyn std::fmt::Display| format!("failed to read certificate {}: {error}", file.display());
     let pem = read_pem(file).map_err(|error| unreadable(&error))?;
     let read = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
     read.map_err(|error| unreadable(&error))
@@ -179,11 +192,12 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
 fn fit(certificate: &Path, key: &Path) -> Result<(), String> {
     let chain = read_certificates(certificate)?;
     let private = PrivateKeyDer::from_pem_file(key);
-    let private = private.map_err(|error| format!("{} cannot be read: {error}", key.display()))?;
+    let private =
+        private.map_err(|error| format!("failed to read private key {}: {error}", key.display()))?;
     let fitting = CertifiedKey::from_der(chain, private, &ring::default_provider());
     fitting.map(drop).map_err(|error| {
         let (certificate, key) = (certificate.display(), key.display());
-        format!("{certificate} and {key} do not belong together ({error})")
+        format!("certificate {certificate} does not match private key {key} ({error})")
     })
 }
 
@@ -198,14 +212,14 @@ fn rights(path: &Path, findings: &mut Findings) {
         return;
     }
     let may = match found.permissions().mode() {
-        mode if mode & WRITE != 0 => "change",
+        mode if mode & WRITE != 0 => "modify",
         mode if mode & READ != 0 && found.is_file() => "read",
         _ => return,
     };
     let name = path.display();
     findings.add(
         Critical,
-        format!("Every user of this host may {may} {name}: run chmod o= {name}."),
+        format!("Any user on this host can {may} {name}. Run `chmod o= {name}`."),
     );
 }
 
@@ -221,7 +235,8 @@ fn room(path: &Path, findings: &mut Findings) {
                 findings.add(
                     Warning,
                     format!(
-                        "The disk of {} has {} MiB left: writes fail when it is full; make room.",
+                        "Low disk space for {}: {} MiB free. Writes fail when the disk is full, so \
+                         free up space.",
                         path.display(),
                         free >> 20
                     ),
@@ -231,7 +246,7 @@ fn room(path: &Path, findings: &mut Findings) {
         Err(error) => findings.add(
             Warning,
             format!(
-                "{} cannot be looked at: {}.",
+                "Failed to check free disk space for {}: {}.",
                 path.display(),
                 os_error(&error.into())
             ),

@@ -8,9 +8,9 @@ use crate::testing::{Ran, run};
 fn doctor(folder: &Path, configuration: &str) -> Ran {
     let file = folder.join("a.hcl");
     let whole = format!("server = true\nbootstrap = true\ndata_dir = {folder:?}\n{configuration}\n");
-    fs::write(&file, whole).expect("writable");
+    fs::write(&file, whole).expect("failed to write configuration file");
     for (path, mode) in [(folder, 0o755), (&file, 0o600)] {
-        fs::set_permissions(path, Permissions::from_mode(mode)).expect("our own");
+        fs::set_permissions(path, Permissions::from_mode(mode)).expect("failed to set permissions");
     }
     run(&format!("lictor doctor {}", file.display()), "", &[])
 }
@@ -19,7 +19,7 @@ const CLOSED: &str = "acl {\n enabled = true\n default_policy = \"deny\"\n}";
 
 #[test]
 fn the_worst_comes_first_and_each_line_says_what_to_do() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create temporary directory");
 
     let ran = doctor(
         folder.path(),
@@ -28,10 +28,12 @@ fn the_worst_comes_first_and_each_line_says_what_to_do() {
 
     let lines: Vec<_> = ran.out.lines().collect();
     let begins = [
-        "CRITICAL  Access control is off: whoever reaches 0.0.0.0:8500 may read and change everything; set acl.enabled",
-        "CRITICAL  enable_script_checks lets whoever reaches 0.0.0.0:8500 run programs",
-        "CRITICAL  Whoever reaches port 8300 of this host can join as a server and change everything: set encrypt",
-        "WARNING   Tokens and values cross the network in clear at http://0.0.0.0:8500: serve ports.https",
+        "CRITICAL  ACLs are disabled: anyone who can reach 0.0.0.0:8500 can read and modify all \
+         data. Set acl.enabled",
+        "CRITICAL  enable_script_checks lets anyone who can reach 0.0.0.0:8500 run arbitrary commands",
+        "CRITICAL  Server RPC port 8300 on this host is unauthenticated: anyone who can reach it can \
+         join as a server",
+        "WARNING   Tokens and values are sent to http://0.0.0.0:8500 unencrypted. Enable ports.https",
     ];
     assert_eq!(lines.len(), begins.len(), "{}", ran.out);
     for (line, begin) in lines.iter().zip(begins) {
@@ -42,32 +44,32 @@ fn the_worst_comes_first_and_each_line_says_what_to_do() {
 
 #[test]
 fn a_closed_server_has_nothing_found_until_others_can_read_its_secrets() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create temporary directory");
     let configuration = format!("bind_addr = \"127.0.0.1\"\n{CLOSED}");
 
     let ran = doctor(folder.path(), &configuration);
-    assert_eq!((ran.out.as_str(), ran.code), ("Nothing found.\n", 0));
+    assert_eq!((ran.out.as_str(), ran.code), ("No problems found.\n", 0));
 
     let file = folder.path().join("a.hcl");
-    fs::set_permissions(&file, Permissions::from_mode(0o644)).expect("our own");
+    fs::set_permissions(&file, Permissions::from_mode(0o644)).expect("failed to set permissions");
     let ran = run(&format!("lictor doctor -format=json {}", file.display()), "", &[]);
-    let found: serde_json::Value = serde_json::from_str(&ran.out).expect("JSON");
+    let found: serde_json::Value = serde_json::from_str(&ran.out).expect("the output should be valid JSON");
     assert_eq!(found[0]["Severity"], "critical");
-    let text = found[0]["Text"].as_str().expect("a text");
-    assert!(text.starts_with("Every user of this host may read "), "{text}");
+    let text = found[0]["Text"].as_str().expect("`Text` should be a string");
+    assert!(text.starts_with("Any user on this host can read "), "{text}");
     assert_eq!(ran.code, 1);
 }
 
 #[test]
 fn certificates_that_end_or_do_not_fit_are_told_of() {
     use lictor_peer::certs::{Authority, Request, Use, create_authority, issue};
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("failed to create temporary directory");
     let authority = Authority {
         common_name: "a",
         days: 3650,
         permitted_domains: &[],
     };
-    let authority = create_authority(&authority).expect("an authority");
+    let authority = create_authority(&authority).expect("failed to create CA");
     let issue = |name: &str, days| {
         let names = [name.to_owned()];
         let request = Request {
@@ -76,7 +78,7 @@ fn certificates_that_end_or_do_not_fit_are_told_of() {
             addresses: &[],
             days,
         };
-        issue(&authority, &request).expect("issued")
+        issue(&authority, &request).expect("failed to issue certificate")
     };
     let files = |pair: &lictor_peer::certs::Pair, key: &str| {
         for (name, text) in [
@@ -85,8 +87,8 @@ fn certificates_that_end_or_do_not_fit_are_told_of() {
             ("key", key),
         ] {
             let file = folder.path().join(name);
-            fs::write(&file, text).expect("writable");
-            fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("our own");
+            fs::write(&file, text).expect("failed to write PEM file");
+            fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("failed to set permissions");
         }
     };
     let at = |name: &str| folder.path().join(name).display().to_string();
@@ -101,18 +103,18 @@ fn certificates_that_end_or_do_not_fit_are_told_of() {
     let good = issue("server.dc1.lictor", 365);
 
     for (pair, expected) in [
-        (&good, "Nothing found.".to_owned()),
+        (&good, "No problems found.".to_owned()),
         (
             &issue("server.dc1.lictor", 10),
             format!("WARNING   {own} expires in "),
         ),
         (
             &issue("server.dc1.lictor", 0),
-            format!("CRITICAL  {own} has expired: renew it"),
+            format!("CRITICAL  {own} has expired. Renew it"),
         ),
         (
             &issue("server.dc2.lictor", 365),
-            format!("CRITICAL  Other servers refuse {own}: "),
+            format!("CRITICAL  Servers will reject the certificate {own}: "),
         ),
     ] {
         files(pair, &pair.key);
@@ -125,7 +127,7 @@ fn certificates_that_end_or_do_not_fit_are_told_of() {
     }
     files(&good, &issue("server.dc1.lictor", 365).key);
     let ran = doctor(folder.path(), &configuration);
-    assert!(ran.out.contains("do not belong together"), "{}", ran.out);
+    assert!(ran.out.contains("does not match private key"), "{}", ran.out);
 }
 
 const ALIVE: &str = r#"{"Healthy":true,"FailureTolerance":1,"Leader":"i","Servers":{
@@ -158,7 +160,7 @@ fn a_cluster_in_order_has_nothing_found() {
 
     assert_eq!(
         (ran.out.as_str(), ran.code, ran.failed),
-        ("Nothing found.\n", 0, None)
+        ("No problems found.\n", 0, None)
     );
     assert_eq!(ran.asked.len(), answers.len());
 }
@@ -184,12 +186,12 @@ fn what_is_wrong_with_a_cluster_is_told_worst_first() {
     let ran = run("lictor doctor", "", &answers);
 
     let begins = [
-        "CRITICAL  Access control is off: ",
-        "CRITICAL  Server n3 is away (failed): ",
-        "CRITICAL  Whoever reaches the port for other servers can join as one",
-        "WARNING   The cluster stops when one more server is lost: ",
-        "WARNING   Server n2 runs 0 and holds back what others can do: upgrade it.",
-        "NOTE      Session s-1 has neither a TTL nor a check: ",
+        "CRITICAL  ACLs are disabled: ",
+        "CRITICAL  Server n3 is offline (status: failed). ",
+        "CRITICAL  The server RPC port is unauthenticated: ",
+        "WARNING   The cluster will lose quorum if one more server fails. ",
+        "WARNING   Server n2 runs version 0, which keeps the cluster from enabling newer features.",
+        "NOTE      Session s-1: no TTL or health check",
     ];
     assert_eq!(ran.out.lines().count(), begins.len(), "{}", ran.out);
     for (line, begin) in ran.out.lines().zip(begins) {
@@ -212,11 +214,13 @@ fn strangers_with_rights_and_a_token_without_them_are_told_of() {
 
     let ran = run("lictor doctor", "", &answers);
 
-    let text = "CRITICAL  Requests without a token may write every key, read every key: ";
+    let text = "CRITICAL  Requests without a token can write any key, read any key. ";
     assert!(ran.out.starts_with(text), "{}", ran.out);
     assert!(
-        ran.out
-            .contains("NOTE      Not looked at: tokens (acl:read), servers (operator:read)"),
+        ran.out.contains(
+            "NOTE      Skipped checks because the ACL token lacks permissions: tokens (acl:read), \
+             server health (operator:read)"
+        ),
         "{}",
         ran.out
     );

@@ -164,7 +164,7 @@ fn mistakes_are_refused_before_anything_is_sent() {
     let ran = run("lictor kv put -base64 a %%", "", &[]);
     assert!(
         ran.failed
-            .expect("no base64")
+            .expect("invalid Base64 should be rejected")
             .starts_with("Error! Cannot base 64 decode data: ")
     );
 }
@@ -244,8 +244,8 @@ fn values_come_from_standard_input_and_files() {
     let ran = run("lictor kv put a -", "from a pipe", &[(200, "true")]);
     assert_eq!(ran.asked, ["PUT /v1/kv/a from a pipe"]);
 
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(file.path(), "from a file").expect("writable");
+    let file = tempfile::NamedTempFile::new().expect("failed to create temporary file");
+    std::fs::write(file.path(), "from a file").expect("failed to write temporary file");
     let ran = run(
         &format!("lictor kv put a @{}", file.path().display()),
         "",
@@ -256,7 +256,7 @@ fn values_come_from_standard_input_and_files() {
     let ran = run("lictor kv put a @/nowhere/f", "", &[]);
     assert!(
         ran.failed
-            .expect("no file")
+            .expect("a missing file should be an error")
             .starts_with("Error! Failed to read file: open /nowhere/f: ")
     );
 }
@@ -337,7 +337,7 @@ fn import_stops_at_the_first_entry_that_is_wrong() {
     let ran = run("lictor kv import -", "{", &[]);
     assert!(
         ran.failed
-            .expect("no JSON")
+            .expect("invalid JSON should be rejected")
             .starts_with("Cannot unmarshal data: ")
     );
 
@@ -348,7 +348,7 @@ fn import_stops_at_the_first_entry_that_is_wrong() {
     );
     assert!(
         ran.failed
-            .expect("no base64")
+            .expect("invalid Base64 should be rejected")
             .starts_with("Error base 64 decoding value for key a: ")
     );
 
@@ -404,7 +404,7 @@ fn a_redirect_elsewhere_is_not_followed() {
 
     assert!(
         ran.failed
-            .expect("refused")
+            .expect("the command should fail")
             .contains("Unexpected response code: 307")
     );
 }
@@ -413,7 +413,7 @@ fn a_redirect_elsewhere_is_not_followed() {
 fn a_server_that_is_not_there_is_an_error_with_its_address() {
     let ran = run("lictor kv get -http-addr=127.0.0.1:1 a", "", &[]);
 
-    let failed = ran.failed.expect("nobody listens there");
+    let failed = ran.failed.expect("connecting to a closed port should fail");
     assert!(failed.starts_with(
         "Error querying Consul agent: Get \"http://127.0.0.1:1/v1/kv/a\": dial tcp 127.0.0.1:1: connect: "
     ));

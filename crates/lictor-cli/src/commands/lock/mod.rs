@@ -47,9 +47,9 @@ enum LockError {
     OtherLimit { theirs: u64, ours: u64 },
     #[error("failed to make contender entry")]
     NoContender,
-    #[error("cannot read the lock: {0}")]
+    #[error("failed to decode lock value: {0}")]
     Unreadable(String),
-    #[error("no answer within {}s", RELEASE_TIMEOUT.as_secs())]
+    #[error("timed out after {}s", RELEASE_TIMEOUT.as_secs())]
     TimedOut,
 }
 
@@ -115,7 +115,10 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> Exit {
     Ok(if told { CHILD_FAILED } else { 0 })
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the shape that map_err wants")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "passed to `map_err`, which provides the error by value"
+)]
 fn acquisition_failed(error: LockError) -> Failure {
     Failure(format!("Lock acquisition failed: {error}"))
 }

@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     fn entries(json: &str) -> Vec<Entry> {
-        serde_json::from_str(json).expect("entries")
+        serde_json::from_str(json).expect("the fixture should be valid JSON")
     }
 
     /// A lock with limit 2, held by s-1 and s-2; only s-1 is alive.
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn holders_without_a_session_do_not_count() {
-        let (holders, index) = holders(&entries(TWO), "p/.lock", 2).expect("a lock");
+        let (holders, index) = holders(&entries(TWO), "p/.lock", 2).expect("the semaphore should be valid");
 
         assert_eq!(holders.holders.into_keys().collect::<Vec<_>>(), ["s-1"]);
         assert_eq!(index, 7);
@@ -240,17 +240,18 @@ mod tests {
 
     #[test]
     fn another_limit_and_another_use_are_refused() {
-        let error = holders(&entries(TWO), "p/.lock", 3).expect_err("another limit");
+        let error = holders(&entries(TWO), "p/.lock", 3).expect_err("a different limit should be rejected");
         assert_eq!(error.to_string(), "semaphore limit conflict (lock: 2, local: 3)");
 
         let plain = TWO.replace("16210313421097356768", "0");
-        let error = holders(&entries(&plain), "p/.lock", 2).expect_err("a plain key");
+        let error = holders(&entries(&plain), "p/.lock", 2)
+            .expect_err("a key without semaphore flags should be rejected");
         assert_eq!(error.to_string(), "Existing key does not match lock use");
     }
 
     #[test]
     fn no_lock_yet_has_no_holders() {
-        let (holders, index) = holders(&[], "p/.lock", 2).expect("nothing");
+        let (holders, index) = holders(&[], "p/.lock", 2).expect("a missing lock key should not be an error");
 
         assert_eq!((holders.holders.len(), holders.limit, index), (0, 2, 0));
     }
@@ -262,7 +263,7 @@ mod tests {
             holders: BTreeMap::from([("s-1".to_owned(), true)]),
         };
 
-        let value = serde_json::to_string(&holders).expect("JSON");
+        let value = serde_json::to_string(&holders).expect("failed to serialize holders");
         assert_eq!(value, r#"{"Limit":2,"Holders":{"s-1":true}}"#);
     }
 }

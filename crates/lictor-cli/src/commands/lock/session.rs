@@ -12,7 +12,7 @@ use crate::client::{Call, Client, ClientError};
 
 /// Long enough for a change of the leader, short enough for others to follow a holder that died.
 const TTL: Duration = Duration::from_secs(15);
-const RENEW_PAUSE: Duration = TTL.checked_div(2).expect("two is not zero");
+const RENEW_PAUSE: Duration = TTL.checked_div(2).expect("the divisor is not zero");
 /// Pause after a renewal that failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 

@@ -25,8 +25,8 @@ impl Mirror {
             Ok(()) => self.writer.position.index_above = index + AHEAD,
             Err(Trouble::Passes(why)) => return Err(super::Failure(why)),
             Err(Trouble::Stays(why)) => ui.warn(format_args!(
-                "Warning: the target keeps lower indexes than the source, and a client that moves may miss a change until it \
-                 asks anew: {why}"
+                "Warning: failed to raise the target's indexes above the source's, so a blocking \
+                 query may miss a change at cutover until it is reissued: {why}"
             ))?,
         }
         Ok(())
@@ -51,7 +51,8 @@ impl Mirror {
             let adopted = self.adopt(json!({"Sessions": sessions})).await;
             adopted.map_err(|(Trouble::Passes(why) | Trouble::Stays(why))| {
                 Trouble::Passes(format!(
-                    "The target does not take the sessions, whose nodes and checks must be there: {why}"
+                    "Failed to import sessions into the target (their nodes and checks must exist \
+                     there): {why}"
                 ))
             })?;
         }

@@ -51,8 +51,9 @@ impl Mirror {
         }
         if let Some(index) = self.writer.position.fell_to {
             return Err(Trouble::Stays(format!(
-                "The source's index fell from {known} to {index}: it was restored, or is another store. Nothing was changed \
-                 by that; with -force the target becomes a copy of it as it is now",
+                "The source's index went backwards from {known} to {index}, so the source was \
+                 restored from a snapshot or replaced. The target was not changed. Use -force to \
+                 overwrite the target with the source's current data",
             )));
         }
         if self.since == 0 || self.size < FEW_KEYS {
@@ -79,7 +80,7 @@ impl Mirror {
             if !self.source.names(folder, None).await?.names.is_empty() {
                 let address = self.source.client.address();
                 return Err(Trouble::Passes(format!(
-                    "{address} lists no keys where it has some"
+                    "{address} returned no entries for a prefix that has keys"
                 )));
             }
         }

@@ -58,7 +58,7 @@ impl Ahead {
             && last.key >= next.key
         {
             let text = format!(
-                "{:?} is listed behind {:?}, which is out of order",
+                "Key listing is not sorted: {:?} was returned after {:?}",
                 next.key, last.key
             );
             return Err(Trouble::Passes(text));

@@ -48,13 +48,13 @@ impl Mirror {
                     if parts_at.is_none_or(|at: Instant| at.elapsed() >= TELL_EVERY) {
                         parts_at = Some(Instant::now());
                         match self.copy_parts(ui).await {
-                            Err(Trouble::Passes(why)) => self.say(ui, &format!("{why}: trying again"))?,
+                            Err(Trouble::Passes(why)) => self.say(ui, &format!("{why}; retrying"))?,
                             done => done?,
                         }
                     }
                     wait_max = (wait_max * 5 / 4).min(WAIT_MAX);
                     if std::mem::take(&mut is_down) {
-                        self.say(ui, "Going on")?;
+                        self.say(ui, "Replication resumed")?;
                     }
                     self.metrics.following.set(1);
                     if was_empty.replace(self.source_is_empty) != Some(self.source_is_empty) {
@@ -75,7 +75,7 @@ impl Mirror {
                     self.metrics.following.set(0);
                     self.metrics.errors.one();
                     if !std::mem::replace(&mut is_down, true) {
-                        self.say(ui, &format!("{why}: trying again"))?;
+                        self.say(ui, &format!("{why}; retrying"))?;
                     }
                     // A source forgets what was deleted, so after a while its indexes do not lead there.
                     self.writer.position.index = self.writer.position.index.max(self.since);
@@ -125,10 +125,12 @@ impl Mirror {
     pub(super) fn tell_keys(&mut self, ui: &mut Ui<'_>) -> Outcome {
         let address = self.source.client.address().to_string();
         if self.source_is_empty {
-            let text = format!("{address} has no keys there. Nothing is deleted for that");
+            let text = format!(
+                "{address} has no keys under the source prefix; not deleting any keys from the target"
+            );
             return self.say(ui, &text);
         }
-        self.say(ui, &format!("{} keys of {address} are copied", self.size))?;
+        self.say(ui, &format!("Mirrored {} keys from {address}", self.size))?;
         let locked = self
             .locks
             .values()
@@ -136,7 +138,8 @@ impl Mirror {
             .count();
         if locked > 0 && !self.parts.with_sessions {
             let text = format!(
-                "{locked} of them are locked: their values are copied, locks and sessions are not without -include=sessions"
+                "{locked} keys are locked; their values are copied, but locks and sessions are \
+                 copied only with -include=sessions"
             );
             self.say(ui, &text)?;
         }

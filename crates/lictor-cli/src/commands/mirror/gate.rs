@@ -148,7 +148,7 @@ impl Gate {
         let Ok(body) = Limited::new(body, BODY_MAX_BYTES).collect().await else {
             return refused(
                 StatusCode::PAYLOAD_TOO_LARGE,
-                "The body is too long to pass through here",
+                "Request body is too large for the mirror proxy",
             );
         };
         let body = body.to_bytes();
@@ -187,7 +187,8 @@ impl Gate {
     /// Waits for the writes that are under way, and has all clients wait.
     pub(super) async fn hold(&self) -> Result<Held, Trouble> {
         let held = timeout(WRITES_MAX, Arc::clone(&self.is_moved).write_owned()).await;
-        let late = || Trouble::Passes("A client's write at the source does not come to an end".to_owned());
+        let late =
+            || Trouble::Passes("Timed out waiting for in-flight client writes to the source".to_owned());
         held.map(Held).map_err(|_| late())
     }
 
@@ -203,8 +204,12 @@ pub(super) async fn listen<F: Future<Output = ()> + Send + 'static>(
     address: &str,
     serve: impl Fn(TcpStream) -> F + Send + 'static,
 ) -> Result<SocketAddr, Failure> {
-    let failed =
-        |error: std::io::Error| Failure(format!("Error! Cannot listen on {address}: {}", os_error(&error)));
+    let failed = |error: std::io::Error| {
+        Failure(format!(
+            "Error! Failed to listen on {address}: {}",
+            os_error(&error)
+        ))
+    };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let at = listener.local_addr().map_err(failed)?;
     tokio::spawn(async move {

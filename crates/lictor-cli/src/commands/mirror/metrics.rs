@@ -66,14 +66,30 @@ impl Metrics {
             )
         };
         [
-            ("keys_written_total", &self.written, "Keys sent to the target."),
-            ("keys_deleted_total", &self.deleted, "Keys deleted there."),
-            ("errors_total", &self.errors, "Steps that had to be tried again."),
-            ("source_index", &self.index, "Up to where the source is copied."),
+            (
+                "keys_written_total",
+                &self.written,
+                "Total number of keys that the mirror wrote to the target.",
+            ),
+            (
+                "keys_deleted_total",
+                &self.deleted,
+                "Total number of keys that the mirror deleted from the target.",
+            ),
+            (
+                "errors_total",
+                &self.errors,
+                "Total number of mirror sync steps that failed and were retried.",
+            ),
+            (
+                "source_index",
+                &self.index,
+                "Source index up to which the mirror has copied all keys to the target.",
+            ),
             (
                 "following",
                 &self.following,
-                "1 while changes are copied as they come.",
+                "1 if the mirror is replicating changes from the source, 0 otherwise.",
             ),
         ]
         .map(lines)

@@ -48,7 +48,7 @@ use crate::client::endpoint::Endpoint;
 const NAMED_MAX: u64 = 20;
 /// Words for them.
 const SIDES: [&str; 3] = ["only in the source", "different", "only in the target"];
-const PLANS: [&str; 3] = ["to be written", "to be written anew", "to be deleted"];
+const PLANS: [&str; 3] = ["to create", "to update", "to delete"];
 
 impl From<Trouble> for Failure {
     fn from(trouble: Trouble) -> Self {
@@ -93,11 +93,14 @@ struct Mirror {
 pub(crate) async fn run(mut args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
     let given = [args.dry_run, args.verify, args.switch];
     if given.iter().filter(|given| **given == Some(true)).count() > 1 {
-        return Err(Failure::error("-dry-run, -verify and -switch exclude each other"));
+        return Err(Failure::error(
+            "-dry-run, -verify and -switch are mutually exclusive",
+        ));
     }
     if args.listen.is_some() && given.contains(&Some(true)) {
         return Err(Failure::error(
-            "-listen is for the mirror that follows, which -switch finds by itself",
+            "-listen cannot be combined with -dry-run, -verify or -switch; run -switch as a separate \
+             command, and it finds the listening mirror automatically",
         ));
     }
     let (mut mirror, found) = Mirror::resumed(&mut args, ui).await?;
@@ -125,7 +128,7 @@ pub(crate) async fn run(mut args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
     let known = mirror.check_target(force).await?;
     if args.dry_run == Some(true) {
         if is_empty {
-            ui.line("The source has no keys there: nothing is to be done")?;
+            ui.line("The source has no keys under the prefix; nothing to do")?;
         } else {
             mirror.look(ui, PLANS).await?;
         }
@@ -144,8 +147,9 @@ pub(crate) async fn run(mut args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
     }
     if let Some(Position { serves: at_work, .. }) = at_work.filter(|_| !force || args.switch == Some(true)) {
         return Err(Failure(format!(
-            "Error! Clients are served at {at_work} by another mirror, which this one would end. \
-             With -force and no -switch it does, or start it with -listen in the place of that one"
+            "Error! Another mirror is proxying clients at {at_work}, and starting this one would \
+             stop its replication. To replace it, start this mirror with -listen, or use -force \
+             without -switch"
         )));
     }
     let mut stops = Stops::new()?;
@@ -161,7 +165,7 @@ pub(crate) async fn run(mut args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
 }
 
 fn itself() -> Failure {
-    Failure::error("The source and the target are the same store")
+    Failure::error("The source and the target are the same cluster")
 }
 
 /// The token and whatever else proves who one is at the target is not shown to the source.
@@ -210,7 +214,9 @@ impl Mirror {
 
     fn new(args: &MirrorArgs, ui: &mut Ui<'_>) -> Result<Self, Failure> {
         if args.from.is_empty() {
-            return Err(Failure::error("Missing -from, the address of the Consul to copy"));
+            return Err(Failure::error(
+                "Missing -from, the address of the source Consul cluster",
+            ));
         }
         let (from, to) = (args.from_prefix.as_str(), args.to_prefix.as_str());
         // Names of the source and of the target, as they begin behind the prefix that each has.
@@ -220,7 +226,8 @@ impl Mirror {
         for (name, prefix) in excluded {
             if prefix.starts_with(name) {
                 return Err(Failure(format!(
-                    "Error! Nothing is left to copy without {name:?}"
+                    "Error! Nothing to copy: the entire mirrored prefix is under the excluded prefix \
+                     {name:?}"
                 )));
             }
             beginnings.extend(name.strip_prefix(prefix).map(str::to_owned));
@@ -277,8 +284,9 @@ impl Mirror {
             let there = format!("{}{rest}", other.from_prefix);
             if !other.is_switched && !other.exclude.iter().any(|left| there.starts_with(left)) {
                 return Err(Failure(format!(
-                    "Error! A mirror of {} copies into {outer:?}, and would delete what is below {to:?}: switch that one \
-                     first, or start it with -exclude={there}",
+                    "Error! A mirror of {} writes to {outer:?} and would delete the keys under \
+                     {to:?}. Cut that mirror over with -switch first, or restart it with \
+                     -exclude={there}",
                     other.from
                 )));
             }
@@ -296,14 +304,15 @@ impl Mirror {
         if let Some(known) = known {
             if known.is_switched {
                 return Err(Failure(format!(
-                    "Error! The target was switched over at index {} and has been on its own since. With -force it becomes \
-                     a copy of {} again, and loses what was written to it",
+                    "Error! The target was cut over at index {} and is now independent. Use -force \
+                     to make it a copy of {} again, which discards all writes since the cutover",
                     known.index, own.from
                 )));
             }
             if (&known.from, &known.from_prefix) != (&own.from, &own.from_prefix) {
                 return Err(Failure(format!(
-                    "Error! The target mirrors {} {:?}. With -force it becomes a copy of {} {:?}",
+                    "Error! The target already mirrors {} (prefix {:?}). Use -force to make it a \
+                     copy of {} (prefix {:?}) instead",
                     known.from, known.from_prefix, own.from, own.from_prefix
                 )));
             }
@@ -312,8 +321,9 @@ impl Mirror {
         match self.target.names("", None).await?.names.first() {
             None => Ok(None),
             Some(name) => Err(Failure(format!(
-                "Error! The target has keys of its own there, such as {:?}, and would lose those that the source does not \
-                 have. Give another -to-prefix, or -force; with -force -dry-run to see what would happen",
+                "Error! The target already has keys under the prefix, such as {:?}, and mirroring \
+                 would delete those that the source lacks. Use a different -to-prefix, or -force to \
+                 proceed (preview with -force -dry-run)",
                 self.target.full(name)
             ))),
         }
@@ -372,10 +382,13 @@ impl Mirror {
             ui.line(format_args!("and {} more", total - NAMED_MAX))?;
         }
         if total == 0 {
-            ui.line(format_args!("Both sides are alike: {} keys", differences.keys))?;
+            ui.line(format_args!(
+                "Source and target are identical: {} keys",
+                differences.keys
+            ))?;
         } else {
             ui.line(format_args!(
-                "Of {} keys: {missing} {}, {changed} {}; {extra} {}",
+                "Compared {} source keys: {missing} {}, {changed} {}, {extra} {}",
                 differences.keys, words[0], words[1], words[2]
             ))?;
         }
@@ -396,8 +409,8 @@ impl Mirror {
         self.told = (self.told.0 + written, self.told.1 + deleted);
         let index = self.since;
         let up_to = match index {
-            0 => "Before all was compared".to_owned(),
-            _ => format!("Up to index {index}"),
+            0 => "Full comparison not yet complete".to_owned(),
+            _ => format!("Synced to index {index}"),
         };
         self.bar
             .suspend(|| ui.tell(format_args!("{up_to}: {written} written, {deleted} deleted")))?;

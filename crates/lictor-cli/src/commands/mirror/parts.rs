@@ -173,9 +173,7 @@ impl Parts {
         }
         let new = |(name, why): &(&String, &String)| known.get(*name) != Some(*why);
         let new = self.left_out.iter().filter(new);
-        Ok(new
-            .map(|(name, why)| format!("{name} is left out: {why}"))
-            .collect())
+        Ok(new.map(|(name, why)| format!("Skipped {name}: {why}")).collect())
     }
 
     fn copied(&mut self, kind: Kind) -> &mut BTreeSet<String> {
@@ -258,7 +256,7 @@ impl Parts {
         if rows.is_empty() && matches!(kind, Kind::Node | Kind::Check | Kind::Policy | Kind::Token) {
             // Every Consul has a node, a policy and a token.
             return Err(Trouble::Passes(format!(
-                "The source lists no {} at all",
+                "The source returned an empty {} list, which a healthy Consul cluster never does",
                 kind.noun()
             )));
         }
@@ -279,7 +277,7 @@ impl Parts {
             if index.is_some() && self.rows.get(&place).copied() == index {
                 continue;
             }
-            let name = format!("The {} {id}", kind.noun());
+            let name = format!("{} {id}", kind.noun());
             if let Some(why) = self.set(kind, id, row, source).await? {
                 is_done = false;
                 self.left_out.insert(name, why);
@@ -307,8 +305,8 @@ impl Parts {
             .get(&of)
             .is_some_and(|own| own.contains(&name.to_lowercase()))
         {
-            let why = "the target has one of that name itself";
-            let name = format!("What belongs to the {} {name}", of.noun());
+            let why = "the target already has its own with that name";
+            let name = format!("{} {name} and its dependent objects", of.noun());
             self.left_out.insert(name, why.to_owned());
             return false;
         }
@@ -380,7 +378,7 @@ impl Parts {
             Kind::Token => {
                 if row["SecretID"] == "<hidden>" {
                     return Err(Trouble::Stays(
-                        "The source's token may not see the secrets of tokens: give one with acl = \"write\""
+                        "The source token cannot read token secrets; use a token with acl = \"write\""
                             .to_owned(),
                     ));
                 }
@@ -420,7 +418,7 @@ impl Parts {
                 status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
                 body,
             }) => Err(Trouble::Stays(format!(
-                "The target does not let a {} be written: {body}",
+                "Failed to write {} to the target, which denied access: {body}",
                 kind.noun()
             ))),
             // It is gone already.

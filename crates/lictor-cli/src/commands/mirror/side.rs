@@ -116,7 +116,7 @@ impl Side {
         limit: Duration,
     ) -> Result<Result<Answer, ClientError>, Trouble> {
         let answer = timeout(limit, self.client.send(call.with("consistent", ""))).await;
-        answer.map_err(|_| Trouble::Passes(format!("{} does not answer", self.client.address())))
+        answer.map_err(|_| Trouble::Passes(format!("Request to {} timed out", self.client.address())))
     }
 
     /// What lies at a path that is not about keys, and its index. `what` is one of the rows there. `None` if the store has no
@@ -124,7 +124,8 @@ impl Side {
     pub(super) async fn list(&mut self, path: &str, what: &str) -> Result<Option<(Value, u64)>, Trouble> {
         let unseen = |side: &Self| {
             Trouble::Stays(format!(
-                "The token for {} may not read every {what}: give one that may, or leave that out of -include",
+                "The token for {} cannot read every {what}; use a token that can, or remove this \
+                 resource from -include",
                 side.client.address()
             ))
         };
@@ -151,7 +152,8 @@ impl Side {
         match answer.index {
             Some(index) => Ok((answer, index)),
             None => Err(Trouble::Passes(format!(
-                "{} answers without X-Consul-Index, as no Consul does",
+                "The response from {} has no X-Consul-Index header; check that the address is a \
+                 Consul HTTP API",
                 self.client.address()
             ))),
         }
@@ -170,7 +172,7 @@ impl Side {
         };
         if has_none {
             return Err(Trouble::Stays(format!(
-                "{} controls access: give a token that it knows and that may read all keys (-from-token)",
+                "{} has ACLs enabled; use -from-token to provide a valid token that can read all keys",
                 self.client.address()
             )));
         }
@@ -182,7 +184,7 @@ impl Side {
             return Ok(());
         }
         Err(Trouble::Stays(format!(
-            "The token for {} may read only some of the keys below {:?}: give one that may read all, or narrow it down by \
+            "The token for {} cannot read all keys under {:?}; use a token that can, or narrow \
              -from-prefix",
             self.client.address(),
             self.prefix
@@ -245,9 +247,12 @@ impl Side {
             answer => answer?.json()?,
         };
         let entry = serde_json::from_value(done["Results"][0]["KV"].clone());
-        entry
-            .map(Some)
-            .map_err(|_| Trouble::Passes(format!("{} does not show {key:?}", self.client.address())))
+        entry.map(Some).map_err(|_| {
+            Trouble::Passes(format!(
+                "{} returned no valid entry for key {key:?}",
+                self.client.address()
+            ))
+        })
     }
 
     /// The index of the whole store. Only a restore takes it back, or another store at the same address. That of a prefix
@@ -270,7 +275,12 @@ impl Side {
                 ..
             })) => None,
             Ok(Err(error)) => return Err(error.into()),
-            Err(_) => return Err(Trouble::Passes(format!("{} does not answer", client.address()))),
+            Err(_) => {
+                return Err(Trouble::Passes(format!(
+                    "Request to {} timed out",
+                    client.address()
+                )));
+            }
         };
         self.sees_all(stream.as_ref().is_some_and(|stream| stream.is_filtered))?;
         Ok(Rows {
@@ -296,7 +306,10 @@ impl Rows {
     /// The next key.
     pub(super) async fn next(&mut self) -> Result<Option<Entry>, Trouble> {
         let broken = |side: &Side, why: &dyn std::fmt::Display| {
-            Trouble::Passes(format!("The list of {} broke off: {why}", side.client.address()))
+            Trouble::Passes(format!(
+                "Failed to read the key listing from {}: {why}",
+                side.client.address()
+            ))
         };
         while let Some(stream) = &mut self.stream {
             let mut rest = &self.piece[..];
@@ -307,7 +320,10 @@ impl Rows {
                 let mut entry: Entry =
                     serde_json::from_slice(&object).map_err(|error| broken(&self.side, &error))?;
                 if !entry.key.starts_with(&self.side.prefix) {
-                    return Err(broken(&self.side, &"it has keys that nobody asked for"));
+                    return Err(broken(
+                        &self.side,
+                        &"the response has keys outside the requested prefix",
+                    ));
                 }
                 entry.key.drain(..self.side.prefix.len());
                 // Bytes that are no text are shown by an escape, so that nobody can ask for them. The character itself is not.
@@ -327,7 +343,7 @@ impl Rows {
                     self.stream = None;
                 }
                 Ok(Err(error)) => return Err(broken(&self.side, &error)),
-                Err(_) => return Err(broken(&self.side, &"nothing comes any more")),
+                Err(_) => return Err(broken(&self.side, &"timed out waiting for more data")),
             }
         }
         Ok(None)

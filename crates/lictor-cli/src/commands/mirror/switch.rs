@@ -48,11 +48,14 @@ impl Mirror {
         self.tell_keys(ui)?;
         self.tell_where(ui).await?;
         let text = format!(
-            "Switched over at index {}: the target is on its own from here on",
+            "Cutover complete at index {}: the target is now independent of the source",
             self.since
         );
         self.say(ui, &text)?;
-        self.say(ui, &format!("The last changes took {} ms", took.as_millis()))?;
+        self.say(
+            ui,
+            &format!("Copying the final changes took {} ms", took.as_millis()),
+        )?;
         if self.source.names("", None).await?.index <= self.since {
             return Ok(0);
         }
@@ -60,7 +63,7 @@ impl Mirror {
         if differ {
             self.say(
                 ui,
-                "The source was still written to, or the target already: see above",
+                "The source or the target was written to during the cutover; see the differences above",
             )?;
         }
         Ok(u8::from(differ))
@@ -81,7 +84,10 @@ impl Mirror {
         let at = gate.open(address).await?;
         self.writer.position.serves = at.to_string();
         let by = if has_moved { "target" } else { "source" };
-        self.say(ui, &format!("Clients are served at http://{at}, by the {by}"))?;
+        self.say(
+            ui,
+            &format!("Proxying client requests on http://{at} to the {by}"),
+        )?;
         let serve = async {
             if !has_moved {
                 self.copy_for(&gate, known, ui).await?;
@@ -102,7 +108,9 @@ impl Mirror {
             let followed = self.follow(ui).await;
             self.metrics.following.set(0);
             if let Err(Failure(why)) = followed {
-                let text = format!("{why}. Nothing is copied any more, and clients are served by the source");
+                let text = format!(
+                    "{why}. Replication has stopped; client requests are still proxied to the source"
+                );
                 return self.say(ui, &text);
             }
             if self.switch_with(gate, ui).await? {
@@ -122,12 +130,13 @@ impl Mirror {
         let is_done = done.is_ok();
         let answer = match done {
             Ok(took) => format!(
-                "Switched over at index {}: the target serves from here on. Clients waited {} ms",
+                "Cutover complete at index {}: client requests now go to the target. Clients were \
+                 paused for {} ms",
                 self.since,
                 took.as_millis()
             ),
             Err(Trouble::Passes(why) | Trouble::Stays(why)) => {
-                format!("Not switched, and clients go on at the source: {why}")
+                format!("Cutover failed; client requests still go to the source: {why}")
             }
         };
         self.say(ui, &answer)?;
@@ -157,7 +166,7 @@ impl Mirror {
         if self.source_is_empty
             && (self.parts.is_empty() || !self.target.names("", None).await?.names.is_empty())
         {
-            let text = "The source has no keys: nothing was switched";
+            let text = "The source has no keys, so the cutover was not performed";
             return Err(Trouble::Stays(text.to_owned()));
         }
         let began = Instant::now();
@@ -168,7 +177,7 @@ impl Mirror {
         let limit = if held.is_some() { HOLD_MAX } else { Duration::MAX };
         let late = || {
             Trouble::Passes(format!(
-                "the last changes took more than {} s",
+                "copying the final changes timed out after {} s",
                 HOLD_MAX.as_secs()
             ))
         };
@@ -244,8 +253,9 @@ impl Mirror {
         client.send(Call::delete(&key)).await.map_err(Trouble::from)?;
         let Some(Asked { answer, is_done, .. }) = answer else {
             return Err(Failure(format!(
-                "Error! The mirror that serves clients at {at_work} does not answer: is it running, and are all keys \
-                 copied? Start it again with -listen, and with -force if it has stopped copying"
+                "Error! Timed out waiting for the mirror at {at_work} to start the cutover. Check \
+                 that it is running and has finished the initial copy. If not, restart it with \
+                 -listen, adding -force if it has stopped replicating"
             )));
         };
         self.say(ui, &answer)?;

@@ -109,7 +109,10 @@ impl Writer {
         let position = entry.bytes().ok();
         let position = position.and_then(|bytes| serde_json::from_slice(&bytes).ok());
         position.map(Some).ok_or_else(|| {
-            let text = format!("{} is not a mirror's: delete it, then start again", self.key);
+            let text = format!(
+                "Key {} on the target does not contain valid mirror state; delete it and restart the mirror",
+                self.key
+            );
             Trouble::Stays(text)
         })
     }
@@ -146,8 +149,9 @@ impl Writer {
         body.push(b']');
         let done: serde_json::Value = send(&mut self.client, body).await?.json()?;
         let index = done["Results"][0]["KV"]["ModifyIndex"].as_u64();
-        self.modify_index =
-            index.ok_or_else(|| Trouble::Passes(format!("the target answers {done} to a transaction")))?;
+        self.modify_index = index.ok_or_else(|| {
+            Trouble::Passes(format!("Unexpected transaction response from the target: {done}"))
+        })?;
         Ok(())
     }
 
@@ -259,7 +263,8 @@ impl Writer {
 
 fn taken_over() -> Trouble {
     Trouble::Stays(
-        "Another mirror into the same place has taken over, or switched it: this one ends".to_owned(),
+        "Another mirror has taken over the target prefix or cut it over, so this mirror is stopping"
+            .to_owned(),
     )
 }
 
@@ -273,7 +278,7 @@ fn push(body: &mut Vec<u8>, op: &Op<'_>) -> Result<(), Trouble> {
 /// Sends a transaction whose first operation is about the mirror's own key.
 async fn send(client: &mut Client, body: Vec<u8>) -> Result<Answer, Trouble> {
     let sent = timeout(STALL, client.send(Call::put("txn", body))).await;
-    match sent.map_err(|_| Trouble::Passes("The target does not answer".to_owned()))? {
+    match sent.map_err(|_| Trouble::Passes("Transaction on the target timed out".to_owned()))? {
         // What a proxy answers in its place has no results. To read them all would cost more than the copy itself.
         Ok(answer)
             if String::from_utf8_lossy(&answer.body[..answer.body.len().min(32)]).contains("\"Results\"") =>
@@ -281,7 +286,7 @@ async fn send(client: &mut Client, body: Vec<u8>) -> Result<Answer, Trouble> {
             Ok(answer)
         }
         Ok(_) => Err(Trouble::Passes(
-            "The target answers a transaction without its results".to_owned(),
+            "The target's transaction response has no results".to_owned(),
         )),
         Err(ClientError::Refused {
             status: StatusCode::CONFLICT,
@@ -293,11 +298,11 @@ async fn send(client: &mut Client, body: Vec<u8>) -> Result<Answer, Trouble> {
             match refusals.unwrap_or_default().first() {
                 Some(refusal) if refusal.op_index == 0 => Err(taken_over()),
                 Some(refusal) => Err(Trouble::Stays(format!(
-                    "The target refuses a key: {}",
+                    "The target rejected a key: {}",
                     refusal.what
                 ))),
                 None => Err(Trouble::Stays(format!(
-                    "The target refuses a transaction: {body}"
+                    "The target rejected a transaction: {body}"
                 ))),
             }
         }

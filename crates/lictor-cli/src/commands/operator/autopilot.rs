@@ -219,16 +219,23 @@ mod tests {
 
         assert_eq!(ran.out, "Configuration updated!\n");
         let written = &ran.asked[1];
-        let (target, body) = written.split_once(" {").expect("a body");
+        let (target, body) = written
+            .split_once(" {")
+            .expect("the request should have a JSON body");
         assert_eq!(target, "PUT /v1/operator/autopilot/configuration?cas=40");
-        let body: serde_json::Value = serde_json::from_str(&format!("{{{body}")).expect("JSON");
+        let body: serde_json::Value =
+            serde_json::from_str(&format!("{{{body}")).expect("the body should be valid JSON");
         assert_eq!(body["CleanupDeadServers"], false);
         assert_eq!(body["ServerStabilizationTime"], "20s");
         assert_eq!(body["MinQuorum"], 3);
         assert_eq!(body["MaxTrailingLogs"], 250);
 
         let ran = run(line, "", &[(200, SETTINGS), (200, "false")]);
-        assert!(ran.failed.expect("refused").contains("try again"));
+        assert!(
+            ran.failed
+                .expect("a failed check-and-set should be an error")
+                .contains("try again")
+        );
     }
 
     #[test]

@@ -118,7 +118,9 @@ async fn transfer_leader(args: &TransferLeaderArgs, ui: &mut Ui<'_>) -> Outcome 
         ))
     })?;
     if !done.success {
-        return Err(Failure("Error transfering leadership: not done".to_owned()));
+        return Err(Failure(
+            "Error transfering leadership: the server reported that the transfer failed".to_owned(),
+        ));
     }
     ui.line("Success")?;
     Ok(())

@@ -30,12 +30,12 @@ pub(super) async fn run(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
     let behind = servers.iter().filter(|server| server.level < highest);
     let behind: Vec<_> = behind.map(|server| server.node.as_str()).collect();
     let why = if behind.is_empty() {
-        "all servers read it".to_owned()
+        "supported by all servers".to_owned()
     } else {
-        format!("it rises when these run a newer release: {}", behind.join(", "))
+        format!("upgrade these servers to raise it: {}", behind.join(", "))
     };
-    ui.line(format_args!("Cluster level {level}: {why}\n"))?;
-    let head = ["Node", "Release", "Reads Up To Level"].map(str::to_owned);
+    ui.line(format_args!("Cluster version {level}: {why}\n"))?;
+    let head = ["Node", "Build", "Max Cluster Version"].map(str::to_owned);
     let row = |server: Server| [server.node, server.version, server.level.to_string()];
     let rows: Vec<_> = std::iter::once(head)
         .chain(servers.into_iter().map(row))
@@ -56,16 +56,15 @@ mod tests {
         let ran = run("lictor operator version", "", &[(200, answer)]);
 
         assert_eq!(ran.asked, ["GET /v1/operator/version"]);
-        let expected = "Cluster level 0: it rises when these run a newer release: n2\n\n\
-                        Node  Release  Reads Up To Level\n\
-                        n1    0.2.0    1\n\
-                        n2    0.1.0    0\n";
+        let expected = "Cluster version 0: upgrade these servers to raise it: n2\n\nNode  Build  Max Cluster \
+         Version\nn1    0.2.0  1\nn2    0.1.0  0\n";
         assert_eq!(ran.out, expected);
 
         let one = r#"{"Level":1,"Servers":[{"ID":"i-1","Node":"n1","Version":"0.2.0","Level":1}]}"#;
         let ran = run("lictor operator version", "", &[(200, one)]);
         assert!(
-            ran.out.starts_with("Cluster level 1: all servers read it\n"),
+            ran.out
+                .starts_with("Cluster version 1: supported by all servers\n"),
             "{}",
             ran.out
         );

@@ -49,7 +49,7 @@ pub(super) async fn run(args: &ExportArgs, ui: &mut Ui<'_>) -> Outcome {
     let written = written.map_err(|error| Failure(format!("Error writing config entry: {error}")))?;
     if !written.is_true() {
         return Err(Failure(
-            "The list of exported services was changed by somebody else meanwhile; try again".to_owned(),
+            "The exported-services config entry was modified concurrently; please try again".to_owned(),
         ));
     }
     let mut consumers = Vec::new();

@@ -1,9 +1,9 @@
 use crate::testing::run;
 
 fn file(name: &str, text: &str) -> (tempfile::TempDir, String) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("failed to create temporary directory");
     let path = folder.path().join(name);
-    std::fs::write(&path, text).expect("a file in a folder of our own");
+    std::fs::write(&path, text).expect("failed to write configuration file");
     let path = path.display().to_string();
     (folder, path)
 }
@@ -53,7 +53,7 @@ fn what_is_wrong_with_a_file_is_said_before_anything_is_sent() {
         format!("lictor services register {path}"),
         format!("lictor services register {path}.missing"),
     ] {
-        let failed = run(&line, "", &[]).failed.expect("refused");
+        let failed = run(&line, "", &[]).failed.expect("the command should fail");
         assert!(failed.starts_with("Error: "), "{failed}");
     }
 }
@@ -106,7 +106,9 @@ fn an_export_is_added_to_what_is_exported_already() {
         &[(200, entry), (200, "true")],
     );
 
-    let (target, body) = ran.asked[1].split_once(" {").expect("a body");
+    let (target, body) = ran.asked[1]
+        .split_once(" {")
+        .expect("the request should have a JSON body");
     assert_eq!(target, "PUT /v1/config?cas=36");
     assert!(
         body.contains(r#"{"Name":"web","Consumers":[{"Peer":"a"},{"Peer":"b"}]}"#),

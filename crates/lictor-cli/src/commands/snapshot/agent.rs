@@ -56,7 +56,7 @@ pub(super) async fn run(args: AgentArgs, ui: &mut Ui<'_>) -> Outcome {
         };
         match held {
             Ok(mut held) => {
-                ui.tell(format_args!("Holding {key}: saving from now on"))?;
+                ui.tell(format_args!("Acquired lock {key}; saving snapshots"))?;
                 let done = agent.save_again_and_again(&mut held, &mut stops, ui).await;
                 if let Some(log) = &mut agent.log
                     && let Ok(Err(failure)) = timeout(END_MAX, log.end()).await
@@ -67,7 +67,7 @@ pub(super) async fn run(args: AgentArgs, ui: &mut Ui<'_>) -> Outcome {
                     held.give_back().await;
                     return done.map(|_| ());
                 }
-                ui.tell("The lock is lost: waiting for it")?;
+                ui.tell("Lost the snapshot agent lock; waiting to reacquire it")?;
                 // One that is lost by this clock alone is free as soon as a server answers, for whoever comes next.
                 tokio::select! {
                     () = held.await_server() => held.give_back().await,
@@ -110,7 +110,10 @@ impl Agent {
                 }
             }
             if self.failures > self.settings.max_failures {
-                let text = format!("{} snapshots in a row failed (-max-failures)", self.failures);
+                let text = format!(
+                    "Exiting after {} consecutive failed snapshots (-max-failures)",
+                    self.failures
+                );
                 return Err(Failure(text));
             }
             let ended = tokio::select! {
@@ -120,7 +123,10 @@ impl Agent {
                 _ = stops.next() => return Ok(ControlFlow::Break(())),
             };
             if let Some(failure) = ended {
-                ui.warn(format_args!("{}: a new one begins with a new archive", failure.0))?;
+                ui.warn(format_args!(
+                    "{}; starting a new backup log with a new snapshot",
+                    failure.0
+                ))?;
                 self.end_log().await;
                 tokio::select! {
                     () = sleep(TRY_AGAIN) => {}

@@ -113,7 +113,8 @@ impl LogKeeper {
     pub(super) async fn settle(&mut self, id: u128, index: u64) -> Result<(), Failure> {
         let begin = self.logs.iter().find(|log| log.id == id).map(|log| log.begin);
         if begin.is_none_or(|begin| begin > index) {
-            let text = "Error keeping the log: it begins after the archive; leave -stale away";
+            let text = "Error writing the backup log: the snapshot is older than the start of its log; run the \
+             agent without -stale";
             return Err(Failure(text.to_owned()));
         }
         let catching_up = async {
@@ -124,7 +125,9 @@ impl LogKeeper {
         };
         let late = |_| {
             Err(Failure(
-                "Error keeping the log: it does not come to where the archive stands".to_owned(),
+                "Error writing the backup log: timed out waiting for the log stream to reach the \
+                 snapshot's index"
+                    .to_owned(),
             ))
         };
         timeout(CATCH_UP_MAX, catching_up).await.unwrap_or_else(late)?;
@@ -190,10 +193,10 @@ impl LogKeeper {
                 Ok(())
             }
             Err(ClientError::Refused { status, .. }) if status == StatusCode::GONE => {
-                let text = "The log of the server does not go on from where it was";
+                let text = "The server cannot resume the log stream from the last backed-up index";
                 Err(Failure(text.to_owned()))
             }
-            Err(error) => Err(Failure(format!("Error following the log of the server: {error}"))),
+            Err(error) => Err(Failure(format!("Error streaming the server's log: {error}"))),
         }
     }
 
@@ -201,7 +204,7 @@ impl LogKeeper {
     fn take(&mut self) -> Result<(), Failure> {
         let (mut records, mut has_entries) = (Vec::new(), false);
         let failed =
-            |what: &dyn std::fmt::Display| Failure(format!("Error following the log of the server: {what}"));
+            |what: &dyn std::fmt::Display| Failure(format!("Error streaming the server's log: {what}"));
         while let Some(record) = self.decoder.next().map_err(|error| failed(&error))? {
             if !std::mem::replace(&mut self.has_joined, true)
                 && let Some((last, _)) = self.last
@@ -209,7 +212,9 @@ impl LogKeeper {
                 if last.is_same(&record.place) {
                     continue;
                 }
-                return Err(failed(&"it is another one now: begin with a new snapshot"));
+                return Err(failed(
+                    &"the log has diverged from the backup; a new snapshot is required",
+                ));
             }
             record.put(&mut records);
             has_entries |= record.entry.is_some();
@@ -247,7 +252,7 @@ impl Log {
     fn write(&mut self, records: &[u8]) -> Result<(), Failure> {
         let written = self.file.write_all(records).and_then(|()| self.file.sync_data());
         self.part_bytes += records.len();
-        written.map_err(|error| Failure(format!("Error writing the log: {error}")))
+        written.map_err(|error| Failure(format!("Error writing the backup log: {error}")))
     }
 
     fn is_due(&self) -> bool {

@@ -45,7 +45,10 @@ pub(super) async fn archive(at: &str, place: &mut Place, ui: &mut Ui<'_>) -> Res
                     .map_err(failed)?;
                 let mut file = file.into_inner().map_err(|error| failed(error.into_error()))?;
                 file.rewind().map_err(failed)?;
-                ui.tell(format_args!("From {archive} and its log: {}", told(moment)))?;
+                ui.tell(format_args!(
+                    "Replayed the backup log of {archive} up to {}",
+                    told(moment)
+                ))?;
                 return Ok(file);
             }
             Err(ReplayError::Later(first)) => {
@@ -55,7 +58,8 @@ pub(super) async fn archive(at: &str, place: &mut Place, ui: &mut Ui<'_>) -> Res
             Err(ReplayError::Earlier(last)) => return Err(not_held(at, Some(last), after)),
             Err(ReplayError::Untimed(before, after)) => {
                 return Err(Failure(format!(
-                    "Error restoring snapshot: the agent was cut off between {} and {}, and knows no times there: give an index",
+                    "Error restoring snapshot: the backup log has no timestamps between {} and {}, \
+                     because the snapshot agent was disconnected; pass an index to -at instead",
                     told(before),
                     told(after)
                 )));
@@ -75,25 +79,26 @@ fn point(text: &str) -> Result<Point, Failure> {
     let time_ms = time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok());
     time_ms.map(Point::Time).ok_or_else(|| {
         Failure(format!(
-            "-at={text} is neither an index nor a time: write it as in 480 or 2026-12-20T14:05:00Z"
+            "Invalid -at={text}: expected an index or an RFC 3339 time, such as 480 or \
+             2026-12-20T14:05:00Z"
         ))
     })
 }
 
 fn not_held(at: &str, before: Option<Moment>, after: Option<Moment>) -> Failure {
     let held = match (before, after) {
-        (None, None) => "there is no archive with a log beside it (snapshot agent -log)".to_owned(),
-        (None, Some(after)) => format!("what is held begins with {}", told(after)),
-        (Some(before), None) => format!("what is held ends with {}", told(before)),
+        (None, None) => "no snapshot has a backup log (enable it with snapshot agent -log)".to_owned(),
+        (None, Some(after)) => format!("the earliest restore point is {}", told(after)),
+        (Some(before), None) => format!("the latest restore point is {}", told(before)),
         (Some(before), Some(after)) => {
             format!(
-                "what is held ends with {} and goes on from {}",
+                "the backups have a gap between {} and {}",
                 told(before),
                 told(after)
             )
         }
     };
-    Failure(format!("Error restoring snapshot: {at} is not held: {held}"))
+    Failure(format!("Error restoring snapshot: no backup covers {at}: {held}"))
 }
 
 fn told(at: Moment) -> String {
@@ -116,7 +121,7 @@ mod tests {
         }
         for none in ["", "-1", "14:05", "2026-12-20", "1969-12-31T00:00:00Z"] {
             assert!(
-                read(none).is_err_and(|text| text.contains("neither an index nor a time")),
+                read(none).is_err_and(|text| text.contains("expected an index or an RFC 3339 time")),
                 "{none}"
             );
         }
@@ -133,14 +138,14 @@ mod tests {
 
         assert_eq!(
             not_held("500", at(480), at(700)).0,
-            "Error restoring snapshot: 500 is not held: what is held ends with index 480 at 2026-12-20T14:05:00Z and goes on \
-             from index 700 at 2026-12-20T14:05:00Z"
+            "Error restoring snapshot: no backup covers 500: the backups have a gap between index \
+             480 at 2026-12-20T14:05:00Z and index 700 at 2026-12-20T14:05:00Z"
         );
         assert!(
             not_held("5", None, at(7))
                 .0
-                .ends_with("what is held begins with index 7 at 2026-12-20T14:05:00Z")
+                .ends_with("the earliest restore point is index 7 at 2026-12-20T14:05:00Z")
         );
-        assert!(not_held("5", None, None).0.ends_with("(snapshot agent -log)"));
+        assert!(not_held("5", None, None).0.ends_with("snapshot agent -log)"));
     }
 }

@@ -95,8 +95,7 @@ impl Settings {
         let interval = args.plan.interval.unwrap_or(Duration::from_secs(3600));
         let keeps_log = args.plan.log == Some(true);
         if keeps_log && (interval.is_zero() || static_name.is_some()) {
-            let text =
-                "-log keeps the log between archives: it takes an -interval, and archives of different names";
+            let text = "-log requires a nonzero -interval and cannot be used with a static snapshot name";
             return Err(Failure(text.to_owned()));
         }
         let place = match given(args.bucket.bucket.clone()) {
@@ -186,7 +185,8 @@ pub(super) fn store_settings(
     let access_key_id = given(args.access_key_id).or_else(|| var(&["AWS_ACCESS_KEY_ID"]));
     let secret_access_key = secret(args.secret_access_key, "AWS_SECRET_ACCESS_KEY");
     let (Some(access_key_id), Some(secret_access_key)) = (access_key_id, secret_access_key) else {
-        let text = "No credentials for the store: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the flags of these names";
+        let text = "Missing S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass \
+         -aws-access-key-id and -aws-secret-access-key";
         return Err(Failure(text.to_owned()));
     };
     Ok(s3::Settings {
@@ -228,11 +228,9 @@ fn with_files(mut args: AgentArgs) -> Result<AgentArgs, Failure> {
         let read: ConfigFile = serde_json::from_slice(&text).map_err(|error| wrong(&error))?;
         if let Some(section) = read.snapshot_agent {
             has_section = true;
-            section.check().map_err(|key| {
-                wrong(&format_args!(
-                    "{key} is a setting that Lictor's snapshot agent does not have"
-                ))
-            })?;
+            section
+                .check()
+                .map_err(|key| wrong(&format_args!("{key} is not supported by Lictor's snapshot agent")))?;
             args = section.add_to(args);
         }
     }
@@ -240,7 +238,7 @@ fn with_files(mut args: AgentArgs) -> Result<AgentArgs, Failure> {
         return Ok(args);
     }
     Err(Failure(
-        "Error: none of the files has settings under snapshot_agent".to_owned(),
+        "Error: no configuration file has a snapshot_agent section".to_owned(),
     ))
 }
 
@@ -315,17 +313,17 @@ mod tests {
 
     /// The settings of a command line, with these files and variables.
     fn settings(line: &str, files: &[(&str, &str)], env: &[(&str, &str)]) -> Result<Settings, String> {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let folder = tempfile::tempdir().expect("failed to create temporary directory");
         for (name, text) in files {
-            fs::write(folder.path().join(name), text).expect("writable");
+            fs::write(folder.path().join(name), text).expect("failed to write configuration file");
         }
         let line = line.replace("FOLDER", &folder.path().to_string_lossy());
         let words = ["lictor", "snapshot", "agent"]
             .into_iter()
             .chain(line.split_whitespace());
-        let parsed = crate::parse(words.map(OsString::from)).expect("a valid command line");
+        let parsed = crate::parse(words.map(OsString::from)).expect("the command line should parse");
         let Command::Snapshot(SnapshotCommand::Agent(args)) = parsed.command else {
-            panic!("another command");
+            panic!("expected the `snapshot agent` command");
         };
         let env = |name: &str| Some(OsString::from(env.iter().find(|(known, _)| *known == name)?.1));
         Settings::new(*args, &env).map_err(|failure| failure.0)
@@ -346,7 +344,8 @@ mod tests {
             ("c.txt", "{"),
         ];
 
-        let found = settings("-config-dir=FOLDER -interval=5m", &files, &[]).expect("valid");
+        let found =
+            settings("-config-dir=FOLDER -interval=5m", &files, &[]).expect("the settings should be valid");
 
         assert_eq!(
             (found.interval, found.retain, found.max_failures),
@@ -361,18 +360,18 @@ mod tests {
     #[test]
     fn a_setting_that_is_not_there_is_refused_by_name() {
         let refused = |file: &str| match settings("-config-file=FOLDER/a.json", &[("a.json", file)], &[]) {
-            Ok(_) => panic!("{file} is taken"),
+            Ok(_) => panic!("expected this configuration to be rejected: {file}"),
             Err(text) => text,
         };
 
         let azure = refused(r#"{"snapshot_agent": {"azure_blob_storage": {"account_name": "me"}}}"#);
         assert!(
-            azure.contains("a.json: snapshot_agent.azure_blob_storage is a setting that"),
+            azure.contains("a.json: snapshot_agent.azure_blob_storage is not supported"),
             "{azure}"
         );
         let role = refused(r#"{"snapshot_agent": {"aws_storage": {"role_arn": "arn"}}}"#);
         assert!(
-            role.contains("snapshot_agent.aws_storage.role_arn is a setting that"),
+            role.contains("snapshot_agent.aws_storage.role_arn is not supported"),
             "{role}"
         );
         assert!(refused(r#"{"snapshot_agent": {"snapshot": {"interval": "often"}}}"#).contains("\"often\""));
@@ -384,11 +383,10 @@ mod tests {
         let keys = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
         let refused = |line, env: &[_]| settings(line, &[], env).err().unwrap_or_default();
 
-        assert!(refused("-aws-s3-bucket=b", &[]).starts_with("No credentials for the store"));
+        assert!(refused("-aws-s3-bucket=b", &[]).starts_with("Missing S3 credentials"));
         assert!(refused("-aws-s3-bucket=b", &keys).contains("-aws-s3-region or AWS_REGION"));
         assert!(
-            refused("-aws-s3-bucket=b -log -interval=0", &keys)
-                .contains("-log keeps the log between archives")
+            refused("-aws-s3-bucket=b -log -interval=0", &keys).contains("-log requires a nonzero -interval")
         );
         assert!(settings("-aws-s3-bucket=b -aws-s3-endpoint=127.0.0.1:1", &[], &keys).is_ok());
     }

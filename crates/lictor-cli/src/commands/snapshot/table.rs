@@ -160,13 +160,13 @@ mod tests {
 
     #[test]
     fn json_has_consuls_fields() {
-        let text = json(&found(), false).expect("JSON");
+        let text = json(&found(), false).expect("failed to format JSON");
 
         assert!(
             text.starts_with("{\n   \"Meta\": {\n      \"ID\": \"2-29-1795275395425\",\n"),
             "{text}"
         );
-        let value: Value = serde_json::from_str(&text).expect("JSON");
+        let value: Value = serde_json::from_str(&text).expect("the output should be valid JSON");
         assert_eq!(
             value["Stats"][1],
             json!({ "Name": "KVS", "Sum": 278, "Count": 3 })

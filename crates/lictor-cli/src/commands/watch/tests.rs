@@ -89,7 +89,7 @@ fn mistakes_are_refused_before_anything_is_asked() {
 
 #[test]
 fn the_command_gets_the_state_and_its_failure_ends_the_watch() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
+    let folder = tempfile::tempdir().expect("failed to create temporary directory");
     let seen = folder.path().join("seen");
     let line = format!("lictor watch -type=key -key=a cat >{}; exit 3", seen.display());
     let ran = run(&line, "", &[(200, "\"l\""), (200, ONE)]);
@@ -100,7 +100,7 @@ fn the_command_gets_the_state_and_its_failure_ends_the_watch() {
     );
     let state = "{\"Key\":\"a\",\"CreateIndex\":5,\"ModifyIndex\":7,\"LockIndex\":0,\"Flags\":0,\"Value\":\"b25l\",\"Session\":\"\"}\n";
     assert_eq!(
-        std::fs::read_to_string(seen).expect("written by the command"),
+        std::fs::read_to_string(seen).expect("the handler should have written the file"),
         state
     );
 }
@@ -129,7 +129,10 @@ fn only_a_new_state_counts_and_a_lower_index_begins_anew() {
     let mut state = Seen::default();
     let mut changed = |index, body| {
         let value = state.change(&answer(index, body), Shape::Any);
-        (value.expect("JSON").is_some(), state.index)
+        (
+            value.expect("the response should be valid JSON").is_some(),
+            state.index,
+        )
     };
 
     assert_eq!(changed(5, "[1]"), (true, 5));
@@ -143,9 +146,11 @@ fn only_a_new_state_counts_and_a_lower_index_begins_anew() {
 fn an_event_is_passed_on_once() {
     let mut state = Seen::default();
     let mut passed = |index, body| {
-        let events = state.change(&answer(index, body), Shape::Events).expect("JSON");
+        let events = state
+            .change(&answer(index, body), Shape::Events)
+            .expect("the response should be valid JSON");
         events.map(|events| {
-            let ids = events.as_array().expect("a list").iter();
+            let ids = events.as_array().expect("the events should be an array").iter();
             ids.map(|event| event["ID"].as_str().unwrap_or_default().to_owned())
                 .collect::<String>()
         })
@@ -158,13 +163,13 @@ fn an_event_is_passed_on_once() {
     assert_eq!(
         passed(4, three).as_deref(),
         Some("bc"),
-        "indexes of events go down too"
+        "a lower event index must not reset the watch"
     );
     assert_eq!(passed(5, three), None);
     assert_eq!(
         passed(6, r#"[{"ID":"x"},{"ID":"y"}]"#).as_deref(),
         Some("xy"),
-        "all are new"
+        "all events should be delivered if the last delivered one is no longer listed"
     );
 }
 

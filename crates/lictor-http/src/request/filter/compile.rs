@@ -150,7 +150,7 @@ pub(crate) fn pattern(text: &str) -> Result<Regex, String> {
 }
 
 /// What is said of patterns that are over the bound.
-pub(super) const TOO_COSTLY: &str = "the regular expressions of a filter take too much work together";
+pub(super) const TOO_COSTLY: &str = "the compiled regular expressions of the filter exceed the size limit";
 
 fn within(text: &str, share_bytes: usize) -> Result<Regex, String> {
     RegexBuilder::new(text)

@@ -268,7 +268,7 @@ mod tests {
                 | (Kind::Bool, Value::Bool(_))
                 | (Kind::List, Value::List(_))
                 | (Kind::Map, Value::Map(_)) => {}
-                _ => panic!("{} is of another kind", field.name),
+                _ => panic!("{} has the wrong type", field.name),
             }
         }
     }

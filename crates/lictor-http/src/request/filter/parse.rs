@@ -53,11 +53,11 @@ pub(super) fn parse(text: &str) -> Result<Expression, String> {
     } = input.state;
     parsed.map_err(|_| {
         if depth > MAX_DEPTH {
-            format!("nested more than {MAX_DEPTH} deep")
+            format!("expression is nested more than {MAX_DEPTH} levels deep")
         } else if comparisons > MAX_COMPARISONS {
-            format!("more than {MAX_COMPARISONS} comparisons")
+            format!("more than {MAX_COMPARISONS} comparisons in one expression")
         } else if regexes > MAX_REGEXES {
-            format!("more than {MAX_REGEXES} regular expressions")
+            format!("more than {MAX_REGEXES} regular expressions in one expression")
         } else {
             let at = text.len() - input.input.len();
             format!(

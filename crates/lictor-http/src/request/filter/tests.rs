@@ -272,22 +272,28 @@ fn every_bound_is_kept() {
     assert!(holds(&deep(MAX_DEPTH)));
     assert_eq!(
         refused(&deep(MAX_DEPTH + 1)),
-        format!("nested more than {MAX_DEPTH} deep")
+        format!("expression is nested more than {MAX_DEPTH} levels deep")
     );
-    assert_eq!(refused(&deep(5000)), format!("nested more than {MAX_DEPTH} deep"));
+    assert_eq!(
+        refused(&deep(5000)),
+        format!("expression is nested more than {MAX_DEPTH} levels deep")
+    );
     assert_eq!(
         refused(&"(".repeat(5000)),
-        format!("nested more than {MAX_DEPTH} deep")
+        format!("expression is nested more than {MAX_DEPTH} levels deep")
     );
     assert_eq!(
         refused(&"not ".repeat(5000)),
-        format!("nested more than {MAX_DEPTH} deep")
+        format!("expression is nested more than {MAX_DEPTH} levels deep")
     );
     assert!(holds(&vec!["Name == web"; MAX_COMPARISONS].join(" and ")));
     assert!(refused(&vec!["Name == web"; MAX_COMPARISONS + 1].join(" and ")).starts_with("more than 1000 "));
     assert!(holds(&vec!["Name matches w"; MAX_REGEXES].join(" and ")));
     assert!(refused(&vec!["Name matches w"; MAX_REGEXES + 1].join(" and ")).starts_with("more than 16 "));
-    assert!(refused(&format!("Name matches \"{}\"", "(a|b|[^c]){99}".repeat(99))).contains("too much work"));
+    assert!(
+        refused(&format!("Name matches \"{}\"", "(a|b|[^c]){99}".repeat(99)))
+            .contains("exceed the size limit")
+    );
 }
 
 fn any_comparison() -> impl Strategy<Value = Expression> {
@@ -370,5 +376,5 @@ fn regular_expressions_share_one_bound() {
     let many = |pattern: &str| vec![format!("Name matches `{pattern}`"); MAX_REGEXES].join(" or ");
 
     Filter::new(&many(r"^\w+-\d+$"), SERVICE, Validate::Always).unwrap();
-    assert!(refusal(&many(r"(\pL{9}|\w{9}){9}")).contains("too much work"));
+    assert!(refusal(&many(r"(\pL{9}|\w{9}){9}")).contains("exceed the size limit"));
 }

@@ -31,9 +31,9 @@ pub(crate) async fn authorize(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let undecoded =
         |why: &dyn std::fmt::Display| ApiError::bad_request(format!("Failed to decode request body: {why}"));
     let value = decode::value(&decode::text(&body)).map_err(|why| undecoded(&why))?;
-    let mut asked = lictor_agent::decode::Object::new(json!({ "Questions": value }), "")
-        .map_err(|why| undecoded(&why))?;
-    let asked = asked.objects("Questions").map_err(|why| undecoded(&why))?;
+    let mut asked =
+        lictor_agent::decode::Object::new(json!({ "Checks": value }), "").map_err(|why| undecoded(&why))?;
+    let asked = asked.objects("Checks").map_err(|why| undecoded(&why))?;
     if asked.len() > QUESTIONS_MAX {
         let text = format!("Refusing to process more than {QUESTIONS_MAX} authorizations at once");
         return Err(ApiError::bad_request(text));

@@ -102,7 +102,8 @@ impl Asked {
             (None, _) if !query.has("access") => Ok(None),
             (Some(one), None) => Ok(Some(one)),
             _ => Err(ApiError::bad_request(
-                "Name one thing to ask about, such as key=app/x, key_prefix=app/, service=web or operator",
+                "Specify exactly one resource, such as key=app/x, key_prefix=app/, service=web or \
+                 operator",
             )),
         }
     }
@@ -114,7 +115,7 @@ fn access(text: &str, kind: Kind) -> Result<Level, ApiError> {
         "write" => Ok(Level::Write),
         "list" if kind == Kind::Key => Ok(Level::List),
         _ => Err(ApiError::bad_request(format!(
-            "Invalid access {text:?}: it is read or write, of keys also list"
+            "Invalid access {text:?}: must be read, write or (for keys) list"
         ))),
     }
 }
@@ -154,7 +155,7 @@ pub(crate) async fn explain(ctx: Ctx) -> Result<Reply, ApiError> {
     };
     let (allow, reason) = rights.explain((asked.kind, asked.is_prefix, &asked.name), level);
     let but = match (default_policy, asked.kind) {
-        ("allow", Kind::Acl) => ", which leaves out acl",
+        ("allow", Kind::Acl) => ", which excludes acl",
         _ => "",
     };
     let otherwise = || By {

@@ -40,7 +40,7 @@ pub(crate) async fn keep(shared: Arc<Shared>, management: String) {
         let pause = match due {
             Some(command) => match shared.node.propose(command).await {
                 Ok(Outcome::Failed(error)) => {
-                    tracing::warn!(%error, "access control cannot be set up");
+                    tracing::warn!(%error, "failed to initialize ACLs or to delete an expired token");
                     LATER
                 }
                 Ok(_) => continue,

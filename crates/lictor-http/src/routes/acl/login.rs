@@ -150,7 +150,7 @@ async fn json<T: DeserializeOwned>(request: &HttpRequest, authorities: &str) -> 
     if !status.is_success() {
         return Err(status.to_string());
     }
-    serde_json::from_slice(&body).map_err(|_| format!("{:?} does not answer as it should", request.url))
+    serde_json::from_slice(&body).map_err(|_| format!("invalid JSON response from {:?}", request.url))
 }
 
 fn no_request(why: &dyn std::fmt::Display) -> ApiError {
@@ -182,7 +182,7 @@ const META_MAX_BYTES: usize = 1024;
 fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), ApiError> {
     let bytes: usize = meta.iter().map(|(name, value)| name.len() + value.len()).sum();
     if bytes > META_MAX_BYTES {
-        let text = format!("Meta is too long: {bytes} bytes of {META_MAX_BYTES}");
+        let text = format!("Meta is too long: {bytes} bytes exceeds the limit of {META_MAX_BYTES}");
         return Err(ApiError::bad_request(text));
     }
     Ok(())

@@ -140,7 +140,8 @@ async fn write(mut ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     set(&ctx, acl_set::Row::AuthMethod(row), old.is_none()).await?;
     let view = ctx.shared.node.view();
     let written = view.acl_auth_method(&name);
-    let written = written.ok_or_else(|| ApiError::internal("the auth method was deleted at once"))?;
+    let written = written
+        .ok_or_else(|| ApiError::internal("the auth method was deleted immediately after it was written"))?;
     Ok(Reply::json(&show(written, true)))
 }
 

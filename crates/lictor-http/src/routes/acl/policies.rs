@@ -141,7 +141,8 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     set(&ctx, acl_set::Row::Policy(row), is_new).await?;
     let view = ctx.shared.node.view();
     let written = view.acl_policy(&row_id);
-    let written = written.ok_or_else(|| ApiError::internal("the policy was deleted at once"))?;
+    let written = written
+        .ok_or_else(|| ApiError::internal("the policy was deleted immediately after it was written"))?;
     Ok(Reply::json(&show(written, true)))
 }
 

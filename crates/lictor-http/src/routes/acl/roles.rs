@@ -163,7 +163,8 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     set(&ctx, acl_set::Row::Role(row), is_new).await?;
     let view = ctx.shared.node.view();
     let written = view.acl_role(&row_id);
-    let written = written.ok_or_else(|| ApiError::internal("the role was deleted at once"))?;
+    let written =
+        written.ok_or_else(|| ApiError::internal("the role was deleted immediately after it was written"))?;
     Ok(Reply::json(&show(&view, written)))
 }
 

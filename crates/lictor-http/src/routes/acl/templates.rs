@@ -79,7 +79,8 @@ pub(crate) async fn preview(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let template = named(&ctx.param_text())?;
     if template.needs_name() && !is_identity(&name) {
         return Err(ApiError::bad_request(format!(
-            "validation error for templated policy: {:?} needs the variable Name, of lowercase letters, digits, '-' and '_'",
+            "validation error for templated policy: {:?} requires the Name variable, which may \
+             contain only lowercase letters, digits, '-' and '_'",
             template.name()
         )));
     }

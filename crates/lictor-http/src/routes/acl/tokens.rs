@@ -236,8 +236,8 @@ fn warn_if_last(state: &State) {
     let manages = |row: &AclTokenRow| row.policies.iter().any(|id| *id == MANAGEMENT[..]);
     if !state.acl_tokens().any(|row| manages(row)) {
         tracing::warn!(
-            "no token has the policy global-management any more: a file acl-bootstrap-reset in the data directory allows \
-             another bootstrap"
+            "no token has the global-management policy any more; to bootstrap ACLs again, write the \
+             reset index to acl-bootstrap-reset in the data directory"
         );
     }
 }
@@ -281,7 +281,8 @@ pub(super) async fn written(ctx: &Ctx, row: AclTokenRow, is_new: bool) -> Result
     set(ctx, acl_set::Row::Token(row), is_new).await?;
     let view = ctx.shared.node.view();
     let written = view.acl_token(&id);
-    let written = written.ok_or_else(|| ApiError::internal("the token was deleted at once"))?;
+    let written = written
+        .ok_or_else(|| ApiError::internal("the token was deleted immediately after it was written"))?;
     Ok(Reply::json(&show(&view, written, true)))
 }
 
@@ -497,7 +498,7 @@ async fn reset_index(file: &Path) -> u64 {
         return 0;
     };
     text.trim().parse().unwrap_or_else(|_| {
-        tracing::warn!(file = %file.display(), "there is no number in it, so it allows no bootstrap");
+        tracing::warn!(file = %file.display(), "ignoring ACL bootstrap reset file: expected a reset index");
         0
     })
 }
@@ -547,6 +548,7 @@ pub(crate) async fn bootstrap(mut ctx: Ctx) -> Result<Reply, ApiError> {
     }
     let view = ctx.shared.node.view();
     let written = view.acl_token(&id);
-    let written = written.ok_or_else(|| ApiError::internal("the token was deleted at once"))?;
+    let written = written
+        .ok_or_else(|| ApiError::internal("the token was deleted immediately after it was written"))?;
     Ok(Reply::json(&show(&view, written, true)))
 }

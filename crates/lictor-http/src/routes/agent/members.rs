@@ -293,9 +293,9 @@ pub(crate) async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
         return Ok(Reply::empty_json());
     }
     let why = if ctx.shared.node.leader().is_some() {
-        "this server belongs to a cluster already; start the other one with -retry-join"
+        "this server already belongs to a cluster; start the other server with -retry-join"
     } else {
-        "this server joins the servers that it was started with (-retry-join)"
+        "this server can only join the addresses given in -retry-join at startup"
     };
     Err(not_joined(&address, why))
 }
@@ -375,7 +375,9 @@ pub(crate) async fn leave(ctx: Ctx) -> Result<Reply, ApiError> {
     let departed = match node.check_removal(node.raft_id()).await {
         Ok(()) => node.depart().await,
         Err(refusal @ lictor_node::ProposeError::Refused(_)) => return Err(refusal.into()),
-        Err(error) => Err(format!("{error}: this server stops, and may still be a member")),
+        Err(error) => Err(format!(
+            "{error}: this server is shutting down, but may still be a cluster member"
+        )),
     };
     ctx.shared.agent.leave();
     departed.map_err(ApiError::internal)?;

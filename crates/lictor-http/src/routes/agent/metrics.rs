@@ -50,20 +50,20 @@ pub(crate) async fn page(shared: &Shared, process: &Process) -> Page {
     let slow = shared.node.slow_work().into_iter();
     page.counters(
         "lictor.slow_operations_total",
-        "Operations that took longer than slow_operation_threshold.",
+        "Total number of operations that took longer than slow_operation_threshold.",
         "operation",
         slow.chain([("request", shared.metrics.slow.get())]),
     );
     page.gauge(
         "consul.runtime.alloc_bytes",
-        "Memory that the process holds.",
+        "Resident memory of the process, in bytes.",
         process.resident_bytes,
     );
     process.add_to(&mut page);
     let build = page.family(
         Kind::Gauge,
         "lictor.build_info",
-        "1, with the version of this server.",
+        "Always 1. The version label gives the Lictor version.",
     );
     build.count(&[("version", env!("CARGO_PKG_VERSION"))], 1);
     page
@@ -75,66 +75,66 @@ fn add_state(page: &mut Page, shared: &Shared) {
     let count = |count: usize| count as u64;
     let keys = count(view.kv_len());
     let gauges = [
-        ("consul.kv.entries", "Keys.", keys),
+        ("consul.kv.entries", "Number of keys in the KV store.", keys),
         (
             "consul.state.kv_entries",
-            "Keys, by the name that Consul has for it.",
+            "Number of keys in the KV store (Consul's name for this metric).",
             keys,
         ),
         (
             "consul.raft.appliedIndex",
-            "Index of the last entry that was applied.",
+            "Index of the last applied Raft log entry.",
             status.applied.0,
         ),
         (
             "consul.raft.applied_index",
-            "The same, by the name that Consul has for it.",
+            "Index of the last applied Raft log entry (Consul's name for this metric).",
             status.applied.0,
         ),
         (
             "consul.raft.commitIndex",
-            "Index of the last entry that is committed.",
+            "Index of the last committed Raft log entry.",
             status.commit.0,
         ),
         (
             "consul.raft.lastIndex",
-            "Index of the last entry in the log.",
+            "Index of the last entry in the Raft log.",
             status.last.0,
         ),
         (
             "consul.raft.last_index",
-            "The same, by the name that Consul has for it.",
+            "Index of the last entry in the Raft log (Consul's name for this metric).",
             status.last.0,
         ),
-        ("consul.raft.term", "Term of the Raft log.", status.term.0),
+        ("consul.raft.term", "Current Raft term.", status.term.0),
         (
             "consul.server.isLeader",
-            "1 if this server leads.",
+            "1 if this server is the leader, otherwise 0.",
             status.is_leader.into(),
         ),
         (
             "consul.state.checks",
-            "Checks in the catalog.",
+            "Number of health checks in the catalog.",
             count(view.checks().count()),
         ),
         (
             "consul.state.nodes",
-            "Nodes in the catalog.",
+            "Number of nodes in the catalog.",
             count(view.nodes().count()),
         ),
         (
             "consul.state.service_instances",
-            "Services in the catalog.",
+            "Number of service instances in the catalog.",
             count(view.services().count()),
         ),
         (
             "consul.state.services.index",
-            "Index of the last change of services.",
+            "Index of the last change to any service in the catalog.",
             view.area_index(Area::Services).0,
         ),
         (
             "consul.state.sessions",
-            "Sessions.",
+            "Number of active sessions.",
             count(view.sessions().count()),
         ),
     ];
@@ -146,15 +146,19 @@ fn add_state(page: &mut Page, shared: &Shared) {
 fn add_watches(page: &mut Page, shared: &Shared) {
     let watches = shared.node.watches();
     let waiting = watches.waiters() as u64;
-    page.gauge("consul.watches.waiting", "Blocking queries that wait.", waiting);
+    page.gauge(
+        "consul.watches.waiting",
+        "Number of blocking queries currently waiting.",
+        waiting,
+    );
     page.gauge(
         "consul.rpc.queries_blocking",
-        "The same, by the name that Consul has for it.",
+        "Number of blocking queries currently waiting (Consul's name for this metric).",
         waiting,
     );
     page.counter(
         "lictor.watches.woken_total",
-        "Times that a blocking query was woken by a change.",
+        "Total number of times that a change woke a blocking query.",
         watches.woken_total(),
     );
 }
@@ -163,7 +167,7 @@ fn add_watches(page: &mut Page, shared: &Shared) {
 fn add_rates(page: &mut Page, shared: &Shared) {
     page.counters(
         "consul.rpc.rate_limit.exceeded",
-        "Requests above a rate of request_limits.",
+        "Total number of requests that exceeded a rate limit in request_limits.",
         "limit_type",
         shared.rates.exceeded(),
     );
@@ -179,7 +183,7 @@ fn add_queues(page: &mut Page, shared: &Shared) {
         refused: Some(shared.metrics.streams_refused.get()),
     };
     let answers = Queue {
-        name: "long_answers",
+        name: "streamed_responses",
         depth: shared.writers.load().answers.load(Ordering::Relaxed),
         limit: Some(shared.limits.long_answers_max),
         refused: Some(shared.metrics.answers_refused.get()),
@@ -192,7 +196,7 @@ fn add_queues(page: &mut Page, shared: &Shared) {
     };
     let own = [streams, answers, unsent];
     let passed_on = shared.node.is_client().then(|| Queue {
-        name: "passed_on",
+        name: "forwarded",
         depth: shared.metrics.passed_on.load(Ordering::Relaxed),
         limit: None,
         refused: Some(shared.metrics.not_passed_on.get()),
@@ -210,13 +214,14 @@ fn add_queues(page: &mut Page, shared: &Shared) {
     let queues: Vec<_> = queues.chain(passed_on).chain(audit).collect();
     page.gauges(
         "lictor.queue.depth",
-        "How many are in a queue.",
+        "Number of items currently in the queue.",
         "queue",
         queues.iter().map(|queue| (queue.name, queue.depth as u64)),
     );
     page.gauges(
         "lictor.queue.capacity",
-        "How many may be in a queue. One without has the bound of proposals or of connections.",
+        "Maximum number of items in the queue. Queues without this metric are bounded by the \
+         proposal or connection limit.",
         "queue",
         queues
             .iter()
@@ -224,7 +229,7 @@ fn add_queues(page: &mut Page, shared: &Shared) {
     );
     page.counters(
         "lictor.queue.refused_total",
-        "How many found a queue full and were turned away.",
+        "Total number of items rejected because the queue was full.",
         "queue",
         queues
             .iter()

@@ -27,7 +27,7 @@ pub(crate) async fn monitor(ctx: Ctx) -> Result<Reply, ApiError> {
     };
     let stop = ctx.shared.node.watches().register(&[Shared::END])?;
     let lines = monitor.watch(level, is_json).ok_or_else(|| {
-        let text = "too many clients watch the log of this server";
+        let text = "too many clients are streaming this agent's log";
         ApiError::new(StatusCode::TOO_MANY_REQUESTS, text)
     })?;
     let (sender, body) = mpsc::channel(1);

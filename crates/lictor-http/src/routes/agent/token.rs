@@ -22,9 +22,9 @@ pub(crate) async fn set(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let purpose = Purpose::named(&name);
     let purpose = purpose.ok_or_else(|| ApiError::not_found(format!("Token {name:?} is unknown")))?;
     if let Err(error) = ctx.shared.agent.set_token(purpose, secret).await {
-        tracing::error!(%error, "a token of this agent was set, and could not be kept");
+        tracing::error!(%error, "failed to persist agent token; the token is in effect until the agent stops");
         return Err(ApiError::internal(
-            "the token holds until this agent stops: it could not be written",
+            "failed to persist the token; it is in effect only until this agent stops",
         ));
     }
     Ok(Reply::empty_json())

@@ -125,7 +125,10 @@ mod tests {
         ] {
             assert_eq!(read(body), None, "{body}");
         }
-        assert!(Entry::read(b"{\"key\":\"\xff\"}").is_none(), "no UTF-8");
+        assert!(
+            Entry::read(b"{\"key\":\"\xff\"}").is_none(),
+            "invalid UTF-8 should be rejected"
+        );
     }
 
     /// What is ignored is skipped without recursion.

@@ -95,7 +95,7 @@ impl Import<'_> {
         let key = [self.ctx.param(), imported.key.as_bytes()].concat();
         let named = |why: &str| format!("key {}: {why}", go::quote(&key));
         if key.is_empty() {
-            return Err(bad("an empty key".to_owned()));
+            return Err(bad("key must not be empty".to_owned()));
         }
         let value = imported.value.unwrap_or_default();
         let value = go::decode_base64(&value, |text| STANDARD.decode(text));
@@ -103,7 +103,7 @@ impl Import<'_> {
         let limit_bytes = self.ctx.shared.limits.kv_value_max_bytes;
         if value.len() > limit_bytes {
             let why = format!(
-                "{} bytes are over kv_max_value_size, {limit_bytes} bytes",
+                "value of {} bytes exceeds kv_max_value_size ({limit_bytes} bytes)",
                 value.len()
             );
             return Err(ApiError::too_large(format!("{}\n", named(&why))));
@@ -149,7 +149,7 @@ impl Import<'_> {
                 Ok(())
             }
             outcome => {
-                tracing::error!(?outcome, "an import was refused by the state");
+                tracing::error!(?outcome, "failed to apply KV import transaction");
                 Err(ApiError::new(
                     StatusCode::INTERNAL_SERVER_ERROR,
                     "unexpected outcome",

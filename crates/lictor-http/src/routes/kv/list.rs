@@ -283,7 +283,7 @@ mod tests {
         assert_eq!(
             page("d/", Some("/"), "after=d/2/x").0,
             ["d/3"],
-            "it is listed with its folder"
+            "a cursor inside a truncated prefix should skip that whole prefix"
         );
     }
 

@@ -20,7 +20,8 @@ pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     let asked = asked.readable(&ctx);
     let left = ctx.shared.node.times_left(asked.to_message()).await?;
     let left = left.ok_or_else(|| {
-        let text = "The leader's release of Lictor does not tell how long sessions and locks last\n";
+        let text =
+            "The leader's version of Lictor does not report the remaining time of sessions and locks\n";
         ApiError::new(StatusCode::NOT_IMPLEMENTED, text)
     })?;
     Ok(Reply::json_bytes(asked.answer(&left)))
@@ -49,7 +50,7 @@ impl Asked {
                 fair_locks,
             }),
             _ => {
-                let text = format!("Too many sessions, keys and fair locks: {TIMES_MAX} at most\n");
+                let text = format!("Too many sessions, keys and fair locks: the limit is {TIMES_MAX}\n");
                 Err(ApiError::bad_request(text))
             }
         }

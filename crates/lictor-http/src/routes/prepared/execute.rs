@@ -69,7 +69,7 @@ pub(super) async fn execute(ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     if let Ok(limit @ 1..) = usize::try_from(limit) {
         found.truncate(limit);
     }
-    tracing::trace!(query = row.name, count = found.len(), "executed a prepared query");
+    tracing::trace!(query = row.name, count = found.len(), "executed prepared query");
     let executed = Executed {
         service: &service.service,
         nodes: found.iter().map(Instance::shown).collect(),

@@ -61,7 +61,7 @@ pub(crate) async fn adopt(mut ctx: Ctx) -> Result<Reply, ApiError> {
 
 fn session(shown: &Value) -> Result<SessionRow, String> {
     let id = shown["ID"].as_str().and_then(SessionId::parse);
-    let id = id.ok_or("a session without an ID")?;
+    let id = id.ok_or("session has a missing or invalid ID")?;
     let mut row = request::decode(shown.to_string().as_bytes(), "")?.into_row()?;
     row.id = bytes::Bytes::copy_from_slice(&id.0);
     Ok(row)

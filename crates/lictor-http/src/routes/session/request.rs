@@ -137,7 +137,7 @@ fn lock_delay_ns(value: &Value) -> Result<i64, String> {
         Value::Number(number) => {
             #[expect(
                 clippy::cast_possible_truncation,
-                reason = "the fraction is cut off; casts saturate"
+                reason = "truncating the fraction is intended, and the cast saturates"
             )]
             let number = number
                 .as_i64()

@@ -23,7 +23,7 @@ use crate::request::shared::Shared;
 pub(super) async fn follow(ctx: &Ctx) -> Result<Reply, ApiError> {
     let from = ctx.query().non_empty("from").map(|from| {
         let index = go::parse_uint(from.as_bytes());
-        index.map_err(|_| extras::refused("from", from.as_bytes(), "not an index"))
+        index.map_err(|_| extras::refused("from", from.as_bytes(), "not a valid index"))
     });
     let from = from.transpose()?.map(LogIndex);
     // What was committed before the log began is in no entry that comes.

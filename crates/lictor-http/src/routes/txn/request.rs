@@ -381,7 +381,7 @@ mod tests {
         let request = asked(r#"[{"KV":{"Verb":"set","Key":"k","Value":"MT\r\nIz\n"}}]"#);
 
         let Some(Op::Kv(op)) = &request.txn.ops[0].op else {
-            panic!("no operation on a key");
+            panic!("expected a KV operation");
         };
         assert_eq!(op.value, "123");
     }
@@ -505,7 +505,7 @@ mod tests {
             asked(r#"[{"Node":{"Verb":"set","Node":{"Node":"n","Address":"192.0.2.7","Meta":{"a":"b"}}}}]"#);
 
         let Some(Op::Node(v1::NodeTxnOp { node: Some(row), .. })) = &request.txn.ops[0].op else {
-            panic!("not a node operation");
+            panic!("expected a node operation");
         };
         assert_eq!(
             (row.datacenter.as_str(), row.tagged_addresses_null, row.meta_null),

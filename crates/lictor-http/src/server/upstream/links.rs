@@ -188,7 +188,7 @@ impl Links {
         let made = Box::pin(tokio::time::timeout_at(deadline.into(), self.new_seat(lane)));
         made.await.unwrap_or_else(|_| {
             Err(Failure::Lost(Lost {
-                why: "no server could be reached in time".to_owned(),
+                why: "timeout while connecting to a server".to_owned(),
                 server: None,
             }))
         })
@@ -284,11 +284,11 @@ async fn connect(node: Node, lane: Lane, stopping: CancellationToken) -> Result<
             tokio::time::sleep(LAST_WORDS).await;
         };
         let why = tokio::select! {
-            ended = connection => ended.err().map_or_else(|| "closed".to_owned(), |error| error.to_string()),
-            () = silence(pings, &in_use) => "the server is silent".to_owned(),
-            () = given_up, if lane == Lane::Waiting => "another server is attended".to_owned(),
-            () = stopping.cancelled(), if lane == Lane::Waiting => "this agent stops".to_owned(),
-            () = closing.cancelled() => "it is not needed any more".to_owned(),
+            ended = connection => ended.err().map_or_else(|| "connection closed".to_owned(), |error| error.to_string()),
+            () = silence(pings, &in_use) => "ping timeout".to_owned(),
+            () = given_up, if lane == Lane::Waiting => "agent switched to another server".to_owned(),
+            () = stopping.cancelled(), if lane == Lane::Waiting => "agent is shutting down".to_owned(),
+            () = closing.cancelled() => "connection is no longer needed".to_owned(),
         };
         in_use.is_over.store(true, Ordering::Release);
         tracing::debug!(%server, ?lane, why, "a connection to a server ended");

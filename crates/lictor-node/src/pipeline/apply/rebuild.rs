@@ -76,7 +76,11 @@ impl ApplyWorker {
     /// Takes the state of another server, and with it all entries that it has.
     pub(super) fn go_ahead(&mut self, state: State) {
         let at = state.applied().0;
-        tracing::info!(index = at.0, keys = state.kv_len(), "the state was fetched anew");
+        tracing::info!(
+            index = at.0,
+            keys = state.kv_len(),
+            "replaced local state with the state fetched from another server"
+        );
         self.state = state.installed(at);
         self.effects.clear();
         self.arm_anew();
@@ -115,7 +119,7 @@ impl ApplyWorker {
         self.publish();
         tracing::info!(
             index = self.consumed.0,
-            "the state is rebuilt: this server serves again"
+            "state resync complete; serving reads again"
         );
     }
 

@@ -28,7 +28,11 @@ fn a_commit_is_told_in_a_lull_or_with_the_next_entries_and_not_by_itself() {
     assert!(!cluster.node(1).core.owes_commit());
     cluster.settle();
     let commit = cluster.node(1).core.status().commit;
-    assert_eq!(tells(&cluster, commit), 2, "in a lull, once to each");
+    assert_eq!(
+        tells(&cluster, commit),
+        2,
+        "an idle leader should send the commit index once to each follower"
+    );
     assert_eq!(cluster.node(3).core.status().commit, commit);
 }
 
@@ -55,18 +59,22 @@ fn word_of_a_commit_counts_only_where_the_log_holds_that_entry() {
     assert_eq!(
         cluster.node(2).core.status().commit,
         before,
-        "another entry of that index"
+        "a hint with a different term should be ignored"
     );
     cluster.input(3, Input::Committed(LogPosition { index: commit, term }));
     assert_eq!(
         cluster.node(3).core.status().commit,
         before,
-        "it does not have it"
+        "a member that lacks the entry should not commit it"
     );
 
     let next = LogIndex(commit.0 + 1);
     cluster.input(2, Input::Committed(LogPosition { index: next, term }));
-    assert_eq!(cluster.node(2).core.status().commit, before, "nor does anybody");
+    assert_eq!(
+        cluster.node(2).core.status().commit,
+        before,
+        "a hint beyond the end of the log should not advance the commit index"
+    );
     cluster.cut_off.clear();
     cluster.settle();
     assert_eq!(cluster.node(3).core.status().commit, commit);

@@ -19,9 +19,12 @@ fn longer_ticks_make_no_longer_lease_and_leave_time_to_renew_it() {
     for factor in [1, 2, 5, 10] {
         let config = Config::new(RaftId(1), 1).stretched(factor);
 
-        assert_eq!(config.lease_ms(), LEASE_MS, "{factor}");
+        assert_eq!(config.lease_ms(), LEASE_MS, "tick multiplier {factor}");
         let beat = config.heartbeat_ticks as u64 * config.tick_ms;
-        assert!(beat < LEASE_MS, "{factor}: a beat every {beat} ms");
+        assert!(
+            beat < LEASE_MS,
+            "tick multiplier {factor}: the heartbeat interval of {beat} ms is too long to renew the lease"
+        );
     }
 }
 
@@ -44,7 +47,7 @@ fn a_lease_counts_from_when_its_round_was_sent_and_is_renewed() {
     let left = until.0 - cluster.now.0;
     assert!(
         (LEASE_MS - 100..=LEASE_MS).contains(&left),
-        "{left} ms left of {LEASE_MS}"
+        "{left} ms of the {LEASE_MS} ms lease remain"
     );
 }
 
@@ -58,7 +61,7 @@ fn a_lease_costs_no_message_beside_the_heartbeats() {
 
     // 4 beats to 2 members, and one that raft-rs sends by itself.
     let beats = cluster.sent(MessageType::MsgHeartbeat).len();
-    assert!((8..=10).contains(&beats), "{beats} heartbeats");
+    assert!((8..=10).contains(&beats), "the leader sent {beats} heartbeats");
 }
 
 #[test]
@@ -83,7 +86,10 @@ fn a_lease_runs_out_without_a_quorum() {
     cluster.cut_off.extend([2, 3]);
     cluster.ticks(14);
 
-    assert!(cluster.node(1).core.status().is_leader, "it does not know yet");
+    assert!(
+        cluster.node(1).core.status().is_leader,
+        "the leader should not have stepped down yet"
+    );
     assert!(!cluster.has_lease(1));
 }
 
@@ -100,7 +106,10 @@ fn an_answer_on_a_one_way_link_never_renews_a_lease() {
     }
 
     assert_eq!(cluster.node(1).lease, None);
-    assert!(cluster.has_lease(2), "the others go on");
+    assert!(
+        cluster.has_lease(2),
+        "the other members should elect a new leader"
+    );
 }
 
 #[test]
@@ -124,7 +133,10 @@ fn a_restarted_voter_cannot_break_a_lease() {
         }
         assert_eq!(cluster.node(1).lease, None);
         let next = [2, 3].map(|id| cluster.node(id).core.status().is_leader);
-        assert!(next.contains(&true), "delay {delay}: the others go on");
+        assert!(
+            next.contains(&true),
+            "delay {delay}: the other members should elect a new leader"
+        );
     }
 }
 
@@ -205,7 +217,10 @@ fn a_lease_ends_before_timeout_now_is_sent() {
     cluster.ticks(5);
     cluster.input(1, Input::Transfer(RaftId(2)));
     cluster.ticks(2);
-    assert!(cluster.has_lease(1), "nothing has gone out yet");
+    assert!(
+        cluster.has_lease(1),
+        "the lease should hold until MsgTimeoutNow is sent"
+    );
 
     cluster.node(2).hold_disk = false;
     let mut outputs = Vec::new();
@@ -250,7 +265,7 @@ fn after_timeout_now_there_is_no_lease_for_the_rest_of_the_term_but_reads_go_on(
 
     assert!(
         cluster.node(1).core.status().is_leader,
-        "the transfer came to nothing"
+        "the leadership transfer should have failed"
     );
     cluster.input(
         1,
@@ -280,7 +295,7 @@ fn a_late_timeout_now_meets_no_lease() {
             while cluster.step() {
                 cluster
                     .check_leases()
-                    .unwrap_or_else(|error| panic!("after {ticks}: {error}"));
+                    .unwrap_or_else(|error| panic!("with a delay of {ticks} ticks: {error}"));
             }
             cluster.tick();
         }
@@ -309,7 +324,7 @@ fn a_lease_ends_at_each_applied_conf_change() {
 
     cluster.network.extend(held);
     cluster.ticks(4);
-    assert!(cluster.has_lease(1), "it begins anew");
+    assert!(cluster.has_lease(1), "the leader should acquire a new lease");
 }
 
 #[test]
@@ -387,7 +402,7 @@ fn drifting_clocks_within_bounds_never_break_a_lease() {
             elections += drift(rates, seed).unwrap_or_else(|error| panic!("seed {seed}, {rates:?}: {error}"));
         }
     }
-    assert!(elections > 20, "{elections} elections");
+    assert!(elections > 20, "only {elections} leader changes occurred");
 }
 
 #[test]

@@ -46,7 +46,10 @@ fn a_leader_sees_who_lags_and_who_is_silent() {
     assert!(peers[1].last_contact.unwrap() <= silent_since);
     assert_eq!(peers[0].stage, PeerStage::Replicating);
     assert!(peers.iter().all(|peer| !peer.is_learner));
-    assert!(cluster.node(2).core.peers().is_empty(), "only a leader knows");
+    assert!(
+        cluster.node(2).core.peers().is_empty(),
+        "only the leader should report peer progress"
+    );
 }
 
 #[test]
@@ -97,7 +100,11 @@ fn the_best_successor_is_the_most_caught_up_voter_that_is_there() {
     cluster.ticks(5);
 
     assert_eq!(cluster.node(1).core.best_successor(), Some(RaftId(3)));
-    assert_eq!(cluster.node(2).core.best_successor(), None, "it does not lead");
+    assert_eq!(
+        cluster.node(2).core.best_successor(),
+        None,
+        "a follower should have no successor"
+    );
     cluster.cut_off.insert(3);
     // Two turns of raft-rs' activity check.
     cluster.ticks(40);
@@ -193,7 +200,7 @@ fn a_leader_that_is_removed_resigns_and_the_others_go_on() {
     assert!(!cluster.node(1).core.status().is_leader);
     assert!(!cluster.has_lease(1));
     let ticks = cluster.tick_until(|cluster| cluster.leader().is_some());
-    assert!(ticks <= 20, "{ticks}");
+    assert!(ticks <= 20, "the election took {ticks} ticks");
     let leader = cluster.leader().unwrap();
     cluster.propose(leader, 1..2);
     cluster.ticks(5);
@@ -247,7 +254,10 @@ fn a_followers_read_before_the_first_commit_of_a_new_leader_is_answered_after_it
     cluster.node(3).hold_disk = false;
     cluster.tick_until(|cluster| !cluster.node(3).reads.is_empty());
 
-    assert!(cluster.node(3).reads[0].1 > floor, "it covers the no-op");
+    assert!(
+        cluster.node(3).reads[0].1 > floor,
+        "the read index should include the new leader's no-op"
+    );
 }
 
 #[test]
@@ -275,7 +285,7 @@ fn a_stale_rejection_while_probing_does_not_stop_replication() {
     cluster.input(1, Input::Peer(PeerMessage::from_raft(&rejection)));
     assert!(
         cluster.node(1).core.peers()[0].next <= matched,
-        "the bug is still there"
+        "expected raft-rs #555 to move the next index back; the bug may have been fixed upstream"
     );
     cluster.propose(1, 30..31);
     cluster.ticks(10);
@@ -302,7 +312,11 @@ fn a_follower_far_behind_in_applying_does_not_campaign_but_votes() {
     cluster.sent.clear();
     cluster.tick_until(|cluster| cluster.leader().is_some());
 
-    assert_eq!(cluster.leader(), Some(3), "with the vote of member 2");
+    assert_eq!(
+        cluster.leader(),
+        Some(3),
+        "member 3 should be elected with the vote of member 2"
+    );
     let asked = cluster.sent(MessageType::MsgRequestPreVote);
     assert!(asked.iter().all(|message| message.from == 3));
 }
@@ -317,14 +331,18 @@ fn the_log_is_kept_for_a_live_follower_that_lags_up_to_a_bound() {
     assert_eq!(
         cluster.node(1).core.status().first,
         LogIndex(3),
-        "all it has not stored"
+        "the leader should retain all entries that the follower has not persisted"
     );
 
     cluster.propose(1, 30..100);
     cluster.ticks(5);
     cluster.flush(1);
     let status = cluster.node(1).core.status();
-    assert_eq!(status.first.0, status.applied.0 - 50 + 1, "`keep_entries`");
+    assert_eq!(
+        status.first.0,
+        status.applied.0 - 50 + 1,
+        "the leader should retain only `max_retained_entries` entries"
+    );
 }
 
 #[test]
@@ -365,5 +383,9 @@ fn the_log_is_not_kept_for_a_silent_follower() {
     cluster.flush(1);
 
     let status = cluster.node(1).core.status();
-    assert_eq!(status.first.0, status.applied.0 - 10 + 1, "`trailing_entries`");
+    assert_eq!(
+        status.first.0,
+        status.applied.0 - 10 + 1,
+        "the leader should retain only `trailing_entries` entries"
+    );
 }

@@ -19,7 +19,10 @@ fn behind() -> Cluster {
         cluster.node(1).core.status().first,
         cluster.node(3).core.status().last,
     );
-    assert!(first > last, "the log is cut past the follower");
+    assert!(
+        first > last,
+        "the leader's log should be compacted past the follower's last entry"
+    );
     cluster
 }
 
@@ -48,7 +51,7 @@ fn a_follower_behind_the_compaction_gets_a_snapshot_and_then_the_log() {
     assert!(same_state(&mut cluster, 1, 3));
     assert!(
         cluster.node(3).core.status().first > LogIndex(90),
-        "its log begins behind"
+        "the follower's log should start after the snapshot"
     );
     let peer = cluster.node(1).core.peers().pop().unwrap();
     assert_eq!((peer.id, peer.stage), (RaftId(3), PeerStage::Replicating));
@@ -70,7 +73,7 @@ fn a_snapshot_is_asked_for_once_until_it_is_answered() {
     assert_eq!(
         cluster.node(1).wanted,
         [RaftId(3)],
-        "it could not be pinned: asked again"
+        "the snapshot should be requested again after a failure"
     );
     cluster.pin(1);
     cluster.ticks(10);
@@ -102,7 +105,7 @@ fn a_view_older_than_the_log_is_not_sent() {
     assert_eq!(
         cluster.node(1).wanted,
         [RaftId(3), RaftId(3)],
-        "another is asked for"
+        "a newer snapshot should be requested"
     );
 }
 
@@ -123,12 +126,12 @@ fn nothing_is_applied_or_appended_while_a_snapshot_is_installed() {
     assert_eq!(
         cluster.node(3).installs,
         1,
-        "it is told again and again, and begins once"
+        "repeated snapshot messages should start only one installation"
     );
     assert_eq!(
         after.leader,
         Some(RaftId(1)),
-        "heartbeats are heard all the while"
+        "the follower should keep processing heartbeats during the installation"
     );
     cluster.node(3).hold_install = false;
     cluster.ticks(10);
@@ -149,7 +152,10 @@ fn word_of_a_snapshot_that_is_lost_is_sent_again() {
 
     let ticks = cluster.tick_until(|cluster| cluster.node(3).installs == 1);
 
-    assert!(ticks <= 51, "1000 ms are 50 ticks: {ticks}");
+    assert!(
+        ticks <= 51,
+        "expected a resend within 1000 ms (50 ticks), took {ticks} ticks"
+    );
     cluster.ticks(10);
     assert!(same_state(&mut cluster, 1, 3));
 }
@@ -248,7 +254,10 @@ fn a_member_whose_disk_hangs_in_the_reset_neither_campaigns_nor_breaks() {
     cluster.tick_until(|cluster| cluster.leader() == Some(2));
     cluster.ticks(10);
 
-    assert!(same_state(&mut cluster, 2, 3), "its vote elected member 2");
+    assert!(
+        same_state(&mut cluster, 2, 3),
+        "member 3 should catch up with the leader that it voted for"
+    );
 }
 
 #[test]
@@ -258,7 +267,7 @@ fn the_log_is_kept_for_a_snapshot_under_way() {
     cluster.cut_off.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
     let Some(Work::Install { position, .. }) = cluster.node(3).to_apply.front() else {
-        panic!("no installation");
+        panic!("expected a pending snapshot installation");
     };
     let position = *position;
 
@@ -269,7 +278,11 @@ fn the_log_is_kept_for_a_snapshot_under_way() {
     cluster.node(3).hold_install = false;
     cluster.ticks(10);
 
-    assert_eq!(cluster.node(3).installs, 1, "no second one was needed");
+    assert_eq!(
+        cluster.node(3).installs,
+        1,
+        "the follower should not need a second snapshot"
+    );
     assert!(same_state(&mut cluster, 1, 3));
 }
 

@@ -58,11 +58,11 @@ impl Work {
             let is_over = self.is_over();
             let answer = client.get(&format!("/v1/kv/last/0?raw&wait=1s&index={index}"))?;
             let next = answer.index()?;
-            ensure!(next >= index, "the index went from {index} back to {next}");
+            ensure!(next >= index, "the index decreased from {index} to {next}");
             index = next;
             if answer.status == 200 {
                 let now: u64 = answer.text().parse()?;
-                ensure!(now >= seen, "{now} was seen after {seen}");
+                ensure!(now >= seen, "the counter went backwards, from {seen} to {now}");
                 seen = now;
             }
             if is_over && seen + 1 == self.written[0].load(Ordering::Relaxed) {
@@ -78,14 +78,14 @@ impl Work {
             let others = [scope.spawn(|| self.watch()), scope.spawn(|| self.renew(session))];
             let said = between();
             let goal = self.total() + 100;
-            let goes_on = until("clients to go on", SOON, || {
+            let goes_on = until("the clients to make progress after the cutover", SOON, || {
                 Ok((self.total() > goal).then_some(()))
             });
             self.is_over.store(true, Ordering::Relaxed);
             for thread in writers.into_iter().chain(others) {
                 thread
                     .join()
-                    .map_err(|_| anyhow::anyhow!("a client panicked"))??;
+                    .map_err(|_| anyhow::anyhow!("a client thread panicked"))??;
             }
             goes_on.and(said)
         })
@@ -95,15 +95,26 @@ impl Work {
         let mut client = Client::new(self.at);
         while !self.is_over() {
             let answer = client.put(&format!("/v1/session/renew/{session}"), "")?;
-            ensure!(answer.status == 200, "the session was lost: {}", answer.text());
+            ensure!(
+                answer.status == 200,
+                "failed to renew the session: {}",
+                answer.text()
+            );
         }
         Ok(())
     }
 }
 
 fn moved_ms(said: &str) -> Result<u64> {
-    let waited = said.split_once("Clients waited ").context("no pause")?.1;
-    Ok(waited.split(' ').next().context("no number")?.parse()?)
+    let waited = said
+        .split_once("Clients waited ")
+        .context("the cutover output reports no client pause")?
+        .1;
+    Ok(waited
+        .split(' ')
+        .next()
+        .context("the cutover output has no pause duration")?
+        .parse()?)
 }
 
 #[test]
@@ -113,12 +124,15 @@ fn clients_move_under_load_and_lose_nothing() -> Result<()> {
         let at = SocketAddr::from(([127, 0, 0, 1], free_port()?));
         let mirror = pair.start(&[&format!("-listen={at}"), "-include=sessions"])?;
         let mut client = Client::new(at);
-        until("clients to be served", SOON, || {
+        until("the mirror's proxy to accept requests", SOON, || {
             let leader = client.get("/v1/status/leader");
             Ok(leader.is_ok_and(|answer| answer.status == 200).then_some(()))
         })?;
         let session = client.put("/v1/session/create", r#"{"TTL": "10s", "LockDelay": "0s"}"#)?;
-        let session = session.json()?["ID"].as_str().context("no session")?.to_owned();
+        let session = session.json()?["ID"]
+            .as_str()
+            .context("the session ID is missing")?
+            .to_owned();
         let lock = format!("/v1/kv/lock?acquire={session}");
         ensure!(client.put(&lock, "mine")?.is_true());
         let work = Work {
@@ -128,7 +142,7 @@ fn clients_move_under_load_and_lose_nothing() -> Result<()> {
         };
 
         let said = work.around(&session, || {
-            until("the first copy", SOON, || {
+            until("the initial copy to reach the target", SOON, || {
                 Ok((pair.target.get("/v1/kv/load/0/5")?.status == 200).then_some(()))
             })?;
             pair.output(&["-switch"])
@@ -138,8 +152,11 @@ fn clients_move_under_load_and_lose_nothing() -> Result<()> {
         assert!(paused_ms < 1000, "{said}");
         for (writer, written) in work.written.iter().enumerate() {
             let keys = pair.target.get(&format!("/v1/kv/load/{writer}/?keys"))?.json()?;
-            let count = keys.as_array().context("no list")?.len() as u64;
-            assert!(count >= written.load(Ordering::Relaxed), "{count} of {written:?}");
+            let count = keys.as_array().context("the response is not a JSON array")?.len() as u64;
+            assert!(
+                count >= written.load(Ordering::Relaxed),
+                "the target has only {count} of {written:?} written keys"
+            );
         }
         let held = pair.target.get("/v1/kv/lock")?.entry()?;
         assert_eq!(
@@ -160,7 +177,7 @@ fn clients_move_under_load_and_lose_nothing() -> Result<()> {
         // Started again it goes on to serve from the target, and needs the source no more.
         pair.source.pause()?;
         let mirror = pair.start(&[&format!("-listen={at}")])?;
-        until("clients to be served again", SOON, || {
+        until("the restarted proxy to accept requests", SOON, || {
             let lock = client.get("/v1/kv/lock?raw");
             Ok(lock
                 .is_ok_and(|answer| answer.status == 200 && answer.text().is_empty())
@@ -268,7 +285,7 @@ fn catalog_queries_and_tokens_come_with_their_ids() -> Result<()> {
     let args = [&*tokens[0], &tokens[1], "-include=all"];
 
     let mirror = pair.start(&args)?;
-    until("the last part to be copied", SOON, || {
+    until("the prepared query to be copied", SOON, || {
         Ok((get(&pair.target, "query")? != json!([])).then_some(()))
     })?;
     for path in &paths {
@@ -294,7 +311,7 @@ fn catalog_queries_and_tokens_come_with_their_ids() -> Result<()> {
     let left = get(&pair.target, "acl/tokens")?;
     let left: Vec<&Value> = left
         .as_array()
-        .context("no list")?
+        .context("the response is not a JSON array")?
         .iter()
         .map(|row| &row["AccessorID"])
         .collect();
@@ -319,7 +336,12 @@ fn a_part_that_the_sources_token_does_not_see_is_named() -> Result<()> {
         "acl/token",
         &json!({"Policies": [{"Name": "keys"}]}),
     )?;
-    let token = format!("-from-token={}", token["SecretID"].as_str().context("no token")?);
+    let token = format!(
+        "-from-token={}",
+        token["SecretID"]
+            .as_str()
+            .context("the response has no SecretID field")?
+    );
 
     for (part, what) in [("tokens", "every policy"), ("services", "every service")] {
         let said = pair.failure(&[&token, "-force", "-switch", &format!("-include={part}")])?;

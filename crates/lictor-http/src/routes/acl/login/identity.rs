@@ -271,7 +271,10 @@ mod tests {
         };
         let fits = |selector| {
             let filter = Filter::new(selector, SERVICE_ACCOUNT, Validate::Always);
-            filter.expect("valid").keep(&identity).expect("no fault")
+            filter
+                .expect("selector should parse")
+                .keep(&identity)
+                .expect("selector should evaluate")
         };
 
         assert!(fits("serviceaccount.name == web"));

@@ -61,7 +61,7 @@ pub(super) struct Client {
 impl std::fmt::Debug for Client {
     /// Without the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Client")
+        f.debug_struct("OidcClient")
             .field("id", &self.id)
             .finish_non_exhaustive()
     }
@@ -361,7 +361,7 @@ impl Settings {
             return invalid("token is expired".to_owned());
         }
         if time(claims, "nbf")? > now.saturating_add(SKEW_OF_ISSUER) {
-            return invalid("the token does not hold yet".to_owned());
+            return invalid("token is not valid yet".to_owned());
         }
         self.check_audience(&audiences)
     }
@@ -449,10 +449,10 @@ fn time(claims: &Value, name: &str) -> Result<i64, String> {
         None | Some(Value::Null) => Ok(0),
         #[expect(
             clippy::cast_possible_truncation,
-            reason = "it ends at the last second there is"
+            reason = "the cast saturates at the bounds of i64"
         )]
         Some(Value::Number(number)) => Ok(number.as_f64().unwrap_or_default() as i64),
-        Some(_) => Err(format!("error validating claims: {name} is no time")),
+        Some(_) => Err(format!("error validating claims: {name} is not a numeric date")),
     }
 }
 
@@ -464,9 +464,8 @@ fn audiences(claims: &Value) -> Result<Vec<String>, String> {
     match claims.get("aud") {
         None | Some(Value::Null) => Ok(Vec::new()),
         Some(Value::String(one)) => Ok(vec![one.clone()]),
-        Some(other) => {
-            texts(other.clone(), "aud").map_err(|_| "error validating claims: aud is no list".to_owned())
-        }
+        Some(other) => texts(other.clone(), "aud")
+            .map_err(|_| "error validating claims: aud is not a string or a list of strings".to_owned()),
     }
 }
 
@@ -485,7 +484,10 @@ fn shown(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Bool(flag) => Some(flag.to_string()),
-        #[expect(clippy::cast_possible_truncation, reason = "fractions are cut off")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "truncating the fraction is intended"
+        )]
         Value::Number(number) => {
             let whole = number
                 .as_i64()

@@ -108,7 +108,7 @@ fn parts(method: &Method) -> Result<(&Settings, &Client, &Source), ApiError> {
         return Ok((settings, client, source));
     }
     Err(ApiError::internal(
-        "only an auth method of type \"oidc\" has a page to log in",
+        "browser login requires an auth method of type \"oidc\"",
     ))
 }
 
@@ -137,7 +137,7 @@ pub(crate) async fn auth_url(mut ctx: Ctx) -> Result<Reply, ApiError> {
         )));
     }
     let found = tokio::time::timeout(LOGIN_MAX, source.find(|_| true)).await;
-    let found = found.unwrap_or_else(|_| Err("the issuer does not answer".to_owned()));
+    let found = found.unwrap_or_else(|_| Err("request to the OIDC provider timed out".to_owned()));
     let found = found.map_err(ApiError::internal)?;
     let state = State {
         method: row.name.clone(),
@@ -197,10 +197,10 @@ pub(crate) async fn callback(mut ctx: Ctx) -> Result<Reply, ApiError> {
         .filter(|state| state.method == row.name && state.client == digest(&client_nonce))
         .ok_or_else(|| failed("Expired or missing OAuth state."))?;
     let claims = tokio::time::timeout(LOGIN_MAX, exchange(settings, client, source, &state, &code)).await;
-    let claims = claims.unwrap_or_else(|_| Err("the issuer does not answer".to_owned()));
+    let claims = claims.unwrap_or_else(|_| Err("request to the OIDC provider timed out".to_owned()));
     let claims = claims.map_err(|why| failed(&why))?;
     if client.is_verbose {
-        tracing::debug!(method = row.name, %claims, "what an issuer says of somebody who logs in");
+        tracing::debug!(method = row.name, %claims, "received claims from the OIDC provider");
     }
     let identity = settings.identity(&claims).map_err(ApiError::internal)?;
     grant(
@@ -318,7 +318,12 @@ mod tests {
         };
         let signed = state(i64::MAX).sign(&client);
 
-        assert_eq!(State::read(&signed, &client).expect("valid").method, "m");
+        assert_eq!(
+            State::read(&signed, &client)
+                .expect("signed state should verify")
+                .method,
+            "m"
+        );
         assert!(State::read(&state(0).sign(&client), &client).is_none());
         assert!(State::read(&signed.replacen('e', "f", 1), &client).is_none());
         let other = Client {

@@ -50,23 +50,35 @@ impl Process {
 
     /// Adds all but what others tell.
     pub(crate) fn add_to(&self, page: &mut Page) {
-        let help = "Processor time, of the system on behalf of the process too.";
+        let help = "Total user and system CPU time of the process, in seconds.";
         let cpu = page.family(Kind::Counter, "process_cpu_seconds_total", help);
         cpu.number(&[], self.cpu_seconds);
         page.gauge(
             "process_resident_memory_bytes",
-            "Resident memory.",
+            "Resident memory size of the process, in bytes.",
             self.resident_bytes,
         );
         page.gauge(
             "process_virtual_memory_bytes",
-            "Virtual memory.",
+            "Virtual memory size of the process, in bytes.",
             self.virtual_bytes,
         );
-        page.gauge("process_open_fds", "Open files and sockets.", self.open_files);
-        page.gauge("process_max_fds", "How many may be open.", self.open_files_max);
-        page.gauge("process_threads", "Threads.", self.threads);
-        let help = "When the process began, in seconds since 1970.";
+        page.gauge(
+            "process_open_fds",
+            "Number of open file descriptors.",
+            self.open_files,
+        );
+        page.gauge(
+            "process_max_fds",
+            "Maximum number of open file descriptors.",
+            self.open_files_max,
+        );
+        page.gauge(
+            "process_threads",
+            "Number of OS threads in the process.",
+            self.threads,
+        );
+        let help = "Start time of the process, in seconds since the Unix epoch.";
         let started = page.family(Kind::Gauge, "process_start_time_seconds", help);
         started.number(&[], self.started);
     }

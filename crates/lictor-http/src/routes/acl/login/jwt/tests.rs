@@ -15,19 +15,19 @@ struct Signer {
 
 impl Signer {
     fn new() -> Self {
-        let key = rcgen::KeyPair::generate().expect("a key");
+        let key = rcgen::KeyPair::generate().expect("key generation should succeed");
         let der = key.serialize_der();
         Self {
             pem: key.public_key_pem(),
             key: EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &der, &SystemRandom::new())
-                .expect("the same key"),
+                .expect("generated key should be valid PKCS#8"),
         }
     }
 
     fn sign(&self, head: &Value, claims: &Value) -> String {
         let message = message(head, claims);
         let signature = self.key.sign(&SystemRandom::new(), message.as_bytes());
-        format!("{message}.{}", encode(signature.expect("signed")))
+        format!("{message}.{}", encode(signature.expect("signing should succeed")))
     }
 }
 
@@ -40,26 +40,29 @@ fn message(head: &Value, claims: &Value) -> String {
 }
 
 fn read(config: Value, is_oidc: bool) -> Result<Settings, String> {
-    Settings::read(Object::new(config, "Config").expect("an object"), is_oidc)
+    Settings::read(
+        Object::new(config, "Config").expect("config should be a JSON object"),
+        is_oidc,
+    )
 }
 
 fn settings(more: Value) -> Settings {
     let mut config = more;
     config["JWTValidationPubKeys"] = json!([Signer::new().pem]);
-    read(config, false).expect("valid")
+    read(config, false).expect("config should be valid")
 }
 
 #[test]
 fn only_what_the_key_has_signed_counts() {
     let (signer, other) = (Signer::new(), Signer::new());
-    let keys = [Key::read(&signer.pem).expect("a key")];
+    let keys = [Key::read(&signer.pem).expect("public key should parse")];
     let (head, claims) = (json!({ "alg": "ES256", "kid": "any" }), json!({ "sub": "bob" }));
     let token = signer.sign(&head, &claims);
     let known = |token: &str| keys::claims(token, &keys, &[]);
 
     assert_eq!(known(&token), Some(claims.clone()));
     assert_eq!(known(&other.sign(&head, &claims)), None);
-    let signature = token.rsplit('.').next().expect("a signature");
+    let signature = token.rsplit('.').next().expect("JWT should have a signature");
     let other_claims = message(&head, &json!({ "sub": "root" }));
     assert_eq!(known(&format!("{other_claims}.{signature}")), None);
     for unsigned in ["none", "None", "NONE"] {
@@ -82,7 +85,7 @@ fn only_what_the_key_has_signed_counts() {
 #[test]
 fn an_algorithm_that_is_not_named_counts_not() {
     let signer = Signer::new();
-    let keys = [Key::read(&signer.pem).expect("a key")];
+    let keys = [Key::read(&signer.pem).expect("public key should parse")];
     let token = signer.sign(&json!({ "alg": "ES256" }), &json!({}));
 
     assert!(keys::claims(&token, &keys, &[Algorithm::ES256]).is_some());
@@ -122,7 +125,11 @@ fn a_token_holds_for_its_time_and_a_little_more() {
         (json!({ "nbf": 900 }), "", "is expired"),
         (json!({ "iat": 700 }), "is expired", "is expired"),
         (json!({}), "no issue time", "no issue time"),
-        (json!({ "exp": "1500" }), "exp is no time", "exp is no time"),
+        (
+            json!({ "exp": "1500" }),
+            "exp is not a numeric date",
+            "exp is not a numeric date",
+        ),
     ] {
         for (settings, why) in [(&settings, usual), (&strict, strictly)] {
             let refused = refusal(settings, claims.clone());
@@ -142,8 +149,12 @@ fn a_token_must_be_of_the_issuer_and_for_this_cluster() {
         let mut claims = json!({ "exp": 1500, "nbf": 900 });
         claims
             .as_object_mut()
-            .expect("an object")
-            .extend(more.as_object().expect("an object").clone());
+            .expect("claims should be a JSON object")
+            .extend(
+                more.as_object()
+                    .expect("extra claims should be a JSON object")
+                    .clone(),
+            );
         settings.check_claims(&claims, 1000).err().unwrap_or_default()
     };
 
@@ -169,7 +180,9 @@ fn claims_get_the_names_that_the_auth_method_has_for_them() {
         "sub": 5.5, "org": { "unit": true, "ids": [1, 2] }, "a/b": "x", "groups": ["a", 1, ""], "one": "z", "no": null,
     });
 
-    let identity = settings.identity(&claims).expect("all can be told");
+    let identity = settings
+        .identity(&claims)
+        .expect("all claims should convert to strings");
     let value = |name: &str| identity.values.get(name).map(String::as_str);
     assert_eq!(
         ["user", "unit", "second", "slash", "no"].map(value),
@@ -221,7 +234,7 @@ fn a_configuration_that_is_unsafe_or_unclear_is_refused() {
         ),
         (client.clone(), "'' has invalid keys: OIDCClientID"),
     ] {
-        let refused = read(config.clone(), false).expect_err("refused");
+        let refused = read(config.clone(), false).expect_err("config should be rejected");
         assert!(refused.contains(why), "{config}: {refused}");
     }
     for missing in [
@@ -231,8 +244,11 @@ fn a_configuration_that_is_unsafe_or_unclear_is_refused() {
         "AllowedRedirectURIs",
     ] {
         let mut config = client.clone();
-        config.as_object_mut().expect("an object").remove(missing);
-        let refused = read(config, true).expect_err("refused");
+        config
+            .as_object_mut()
+            .expect("config should be a JSON object")
+            .remove(missing);
+        let refused = read(config, true).expect_err("config should be rejected");
         assert_eq!(refused, format!("'{missing}' must be set for type \"oidc\""));
     }
 }
