@@ -1,4 +1,5 @@
-//! Relocations in their short form: a megabyte less that every start reads. A linker that knows it not says so and goes on.
+//! Links the binary with packed relative relocations, which saves a megabyte that is read at every start. A
+//! linker without this option prints a warning and continues.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

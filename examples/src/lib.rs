@@ -1,6 +1,8 @@
-//! What the recipes share: a small HTTP client. Each recipe is a program of its own in `src/bin`, takes the address of a
-//! server (default `http://127.0.0.1:8500`), does its work under keys of its own in bounded time, and cleans up. They
-//! use Consul's HTTP API only, so they run against Consul as well.
+//! A small HTTP client shared by the examples.
+//!
+//! Each example is a binary in `src/bin`. It takes a server address (default `http://127.0.0.1:8500`), works
+//! under a unique key prefix, finishes in bounded time and deletes its keys. The examples use only Consul's
+//! HTTP API, so they also run against Consul.
 //!
 //! ```text
 //! cargo run -p lictor-examples --bin leader_election -- http://127.0.0.1:8500
@@ -18,13 +20,14 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-/// No recipe needs longer, even on a busy machine.
+/// Timeout for a whole example, generous enough for a loaded machine.
 const RECIPE_LIMIT: Duration = Duration::from_secs(60);
 
-/// Runs a recipe with the server's address from the command line.
+/// Runs an example against the server address given on the command line.
 ///
 /// # Errors
-/// What the recipe says, or that it took too long.
+///
+/// Returns an error if the address is invalid, or if the example fails or times out.
 pub async fn recipe<F: Future<Output = Result<()>>>(run: impl FnOnce(Client) -> F) -> Result<()> {
     let base = std::env::args().nth(1);
     let client = Client::new(base.as_deref().unwrap_or("http://127.0.0.1:8500"))?;
@@ -33,44 +36,45 @@ pub async fn recipe<F: Future<Output = Result<()>>>(run: impl FnOnce(Client) -> 
         .context("the example timed out")?
 }
 
-/// A name that no other run uses.
+/// Returns a key prefix that includes the process ID, so that concurrent runs do not collide.
 pub fn unique(name: &str) -> String {
     format!("examples/{name}-{}", std::process::id())
 }
 
-/// An entry of the key-value store.
+/// A KV entry.
 #[derive(Debug, Clone)]
 pub struct Entry {
-    /// Its name.
+    /// The full key.
     pub key: String,
-    /// Its value.
+    /// The value, decoded from base64.
     pub value: String,
-    /// The session that holds the lock on it.
+    /// ID of the session that holds the lock on the key, if any.
     pub session: Option<String>,
-    /// The index of its last change, for `cas`.
+    /// Index of the last modification, for use with `cas`.
     pub modify_index: u64,
 }
 
-/// What a read found, and the index to wait for changes from.
+/// The entries returned by a KV read, and the index for the next blocking query.
 #[derive(Debug)]
 pub struct Found {
-    /// The entries; none if there is nothing.
+    /// The matching entries. Empty if the server responded with 404.
     pub entries: Vec<Entry>,
-    /// `X-Consul-Index`.
+    /// Value of the `X-Consul-Index` header.
     pub index: u64,
 }
 
-/// Speaks to one server, a connection for each request: simple rather than fast. Cloning is cheap.
+/// HTTP client for one server. For simplicity it opens a new connection per request. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct Client {
     authority: String,
 }
 
 impl Client {
-    /// A client of the server at `http://HOST:PORT`.
+    /// Creates a client for the server at `http://HOST:PORT`.
     ///
     /// # Errors
-    /// When that is not the form of the address.
+    ///
+    /// Returns an error if `base` does not start with `http://`.
     pub fn new(base: &str) -> Result<Self> {
         let authority = base
             .strip_prefix("http://")
@@ -80,11 +84,12 @@ impl Client {
         })
     }
 
-    /// Reads a key, or with `recurse` in `query` all keys below it. With `index` in the query the server answers when
-    /// something has changed since that index.
+    /// Reads a key, or all keys under a prefix if `query` contains `recurse`. If `query` contains `index`,
+    /// the request is a blocking query.
     ///
     /// # Errors
-    /// When the server cannot be reached or refuses.
+    ///
+    /// Returns an error if the server is unreachable or rejects the request.
     pub async fn read(&self, key: &str, query: &str) -> Result<Found> {
         let (status, index, body) = self
             .send(Method::GET, &format!("kv/{key}?{query}"), Bytes::new())
@@ -100,10 +105,12 @@ impl Client {
         })
     }
 
-    /// Writes a key; `query` may hold `cas`, `acquire` or `release`. Answers whether it was done.
+    /// Writes a key and returns whether the write was applied. `query` may contain `cas`, `acquire` or
+    /// `release`.
     ///
     /// # Errors
-    /// When the server cannot be reached or refuses.
+    ///
+    /// Returns an error if the server is unreachable or rejects the request.
     pub async fn write(&self, key: &str, query: &str, value: impl Into<Bytes>) -> Result<bool> {
         Ok(self
             .call(Method::PUT, &format!("kv/{key}?{query}"), value.into())
@@ -111,20 +118,23 @@ impl Client {
             == json!(true))
     }
 
-    /// Deletes all keys that begin with `prefix`.
+    /// Deletes all keys that start with `prefix`.
     ///
     /// # Errors
-    /// When the server cannot be reached or refuses.
+    ///
+    /// Returns an error if the server is unreachable or rejects the request.
     pub async fn delete_tree(&self, prefix: &str) -> Result<()> {
         self.call(Method::DELETE, &format!("kv/{prefix}?recurse"), Bytes::new())
             .await?;
         Ok(())
     }
 
-    /// Creates a session that ends by itself when its owner dies, and whose locks are free at once then.
+    /// Creates a session with a 10 s TTL and no lock-delay, and returns its ID. If the owner crashes, the
+    /// session expires and its locks can be acquired immediately.
     ///
     /// # Errors
-    /// When the server cannot be reached or refuses.
+    ///
+    /// Returns an error if the server is unreachable or rejects the request.
     pub async fn create_session(&self, name: &str) -> Result<String> {
         let body = json!({ "Name": name, "TTL": "10s", "LockDelay": "0s", "Behavior": "release" });
         let created = self
@@ -136,20 +146,23 @@ impl Client {
             .to_owned())
     }
 
-    /// Keeps a session alive for another TTL; to be called every few seconds by its owner.
+    /// Renews a session's TTL. The owner must call this every few seconds.
     ///
     /// # Errors
-    /// When the session has ended: its owner must stop acting as the holder of its locks.
+    ///
+    /// Returns an error if the request fails or the session no longer exists. The owner must then assume that
+    /// it has lost its locks.
     pub async fn renew_session(&self, id: &str) -> Result<()> {
         self.call(Method::PUT, &format!("session/renew/{id}"), Bytes::new())
             .await?;
         Ok(())
     }
 
-    /// Ends a session.
+    /// Destroys a session.
     ///
     /// # Errors
-    /// When the server cannot be reached or refuses.
+    ///
+    /// Returns an error if the server is unreachable or rejects the request.
     pub async fn destroy_session(&self, id: &str) -> Result<()> {
         self.call(Method::PUT, &format!("session/destroy/{id}"), Bytes::new())
             .await?;

@@ -1,4 +1,5 @@
-//! Every recipe runs to its end against a real server, and so do the lines of README and of pages in `docs`.
+//! Runs every example against a real server, as well as the shell commands in `README.md` and
+//! `docs/modules.md`.
 
 use std::process::Command;
 
@@ -51,8 +52,8 @@ fn the_curl_lines_on_fair_locks_print_what_they_say() -> Result<()> {
     runs_as_written(include_str!("../../docs/modules.md"), 5)
 }
 
-/// The lines of a page that ask a server, in order and in one shell; what stands behind `# ` is what must be printed,
-/// `least` times or more.
+/// Runs the client commands of a Markdown page in order, in one shell. A trailing `# ` comment gives a
+/// command's expected output. The page must have at least `min_expected` such comments.
 fn runs_as_written(page: &str, least: usize) -> Result<()> {
     if Command::new("curl").arg("--version").output().is_err() {
         eprintln!("skipped: curl is not installed");
@@ -63,7 +64,7 @@ fn runs_as_written(page: &str, least: usize) -> Result<()> {
         .lines()
         .filter(|line| {
             let begins = |word| line.starts_with(word);
-            // Those of other programs on a page ask other ports.
+            // Commands for other programs use other ports.
             (begins("curl") && line.contains(":8500"))
                 || begins("SESSION=")
                 || (begins("lictor ") && !begins("lictor agent"))
@@ -78,14 +79,14 @@ fn runs_as_written(page: &str, least: usize) -> Result<()> {
         "the page has too few commands with expected output"
     );
 
-    // Each line's output ends with a mark, so that they can be told apart.
+    // Print a separator after each command, so that the output can be split by command.
     let script = lines
         .iter()
         .fold(String::new(), |script, line| script + line + "\nprintf '\\036'\n");
     let script = script
         .replace("127.0.0.1:8500", &server.http().to_string())
         .replace("curl ", "curl -sS ");
-    // A folder of its own, with the program under its name.
+    // Use a separate working directory, with the binary linked into it as `lictor`.
     let folder = server.temp_dir().join("readme");
     std::fs::create_dir(&folder)?;
     std::os::unix::fs::symlink(lictor_tests::binary()?, folder.join("lictor"))?;

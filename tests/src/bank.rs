@@ -1,8 +1,9 @@
-//! Transfers between accounts, each a transaction, while whatever happens to the servers: no money comes or goes.
+//! Bank workload: transactional transfers between accounts must preserve the total balance under any server
+//! fault.
 //!
-//! A transfer reads two accounts and writes both by check-and-set in one transaction, at any server. Whether one without
-//! an answer was made does not matter: it was made wholly or not at all. Readers add up all accounts at any server, in
-//! every mode of reading, and must always find the same sum.
+//! A transfer reads two accounts and writes both with check-and-set in one transaction, on any server. A
+//! transfer with an unknown outcome needs no tracking, because it is atomic. Readers sum all accounts on
+//! every server, in every consistency mode, and must always get the same total.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 const PROGRESS_LIMIT: Duration = Duration::from_secs(60);
 const MODES: [&str; 3] = ["stale", "default", "consistent"];
 
-/// Clients that transfer and add up until they are stopped.
+/// Client threads that transfer money and check the total balance until stopped.
 #[derive(Debug)]
 pub struct Bank {
     stop: Arc<AtomicBool>,
@@ -34,7 +35,7 @@ pub struct Bank {
     clients: Vec<JoinHandle<Result<()>>>,
 }
 
-/// An account as it was read.
+/// An account as returned by a read.
 struct Account {
     key: String,
     balance: u64,
@@ -42,11 +43,12 @@ struct Account {
 }
 
 impl Bank {
-    /// Opens the accounts at the first of these servers, and starts a client that transfers and one that adds up at
-    /// each.
+    /// Creates the accounts through the first server, then starts one transfer client and one checking client
+    /// per server.
     ///
     /// # Errors
-    /// When the accounts cannot be opened.
+    ///
+    /// Returns an error if `servers` is empty or the accounts cannot be created.
     pub fn open(servers: &[SocketAddr]) -> Result<Self> {
         let first = *servers
             .first()
@@ -81,10 +83,11 @@ impl Bank {
         self
     }
 
-    /// Waits for so many more acknowledged transfers.
+    /// Waits until `transfers` more transfers are acknowledged, or until a client exits.
     ///
     /// # Errors
-    /// When they do not come, for instance because money came or went.
+    ///
+    /// Returns an error on timeout.
     pub fn await_more(&self, transfers: u64) -> Result<()> {
         let wanted = self.transfers.load(Ordering::Relaxed) + transfers;
         until("more transfers to be acknowledged", PROGRESS_LIMIT, || {
@@ -93,10 +96,11 @@ impl Bank {
         })
     }
 
-    /// Ends it; answers how many transfers were acknowledged, and how often the accounts were added up.
+    /// Stops the clients. Returns the number of acknowledged transfers and the number of balance checks.
     ///
     /// # Errors
-    /// What a client found wrong.
+    ///
+    /// Returns an error if a client saw a wrong total or panicked.
     pub fn close(mut self) -> Result<(u64, u64)> {
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients.drain(..) {
@@ -127,7 +131,7 @@ fn transfer_until(stop: &AtomicBool, server: SocketAddr, seed: usize, made: &Ato
             break;
         }
         let (from, to) = (step % ACCOUNTS, (step * 3 + 1) % ACCOUNTS);
-        // While there is no leader nothing can be read either.
+        // Reads fail while there is no leader.
         let Ok(accounts) = accounts(&mut client, "default") else {
             thread::sleep(PAUSE);
             continue;
@@ -141,7 +145,7 @@ fn transfer_until(stop: &AtomicBool, server: SocketAddr, seed: usize, made: &Ato
             set(&from.key, from.balance - amount, from.index),
             set(&to.key, to.balance + amount, to.index),
         ]);
-        // What became of one without an answer shows when the accounts are read next.
+        // If the outcome is unknown, the next read of the accounts reveals it.
         if client
             .put("/v1/txn", body.to_string())
             .is_ok_and(|answer| answer.status == 200)
@@ -172,7 +176,7 @@ fn add_up_until(stop: &AtomicBool, server: SocketAddr, sums: &AtomicU64) -> Resu
     Ok(())
 }
 
-/// All accounts, at one moment.
+/// Reads all accounts in one request, so that the balances come from one state.
 fn accounts(client: &mut Client, mode: &str) -> Result<Vec<Account>> {
     let answer = client.get(&format!("/v1/kv/bank/?recurse&{mode}"))?;
     ensure!(answer.status == 200, "{} {}", answer.status, answer.text());

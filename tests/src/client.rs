@@ -1,4 +1,5 @@
-//! A blocking HTTP/1.1 client that hides nothing: header names keep their case, bodies their bytes.
+//! A blocking HTTP/1.1 client that exposes the wire format: header names keep their case, and bodies are not
+//! decoded.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,22 +9,22 @@ use anyhow::{Context, Result, bail};
 use base64::Engine as _;
 use serde_json::Value;
 
-/// How long an answer may take, unless a test says otherwise.
+/// Default read and write timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An answer as it was on the wire; chunks are joined.
+/// An HTTP response as received, with a chunked body reassembled.
 #[derive(Debug, Clone)]
 pub struct Response {
-    /// Status code.
+    /// The HTTP status code.
     pub status: u16,
-    /// Names and values in the order and case of the wire.
+    /// Header names and values, in their original order and case.
     pub headers: Vec<(String, String)>,
-    /// Body.
+    /// The raw response body.
     pub body: Vec<u8>,
 }
 
 impl Response {
-    /// The value of the header with exactly this name, case included.
+    /// Returns the value of a header. The name is matched case-sensitively.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
@@ -31,24 +32,26 @@ impl Response {
             .map(|(_, value)| value.as_str())
     }
 
-    /// The body as text; what is not UTF-8 is replaced.
+    /// Returns the body as text, replacing invalid UTF-8.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     ///
     /// # Errors
-    /// When it is none.
+    ///
+    /// Returns an error if the body is not valid JSON.
     pub fn json(&self) -> Result<Value> {
         serde_json::from_slice(&self.body)
             .with_context(|| format!("response body is not JSON: {} {:?}", self.status, self.text()))
     }
 
-    /// The one entry of a list, as most reads of one thing answer.
+    /// Returns the only element of a JSON array, the form in which most single-item reads respond.
     ///
     /// # Errors
-    /// When the body is not a list of one.
+    ///
+    /// Returns an error if the body is not an array with exactly one element.
     pub fn entry(&self) -> Result<Value> {
         match self.json()? {
             Value::Array(mut list) if list.len() == 1 => Ok(list.remove(0)),
@@ -56,10 +59,11 @@ impl Response {
         }
     }
 
-    /// `X-Consul-Index`.
+    /// Returns the `X-Consul-Index` header.
     ///
     /// # Errors
-    /// When it is missing or no number.
+    ///
+    /// Returns an error if the header is missing or not a number.
     pub fn index(&self) -> Result<u64> {
         let text = self
             .header("X-Consul-Index")
@@ -67,20 +71,21 @@ impl Response {
         Ok(text.parse()?)
     }
 
-    /// Whether the answer is 200 `true`.
+    /// Returns whether the response is 200 with the body `true`.
     pub fn is_true(&self) -> bool {
         self.status == 200 && self.body.trim_ascii() == b"true"
     }
 
-    /// Whether the answer is 200 `false`.
+    /// Returns whether the response is 200 with the body `false`.
     pub fn is_false(&self) -> bool {
         self.status == 200 && self.body.trim_ascii() == b"false"
     }
 
-    /// The value of a KV entry, decoded.
+    /// Returns the decoded value of the KV entry in the body.
     ///
     /// # Errors
-    /// When the answer is not one entry with a value in base64.
+    ///
+    /// Returns an error if the body is not a single entry with a base64 value.
     pub fn value(&self) -> Result<Vec<u8>> {
         let entry = self.entry()?;
         let text = entry["Value"]
@@ -90,7 +95,8 @@ impl Response {
     }
 }
 
-/// One keep-alive connection; opened at the first call, and again after a failure or when the server closed it.
+/// An HTTP client with one keep-alive connection. It connects on the first request, and reconnects after an
+/// error or `Connection: close`.
 #[derive(Debug)]
 pub struct Client {
     addr: SocketAddr,
@@ -99,7 +105,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client that has not connected yet.
+    /// Creates a client without connecting.
     pub fn new(addr: SocketAddr) -> Self {
         Self {
             addr,
@@ -108,41 +114,45 @@ impl Client {
         }
     }
 
-    /// How long each read or write may take from the next connection on.
+    /// Sets the read and write timeout for subsequent connections.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// GET.
+    /// Sends a GET request.
     ///
     /// # Errors
-    /// When the exchange fails; an answer of any status is none.
+    ///
+    /// Returns an error on I/O failure or a malformed response. An HTTP error status is returned as `Ok`.
     pub fn get(&mut self, target: &str) -> Result<Response> {
         self.call("GET", target, &[], b"")
     }
 
-    /// PUT.
+    /// Sends a PUT request.
     ///
     /// # Errors
-    /// As for [`Self::get`].
+    ///
+    /// See [`Self::get`].
     pub fn put(&mut self, target: &str, body: impl AsRef<[u8]>) -> Result<Response> {
         self.call("PUT", target, &[], body.as_ref())
     }
 
-    /// DELETE.
+    /// Sends a DELETE request.
     ///
     /// # Errors
-    /// As for [`Self::get`].
+    ///
+    /// See [`Self::get`].
     pub fn delete(&mut self, target: &str) -> Result<Response> {
         self.call("DELETE", target, &[], b"")
     }
 
-    /// Any request. `Host` and `Content-Length` are added.
+    /// Sends a request with any method, adding the `Host` and `Content-Length` headers.
     ///
     /// # Errors
-    /// As for [`Self::get`].
+    ///
+    /// See [`Self::get`].
     pub fn call(
         &mut self,
         method: &str,
@@ -162,10 +172,11 @@ impl Client {
         self.raw(&bytes)
     }
 
-    /// Sends bytes as they are and reads one answer.
+    /// Sends `bytes` unchanged and reads one response.
     ///
     /// # Errors
-    /// As for [`Self::get`].
+    ///
+    /// See [`Self::get`].
     pub fn raw(&mut self, bytes: &[u8]) -> Result<Response> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
@@ -178,10 +189,11 @@ impl Client {
         Ok(response)
     }
 
-    /// A fresh connection, for tests that speak bytes.
+    /// Opens a new TCP connection, for tests that write raw bytes.
     ///
     /// # Errors
-    /// When nobody listens.
+    ///
+    /// Returns an error if the connection fails.
     pub fn connect(&self) -> Result<TcpStream> {
         let stream = TcpStream::connect_timeout(&self.addr, Duration::from_secs(5))?;
         stream.set_nodelay(true)?;
@@ -191,12 +203,14 @@ impl Client {
     }
 }
 
-/// Sends a request over any stream and reads one answer.
+/// Writes a request to a stream and reads one response.
 ///
 /// # Errors
-/// When the stream fails or ends early, or the answer is not HTTP.
+///
+/// Returns an error if the stream fails or closes early, or if the response is not HTTP.
 pub fn exchange(stream: &mut (impl Read + Write), request: &[u8]) -> Result<Response> {
-    // A server may answer and close before it has read everything; the answer still counts.
+    // The server may respond and close before reading the whole request, so read the response even if the
+    // write fails.
     let sent = stream.write_all(request).and_then(|()| stream.flush());
     match read_response(stream, request.starts_with(b"HEAD ")) {
         Ok(response) => Ok(response),
@@ -214,7 +228,7 @@ fn read_response(stream: &mut impl Read, without_body: bool) -> Result<Response>
     };
     let head = loop {
         let head = String::from_utf8(reader.take_until(b"\r\n\r\n")?)?;
-        // 100 Continue is followed by the answer proper.
+        // The final response follows `100 Continue`.
         if !head.starts_with("HTTP/1.1 100") {
             break head;
         }
@@ -261,7 +275,7 @@ impl<S: Read> Reader<'_, S> {
         let mut chunk = [0; 16 * 1024];
         let got = loop {
             match self.stream.read(&mut chunk) {
-                // A process that was stopped and goes on, for whatever reason, has lost nothing.
+                // `SIGSTOP` followed by `SIGCONT` interrupts the read without losing data, so retry.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 got => break got?,
             }
@@ -285,7 +299,7 @@ impl<S: Read> Reader<'_, S> {
         Ok(self.bytes.drain(..count).collect())
     }
 
-    /// What stands before `mark`; the mark goes too.
+    /// Consumes input through `delimiter` and returns the bytes before it.
     fn take_until(&mut self, mark: &[u8]) -> Result<Vec<u8>> {
         loop {
             if let Some(at) = self.bytes.windows(mark.len()).position(|window| window == mark) {
@@ -320,12 +334,12 @@ impl<S: Read> Reader<'_, S> {
 mod tests {
     use super::*;
 
-    /// Answers what it was given, whatever is written to it.
+    /// A stream that returns fixed bytes on read and discards writes.
     struct Canned<'a>(&'a [u8]);
 
     impl Read for Canned<'_> {
         fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
-            // A byte at a time: no answer may depend on where packets end.
+            // Return one byte per read, because parsing must not depend on packet boundaries.
             self.0.read(&mut buf[..1])
         }
     }

@@ -1,4 +1,4 @@
-//! Several servers that are to be one.
+//! A cluster of server processes under test.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 use crate::server::{Options, Seat, Server, free_port};
 use crate::wait::until;
 
-/// Longest wait for servers to agree on something.
+/// Timeout for the servers to agree on a leader or on their state.
 const AGREE_LIMIT: Duration = Duration::from_secs(60);
 
-/// Servers that join each other, by number.
+/// Servers that are configured to join each other, addressed by number.
 #[derive(Debug)]
 pub struct Cluster {
     seats: Vec<Seat>,
@@ -27,10 +27,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Places on loopback for `count` servers, of which `expect` are to form the cluster. None runs yet.
+    /// Allocates loopback ports for `count` servers with `bootstrap_expect` set to `expect`. Starts no
+    /// process.
     ///
     /// # Errors
-    /// When no port is free.
+    ///
+    /// Returns an error if no port is free.
     pub fn plan(count: usize, expect: usize) -> Result<Self> {
         let seats = (0..count)
             .map(|number| seat(number, Ipv4Addr::LOCALHOST, expect))
@@ -38,7 +40,7 @@ impl Cluster {
         Ok(Self::of(seats))
     }
 
-    /// Servers at these places, each of which is to join all of them.
+    /// Creates a cluster from node configurations, and sets each node's `retry_join` to all of the nodes.
     pub fn of(mut seats: Vec<Seat>) -> Self {
         let join: Vec<String> = seats.iter().map(join_address).collect();
         for seat in &mut seats {
@@ -53,29 +55,30 @@ impl Cluster {
         }
     }
 
-    /// More configuration of all servers that are launched from now on, in HCL.
+    /// Sets extra HCL configuration for all servers launched later.
     #[must_use]
     pub fn with_hcl(mut self, hcl: &str) -> Self {
         hcl.clone_into(&mut self.hcl);
         self
     }
 
-    /// The token to ask with whether servers are ready, where access is controlled.
+    /// Sets the ACL token used for readiness checks.
     #[must_use]
     pub fn with_token(mut self, token: &str) -> Self {
         token.clone_into(&mut self.token);
         self
     }
 
-    /// More configuration of all servers that are launched from now on, in HCL.
+    /// Replaces the extra HCL configuration for all servers launched later.
     pub fn set_hcl(&mut self, hcl: &str) {
         hcl.clone_into(&mut self.hcl);
     }
 
-    /// Starts those that do not run yet and waits until all are ready.
+    /// Launches the servers that have not been launched yet, and waits until all are ready.
     ///
     /// # Errors
-    /// When one ends or does not become ready.
+    ///
+    /// Returns an error if a server exits or does not become ready.
     pub fn start(&mut self) -> Result<()> {
         for number in 0..self.seats.len() {
             if self.servers[number].is_none() {
@@ -85,18 +88,20 @@ impl Cluster {
         self.await_ready()
     }
 
-    /// Starts one for the first time, and waits for nothing.
+    /// Launches a server for the first time, without waiting for it.
     ///
     /// # Errors
-    /// When the process cannot be started.
+    ///
+    /// Returns an error if the process cannot be spawned.
     pub fn launch(&mut self, number: usize) -> Result<()> {
         self.launch_with(number, |_| {})
     }
 
-    /// The same, with something special about this one.
+    /// Like [`Self::launch`], but lets `customize` change the server's options first.
     ///
     /// # Errors
-    /// As for [`Self::launch`].
+    ///
+    /// See [`Self::launch`].
     pub fn launch_with(&mut self, number: usize, change: impl FnOnce(&mut Options)) -> Result<()> {
         let mut options = Options {
             seat: Some(self.seats[number].clone()),
@@ -109,21 +114,23 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts an agent without a server, which knows of all servers, and waits until it is ready. It is no part of the
-    /// cluster's own.
+    /// Starts a client agent that joins this cluster, and waits until it is ready. The caller owns the agent;
+    /// the cluster does not track it.
     ///
     /// # Errors
-    /// When it ends or does not become ready.
+    ///
+    /// Returns an error if the agent exits or does not become ready.
     pub fn client_agent(&self, name: &str) -> Result<Server> {
         let mut agent = self.launch_client_agent(name, "")?;
         agent.await_ready()?;
         Ok(agent)
     }
 
-    /// The same with more configuration, and without waiting for it.
+    /// Launches a client agent with extra HCL configuration, without waiting for it.
     ///
     /// # Errors
-    /// When it cannot be started.
+    ///
+    /// Returns an error if the process cannot be spawned.
     pub fn launch_client_agent(&self, name: &str, hcl: &str) -> Result<Server> {
         let mut seat = seat(0, Ipv4Addr::LOCALHOST, 0)?;
         name.clone_into(&mut seat.name);
@@ -137,10 +144,12 @@ impl Cluster {
         })
     }
 
-    /// A place for one more server, which joins the others. It does not run yet.
+    /// Allocates ports for one more server that will join the others, and returns its number. Does not launch
+    /// it.
     ///
     /// # Errors
-    /// When no port is free.
+    ///
+    /// Returns an error if no port is free.
     pub fn add(&mut self) -> Result<usize> {
         let mut seat = seat(self.seats.len(), Ipv4Addr::LOCALHOST, self.seats[0].expect)?;
         seat.join = self.seats.iter().map(join_address).collect();
@@ -149,15 +158,16 @@ impl Cluster {
         Ok(self.seats.len() - 1)
     }
 
-    /// The place of a server, to be changed before it is launched.
+    /// Returns a server's node configuration, so that a test can change it before launch.
     pub fn seat_mut(&mut self, number: usize) -> &mut Seat {
         &mut self.seats[number]
     }
 
-    /// Waits until all that were launched are ready.
+    /// Waits until all launched servers are ready.
     ///
     /// # Errors
-    /// When one ends or does not become ready.
+    ///
+    /// Returns an error if a server exits or does not become ready.
     pub fn await_ready(&mut self) -> Result<()> {
         for server in self.servers.iter_mut().flatten() {
             server.await_ready()?;
@@ -165,22 +175,23 @@ impl Cluster {
         Ok(())
     }
 
-    /// All servers that were launched.
+    /// Returns the numbers of all launched servers.
     pub fn all(&self) -> Vec<usize> {
         (0..self.servers.len())
             .filter(|&number| self.servers[number].is_some())
             .collect()
     }
 
-    /// All servers that were launched, but one.
+    /// Returns the numbers of all launched servers except `excluded`.
     pub fn others(&self, than: usize) -> Vec<usize> {
         self.all().into_iter().filter(|&number| number != than).collect()
     }
 
-    /// One server.
+    /// Returns the server with this number.
     ///
     /// # Panics
-    /// When it was not launched.
+    ///
+    /// Panics if the server has not been launched.
     #[expect(
         clippy::expect_used,
         reason = "using a server before launch is a bug in the test"
@@ -191,10 +202,11 @@ impl Cluster {
             .expect("the server must be launched before it is used")
     }
 
-    /// One server.
+    /// Returns the server with this number, mutably.
     ///
     /// # Panics
-    /// When it was not launched.
+    ///
+    /// Panics if the server has not been launched.
     #[expect(
         clippy::expect_used,
         reason = "using a server before launch is a bug in the test"
@@ -205,15 +217,16 @@ impl Cluster {
             .expect("the server must be launched before it is used")
     }
 
-    /// HTTP addresses of some servers.
+    /// Returns the HTTP addresses of the given servers.
     pub fn http(&self, of: &[usize]) -> Vec<SocketAddr> {
         of.iter().map(|&number| self.server(number).http()).collect()
     }
 
-    /// Waits until these servers name one of themselves as the leader, all the same.
+    /// Waits until the servers in `among` agree on a leader that is one of them, and returns its number.
     ///
     /// # Errors
-    /// When they do not.
+    ///
+    /// Returns an error on timeout.
     pub fn leader(&self, among: &[usize]) -> Result<usize> {
         until("the servers to agree on a leader", AGREE_LIMIT, || {
             let mut found = None;
@@ -233,10 +246,12 @@ impl Cluster {
         .with_context(|| self.words())
     }
 
-    /// Waits until these servers hold the same, each by itself, and answers their keys.
+    /// Waits until stale reads on all servers in `among` return the same keys and sessions. Returns the keys
+    /// with their values.
     ///
     /// # Errors
-    /// When they go on to differ.
+    ///
+    /// Returns an error if the servers still differ at the timeout.
     pub fn same(&self, among: &[usize]) -> Result<BTreeMap<String, String>> {
         let dump = until("the servers to converge", AGREE_LIMIT, || {
             let mut first: Option<(usize, Value)> = None;
@@ -259,7 +274,7 @@ impl Cluster {
         rows(&dump[0])
     }
 
-    /// The last lines of all logs.
+    /// Returns the last log lines of every server.
     pub fn words(&self) -> String {
         let words = self.servers.iter().flatten().map(|server| {
             format!(
@@ -272,10 +287,12 @@ impl Cluster {
         words.collect::<Vec<_>>().join("\n")
     }
 
-    /// Runs a test; should it fail, logs and data are kept and the error says where.
+    /// Runs a test on this cluster. On failure, keeps each server's log and data directory and prints their
+    /// paths.
     ///
     /// # Errors
-    /// Those of the test.
+    ///
+    /// Returns the test's error.
     pub fn trial(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let result = test(&mut self);
         if result.is_err() {
@@ -290,10 +307,11 @@ impl Cluster {
     }
 }
 
-/// A place with free ports.
+/// Creates a node configuration with free ports.
 ///
 /// # Errors
-/// When there is none.
+///
+/// Returns an error if no port is free.
 pub fn seat(number: usize, address: Ipv4Addr, expect: usize) -> Result<Seat> {
     Ok(Seat {
         name: format!("server-{number}"),
@@ -307,12 +325,12 @@ pub fn seat(number: usize, address: Ipv4Addr, expect: usize) -> Result<Seat> {
     })
 }
 
-/// Where the server at a place is joined.
+/// Returns the address that other agents use to join this node.
 pub fn join_address(seat: &Seat) -> String {
     format!("{}:{}", seat.address, seat.serf_lan)
 }
 
-/// All keys and sessions of a server with the index of the keys, as it sees them by itself.
+/// Reads a server's keys, KV index and sessions from its local state, using stale reads.
 fn dump(server: &Server) -> Result<Value> {
     let keys = server.get("/v1/kv/?recurse&stale")?;
     ensure!(
@@ -349,7 +367,7 @@ fn rows(list: &Value) -> Result<BTreeMap<String, String>> {
     rows.collect()
 }
 
-/// The first rows that differ.
+/// Describes the first difference between two dumps.
 fn difference(expected: &Value, found: &Value) -> String {
     let list = |dump: &Value| dump[0].as_array().cloned().unwrap_or_default();
     let (a, b) = (list(expected), list(found));
@@ -364,10 +382,11 @@ fn difference(expected: &Value, found: &Value) -> String {
     )
 }
 
-/// Ends the data of a server that does not run: it begins like a new one.
+/// Deletes the data directory of a stopped server, so that it restarts as a new server.
 ///
 /// # Errors
-/// When it cannot be removed.
+///
+/// Returns an error if the directory cannot be removed.
 pub fn wipe(server: &Server) -> Result<()> {
     fs::remove_dir_all(server.data_dir()).context("failed to delete the server's data directory")
 }

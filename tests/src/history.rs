@@ -1,37 +1,38 @@
-//! What a client was told, and what it may therefore find after a crash.
+//! Checks the state after a crash against the responses that a client received.
 //!
-//! Each client owns its keys and sessions and sends one request at a time, so at a crash at most one [`Effect`] is
-//! undecided. Afterwards the store must show exactly what was acknowledged, with that effect wholly in or wholly
-//! out. Locks and counters that clients share have checks of their own: [`Claim::check`] and [`check_counter`].
+//! Each client owns its keys and sessions and sends one request at a time, so at most one [`Effect`] is in
+//! flight at a crash. After the restart the store must contain exactly the acknowledged writes, with the
+//! in-flight effect applied completely or not at all. Locks and counters shared between clients have their
+//! own checks: [`LockClaim::check`] and [`check_counter`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail, ensure};
 
-/// What a key holds.
+/// The state of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
-    /// Value.
+    /// The key's value.
     pub value: String,
-    /// The session that holds the key.
+    /// ID of the session that holds the lock on the key, if any.
     pub session: Option<String>,
 }
 
-/// A client's part of the store, by key.
+/// The keys that one client owns.
 pub type Rows = BTreeMap<String, Row>;
 
-/// All that one request changes: together or not at all.
+/// The atomic changes made by one request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Effect {
-    /// Keys with what they hold afterwards; `None` if they are gone.
+    /// Changed keys with their new state, or `None` if deleted.
     pub rows: Vec<(String, Option<Row>)>,
-    /// A session is created, under an id that only the answer tells.
+    /// Whether the request creates a session. Its ID is known only from the response.
     pub creates_session: bool,
-    /// The session that ends.
+    /// ID of the session that the request destroys, if any.
     pub destroys_session: Option<String>,
 }
 
-/// One client's view.
+/// The state that one client expects, based on the responses it has received.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     rows: Rows,
@@ -40,17 +41,17 @@ pub struct History {
 }
 
 impl History {
-    /// What is known to be stored.
+    /// Returns the keys that are known to be stored.
     pub fn rows(&self) -> &Rows {
         &self.rows
     }
 
-    /// The sessions known to live.
+    /// Returns the IDs of the sessions that are known to exist.
     pub fn sessions(&self) -> &BTreeSet<String> {
         &self.sessions
     }
 
-    /// A request with this effect is about to be sent.
+    /// Records the effect of a request that is about to be sent.
     pub fn begin(&mut self, effect: Effect) {
         debug_assert!(
             self.undecided.is_none(),
@@ -59,7 +60,8 @@ impl History {
         self.undecided = Some(effect);
     }
 
-    /// The request was answered: its effect counts, and the session it created has this id.
+    /// Applies the in-flight effect after a successful response. `created` is the ID of the session that the
+    /// request created, if any.
     pub fn acknowledged(&mut self, created: Option<String>) {
         if let Some(effect) = self.undecided.take() {
             apply(&effect, &mut self.rows, &mut self.sessions);
@@ -67,15 +69,17 @@ impl History {
         }
     }
 
-    /// The request was refused for good: its effect must never be seen.
+    /// Discards the in-flight effect after a definite rejection. The effect must never become visible.
     pub fn refused(&mut self) {
         self.undecided = None;
     }
 
-    /// Compares with what is stored after a crash, and goes on from there.
+    /// Compares the history with the state found after a crash, and adopts that state if it is valid.
     ///
     /// # Errors
-    /// When something acknowledged is missing, something refused is there, or an effect is there in part.
+    ///
+    /// Returns an error if an acknowledged write is missing, a rejected write is present, or an effect is
+    /// partially applied.
     pub fn settle(&mut self, rows: &Rows, sessions: &BTreeSet<String>) -> Result<()> {
         if *rows == self.rows && *sessions == self.sessions {
             self.undecided = None;
@@ -134,22 +138,24 @@ fn differences(expected: &Rows, found: &Rows) -> String {
     lines.join("; ")
 }
 
-/// What a client may say about a lock that it shares with others.
+/// One client's knowledge of a lock that it shares with other clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Claim {
-    /// Its last release was acknowledged, or it never had the lock.
+    /// The client never held the lock, or its last release was acknowledged.
     None,
-    /// Its acquisition was acknowledged and no release was sent.
+    /// The client's acquire was acknowledged, and it has not sent a release.
     Held,
-    /// An acquisition or a release is undecided.
+    /// The outcome of the client's last acquire or release is unknown.
     Undecided,
 }
 
 impl Claim {
-    /// Compares all clients' claims, by their session, with who holds the lock.
+    /// Checks the claims of all clients, keyed by session ID, against the actual lock holder.
     ///
     /// # Errors
-    /// When two clients were told that they hold it, when one was and does not, or when somebody does who was not.
+    ///
+    /// Returns an error if two clients believe that they hold the lock, if an acknowledged holder does not
+    /// hold it, or if the actual holder has no claim to it.
     pub fn check(claims: &[(String, Self)], holder: Option<&str>) -> Result<()> {
         let held: Vec<&str> = claims
             .iter()
@@ -178,10 +184,11 @@ impl Claim {
     }
 }
 
-/// Compares a counter that several clients raised by `cas` with what they were told.
+/// Checks a counter that several clients incremented with `cas` against the responses they received.
 ///
 /// # Errors
-/// When an acknowledged step is missing or one that was refused counts.
+///
+/// Returns an error if an acknowledged increment is missing or a rejected one was applied.
 pub fn check_counter(value: u64, acknowledged: u64, undecided: u64) -> Result<()> {
     let may = acknowledged..=acknowledged + undecided;
     ensure!(
@@ -224,7 +231,7 @@ mod tests {
         ids.iter().map(|id| (*id).to_owned()).collect()
     }
 
-    /// Two acknowledged writes, then one of two keys at once that is undecided.
+    /// Returns a history with two acknowledged writes, followed by an in-flight write to two keys.
     fn history() -> History {
         let mut history = History::default();
         history.begin(sets(&[("a", "1")]));

@@ -1,21 +1,23 @@
-//! Harness of the black-box tests: it runs the real binary and speaks raw HTTP to it.
+//! Harness for black-box tests: it runs the real binary and sends it raw HTTP.
 //!
-//! It knows nothing of Lictor's crates; whatever it can see, a user can see. The tests themselves lie in `tests/`:
-//! `e2e` by part of the product, `crash` for kill -9 under load, `cluster` for several servers.
+//! The harness depends on none of Lictor's crates, so it observes only behaviour that a user can observe. The
+//! tests are in `tests/`: `e2e` covers each feature on one server, `crash` kills a server under load, and
+//! `cluster` runs several servers.
 //!
 //! ```text
-//! Server ── process, ports, data directory; killed by its id when dropped
-//!   └─ Client ── one request, one answer; header names as they were on the wire
-//! Cluster ── several servers, what they agree on, and their logs when they do not
-//! Load ── workers that write, and check what they were told against what is there
-//! Bank ── clients that transfer and add up
-//! until() ── waits for a condition with a deadline, never for a length of time
-//! Store ── a stand-in for an S3-compatible store
-//! History ── what a client was told, and what it may therefore find after a crash
+//! Server ── process, ports and data directory; killed by PID on drop
+//!   └─ Client ── blocking HTTP/1.1 client that preserves header case
+//! Cluster ── several servers; waits for a leader and convergence, prints logs on failure
+//! Load ── write workers that check their acknowledged writes against the stored keys
+//! Bank ── clients that transfer money and check the total balance
+//! wait_until() ── polls a condition with a timeout, instead of sleeping
+//! FakeS3 ── an in-memory S3-compatible object store
+//! History ── the state that a client may observe after a crash
 //! ```
 //!
-//! The binary is `$LICTOR_BIN`, else `lictor` in the target folder of the running test. A Consul binary may be named
-//! too: most tests then show that they ask for what Consul does; those of Lictor's own matters say that they skip.
+//! The binary under test is `$LICTOR_BIN`, or else `lictor` in the target directory of the running test.
+//! `$LICTOR_BIN` may also point to Consul, to verify that the tests expect Consul's behaviour.
+//! Lictor-specific tests then report a skip.
 
 mod bank;
 mod client;

@@ -1,14 +1,15 @@
-//! Write load on a cluster, and what must be true of its answers.
+//! Write workload for a cluster, with checks on the responses.
 //!
-//! Each worker speaks with one server and owns what it writes:
+//! Each worker talks to one server and writes only its own keys, of two kinds:
 //!
-//! * keys that are written once. Acknowledged: it is there in the end; without an answer: it may be.
-//! * a register, a number that only grows, by check-and-set. Whatever reads it by `default` or `consistent` must see all
-//!   that was acknowledged before and nothing that was not sent. So must a `stale` read at the server that took the
-//!   write, on the same connection.
+//! * Write-once keys. An acknowledged key must exist at the end. A key with an unknown outcome may exist.
+//! * A register: a counter that is incremented with check-and-set. A `default` or `consistent` read must see
+//!   every acknowledged increment, and no value that was not sent. The same holds for a `stale` read on the
+//!   server and connection that accepted the write.
 //!
-//! A write without a clear answer may still come into force at any later time. So its key is never used again, and a
-//! register goes on from what a consistent read shows; the check-and-set shuts out whatever comes later.
+//! A write with an unknown outcome may still be applied at any later time, so its key is never reused. The
+//! register continues from a consistent read, and check-and-set rejects a delayed write that arrives
+//! afterwards.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,12 +25,13 @@ use crate::wait::until;
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 const PROGRESS_LIMIT: Duration = Duration::from_secs(60);
-/// A worker that is refused tries again after this time.
+/// Delay before a worker retries after a failed request.
 pub(crate) const PAUSE: Duration = Duration::from_millis(5);
-/// Of two servers they are twice as many as a leader sends on at once.
+/// Workers per server in a batching load. With two servers, this is twice the number of in-flight proposals
+/// at which the leader starts batching.
 const CROWD_OF_EACH: usize = 16;
 
-/// Workers that write until they are stopped.
+/// Worker threads that write until stopped.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
@@ -38,12 +40,12 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts so many workers for each address that a leader gathers their writes.
+    /// Starts enough workers per address to make the leader batch their proposals.
     pub fn crowd(name: &str, addresses: &[SocketAddr]) -> Self {
         Self::start(name, &addresses.repeat(CROWD_OF_EACH))
     }
 
-    /// Starts one worker for each address. `name` sets its keys apart from those of other loads.
+    /// Starts one worker per address. `name` is the key prefix, and must be unique among loads.
     pub fn start(name: &str, addresses: &[SocketAddr]) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
@@ -60,10 +62,11 @@ impl Load {
         }
     }
 
-    /// Waits for so many more acknowledged writes.
+    /// Waits until `writes` more writes are acknowledged, or until a worker exits.
     ///
     /// # Errors
-    /// When they do not come, for instance because a worker found something wrong.
+    ///
+    /// Returns an error on timeout.
     pub fn await_more(&self, writes: u64) -> Result<()> {
         let wanted = self.acknowledged.load(Ordering::Relaxed) + writes;
         until("more writes to be acknowledged", PROGRESS_LIMIT, || {
@@ -73,10 +76,11 @@ impl Load {
         })
     }
 
-    /// Ends the load and answers what its workers were told.
+    /// Stops the workers and returns their write histories.
     ///
     /// # Errors
-    /// What a worker found wrong.
+    ///
+    /// Returns an error if a worker saw a consistency violation or panicked.
     pub fn stop(mut self) -> Result<Vec<Told>> {
         self.stop.store(true, Ordering::Relaxed);
         self.workers
@@ -92,30 +96,31 @@ impl Drop for Load {
     }
 }
 
-/// What one worker was told.
+/// The writes that one worker sent, and their outcomes.
 #[derive(Debug, Clone, Default)]
 pub struct Told {
-    /// Keys written once: their value, and whether the write was acknowledged.
+    /// Write-once keys, each with its value and whether the write was acknowledged.
     pub once: BTreeMap<String, (String, bool)>,
-    /// The key that grows.
+    /// Key of the worker's register.
     pub register: String,
-    /// The highest number of the register that was acknowledged.
+    /// Highest register value that was acknowledged.
     pub acknowledged: u64,
-    /// The highest number of the register that was sent.
+    /// Highest register value that was sent.
     pub sent: u64,
-    /// Writes that got no clear answer.
+    /// Number of writes with an unknown outcome.
     pub unclear: u64,
-    /// What was answered to the last of them.
+    /// Response or error of the last write with an unknown outcome.
     pub last_unclear: String,
-    /// The longest time between two acknowledged writes.
+    /// Longest interval between two acknowledged writes.
     pub longest_pause: Duration,
 }
 
 impl Told {
-    /// Compares with all keys that are stored.
+    /// Checks this history against all stored keys.
     ///
     /// # Errors
-    /// When something acknowledged is missing, or something is there that was never sent.
+    ///
+    /// Returns an error if an acknowledged write is missing, or if a stored value was never sent.
     pub fn check(&self, stored: &BTreeMap<String, String>) -> Result<()> {
         for (key, (value, acknowledged)) in &self.once {
             match stored.get(key) {
@@ -159,7 +164,7 @@ struct Worker {
     client: Client,
     prefix: String,
     told: Told,
-    /// `ModifyIndex` of the register, if the last answer told it.
+    /// `ModifyIndex` of the register, if known from the last read.
     index: Option<u64>,
     sequence: u64,
 }
@@ -227,7 +232,8 @@ impl Worker {
                 Ok(true)
             }
             Ok(answer) if answer.is_false() => {
-                // The register was read by a consistent read: only a write of which nothing was heard can be between.
+                // The index came from an up-to-date read, so only a delayed write with an unknown outcome can
+                // make the CAS fail.
                 ensure!(
                     self.told.unclear > 0,
                     "register {} changed without a write from its worker",
@@ -242,7 +248,8 @@ impl Worker {
         }
     }
 
-    /// Reads the register, which after an unclear answer stands anywhere between what was acknowledged and sent.
+    /// Reads and checks the register. After a write with an unknown outcome, it may hold any value from the
+    /// acknowledged one to the sent one.
     fn look(&mut self, mode: &str) -> Result<()> {
         let target = format!("/v1/kv/{}?{mode}", self.told.register);
         let Ok(answer) = self.client.get(&target) else {

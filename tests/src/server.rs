@@ -1,4 +1,4 @@
-//! The server process under test.
+//! Launches and controls the server process under test.
 
 use std::fs::{self, File, TryLockError};
 use std::io::Write as _;
@@ -16,27 +16,30 @@ use tempfile::TempDir;
 use crate::client::{Client, Response};
 use crate::wait::until;
 
-/// Longest start; a Consul that bootstraps takes some ten seconds.
+/// Timeout for a server to become ready. Consul needs about ten seconds to bootstrap.
 const START_LIMIT: Duration = Duration::from_secs(60);
 const STOP_LIMIT: Duration = Duration::from_secs(20);
-/// Ports lie below the range of outgoing connections, so that no client takes one between a kill and a start.
+/// Start of the test port range. It is below the ephemeral range, so that no outgoing connection takes a
+/// server's port between a kill and a restart.
 const FIRST_PORT: u16 = 11_000;
-/// Those of one test process, and how many processes may run beside each other.
+/// Number of ports reserved for each test process.
 const PORTS: u16 = 2_000;
+/// Maximum number of concurrent test processes.
 const PROCESSES: u16 = 9;
-/// Name of the node in all tests.
+/// Node name of a standalone server.
 pub(crate) const NODE: &str = "node-under-test";
 
-/// The binary under test.
+/// Returns the path of the binary under test.
 ///
 /// # Errors
-/// When it was not built.
+///
+/// Returns an error if the binary does not exist.
 pub fn binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("LICTOR_BIN") {
         return fs::canonicalize(&path)
             .with_context(|| format!("failed to resolve LICTOR_BIN={}", path.display()));
     }
-    // The test runs in target/PROFILE/deps.
+    // The test executable is in `target/PROFILE/deps`.
     let test = std::env::current_exe()?;
     let path = test
         .parent()
@@ -51,19 +54,21 @@ pub fn binary() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Whether the binary under test is a Consul, which proves the tests rather than the product.
+/// Returns whether the binary under test is Consul. Such a run validates the tests themselves.
 ///
 /// # Errors
-/// When the binary cannot be run.
+///
+/// Returns an error if the binary cannot be run.
 pub fn is_consul() -> Result<bool> {
     let output = Command::new(binary()?).arg("version").output()?;
     Ok(output.stdout.starts_with(b"Consul"))
 }
 
-/// A real Consul, where there is one: `$CONSUL_BIN`, else `consul` on `$PATH`.
+/// Returns the path of a real Consul binary, if available: `$CONSUL_BIN`, or else `consul` on `$PATH`.
 ///
 /// # Errors
-/// When it cannot be run.
+///
+/// Returns an error if the binary cannot be run.
 pub fn consul() -> Result<Option<PathBuf>> {
     let named = std::env::var_os("CONSUL_BIN").map(PathBuf::from);
     let path = named.or_else(|| {
@@ -80,18 +85,21 @@ pub fn consul() -> Result<Option<PathBuf>> {
     Ok(said.stdout.starts_with(b"Consul").then_some(path))
 }
 
-/// Runs the binary to its end.
+/// Runs the binary under test to completion and returns its output.
 ///
 /// # Errors
-/// When it cannot be started.
+///
+/// Returns an error if the process cannot be spawned.
 pub fn run(args: &[&str]) -> Result<Output> {
     Ok(Command::new(binary()?).args(args).stdin(Stdio::null()).output()?)
 }
 
-/// A port that nobody listens on, and that no other caller in this process was given.
+/// Returns an unused port from this process's range. Ports are handed out round-robin, so concurrent callers
+/// get different ones.
 ///
 /// # Errors
-/// When there is none left.
+///
+/// Returns an error if no port is free.
 pub fn free_port() -> Result<u16> {
     static OFFSET: AtomicU16 = AtomicU16::new(0);
     let first = first_port()?;
@@ -104,8 +112,8 @@ pub fn free_port() -> Result<u16> {
     bail!("no free port in the range of this test process")
 }
 
-/// The first of the ports that belong to this process while it lives: a server that was killed may be started again on
-/// ports that nobody listens on meanwhile.
+/// Returns the first port of the range that this process reserves with a lock file. The reservation keeps
+/// other test processes from taking a killed server's ports before it restarts.
 fn first_port() -> Result<u16> {
     static MINE: Mutex<Option<(u16, File)>> = Mutex::new(None);
     let mut mine = MINE.lock().unwrap_or_else(PoisonError::into_inner);
@@ -114,7 +122,7 @@ fn first_port() -> Result<u16> {
     }
     for number in 0..PROCESSES {
         let path = std::env::temp_dir().join(format!("lictor-test-ports-{number}"));
-        // Another user may have made it.
+        // Try to open the file read-only first, because another user may own it.
         let claim = File::open(&path).or_else(|_| File::create(&path));
         let claim = claim.with_context(|| path.display().to_string())?;
         match claim.try_lock() {
@@ -130,32 +138,33 @@ fn first_port() -> Result<u16> {
     bail!("no free port range: {PROCESSES} test processes are already running")
 }
 
-/// Where a server is, and among whom.
+/// A node's name, addresses and join settings.
 #[derive(Debug, Clone)]
 pub struct Seat {
-    /// Name of the node.
+    /// The node name.
     pub name: String,
-    /// Where it binds.
+    /// The bind and client address.
     pub address: Ipv4Addr,
-    /// Port of HTTP.
+    /// The HTTP API port.
     pub http: u16,
-    /// Port at which servers speak with each other.
+    /// The server RPC port.
     pub server: u16,
-    /// Port at which servers are joined.
+    /// The Serf LAN port, which other agents use to join.
     pub serf_lan: u16,
-    /// How many servers are to form the cluster.
+    /// The value of `-bootstrap-expect`.
     pub expect: usize,
-    /// Where other servers are joined, `host:port`.
+    /// The `-retry-join` addresses, as `host:port`.
     pub join: Vec<String>,
-    /// The network namespace to run in.
+    /// The network namespace to run in, if any.
     pub namespace: Option<String>,
 }
 
 impl Seat {
-    /// A server alone, on loopback.
+    /// Returns the configuration of a standalone server on loopback.
     ///
     /// # Errors
-    /// When no port is free.
+    ///
+    /// Returns an error if no port is free.
     pub fn alone() -> Result<Self> {
         Ok(Self {
             name: NODE.to_owned(),
@@ -180,30 +189,30 @@ impl Seat {
     }
 }
 
-/// What a test may choose about its server.
+/// Options for launching a server.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Its place; alone on loopback if absent.
+    /// The node's name and addresses. Default: a standalone server on loopback.
     pub seat: Option<Seat>,
-    /// What is run; the binary under test if absent.
+    /// The executable to run. Default: the binary under test.
     pub program: Option<PathBuf>,
-    /// More configuration, in HCL.
+    /// Extra HCL configuration.
     pub hcl: String,
-    /// More arguments.
+    /// Extra command-line arguments.
     pub args: Vec<String>,
-    /// Data directory; a fresh temporary one if absent.
+    /// The data directory. Default: a new temporary directory.
     pub data_dir: Option<PathBuf>,
-    /// `-dev` instead of a durable server.
+    /// Whether to run in `-dev` mode, without a data directory.
     pub dev: bool,
-    /// More variables of the environment.
+    /// Extra environment variables.
     pub env: Vec<(String, String)>,
-    /// An agent without a server.
+    /// Whether to run a client agent instead of a server.
     pub client: bool,
-    /// The token to ask with whether it is ready, where access is controlled.
+    /// The ACL token used for readiness checks.
     pub token: String,
 }
 
-/// A durable single server on loopback, killed when dropped.
+/// A server or client agent process, killed on drop.
 #[derive(Debug)]
 pub struct Server {
     child: Child,
@@ -211,33 +220,36 @@ pub struct Server {
     options: Options,
     args: Vec<String>,
     data_dir: PathBuf,
-    /// Holds the log, and the data directory unless the test named one.
+    /// Contains the log, and the data directory unless the test specified one.
     temp: TempDir,
 }
 
 impl Server {
-    /// Starts a server with nothing special and waits until it leads.
+    /// Starts a standalone server with default options and waits until it is ready.
     ///
     /// # Errors
-    /// When it ends or does not become ready.
+    ///
+    /// Returns an error if the server exits or does not become ready.
     pub fn start() -> Result<Self> {
         Self::with(Options::default())
     }
 
-    /// Starts a server and waits until it leads.
+    /// Starts a server with the given options and waits until it is ready.
     ///
     /// # Errors
-    /// As for [`Self::start`].
+    ///
+    /// See [`Self::start`].
     pub fn with(options: Options) -> Result<Self> {
         let mut server = Self::launch(options)?;
         server.await_ready()?;
         Ok(server)
     }
 
-    /// Starts a server and waits for nothing.
+    /// Spawns a server without waiting for it to become ready.
     ///
     /// # Errors
-    /// When the process cannot be started.
+    ///
+    /// Returns an error if the process cannot be spawned.
     pub fn launch(options: Options) -> Result<Self> {
         let temp = tempfile::Builder::new().prefix("lictor-test-").tempdir()?;
         let data_dir = options
@@ -257,10 +269,11 @@ impl Server {
         })
     }
 
-    /// Waits until there is a leader and the server's own node takes sessions.
+    /// Waits until there is a leader and this node has its `serfHealth` check, which sessions require.
     ///
     /// # Errors
-    /// When the process ends first, or takes too long.
+    ///
+    /// Returns an error if the process exits first, or on timeout.
     pub fn await_ready(&mut self) -> Result<()> {
         let mut client = self.client().with_timeout(Duration::from_secs(5));
         let leader = until("the server to become ready", START_LIMIT, || {
@@ -278,69 +291,73 @@ impl Server {
         leader.map_err(|status| anyhow::anyhow!("the server exited with {status}: {}", self.log_tail()))
     }
 
-    /// Where HTTP is served.
+    /// Returns the address of the HTTP API.
     pub fn http(&self) -> SocketAddr {
         SocketAddr::from((self.seat.address, self.seat.http))
     }
 
-    /// Where the server is.
+    /// Returns the node's name and addresses.
     pub fn seat(&self) -> &Seat {
         &self.seat
     }
 
-    /// The server's data.
+    /// Returns the data directory.
     pub fn data_dir(&self) -> &Path {
         &self.data_dir
     }
 
-    /// The process's directory for temporary files, with its log as `log`.
+    /// Returns the process's temporary directory, which contains its log in the file `log`.
     pub fn temp_dir(&self) -> &Path {
         self.temp.path()
     }
 
-    /// Process id.
+    /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// The node's name.
+    /// Returns the node name.
     pub fn node(&self) -> &str {
         &self.seat.name
     }
 
-    /// A new connection to the server.
+    /// Returns a new HTTP client for this server.
     pub fn client(&self) -> Client {
         Client::new(self.http())
     }
 
-    /// GET on a connection of its own.
+    /// Sends a GET request on a new connection.
     ///
     /// # Errors
-    /// As for [`Client::get`].
+    ///
+    /// See [`Client::get`].
     pub fn get(&self, target: &str) -> Result<Response> {
         self.client().get(target)
     }
 
-    /// PUT on a connection of its own.
+    /// Sends a PUT request on a new connection.
     ///
     /// # Errors
-    /// As for [`Client::get`].
+    ///
+    /// See [`Client::get`].
     pub fn put(&self, target: &str, body: impl AsRef<[u8]>) -> Result<Response> {
         self.client().put(target, body)
     }
 
-    /// DELETE on a connection of its own.
+    /// Sends a DELETE request on a new connection.
     ///
     /// # Errors
-    /// As for [`Client::get`].
+    ///
+    /// See [`Client::get`].
     pub fn delete(&self, target: &str) -> Result<Response> {
         self.client().delete(target)
     }
 
-    /// Creates a session from JSON and answers its id.
+    /// Creates a session from a JSON body and returns its ID.
     ///
     /// # Errors
-    /// When the server refuses.
+    ///
+    /// Returns an error if the request fails or is rejected.
     pub fn session(&self, body: &str) -> Result<String> {
         let response = self.put("/v1/session/create", body)?;
         ensure!(response.status == 200, "{} {}", response.status, response.text());
@@ -350,26 +367,28 @@ impl Server {
             .to_owned())
     }
 
-    /// Sends a GET on a connection of its own and leaves the answer where it is.
+    /// Sends a GET request on a new connection, and returns the connection without reading the response.
     ///
     /// # Errors
-    /// When nobody listens.
+    ///
+    /// Returns an error if connecting or writing fails.
     pub fn ask(&self, target: &str) -> Result<TcpStream> {
         let mut stream = self.client().connect()?;
         write!(stream, "GET {target} HTTP/1.1\r\nHost: x\r\n\r\n")?;
         Ok(stream)
     }
 
-    /// Starts a GET in the background.
+    /// Sends a GET request from a background thread.
     pub fn watch(&self, target: String) -> std::thread::JoinHandle<Result<Response>> {
         let mut client = self.client().with_timeout(Duration::from_secs(120));
         std::thread::spawn(move || client.get(&target))
     }
 
-    /// Waits until `count` queries sit in the server: as many connections of ours are open and quiet.
+    /// Waits until at least `count` connections to the HTTP port are established.
     ///
     /// # Errors
-    /// When they do not arrive.
+    ///
+    /// Returns an error on timeout.
     pub fn await_open_connections(&self, count: usize) -> Result<()> {
         until(
             "the HTTP connections to be established",
@@ -378,10 +397,12 @@ impl Server {
         )
     }
 
-    /// Waits until the server says that `count` queries wait in it, beside the one of its own agent.
+    /// Waits until the server's metrics report at least `count` blocking queries, not counting the one from
+    /// its own agent.
     ///
     /// # Errors
-    /// When they do not arrive.
+    ///
+    /// Returns an error on timeout.
     pub fn await_waiting_queries(&self, count: usize) -> Result<()> {
         let waiting = |page: &str| {
             let mut lines = page.lines();
@@ -399,10 +420,11 @@ impl Server {
         )
     }
 
-    /// TCP connections established at the HTTP port, as the kernel lists them for the server's side.
+    /// Returns the number of established TCP connections to the HTTP port, according to the kernel.
     ///
     /// # Errors
-    /// When `/proc` cannot be read.
+    ///
+    /// Returns an error if `/proc` cannot be read.
     pub fn open_connections(&self) -> Result<usize> {
         let local = format!("0100007F:{:04X}", self.seat.http);
         let table = fs::read_to_string("/proc/net/tcp")?;
@@ -413,32 +435,35 @@ impl Server {
         Ok(table.lines().filter(established).count())
     }
 
-    /// Open descriptors of the process.
+    /// Returns the number of file descriptors that the process has open.
     ///
     /// # Errors
-    /// When `/proc` cannot be read.
+    ///
+    /// Returns an error if `/proc` cannot be read.
     pub fn descriptors(&self) -> Result<usize> {
         Ok(fs::read_dir(format!("/proc/{}/fd", self.id()))?.count())
     }
 
-    /// Sends a signal.
+    /// Sends a signal to the process.
     ///
     /// # Errors
-    /// When the process is gone.
+    ///
+    /// Returns an error if the process no longer exists.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
-    /// Stops all threads of the process, and waits until they stand still. `Signal::CONT` lets them go on.
+    /// Sends `SIGSTOP` and waits until every thread has stopped. Send `Signal::CONT` to resume.
     ///
     /// # Errors
-    /// When they do not.
+    ///
+    /// Returns an error if the signal cannot be sent, or on timeout.
     pub fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)?;
         until("all threads to stop after SIGSTOP", STOP_LIMIT, || {
             for task in fs::read_dir(format!("/proc/{}/task", self.id()))? {
                 let stat = fs::read_to_string(task?.path().join("stat"))?;
-                // The state follows the name, which stands in parentheses.
+                // The thread state follows the parenthesized command name.
                 if !stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" T")) {
                     return Ok(None);
                 }
@@ -447,89 +472,100 @@ impl Server {
         })
     }
 
-    /// Ends the process without warning.
+    /// Kills the process with `SIGKILL` and reaps it.
     ///
     /// # Errors
-    /// When it cannot be waited for.
+    ///
+    /// Returns an error if the process cannot be killed or reaped.
     pub fn kill(&mut self) -> Result<()> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits for the process to exit.
     ///
     /// # Errors
-    /// When it does not.
+    ///
+    /// Returns an error on timeout.
     pub fn await_exit(&mut self) -> Result<ExitStatus> {
         until("the server to exit", STOP_LIMIT, || Ok(self.child.try_wait()?))
             .with_context(|| self.log_tail())
     }
 
-    /// Starts the ended server again, with the same arguments and data, and waits for nothing.
+    /// Restarts a stopped server with the same arguments and data directory, without waiting for it.
     ///
     /// # Errors
-    /// When the process cannot be started.
+    ///
+    /// Returns an error if the process cannot be spawned.
     pub fn relaunch(&mut self) -> Result<()> {
         self.child = spawn(&self.args, &self.seat, &self.options, self.temp.path())?;
         Ok(())
     }
 
-    /// Starts the ended server again as another program, the binary under test if none is named, and waits for nothing.
+    /// Restarts a stopped server with another executable, without waiting for it. `None` selects the binary
+    /// under test.
     ///
     /// # Errors
-    /// As for [`Self::relaunch`].
+    ///
+    /// See [`Self::relaunch`].
     pub fn relaunch_as(&mut self, program: Option<PathBuf>) -> Result<()> {
         self.options.program = program;
         self.relaunch()
     }
 
-    /// Starts the ended server again at another place, with the same data, and waits for nothing.
+    /// Restarts a stopped server with another node configuration and the same data directory, without waiting
+    /// for it.
     ///
     /// # Errors
-    /// As for [`Self::relaunch`].
+    ///
+    /// See [`Self::relaunch`].
     pub fn relaunch_at(&mut self, seat: Seat) -> Result<()> {
         self.args = arguments(&seat, &self.options, &self.data_dir)?;
         self.seat = seat;
         self.relaunch()
     }
 
-    /// Leaves log and data when the test is over, and says where.
+    /// Disables cleanup of the temporary directory with the log and data, and returns its path.
     pub fn keep_files(&mut self) -> &Path {
         self.temp.disable_cleanup(true);
         self.temp.path()
     }
 
-    /// Kills the server, starts it again and waits until it leads.
+    /// Kills the server, restarts it and waits until it is ready.
     ///
     /// # Errors
-    /// As for [`Self::start`].
+    ///
+    /// See [`Self::start`].
     pub fn crash_and_restart(&mut self) -> Result<()> {
         self.kill()?;
         self.relaunch()?;
         self.await_ready()
     }
 
-    /// Whether the process has ended.
+    /// Returns whether the process has exited.
     ///
     /// # Errors
-    /// When it cannot be asked.
+    ///
+    /// Returns an error if the process status cannot be read.
     pub fn has_ended(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_some())
     }
 
-    /// Memory that the process holds, in KiB.
+    /// Returns the resident set size of the process, in KiB.
     ///
     /// # Errors
-    /// When `/proc` cannot be read.
+    ///
+    /// Returns an error if `/proc` cannot be read.
     pub fn resident_kib(&self) -> Result<u64> {
         self.memory_kib("VmRSS:")
     }
 
-    /// [`Self::resident_kib`] without what is read from files.
+    /// Returns the anonymous part of the resident set, in KiB. It excludes file-backed pages.
     ///
     /// # Errors
-    /// When `/proc` cannot be read.
+    ///
+    /// Returns an error if `/proc` cannot be read.
     pub fn anonymous_kib(&self) -> Result<u64> {
         self.memory_kib("RssAnon:")
     }
@@ -544,14 +580,14 @@ impl Server {
             .parse()?)
     }
 
-    /// Everything the server wrote to standard output and error.
+    /// Returns the server's combined stdout and stderr.
     pub fn log(&self) -> String {
         fs::read(self.temp.path().join("log"))
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .unwrap_or_default()
     }
 
-    /// The end of [`Self::log`].
+    /// Returns the last 20 lines of [`Self::log`].
     pub fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
@@ -564,7 +600,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.kill();
     }
 }
@@ -606,7 +642,7 @@ fn spawn(args: &[String], seat: &Seat, options: &Options, dir: &Path) -> Result<
     let log = File::options().create(true).append(true).open(dir.join("log"))?;
     let binary = options.program.clone().map_or_else(binary, Ok)?;
     let mut command = match &seat.namespace {
-        // It becomes the server: the process id is the server's.
+        // `ip netns exec` replaces itself with the server, so the child's PID is the server's.
         Some(namespace) => {
             let mut command = Command::new("ip");
             command.args(["netns", "exec", namespace]).arg(&binary);
@@ -617,7 +653,8 @@ fn spawn(args: &[String], seat: &Seat, options: &Options, dir: &Path) -> Result<
     command
         .args(args)
         .current_dir(dir)
-        // What a server leaves behind there goes with the test, and can be looked at.
+        // Keep the server's temporary files in the test directory, where they can be inspected and are
+        // cleaned up.
         .env("TMPDIR", dir)
         .envs(options.env.iter().map(|(name, value)| (name, value)))
         .stdin(Stdio::null())

@@ -1,5 +1,5 @@
-//! A stand-in for an S3-compatible store, on loopback and in memory. It checks what it is sent as a real one does: signatures (AWS
-//! Signature Version 4, in the query), checksums, and the order of things.
+//! An in-memory S3-compatible object store on loopback. Like a real one, it verifies signatures (AWS
+//! Signature Version 4, in the query string), checksums and the parts of multipart uploads.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,10 +14,10 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
 use ring::{digest, hmac};
 
-/// Keys on a page of a list: few, so that there are several pages.
+/// Keys per list page. Kept small to exercise pagination.
 const PAGE: usize = 2;
 
-/// A stand-in for an S3-compatible store.
+/// An in-memory S3-compatible object store.
 #[derive(Debug)]
 pub struct Store {
     address: SocketAddr,
@@ -27,7 +27,7 @@ pub struct Store {
 #[derive(Debug, Default)]
 struct Contents {
     objects: BTreeMap<String, Vec<u8>>,
-    /// Parts of uploads that are not finished.
+    /// Parts of the multipart upload in progress, by part number.
     parts: BTreeMap<u32, Vec<u8>>,
     parts_seen: usize,
 }
@@ -43,19 +43,20 @@ struct Request {
 type Answer = (u16, String, Vec<u8>);
 
 impl Store {
-    /// The only bucket.
+    /// Name of the only bucket.
     pub const BUCKET: &str = "backups";
-    /// Whom it serves.
+    /// The only accepted access key ID.
     pub const KEY_ID: &str = "AKIDLICTOR";
-    /// With what secret.
+    /// The secret access key.
     pub const SECRET: &str = "the/secret+of=them";
-    /// Where it says to be.
+    /// The region that requests must be signed for.
     pub const REGION: &str = "eu-north-9";
 
-    /// Starts one that is empty. It serves as long as this process runs.
+    /// Starts an empty store, which serves requests until the process exits.
     ///
     /// # Errors
-    /// When there is no free port.
+    ///
+    /// Returns an error if no port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?;
@@ -64,14 +65,14 @@ impl Store {
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let shared = Arc::clone(&shared);
-                // A client that goes away ends it, and so does one that makes no sense.
+                // The thread exits when the client disconnects or sends a malformed request.
                 thread::spawn(move || serve(&stream, &shared));
             }
         });
         Ok(Self { address, contents })
     }
 
-    /// The variables by which clients find it.
+    /// Returns the environment variables that point an S3 client at this store.
     pub fn env(&self) -> [(&'static str, String); 4] {
         [
             ("AWS_ACCESS_KEY_ID", Self::KEY_ID.to_owned()),
@@ -81,12 +82,12 @@ impl Store {
         ]
     }
 
-    /// The keys of all objects.
+    /// Returns the keys of all objects.
     pub fn keys(&self) -> Vec<String> {
         lock(&self.contents).objects.keys().cloned().collect()
     }
 
-    /// How many parts of objects were put.
+    /// Returns the total number of multipart upload parts received.
     pub fn parts_seen(&self) -> usize {
         lock(&self.contents).parts_seen
     }
@@ -162,7 +163,7 @@ impl Request {
         }))
     }
 
-    /// Whether the client is who it says, and the body what it sent.
+    /// Verifies the request's access key ID, signature and body checksum.
     fn check(&self) -> std::result::Result<(), Answer> {
         let credential = self.query.get("X-Amz-Credential").cloned().unwrap_or_default();
         if !credential.starts_with(&format!("{}%2F", Store::KEY_ID)) {
@@ -178,7 +179,7 @@ impl Request {
         Ok(())
     }
 
-    /// What the signature must be.
+    /// Computes the expected signature of the request.
     fn signature(&self) -> Result<String> {
         let value = |name| {
             self.query

@@ -1,4 +1,4 @@
-//! Waiting for conditions.
+//! Polls a condition until it holds or a timeout elapses.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +7,11 @@ use anyhow::{Context, Result, bail};
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LAST_PAUSE: Duration = Duration::from_millis(50);
 
-/// Asks again and again until `condition` answers something, at most for `limit`.
+/// Polls `condition` with exponential backoff until it returns `Some`. An error from `condition` is retried.
 ///
 /// # Errors
-/// When the limit is over, with what the condition last complained of.
+///
+/// Returns an error once `timeout` has elapsed. If the last poll failed, its error is the cause.
 pub fn until<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let deadline = Instant::now() + limit;
     let mut pause = FIRST_PAUSE;

@@ -1,7 +1,9 @@
-//! Kill -9 in a loop under write load. After every restart all that was acknowledged is there, what was undecided is
-//! there wholly or not at all, and no index went back.
+//! Kills a server with `SIGKILL` repeatedly under write load. After each restart, every acknowledged write
+//! must be present, every in-flight write must be applied completely or not at all, and no index may have
+//! decreased.
 //!
-//! `CRASH_KILLS` says how often (20 by default), `CRASH_SEED` replays the choices of a run; timing stays the machine's.
+//! `CRASH_KILLS` sets the number of kills (default 20). `CRASH_SEED` replays the random choices of a run, but
+//! not its timing.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
@@ -14,18 +16,18 @@ use base64::engine::general_purpose::STANDARD;
 use lictor_tests::{Claim, Client, Effect, History, Row, Rows, Server, check_counter};
 
 const WORKERS: usize = 6;
-/// Keys of one worker; few, so that each sees every kind of change.
+/// Number of keys per worker. Kept small so that each key sees every kind of change.
 const KEYS: usize = 8;
-/// And so many more, nearly, that come and go by the hundred.
+/// Approximate number of additional keys per worker, which are written and deleted 100 at a time.
 const MANY: u64 = 400;
 const SESSIONS_MAX: usize = 3;
 const LOAD_MS: std::ops::Range<u64> = 20..300;
-/// One kill in so many comes while the server is still starting.
+/// One in this many restarts is killed again during startup.
 const EARLY_KILL_IN: u64 = 6;
 const COUNTER: &str = "/v1/kv/crash-shared/counter";
 const LOCK: &str = "/v1/kv/crash-shared/lock";
 
-/// A small generator (xorshift64*), so that a seed replays the choices.
+/// A small xorshift64* generator, so that a seed reproduces the random choices.
 struct Dice(u64);
 
 impl Dice {
@@ -41,12 +43,12 @@ impl Dice {
     }
 }
 
-/// What all workers share.
+/// State shared by all workers.
 #[derive(Default)]
 struct Shared {
-    /// Steps of the counter: acknowledged, and sent without an answer.
+    /// Numbers of acknowledged and in-flight counter increments.
     counter: Mutex<(u64, u64)>,
-    /// The highest index that any answer showed.
+    /// Highest index seen in any response.
     index: Mutex<u64>,
 }
 
@@ -61,12 +63,12 @@ impl Shared {
     }
 }
 
-/// One client with its own keys below `crash/N/` and its own sessions named `crash-N`.
+/// A client that owns the keys under `crash/N/` and the sessions named `crash-N`.
 struct Worker {
     number: usize,
     dice: Dice,
     history: History,
-    /// The session it asks for the shared lock with, and how that stands.
+    /// The session that this worker uses for the shared lock, and its claim on that lock.
     claim: (String, Claim),
     sequence: u64,
     acknowledged: u64,
@@ -107,7 +109,7 @@ impl Worker {
         format!("{}-{}", self.number, self.sequence)
     }
 
-    /// Sends requests until one gets no answer, which is what the kill looks like from here.
+    /// Sends requests until one fails with an I/O error, which means that the server was killed.
     fn run(&mut self, mut client: Client, shared: &Shared) -> Result<()> {
         loop {
             match self.step(&mut client, shared) {
@@ -132,7 +134,7 @@ impl Worker {
         }
     }
 
-    /// Sends a request whose answer is `true`, `false` or an error.
+    /// Sends a PUT that returns `true` or `false`, and records its effect in the history.
     fn attempt(&mut self, client: &mut Client, target: &str, body: &str, effect: Effect) -> Result<bool> {
         self.history.begin(effect);
         let response = client.put(target, body)?;
@@ -168,7 +170,7 @@ impl Worker {
         Ok(())
     }
 
-    /// One key, or a tree of them: all of the worker's, the many, or a part of those.
+    /// Deletes one key, or recursively deletes all of the worker's keys, its bulk keys or a subset of those.
     fn delete(&mut self, client: &mut Client) -> Result<()> {
         let tree = match self.dice.below(12) {
             0..=1 => Some(self.prefix()),
@@ -193,7 +195,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Two keys in one transaction, or as many as fill several leaves of a tree.
+    /// Writes two keys in one transaction, or enough keys to fill several B+tree leaves.
     fn write_several(&mut self, client: &mut Client) -> Result<()> {
         let value = self.fresh_value();
         let keys: Vec<String> = if self.dice.below(2) == 0 {
@@ -250,7 +252,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Ends a session: every key it holds is free at once.
+    /// Destroys a session, which immediately releases all of its locks.
     fn destroy_session(&mut self, client: &mut Client) -> Result<()> {
         let Some(id) = self.pick_session().filter(|id| *id != self.claim.0) else {
             return self.write(client);
@@ -304,7 +306,7 @@ impl Worker {
         Ok(())
     }
 
-    /// One step of the shared counter by check-and-set.
+    /// Increments the shared counter with check-and-set.
     fn count(client: &mut Client, shared: &Shared) -> Result<()> {
         let seen = client.get(COUNTER)?;
         let (index, value) = if seen.status == 404 {
@@ -368,7 +370,7 @@ impl Worker {
         shared.saw(response.index()?)
     }
 
-    /// Compares what is stored with what this worker was told.
+    /// Checks the stored keys and sessions against this worker's history.
     fn settle(&mut self, client: &mut Client) -> Result<()> {
         let rows = stored(client, &self.prefix())?;
         let name = format!("crash-{}", self.number);
@@ -409,7 +411,7 @@ fn row(entry: &serde_json::Value) -> Result<(String, Row)> {
     Ok((key, Row { value, session }))
 }
 
-/// All checks after a restart.
+/// Runs all checks after a restart.
 fn settle(server: &Server, workers: &mut [Worker], shared: &Shared) -> Result<()> {
     let mut client = server.client();
     for worker in workers.iter_mut() {
@@ -482,7 +484,7 @@ fn load_then_kill(
             let client = server.client().with_timeout(Duration::from_secs(10));
             running.push(scope.spawn(move || worker.run(client, shared)));
         }
-        // How long the load runs is what the seed decides; there is nothing to wait for.
+        // The seed determines how long the load runs, so there is no condition to wait for.
         std::thread::sleep(load);
         server.kill()?;
         running

@@ -1,7 +1,7 @@
-//! Readers of long lists, readers that stall, watchers and holders of locks, all at once and for long: no session is
-//! lost, nobody waits long for a renewal, and memory ends where it began.
+//! Soak test with concurrent list readers, stalled readers, watchers and lock holders. No session may expire,
+//! renewals must stay fast, and memory usage must not keep growing.
 //!
-//! `SOAK_SECONDS` says how long (60 by default; `make soak` takes ten minutes).
+//! `SOAK_SECONDS` sets the duration (default 60; `make soak` runs for ten minutes).
 
 use std::io::{Write as _, stderr};
 use std::sync::Mutex;
@@ -13,18 +13,18 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use lictor_tests::{Client, Options, Server, until};
 use serde_json::json;
 
-/// After each of these parts everybody but the holders pauses, and memory is looked at.
+/// Number of rounds. After each round, all clients except the lock holders stop and memory usage is measured.
 const ROUNDS: u32 = 4;
 const KEYS: usize = 20_000;
 const HOLDERS: usize = 8;
 const READERS: usize = 6;
 const STALLED: usize = 20;
 const WATCHERS: usize = 8;
-/// Queries that wait for what never comes.
+/// Number of blocking queries on keys that never change.
 const WAITING: usize = 200;
-/// A session's TTL; renewed after a third of it, as lock libraries do.
+/// Session TTL. Sessions are renewed after a third of it, as lock libraries do.
 const TTL: Duration = Duration::from_secs(10);
-/// What a process may keep after the first round: buffers of its store that fill up, and fragments.
+/// Allowed memory growth after the first round, for storage buffers that fill up and for fragmentation.
 const GROWTH_KIB: u64 = 48 * 1024;
 
 fn length() -> Result<Duration> {
@@ -43,7 +43,7 @@ fn fill(server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// What the clients did, and when they are to stop.
+/// Statistics and the stop flag, shared by all clients.
 #[derive(Default)]
 struct Course {
     is_over: AtomicBool,
@@ -58,7 +58,7 @@ impl Course {
     }
 }
 
-/// Takes a lock and keeps it until the course is over, when it must still be the same.
+/// Acquires a lock and renews its session until the test ends, then checks that the lock was never lost.
 fn hold(server: &Server, number: usize, course: &Course) -> Result<()> {
     let session = server.session(&format!(r#"{{"TTL": "{}s"}}"#, TTL.as_secs()))?;
     let mut client = server.client();
@@ -103,7 +103,7 @@ fn read(client: &mut Client, number: usize, course: &Course) -> Result<()> {
     Ok(())
 }
 
-/// Changes a key that somebody watches, and sees that they are told.
+/// Changes a watched key and checks that the blocking query returns the new value.
 fn watch(client: &mut Client, number: usize, server: &Server, course: &Course) -> Result<()> {
     let key = format!("/v1/kv/watched/{number}");
     ensure!(client.put(&key, "")?.is_true());
@@ -116,7 +116,7 @@ fn watch(client: &mut Client, number: usize, server: &Server, course: &Course) -
     Ok(())
 }
 
-/// Does the same again and again.
+/// Runs `step` repeatedly for `length`.
 fn again(server: &Server, length: Duration, mut step: impl FnMut(&mut Client) -> Result<()>) -> Result<()> {
     let began = Instant::now();
     let mut client = server.client().with_timeout(Duration::from_secs(60));
@@ -126,7 +126,7 @@ fn again(server: &Server, length: Duration, mut step: impl FnMut(&mut Client) ->
     Ok(())
 }
 
-/// Everybody but the holders, for a while.
+/// Runs all clients except the lock holders for `length`.
 fn round(server: &Server, length: Duration, course: &Course) -> Result<()> {
     let index = server.get("/v1/kv/many/000000")?.index()?;
     let stalled = (0..STALLED).map(|_| server.ask("/v1/kv/many/?recurse"));
@@ -150,14 +150,14 @@ fn round(server: &Server, length: Duration, course: &Course) -> Result<()> {
     Ok(())
 }
 
-/// What the server holds once its clients are gone: it may take a moment to notice.
+/// Returns the server's anonymous memory in KiB, after it has closed the round's connections.
 fn memory_at_rest(server: &Server, bound_kib: u64) -> Result<u64> {
     until(
         "the round's connections to close",
         Duration::from_secs(60),
         || Ok((server.open_connections()? <= HOLDERS).then_some(())),
     )?;
-    // One that grows past the bound is told by its figure.
+    // If memory stays above the bound, return the actual value, so that the caller's assertion reports it.
     let low = until(
         "memory usage to drop below the bound",
         Duration::from_secs(30),

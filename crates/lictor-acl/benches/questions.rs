@@ -1,4 +1,4 @@
-//! What a token with 50 rules costs: `cargo bench -p lictor-acl`.
+//! Benchmarks authorization for a token with 50 rules. Run with `cargo bench -p lictor-acl`.
 
 #![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 

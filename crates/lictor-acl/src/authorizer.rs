@@ -1,53 +1,56 @@
-//! Policies to answers.
+//! Merges the policies of a token and makes authorization decisions from them.
 
 use std::collections::BTreeMap;
 
 use super::policy::{Access, Policy, Resource};
 use super::table::{Grant, Grants, Place, Table, keep_stronger};
 
-/// What holds where no rule says anything.
+/// Decides requests that match no rule, like Consul's `acl.default_policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Otherwise {
-    /// Nothing is allowed.
+    /// Denies all access.
     Deny,
-    /// Everything is allowed but what concerns [`Resource::Acl`].
+    /// Allows all access except to [`Resource::Acl`].
     Allow,
-    /// Everything is allowed.
+    /// Allows all access, including to [`Resource::Acl`].
     Manage,
 }
 
-/// Answers what one token may do. Made once for its policies, asked without allocating.
+/// Authorizes the requests of one token. It is built once from the token's policies; checks do not allocate.
 #[derive(Debug)]
 pub struct Authorizer {
     tables: [Table; Resource::ALL.len()],
     otherwise: Otherwise,
 }
 
-/// An answer, and where it comes from.
+/// An authorization decision and the rule that produced it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Answer {
-    /// Whether it is allowed.
+    /// Whether the access is allowed.
     pub is_allowed: bool,
-    /// The rule that said so; `None` if none did, so that [`Otherwise`] holds.
+    /// The matching rule, or `None` if no rule matched and the [`DefaultPolicy`] applied.
     pub rule: Option<RuleId>,
 }
 
-/// The last answer about names that come in order: most names of a list have that of the one before.
+/// Caches the previous decision during a scan of sorted names, where consecutive names usually match the same
+/// rule.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Last(Option<(Place, bool)>);
 
-/// A rule among the policies of an [`Authorizer`].
+/// Identifies a rule within the policies of an [`Authorizer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RuleId {
-    /// Which of the policies, in the order in which they were given.
+    /// Index of the policy, in the order passed to [`Authorizer::new`].
     pub policy: usize,
-    /// Which of its [`Policy::rules`].
+    /// Index into that policy's [`Policy::rules`].
     pub rule: usize,
 }
 
 impl Authorizer {
-    /// Merges the policies of a token: for the same name a rule that denies wins over all, then the one that grants
-    /// more. Rules for a name and for what begins with it are apart.
+    /// Builds an authorizer from the policies of a token.
+    ///
+    /// If several rules have the same name, `deny` takes precedence, then the highest access level. Exact
+    /// rules and prefix rules are merged separately.
     pub fn new<'p>(policies: impl IntoIterator<Item = &'p Policy>, otherwise: Otherwise) -> Self {
         let mut merged: [BTreeMap<&str, Grants>; Resource::ALL.len()] = Default::default();
         let mut add = |resource: Resource, name, is_prefix, grant| {
@@ -72,7 +75,8 @@ impl Authorizer {
                 }
             }
         }
-        // Whoever may see a service may see its intentions, where nothing else is said of these.
+        // Without an explicit `intentions` rule, read access to a service implies read access to its
+        // intentions.
         let implied = |grant: Grant| Grant {
             access: if grant.access == Access::Deny {
                 Access::Deny
@@ -92,17 +96,19 @@ impl Authorizer {
         }
     }
 
-    /// One that allows everything.
+    /// Returns an authorizer that allows all access.
     pub fn management() -> Self {
         Self::new([], Otherwise::Manage)
     }
 
-    /// Whether `access` to the thing of this name is allowed; the name of a single resource is empty.
+    /// Returns whether `access` to the named resource is allowed. Pass an empty `name` for a singleton
+    /// resource.
     pub fn allows(&self, resource: Resource, access: Access, name: &[u8]) -> bool {
         self.explain(resource, access, name).is_allowed
     }
 
-    /// The same for names that come in order, each with the `last` of the one before, about the same resource and access.
+    /// Like [`Self::allows`], but faster for names in ascending order. Pass the same `cursor`, `resource` and
+    /// `access` for every name of the scan.
     pub fn allows_next(&self, resource: Resource, access: Access, name: &[u8], last: &mut Last) -> bool {
         let table = self.table(resource);
         if let Some((place, is_allowed)) = last.0
@@ -116,13 +122,13 @@ impl Authorizer {
         is_allowed
     }
 
-    /// The same, with the rule that decided.
+    /// Like [`Self::allows`], but also returns the matching rule.
     pub fn explain(&self, resource: Resource, access: Access, name: &[u8]) -> Answer {
         self.answer(resource, access, self.table(resource).find(name))
     }
 
-    /// Whether `access` is allowed to everything that begins with `prefix`, and the rule for that, or the first one that does not
-    /// allow it.
+    /// Decides whether `access` is allowed to every name that starts with `prefix`. Reports the first rule
+    /// that denies the access or, if none does, the rule that covers the whole prefix.
     pub fn explain_below(&self, resource: Resource, access: Access, prefix: &[u8]) -> Answer {
         let mut all = self.table(resource).below(prefix).peekable();
         let base = all.peek().copied().flatten();
@@ -130,9 +136,11 @@ impl Authorizer {
         self.answer(resource, access, refused.unwrap_or(base))
     }
 
-    /// Whether `access` is allowed to everything that begins with `prefix`, or to nothing of it; `None` if it depends
-    /// on the name. A list below a prefix that has an answer needs no look at its rows. Costs a step for each rule
-    /// below the prefix.
+    /// Returns the decision shared by all names that start with `prefix`, or `None` if the decision depends
+    /// on the name.
+    ///
+    /// If the result is `Some`, a list under `prefix` needs no per-row checks. Takes time linear in the
+    /// number of rules under `prefix`.
     pub fn allows_below(&self, resource: Resource, access: Access, prefix: &[u8]) -> Option<bool> {
         let all = self.table(resource).below(prefix);
         let mut is_allowed = all.map(|found| self.is_enough(resource, access, found));

@@ -1,44 +1,48 @@
-//! Access control: the rules of policies, and who may do what by them. Pure: tokens, roles, the tables that hold them
-//! and the words of HTTP are for others; nothing here reads a clock or knows a secret.
+//! ACL rule parsing and authorization.
+//!
+//! The crate does no I/O, reads no clock and sees no secrets. Tokens, roles, their storage and the HTTP error
+//! texts are in other crates.
 //!
 //! ```text
 //! rules, HCL or JSON ──Policy::parse────┐
-//! service and node identities ──────────┼─> [Policy] ──Authorizer::new──> Authorizer ──key_write(b"app/x")──> yes, no
-//! templated policies ──Template::policy─┘     (of one token)                        └─explain──> and by which rule
+//! service and node identities ──────────┼─> [Policy] ──Authorizer::new──> Authorizer ──key_write(b"app/x")──> allow, deny
+//! templated policies ──Template::policy─┘     (of one token)                        └─explain──> decision and matching rule
 //! ```
 //! ```
-//! use lictor_acl::{Access, Authorizer, Otherwise, Policy, Resource, Template};
+//! use lictor_acl::{Access, Authorizer, DefaultPolicy, Policy, Resource, Template};
 //!
 //! let rules = r#"key_prefix "app/" { policy = "write" }  key "app/secret" { policy = "deny" }"#;
-//! let policies = [Policy::parse(rules).expect("rules"), Template::Service.policy("web")];
-//! let token = Authorizer::new(&policies, Otherwise::Deny);
+//! let policies = [Policy::parse(rules).expect("rules should parse"), Template::Service.policy("web")];
+//! let token = Authorizer::new(&policies, DefaultPolicy::Deny);
 //!
 //! assert!(token.key_write(b"app/x") && !token.key_read(b"app/secret"));
 //! assert!(token.service_write("web") && token.service_read("other"));
-//! assert!(!token.key_write_prefix(b"app/"), "one key below it is denied");
-//! let answer = token.explain(Resource::Key, Access::Read, b"app/secret");
-//! assert_eq!(answer.rule.map(|rule| policies[rule.policy].rules[rule.rule].to_string()),
+//! assert!(!token.key_write_prefix(b"app/"), "one key under the prefix is denied");
+//! let decision = token.explain(Resource::Key, Access::Read, b"app/secret");
+//! assert_eq!(decision.rule.map(|rule| policies[rule.policy].rules[rule.rule].to_string()),
 //!     Some("key \"app/secret\" { policy = \"deny\" }".to_owned()));
 //! ```
 //!
-//! # For those who put it to use
+//! # Usage
 //!
-//! * **A policy** is checked by [`Policy::parse`] when it is written, and kept as text. The texts of [`RulesError`]
-//!   are the answer's, status 500. Names that are no resource are taken, as Consul takes them, and are in
-//!   [`Policy::unknown`] to be shown to people. A stored policy that cannot be read, as an import may bring, must fail its
-//!   tokens rather than be left out: it may deny something.
-//! * **A token** has the rules of its policies, of those of its roles, of its service and node identities
-//!   ([`Template::Service`], [`Template::Node`]) and of its templated policies, without those that are meant for
-//!   other datacenters. Their order plays no part but in [`RuleId`].
-//! * **An authorizer** costs some microseconds to make, so keep it until one of its policies changes; tokens with the
-//!   same policies can share one. It takes about 50 bytes and its name for each rule, and 200 for itself. A question
-//!   takes well under a microsecond, allocates nothing, and can be asked from any thread.
-//! * **The default policy** is [`Otherwise`]. Even `allow` leaves tokens and snapshots to those who have `acl` rules.
-//!   The token of the first hour is [`Authorizer::management`].
-//! * **Lists**: [`Authorizer::allows_below`] tells whether all rows below a prefix have one answer, so that none has
-//!   to be looked at.
-//! * **Refusals** name what was lacking: `'key:write' on "a"` is [`Resource::word`] and [`Access::word`]; a single
-//!   resource has no `on`.
+//! * **Policies.** Validate a policy with [`Policy::parse`] when it is written, and store it as text. The
+//!   text of a [`RulesError`] is the body of the 500 response. Unknown resource names are accepted, as in
+//!   Consul, and collected in [`Policy::unknown`] for display. If a stored policy fails to parse, which can
+//!   happen after an import, fail the requests of its tokens. Do not skip the policy: it may contain a `deny`
+//!   rule.
+//! * **Tokens.** A token has the rules of its policies, its roles, its service and node identities
+//!   ([`Template::Service`], [`Template::Node`]) and its templated policies, except those scoped to other
+//!   datacenters. Their order affects only [`RuleId`].
+//! * **Caching.** Building an authorizer takes a few microseconds, so cache it until one of its policies
+//!   changes. Tokens with the same policies can share one. It uses about 200 bytes, plus 50 bytes and the
+//!   name for each rule. A check takes well under a microsecond, does not allocate, and can run on any
+//!   thread.
+//! * **Default policy.** See [`DefaultPolicy`]. Even with `allow`, access to tokens and snapshots requires an
+//!   `acl` rule. [`Authorizer::management`] has the permissions of a management token.
+//! * **Lists.** [`Authorizer::allows_prefix`] reports whether all rows under a prefix get the same decision,
+//!   in which case no row needs its own check.
+//! * **Errors.** A denial names the missing permission: `'key:write' on "a"` is built from
+//!   [`Resource::as_str`] and [`Access::as_str`]. Singleton resources have no `on` part.
 
 mod authorizer;
 mod policy;

@@ -1,33 +1,34 @@
-//! The rules language: text to [`Policy`], and back.
+//! Parses ACL rules into a [`Policy`], and formats a policy as rules.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Write as _};
 
 use lictor_hcl::{Kind, Position, Setting, Value};
 
-/// Characters of a wrong access that an error shows.
+/// Maximum number of characters of an invalid access level that an error quotes.
 const SHOWN_MAX: usize = 40;
 
-/// Bytes that the rules of one policy may have.
+/// Maximum size of one policy's rules, in bytes.
 pub const RULES_BYTES_MAX: usize = 512 * 1024;
 
-/// What a rule grants, or what a request needs, the least first: each grants those before it but [`Access::Deny`].
+/// An access level that a rule grants or a request requires, in ascending order. Each level includes the
+/// lower ones, except [`Access::Deny`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
-    /// Nothing, whatever else would grant it.
+    /// No access. Overrides other rules with the same name.
     Deny,
-    /// To see.
+    /// Read access.
     Read,
-    /// To see many at once. Of keys alone.
+    /// Permission to list keys under a prefix. Valid only for keys.
     List,
-    /// To change.
+    /// Write access.
     Write,
 }
 
 impl Access {
     const ALL: [Self; 4] = [Self::Deny, Self::Read, Self::List, Self::Write];
 
-    /// The word in rules and in refusals.
+    /// Returns the keyword used in rules and in "Permission denied" errors.
     pub fn word(self) -> &'static str {
         match self {
             Self::Deny => "deny",
@@ -38,39 +39,39 @@ impl Access {
     }
 }
 
-/// A kind of things that rules are about.
+/// A resource type that ACL rules apply to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
-    /// Tokens, policies and roles, and snapshots, which hold them. One for all.
+    /// Tokens, policies and roles, and snapshots, which contain them. A singleton.
     Acl,
-    /// An agent, by the name of its node.
+    /// Agents, by node name.
     Agent,
-    /// User events, by name.
+    /// User events, by event name.
     Event,
-    /// Who may connect to a service, by its name. Rules say it with `intentions` in those of the service.
+    /// Intentions, by service name. Set by the `intentions` field of a service rule.
     Intention,
-    /// Keys.
+    /// KV entries, by key.
     Key,
-    /// The cluster key. One for all.
+    /// The cluster keyring. A singleton.
     Keyring,
-    /// The service mesh. One for all; as [`Resource::Operator`] where no rule names it.
+    /// The service mesh. A singleton; falls back to [`Resource::Operator`] if there is no `mesh` rule.
     Mesh,
-    /// Nodes of the catalog, by name.
+    /// Catalog nodes, by node name.
     Node,
-    /// The cluster itself. One for all.
+    /// Cluster-level operations. A singleton.
     Operator,
-    /// Other clusters. One for all; as [`Resource::Operator`] where no rule names it.
+    /// Cluster peering. A singleton; falls back to [`Resource::Operator`] if there is no `peering` rule.
     Peering,
-    /// Prepared queries, by name.
+    /// Prepared queries, by query name.
     Query,
-    /// Services, by name.
+    /// Services, by service name.
     Service,
-    /// Sessions, by the name of their node.
+    /// Sessions, by node name.
     Session,
 }
 
 impl Resource {
-    /// All kinds.
+    /// All resource types.
     pub const ALL: [Self; 13] = [
         Self::Acl,
         Self::Agent,
@@ -87,7 +88,7 @@ impl Resource {
         Self::Session,
     ];
 
-    /// The word in rules and in refusals.
+    /// Returns the keyword used in rules and in "Permission denied" errors.
     pub fn word(self) -> &'static str {
         match self {
             Self::Acl => "acl",
@@ -106,7 +107,7 @@ impl Resource {
         }
     }
 
-    /// Whether there is but one, so that rules give no name.
+    /// Returns whether the resource has only one instance, so that its rules take no name (`acl = "read"`).
     pub fn is_single(self) -> bool {
         matches!(
             self,
@@ -115,23 +116,24 @@ impl Resource {
     }
 }
 
-/// What one rule says.
+/// A parsed ACL rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// What it is about.
+    /// The resource type that the rule applies to.
     pub resource: Resource,
-    /// The name; empty where [`Resource::is_single`].
+    /// The resource name or name prefix. Empty if [`Resource::is_singleton`].
     pub name: String,
-    /// Whether it holds for all that begin with `name`; true where [`Resource::is_single`].
+    /// Whether the rule matches every name that starts with `name`. Always true if
+    /// [`Resource::is_singleton`].
     pub is_prefix: bool,
-    /// What it grants.
+    /// The granted access level.
     pub access: Access,
-    /// What it grants of the service's intentions, if that is said.
+    /// The access level granted on the service's intentions, if the rule sets one.
     pub intentions: Option<Access>,
 }
 
 impl Rule {
-    /// `key`, `key_prefix`, ...
+    /// Returns the rule's keyword, such as `key` or `key_prefix`.
     fn word(&self) -> String {
         let is_prefix = self.is_prefix && !self.resource.is_single();
         format!(
@@ -142,7 +144,7 @@ impl Rule {
     }
 }
 
-/// The rule as it is written in a policy.
+/// Formats the rule in HCL.
 impl Display for Rule {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.resource.is_single() {
@@ -152,7 +154,7 @@ impl Display for Rule {
         for c in self.name.chars() {
             match c {
                 '"' | '\\' => write!(out, "\\{c}")?,
-                // Before a brace it would begin an expression.
+                // Escape `$` too, because `${` would start an interpolation.
                 '$' | '\0'..' ' | '\x7f' => write!(out, "\\x{:02x}", u32::from(c))?,
                 _ => out.write_char(c)?,
             }
@@ -165,63 +167,64 @@ impl Display for Rule {
     }
 }
 
-/// The rules of one policy.
+/// The parsed rules of one policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// In the order of the text, those without a name last.
+    /// The rules in source order, with those for singleton resources last.
     pub rules: Vec<Rule>,
-    /// Names that are no resource, as written. Consul takes them without a word, and so a mistyped `deny` denies
-    /// nothing: whoever shows the policy to a person should show these.
+    /// Unknown resource names, as written. Consul ignores them silently, so a `deny` rule with a mistyped
+    /// resource has no effect. Tools that display a policy should show these names.
     pub unknown: Vec<String>,
 }
 
-/// A rule on each line.
+/// Formats the policy in HCL, one rule per line.
 impl Display for Policy {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.rules.iter().try_for_each(|rule| writeln!(out, "{rule}"))
     }
 }
 
-/// Why rules are refused; the texts begin as Consul's do.
+/// An error from parsing ACL rules. Each message starts with the same words as Consul's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RulesError {
-    /// More than [`RULES_BYTES_MAX`].
+    /// The rules are larger than [`RULES_BYTES_MAX`].
     #[error(
         "Failed to parse ACL rules: {bytes} bytes exceeds the limit of {RULES_BYTES_MAX} bytes per policy"
     )]
     TooLarge {
-        /// Their length.
+        /// Size of the rules in bytes.
         bytes: usize,
     },
-    /// Neither HCL nor JSON, or not rules.
+    /// The text is not valid HCL or JSON, or does not have the structure of ACL rules.
     #[error("Failed to parse ACL rules: {0}")]
     Syntax(#[from] lictor_hcl::Error),
-    /// An access that there is not, or not of this resource.
+    /// An access level is missing, unknown, or not valid for the resource.
     #[error("Invalid {rule} policy: line {}, column {}: {given:?} is not deny, read, write or (for keys) list",
         .at.line, .at.column)]
     Access {
-        /// The rule's first word.
+        /// The rule's keyword, such as `key_prefix`.
         rule: String,
-        /// Where the access stands, or the rule that has none.
+        /// Position of the access level, or of the rule if the access level is missing.
         at: Position,
-        /// What stands there, cut short; empty for nothing.
+        /// The invalid access level, truncated. Empty if it is missing.
         given: String,
     },
 }
 
 impl Policy {
-    /// Reads rules in HCL or JSON. Names of resources and accesses may be in any case.
+    /// Parses rules in HCL or JSON. Resource keywords and access levels are case-insensitive.
     ///
     /// # Errors
-    /// [`RulesError`], whose text is for the client.
+    ///
+    /// Returns a [`RulesError`] if the rules are too large or invalid. Its text can be sent to the client.
     pub fn parse(text: &str) -> Result<Self, RulesError> {
         if text.len() > RULES_BYTES_MAX {
             return Err(RulesError::TooLarge { bytes: text.len() });
         }
         let settings = lictor_hcl::parse(text)?;
         let mut policy = Self::default();
-        // Of those without a name the last one counts.
+        // For a singleton resource, the last rule wins.
         let mut single = BTreeMap::new();
         for setting in &settings {
             let word = setting.name.to_ascii_lowercase();
@@ -256,11 +259,12 @@ impl Policy {
         Ok(policy)
     }
 
-    /// Reads rules as they were written before Consul 1.4, where each name stands for all that begin with it. Shown
-    /// again they are rules of today.
+    /// Parses legacy rules (before Consul 1.4), in which every name is a prefix. Formatting the result
+    /// produces current syntax.
     ///
     /// # Errors
-    /// As for [`Self::parse`].
+    ///
+    /// Returns the same errors as [`Self::parse`].
     pub fn parse_legacy(text: &str) -> Result<Self, RulesError> {
         let mut policy = Self::parse(text)?;
         for rule in &mut policy.rules {
@@ -270,7 +274,7 @@ impl Policy {
     }
 }
 
-/// The settings of a block, or of each in a list of them, as JSON has it.
+/// Returns the settings of a block, or of each block in a list (the JSON form).
 fn blocks(value: &Value) -> Result<Vec<&[Setting]>, lictor_hcl::Error> {
     let one = |value| {
         Value::settings(value).ok_or_else(|| lacks(value, "a block such as key \"a\" { policy = \"read\" }"))
@@ -314,7 +318,7 @@ fn rule(resource: Resource, is_prefix: bool, named: &Setting) -> Result<Rule, Ru
     Ok(rule)
 }
 
-/// `None` for what says nothing.
+/// Parses an access level. Returns `None` for `null` or an empty string.
 fn access(rule: &str, resource: Resource, value: &Value) -> Result<Option<Access>, RulesError> {
     let given = match &value.kind {
         Kind::Null => return Ok(None),

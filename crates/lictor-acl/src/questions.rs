@@ -1,163 +1,166 @@
-//! The questions of the handlers, each by its name. All are [`Authorizer::allows`] or [`Authorizer::allows_below`].
+//! Named authorization checks for the HTTP handlers. Each wraps [`Authorizer::allows`] or
+//! [`Authorizer::allows_prefix`].
 
 use super::authorizer::Authorizer;
 use super::policy::Access::{List, Read, Write};
 use super::policy::Resource;
 
-/// Keys.
+/// Checks for KV entries.
 impl Authorizer {
-    /// Whether a key may be read.
+    /// Returns whether the token may read `key`.
     pub fn key_read(&self, key: &[u8]) -> bool {
         self.allows(Resource::Key, Read, key)
     }
 
-    /// Whether what begins with this may be listed, where `acl.enable_key_list_policy` is set.
+    /// Returns whether the token may list keys under `prefix`. Applies only if `acl.enable_key_list_policy`
+    /// is set.
     pub fn key_list(&self, prefix: &[u8]) -> bool {
         self.allows(Resource::Key, List, prefix)
     }
 
-    /// Whether a key may be written, locked or deleted.
+    /// Returns whether the token may write, lock or delete `key`.
     pub fn key_write(&self, key: &[u8]) -> bool {
         self.allows(Resource::Key, Write, key)
     }
 
-    /// Whether every key that begins with this may be written, as a recursive delete needs it.
+    /// Returns whether the token may write every key under `prefix`, as a recursive delete requires.
     pub fn key_write_prefix(&self, prefix: &[u8]) -> bool {
         self.allows_below(Resource::Key, Write, prefix) == Some(true)
     }
 }
 
-/// What there is one of.
+/// Checks for singleton resources.
 impl Authorizer {
-    /// Whether tokens, policies and roles may be seen.
+    /// Returns whether the token may read tokens, policies and roles.
     pub fn acl_read(&self) -> bool {
         self.allows(Resource::Acl, Read, b"")
     }
 
-    /// Whether they may be changed, and snapshots taken and restored.
+    /// Returns whether the token may modify tokens, policies and roles, and save or restore snapshots.
     pub fn acl_write(&self) -> bool {
         self.allows(Resource::Acl, Write, b"")
     }
 
-    /// Whether the cluster key's state may be seen.
+    /// Returns whether the token may read the cluster keyring.
     pub fn keyring_read(&self) -> bool {
         self.allows(Resource::Keyring, Read, b"")
     }
 
-    /// Whether cluster keys may be installed, used and removed.
+    /// Returns whether the token may install, use and remove cluster keys.
     pub fn keyring_write(&self) -> bool {
         self.allows(Resource::Keyring, Write, b"")
     }
 
-    /// Whether the settings of the service mesh may be seen.
+    /// Returns whether the token may read the service mesh configuration.
     pub fn mesh_read(&self) -> bool {
         self.allows(Resource::Mesh, Read, b"")
     }
 
-    /// Whether they may be changed.
+    /// Returns whether the token may modify the service mesh configuration.
     pub fn mesh_write(&self) -> bool {
         self.allows(Resource::Mesh, Write, b"")
     }
 
-    /// Whether the cluster's members and settings may be seen.
+    /// Returns whether the token may read the cluster's membership and configuration.
     pub fn operator_read(&self) -> bool {
         self.allows(Resource::Operator, Read, b"")
     }
 
-    /// Whether they may be changed.
+    /// Returns whether the token may modify the cluster's membership and configuration.
     pub fn operator_write(&self) -> bool {
         self.allows(Resource::Operator, Write, b"")
     }
 
-    /// Whether peerings with other clusters may be seen.
+    /// Returns whether the token may read cluster peerings.
     pub fn peering_read(&self) -> bool {
         self.allows(Resource::Peering, Read, b"")
     }
 
-    /// Whether they may be changed.
+    /// Returns whether the token may modify cluster peerings.
     pub fn peering_write(&self) -> bool {
         self.allows(Resource::Peering, Write, b"")
     }
 }
 
-/// What has a name.
+/// Checks for named resources.
 impl Authorizer {
-    /// Whether the agent of this node may be asked about itself.
+    /// Returns whether the token may read information about the agent on `node`.
     pub fn agent_read(&self, node: &str) -> bool {
         self.allows(Resource::Agent, Read, node.as_bytes())
     }
 
-    /// Whether it may be changed.
+    /// Returns whether the token may modify the agent on `node`.
     pub fn agent_write(&self, node: &str) -> bool {
         self.allows(Resource::Agent, Write, node.as_bytes())
     }
 
-    /// Whether user events of this name may be seen.
+    /// Returns whether the token may read user events with this name.
     pub fn event_read(&self, name: &str) -> bool {
         self.allows(Resource::Event, Read, name.as_bytes())
     }
 
-    /// Whether they may be fired.
+    /// Returns whether the token may fire user events with this name.
     pub fn event_write(&self, name: &str) -> bool {
         self.allows(Resource::Event, Write, name.as_bytes())
     }
 
-    /// Whether a node may be seen in the catalog.
+    /// Returns whether the token may read the node in the catalog.
     pub fn node_read(&self, name: &str) -> bool {
         self.allows(Resource::Node, Read, name.as_bytes())
     }
 
-    /// Whether it may be registered, changed and removed.
+    /// Returns whether the token may register, update and deregister the node.
     pub fn node_write(&self, name: &str) -> bool {
         self.allows(Resource::Node, Write, name.as_bytes())
     }
 
-    /// Whether a prepared query may be seen.
+    /// Returns whether the token may read the prepared query.
     pub fn query_read(&self, name: &str) -> bool {
         self.allows(Resource::Query, Read, name.as_bytes())
     }
 
-    /// Whether it may be made, changed and removed.
+    /// Returns whether the token may create, update and delete the prepared query.
     pub fn query_write(&self, name: &str) -> bool {
         self.allows(Resource::Query, Write, name.as_bytes())
     }
 
-    /// Whether a service may be seen in the catalog.
+    /// Returns whether the token may read the service in the catalog.
     pub fn service_read(&self, name: &str) -> bool {
         self.allows(Resource::Service, Read, name.as_bytes())
     }
 
-    /// Whether it may be registered, changed and removed.
+    /// Returns whether the token may register, update and deregister the service.
     pub fn service_write(&self, name: &str) -> bool {
         self.allows(Resource::Service, Write, name.as_bytes())
     }
 
-    /// Whether the sessions of a node may be seen.
+    /// Returns whether the token may read the sessions of `node`.
     pub fn session_read(&self, node: &str) -> bool {
         self.allows(Resource::Session, Read, node.as_bytes())
     }
 
-    /// Whether they may be made, renewed and destroyed.
+    /// Returns whether the token may create, renew and destroy sessions on `node`.
     pub fn session_write(&self, node: &str) -> bool {
         self.allows(Resource::Session, Write, node.as_bytes())
     }
 
-    /// Whether every node may be seen.
+    /// Returns whether the token may read every node.
     pub fn node_read_all(&self) -> bool {
         self.allows_below(Resource::Node, Read, b"") == Some(true)
     }
 
-    /// Whether every service may be seen.
+    /// Returns whether the token may read every service.
     pub fn service_read_all(&self) -> bool {
         self.allows_below(Resource::Service, Read, b"") == Some(true)
     }
 
-    /// Whether there is any service that may be registered.
+    /// Returns whether the token may register at least one service.
     pub fn service_write_any(&self) -> bool {
         self.allows_below(Resource::Service, Write, b"") != Some(false)
     }
 
-    /// Whether the intentions of a service may be seen; of `*`, whether those of any may.
+    /// Returns whether the token may read the intentions of `service`. For `*`, read access for any one
+    /// service is enough.
     pub fn intention_read(&self, service: &str) -> bool {
         match service {
             "*" => self.allows_below(Resource::Intention, Read, b"") != Some(false),
@@ -165,7 +168,8 @@ impl Authorizer {
         }
     }
 
-    /// Whether the intentions of a service may be changed; of `*`, whether those of all may.
+    /// Returns whether the token may modify the intentions of `service`. `*` requires write access for every
+    /// service.
     pub fn intention_write(&self, service: &str) -> bool {
         match service {
             "*" => self.allows_below(Resource::Intention, Write, b"") == Some(true),

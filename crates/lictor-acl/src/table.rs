@@ -1,16 +1,16 @@
-//! The rules about one kind of resource, sorted by name.
+//! Longest-prefix lookup in the rules for one resource type, which are sorted by name.
 //!
-//! # Why it is correct
+//! # Correctness
 //!
-//! Every prefix of a name sorts before or at it, and everything between the two begins with that prefix. So the
-//! longest prefix in the table is the last row that is not after the name, or a prefix of that row; and `outer` leads
-//! from row to row through those.
+//! Every prefix of a name sorts at or before that name, and every string between the two starts with that
+//! prefix. The longest matching prefix in the table is therefore the last row at or before the name, or a
+//! prefix of that row. The `parent` links lead through those prefixes, from longest to shortest.
 
 use std::collections::BTreeMap;
 
 use super::policy::Access;
 
-/// What a rule grants, and which rule that is.
+/// The access level that a rule grants, with the indexes that identify the rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Grant {
     pub(crate) access: Access,
@@ -18,16 +18,16 @@ pub(crate) struct Grant {
     pub(crate) rule: u32,
 }
 
-/// What the rules for one name grant.
+/// The merged grants for one name.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Grants {
-    /// For the name itself.
+    /// Grant from an exact-match rule.
     pub(crate) exact: Option<Grant>,
-    /// For all that begin with it.
+    /// Grant from a prefix rule.
     pub(crate) prefix: Option<Grant>,
 }
 
-/// Of two rules for the same the one that denies counts, then the one that grants more.
+/// Merges two grants for the same name: `deny` takes precedence, then the higher access level.
 pub(crate) fn keep_stronger(kept: &mut Option<Grant>, new: Grant) {
     let strength = |grant: &Grant| (grant.access == Access::Deny, grant.access);
     if kept.is_none_or(|kept| strength(&new) > strength(&kept)) {
@@ -39,16 +39,17 @@ pub(crate) fn keep_stronger(kept: &mut Option<Grant>, new: Grant) {
 struct Row {
     name: Box<[u8]>,
     grants: Grants,
-    /// The row with the longest name that this one's begins with and that has a rule for prefixes.
+    /// Index of the row that has a prefix rule and whose name is the longest proper prefix of this row's
+    /// name.
     outer: Option<u32>,
 }
 
-/// Where the search for a name ended.
+/// The position in the table at which a lookup ended.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Place {
-    /// The first row after the name.
+    /// Index of the first row that sorts after the name.
     next: usize,
-    /// The row whose rule for prefixes holds.
+    /// Index of the row whose prefix rule matches the name.
     covering: Option<usize>,
 }
 
@@ -79,12 +80,14 @@ impl Table {
         self.rows.is_empty()
     }
 
-    /// The rule that decides about a name: its own, else that of the longest prefix.
+    /// Returns the grant for `name`: the exact rule if there is one, otherwise the longest matching prefix
+    /// rule.
     pub(crate) fn find(&self, name: &[u8]) -> Option<Grant> {
         self.find_place(name).0
     }
 
-    /// The same, and how far it holds; `None` for a name that has a row of its own.
+    /// Like [`Self::find`], but also returns the position, for reuse with later names. The position is `None`
+    /// if a row has exactly this name.
     pub(crate) fn find_place(&self, name: &[u8]) -> (Option<Grant>, Option<Place>) {
         let next = self.rows.partition_point(|row| *row.name <= *name);
         let Some(last) = next.checked_sub(1) else {
@@ -98,8 +101,11 @@ impl Table {
         (grant, Some(Place { next, covering }))
     }
 
-    /// Whether the rule for a name that is not before the one that was found there is the same: no row lies between the two,
-    /// and what begins with a row's name does so without a gap.
+    /// Returns whether the rule found at `position` also applies to `name`, which must not sort before the
+    /// name that was looked up.
+    ///
+    /// This holds if no row lies between the two names and `name` still starts with the matching prefix,
+    /// because names with a common prefix are contiguous.
     pub(crate) fn is_at(&self, place: Place, name: &[u8]) -> bool {
         let ends = self.rows.get(place.next).is_some_and(|row| *row.name <= *name);
         !ends
@@ -108,8 +114,8 @@ impl Table {
                 .is_none_or(|at| name.starts_with(&self.rows[at].name))
     }
 
-    /// The rules that decide about names that begin with `prefix`: first what holds for all of them, if anything does, then those
-    /// for some.
+    /// Returns the grants that apply to names starting with `prefix`. The first item is the grant that covers
+    /// the whole prefix (`None` if there is none); the more specific grants follow.
     pub(crate) fn below(&self, prefix: &[u8]) -> impl Iterator<Item = Option<Grant>> {
         let last = self
             .rows
@@ -125,7 +131,7 @@ impl Table {
         std::iter::once(base).chain(grants.map(Some))
     }
 
-    /// The row of the longest prefix of `name` that has a rule for prefixes: this one, or one around it.
+    /// Returns the row with the longest prefix rule that matches `name`, searching row `at` and its parents.
     fn covering(&self, mut at: usize, name: &[u8]) -> Option<usize> {
         loop {
             let row = self.rows.get(at)?;

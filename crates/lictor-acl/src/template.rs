@@ -1,40 +1,39 @@
-//! Policies that every cluster has: templated policies, and the identities of services and nodes, which are two of
-//! them.
+//! Built-in templated policies. Service identities and node identities are two of these templates.
 
 use super::policy::{Access, Policy, Resource, Rule};
 
-/// A policy under a name of its own, for something whose name it is told.
+/// A built-in templated policy. Some templates take a service or node name as a variable.
 ///
-/// A token's service identity `web` grants what `Template::Service.policy("web")` does, its node identity the same of
-/// `Template::Node`.
+/// The service identity `web` grants the same permissions as `Template::Service.policy("web")`. A node
+/// identity corresponds to `Template::Node` in the same way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Template {
-    /// To be a service and its proxy, and to find others.
+    /// Permissions to register a service and its sidecar proxy, and to discover other services.
     Service,
-    /// To be a node.
+    /// Permissions to register a node and to discover services.
     Node,
-    /// To answer DNS queries.
+    /// Permissions to serve DNS queries.
     Dns,
-    /// To be a server of Nomad.
+    /// Permissions for a Nomad server.
     NomadServer,
-    /// To be a client of Nomad.
+    /// Permissions for a Nomad client.
     NomadClient,
-    /// To be an API gateway.
+    /// Permissions for an API gateway.
     ApiGateway,
 }
 
-/// Whom a rule of a template is about.
+/// The names that a template rule applies to.
 enum About {
-    /// All of the kind.
+    /// Every name of the resource type.
     All,
-    /// The one that the template is told.
+    /// The name passed to the template.
     Named,
-    /// Its proxy.
+    /// The sidecar proxy of the named service.
     Proxy,
 }
 
 impl Template {
-    /// All there are.
+    /// All built-in templates.
     pub const ALL: [Self; 6] = [
         Self::Service,
         Self::Node,
@@ -44,7 +43,7 @@ impl Template {
         Self::ApiGateway,
     ];
 
-    /// What tokens and roles call it.
+    /// Returns the name by which tokens and roles refer to the template.
     pub fn name(self) -> &'static str {
         match self {
             Self::Service => "builtin/service",
@@ -56,7 +55,7 @@ impl Template {
         }
     }
 
-    /// What it is for, in a line for people.
+    /// Returns a one-line, human-readable description.
     pub fn description(self) -> &'static str {
         match self {
             Self::Service => "Register a service and its sidecar proxy, and discover other services",
@@ -68,19 +67,19 @@ impl Template {
         }
     }
 
-    /// The one of this name.
+    /// Returns the template with this name, if there is one.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|template| template.name() == name)
     }
 
-    /// Whether it has to be told a name, which may not be empty; the others take none.
+    /// Returns whether the template requires a non-empty name variable. The other templates take no variable.
     pub fn needs_name(self) -> bool {
         self.rules()
             .iter()
             .any(|(_, about, _)| !matches!(about, About::All))
     }
 
-    /// Its rules for `name`. What a name may be is for the caller to hold; any is safe here.
+    /// Returns the template's rules for `name`. The caller validates `name`; any value is safe here.
     pub fn policy(self, name: &str) -> Policy {
         let rule = |(resource, about, access): &(Resource, About, Access)| Rule {
             resource: *resource,

@@ -1,4 +1,5 @@
-//! The authorizer against a slow model of Consul's rule: a rule for the name itself, else that of its longest prefix, else the default.
+//! Compares the authorizer with a naive model of Consul's precedence: the exact rule, then the longest prefix
+//! rule, then the default policy.
 
 use lictor_acl::{Access, Authorizer, Last, Otherwise, Policy, Resource, Rule};
 use proptest::prelude::*;
@@ -34,7 +35,7 @@ fn rules() -> impl Strategy<Value = Vec<Policy>> {
     prop::collection::vec(policy, 0..4)
 }
 
-/// Every name of up to four letters, one of which no rule has.
+/// Returns every name of up to four letters from `a`, `b` and `c`. No generated rule contains `c`.
 fn names() -> Vec<String> {
     let mut all = vec![String::new()];
     for length in 0..4 {
@@ -52,7 +53,7 @@ fn strongest(accesses: impl Iterator<Item = Access>) -> Option<Access> {
     accesses.max_by_key(|access| (*access == Access::Deny, *access))
 }
 
-/// What the rules grant to `name`, looked up one way after the other.
+/// Returns the access level granted to `name`, by trying the exact name and then each prefix, longest first.
 fn granted(policies: &[Policy], resource: Resource, name: &str) -> Option<Access> {
     let all = || policies.iter().flat_map(|policy| &policy.rules);
     let of = |name: &str, is_prefix: bool| {
@@ -137,11 +138,11 @@ proptest! {
     #[test]
     fn rules_are_read_as_they_are_shown(policies in rules(), name in any::<String>()) {
         for mut policy in policies {
-            // Of single resources a policy has one rule at most.
+            // A parsed policy has at most one rule per singleton resource.
             policy.rules.retain(|rule| !rule.resource.is_single());
             for rule in &mut policy.rules {
                 rule.name.push_str(&name);
-                // Only of keys there are lists to be seen.
+                // `list` is valid only for keys.
                 for access in std::iter::once(&mut rule.access).chain(&mut rule.intentions) {
                     if *access == Access::List && rule.resource != Resource::Key {
                         *access = Access::Read;

@@ -1,4 +1,4 @@
-//! Rules as Consul takes and refuses them.
+//! Tests that ACL rules are accepted and rejected as in Consul.
 
 use lictor_acl::{Access, Authorizer, Otherwise, Policy, RULES_BYTES_MAX, Resource, Template};
 

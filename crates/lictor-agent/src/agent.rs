@@ -1,9 +1,11 @@
-//! The running agent: its tasks, and what the API asks of it.
+//! The running agent: its background tasks and the operations that the HTTP API calls.
 //!
-//! Tasks, all ended by [`Agent::stop`]: one that runs checks and lets TTLs lapse, one that brings the catalog up to
-//! date, one that writes the health of checks to disk. Registrations write to disk themselves before they answer.
+//! Three tasks run until [`Agent::stop`]: the runner runs checks and expires TTLs, the anti-entropy task
+//! syncs local state to the catalog, and the saver persists check status. Registrations are persisted by the
+//! caller's task before they return.
 //!
-//! Locks: `registrations` (held across disk writes) before `local` (held for lookups and updates alone).
+//! Lock order: `registrations` (held across disk writes), then `local` (held only for in-memory lookups and
+//! updates).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,32 +34,33 @@ use crate::store::{Store, StoredCheck};
 use crate::tokens::{Held, Purpose, Secret, Tokens};
 use crate::{runner, saver, sync};
 
-/// Why a server's agent cannot do what it was asked for.
+/// An error returned by an agent operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// It makes no sense here; the texts are Consul's.
+    /// The operation is invalid for the agent's local state. The messages match Consul's.
     #[error(transparent)]
     Local(#[from] LocalError),
-    /// Its files cannot be read or written.
+    /// The agent's state files could not be read or written.
     #[error("failed to access agent state files: {0}")]
     Disk(#[from] io::Error),
 }
 
-/// Services and checks from configuration files.
+/// Service and check definitions from the configuration files.
 #[derive(Debug, Clone, Default)]
 pub struct Definitions {
-    /// Services with their checks.
+    /// Services, including their embedded checks.
     pub services: Vec<ServiceDefinition>,
-    /// Checks of the node, or of services that are defined elsewhere.
+    /// Standalone checks, for the node or for services defined elsewhere.
     pub checks: Vec<CheckDefinition>,
 }
 
 impl Definitions {
-    /// Reads the `services` and `checks` of a configuration.
+    /// Parses the `services` and `checks` lists of a configuration.
     ///
     /// # Errors
-    /// What is wrong with which of them.
+    ///
+    /// Returns a message with the position of the first invalid definition and the reason.
     pub fn from_json(services: Vec<Value>, checks: Vec<Value>) -> Result<Self, String> {
         let services = services.into_iter().enumerate().map(|(at, value)| {
             ServiceDefinition::from_file(value)
@@ -74,69 +77,70 @@ impl Definitions {
 }
 
 impl Definitions {
-    /// All checks, those of services included.
+    /// Returns all checks, including those embedded in services.
     fn all_checks(&self) -> impl Iterator<Item = &CheckDefinition> {
         let of_services = self.services.iter().flat_map(|service| &service.checks);
         of_services.chain(&self.checks)
     }
 }
 
-/// Asks the process to read its configuration again, for `/v1/agent/reload`. The process hands the definitions to
-/// [`Agent::reload`] before this resolves.
+/// Callback that makes the process reload its configuration, for `/v1/agent/reload`. The process passes the
+/// new definitions to [`Agent::reload`] before the future resolves.
 pub type RequestReload =
     Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
-/// Begins the orderly stop of the server, for `leave`.
+/// Callback that starts a graceful shutdown, for `/v1/agent/leave`.
 pub type Leave = Arc<dyn Fn() + Send + Sync>;
 
-/// How an agent begins.
+/// Startup configuration of an agent.
 #[derive(Clone, Default)]
 pub struct Config {
-    /// Where it keeps its files (below `agent/`); without one it forgets everything.
+    /// Data directory. The agent stores its files under `agent/`. If `None`, nothing is persisted.
     pub data_dir: Option<PathBuf>,
-    /// Whether it is an agent without a server.
+    /// Whether this is a client agent, which does not run Raft.
     pub is_client: bool,
-    /// What the configuration files define.
+    /// Services and checks defined in the configuration files.
     pub definitions: Definitions,
-    /// The version that the node's and the server's entries show.
+    /// Version reported in the node metadata and in the `consul` service.
     pub version: String,
-    /// Free entries of the node.
+    /// User-defined node metadata (Consul's `node_meta`).
     pub node_meta: BTreeMap<String, String>,
-    /// The port that members are shown with.
+    /// Serf LAN port reported in member lists.
     pub serf_lan_port: u16,
-    /// How much of a check's output is kept, in bytes; 0 for [`OUTPUT_MAX_BYTES`].
+    /// Maximum check output to store, in bytes. 0 selects [`OUTPUT_MAX_BYTES`].
     pub output_max_bytes: usize,
-    /// How long the catalog may lack a check's new output while its health stays; none for five minutes.
+    /// How long syncing a check's new output to the catalog is deferred if its status is unchanged. Defaults
+    /// to five minutes.
     pub output_delay: Option<Duration>,
-    /// Whether the output of checks is forgotten.
+    /// Whether check output is discarded instead of stored.
     pub discards_output: bool,
-    /// Whose checks may run programs.
+    /// Which registration sources may define script checks.
     pub scripts: Scripts,
-    /// Its own tokens.
+    /// The agent's own ACL tokens (Consul's `acl.tokens`).
     pub tokens: Held,
-    /// Where those are kept that are set while it runs, if they are.
+    /// File for tokens that are set through the API. `None` disables token persistence.
     pub tokens_file: Option<PathBuf>,
-    /// Reads the configuration again; without it a reload changes nothing.
+    /// Callback that reloads the configuration. If `None`, a reload request does nothing.
     pub request_reload: Option<RequestReload>,
-    /// Stops the server; without it a leave does nothing.
+    /// Callback that shuts the process down. If `None`, a leave request does nothing.
     pub leave: Option<Leave>,
 }
 
-/// The agent of this server. Cloning shares it.
+/// Handle to the local agent. Clones share the same state.
 #[derive(Clone)]
 pub struct Agent {
     shared: Arc<Shared>,
 }
 
-/// What the tasks of an agent share.
+/// State shared by the agent's tasks.
 pub(crate) struct Shared {
     pub(crate) node: Node,
     own: Mutex<Arc<Own>>,
     pub(crate) local: Mutex<Local>,
     pub(crate) store: Store,
-    /// Held while registrations change, so that files and memory change in the same order.
+    /// Serializes registration changes, so that files and memory are updated in the same order.
     pub(crate) registrations: tokio::sync::Mutex<()>,
     pub(crate) wake_sync: Notify,
-    /// Everything is to be compared with the catalog.
+    /// Triggers a full anti-entropy sync with the catalog.
     pub(crate) wake_full: Notify,
     pub(crate) wake_runner: Notify,
     pub(crate) wake_saver: Notify,
@@ -148,17 +152,19 @@ pub(crate) struct Shared {
     tasks: TaskTracker,
     version: String,
     serf_lan_port: u16,
-    /// How much of a check's output is kept.
+    /// Maximum check output to store, in bytes.
     pub(crate) output_max_bytes: usize,
     request_reload: Option<RequestReload>,
     leave: Option<Leave>,
 }
 
 impl Agent {
-    /// Loads what was registered before and starts the agent's tasks. Must be called within a tokio runtime.
+    /// Loads persisted registrations and starts the agent's tasks. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`Error::Disk`].
+    ///
+    /// Returns [`Error::Disk`] if the state files cannot be opened, or [`Error::Local`] if a definition
+    /// cannot be registered.
     pub fn start(node: Node, config: Config) -> Result<Self, Error> {
         let store = Store::open(config.data_dir.as_deref())?;
         let ca = CertificateAuthority::open(config.data_dir.as_deref())?;
@@ -230,25 +236,29 @@ impl Agent {
         Ok(Self { shared })
     }
 
-    /// Enters this server, its `serfHealth` check and its `consul` service in the catalog, as soon as somebody leads.
-    /// Sessions can be made from then on.
+    /// Registers this node, its `serfHealth` check and (on a server) the `consul` service in the catalog.
+    /// Retries until a leader is available. Sessions can be created on the node afterwards.
     ///
     /// # Errors
-    /// [`ProposeError::Stopping`].
+    ///
+    /// Returns [`ProposeError::Stopping`] if the agent or the node shuts down first.
     pub async fn register_self(&self) -> Result<(), ProposeError> {
         sync::register_own(&self.shared).await
     }
 
-    /// Ends the agent's tasks and writes what they have not yet written.
+    /// Stops the agent's tasks and waits for them to persist any pending state.
     pub async fn stop(&self) {
         self.shared.stop.cancel();
         self.shared.tasks.wait().await;
     }
 
-    /// Registers or replaces a service. Checks that it had and does not name again stay, unless `replace_checks`.
+    /// Registers or replaces a service. Existing checks that the new definition omits are kept, unless
+    /// `replace_checks` is set.
     ///
     /// # Errors
-    /// [`Error::Local`] and [`Error::Disk`].
+    ///
+    /// Returns [`Error::Local`] if the registration is rejected, or [`Error::Disk`] if it cannot be
+    /// persisted.
     pub async fn register_service(
         &self,
         mut service: ServiceDefinition,
@@ -289,10 +299,12 @@ impl Agent {
             .await
     }
 
-    /// Removes a service and its checks.
+    /// Deregisters a service and its checks.
     ///
     /// # Errors
-    /// [`LocalError::UnknownService`] and [`Error::Disk`].
+    ///
+    /// Returns [`LocalError::UnknownService`] if the service is not registered, or [`Error::Disk`] if its
+    /// files cannot be removed.
     pub async fn deregister_service(&self, id: &str) -> Result<(), Error> {
         let _turn = self.shared.registrations.lock().await;
         let checks = self.shared.change(|local| local.remove_service(id))?;
@@ -300,10 +312,12 @@ impl Agent {
         self.shared.forget_service(id.to_owned(), checks).await
     }
 
-    /// Registers or replaces a check. One that is known keeps its health.
+    /// Registers or replaces a check. A replaced check keeps its current status.
     ///
     /// # Errors
-    /// [`LocalError::NoSuchService`] and [`Error::Disk`].
+    ///
+    /// Returns [`Error::Local`] if the check is rejected, for example because its service is not registered,
+    /// or [`Error::Disk`] if it cannot be persisted.
     pub async fn register_check(&self, check: CheckDefinition) -> Result<(), Error> {
         let _turn = self.shared.registrations.lock().await;
         let id = check.id.clone();
@@ -318,10 +332,12 @@ impl Agent {
             .await
     }
 
-    /// Removes a check.
+    /// Deregisters a check.
     ///
     /// # Errors
-    /// [`LocalError::UnknownCheck`] and [`Error::Disk`].
+    ///
+    /// Returns [`LocalError::UnknownCheck`] if the check is not registered, or [`Error::Disk`] if its file
+    /// cannot be removed.
     pub async fn deregister_check(&self, id: &str) -> Result<(), Error> {
         let _turn = self.shared.registrations.lock().await;
         self.shared.change(|local| local.remove_check(id))?;
@@ -329,19 +345,24 @@ impl Agent {
         self.shared.on_disk(move |store| store.remove_check(&id)).await
     }
 
-    /// An application's report on its TTL check.
+    /// Sets the status and output of a TTL check and resets its TTL.
     ///
     /// # Errors
-    /// [`LocalError::UnknownCheck`] and [`LocalError::NotTtl`].
+    ///
+    /// Returns [`LocalError::UnknownCheck`] if the check is not registered, or [`LocalError::NotTtl`] if it
+    /// is not a TTL check.
     pub fn report(&self, check: &str, health: Health, output: &str) -> Result<(), LocalError> {
         self.shared
             .change(|local| local.report(check, health, output, Instant::now()))
     }
 
-    /// Takes the node, or one of its services, out of service by a critical check, or puts it back.
+    /// Enables or disables maintenance mode for a service, or for the node if `service` is `None`. As in
+    /// Consul, maintenance mode is implemented as a critical check.
     ///
     /// # Errors
-    /// [`LocalError::UnknownService`] and [`Error::Disk`].
+    ///
+    /// Returns [`LocalError::UnknownService`] if the service is not registered, or [`Error::Disk`] if the
+    /// change cannot be persisted.
     pub async fn maintain(&self, service: Option<&str>, enable: bool, reason: &str) -> Result<(), Error> {
         let id = match service {
             None => NODE_MAINTENANCE.to_owned(),
@@ -378,11 +399,14 @@ impl Agent {
         .await
     }
 
-    /// Takes over what the configuration files define now, the free entries of the node, and the tokens of this agent: all, or
-    /// nothing.
+    /// Applies a reloaded configuration: agent tokens, service and check definitions, and node metadata. If
+    /// any definition is rejected, all definitions and the metadata stay unchanged; the tokens are applied
+    /// first and are not rolled back.
     ///
     /// # Errors
-    /// [`Error::Local`].
+    ///
+    /// Returns [`Error::Local`] if a definition is rejected, or [`Error::Disk`] if the token file cannot be
+    /// read.
     pub async fn reload(
         &self,
         definitions: Definitions,
@@ -428,11 +452,11 @@ impl Agent {
         changed.node.meta = meta;
         *self.shared.own.lock() = Arc::new(changed);
         let agent = self.clone();
-        // It waits for a leader; whoever asked for the reload does not.
+        // Registration waits for a leader, so it runs in the background and does not block the reload.
         tokio::spawn(async move { agent.register_self().await });
     }
 
-    /// One local service.
+    /// Returns the local service with the given ID.
     pub fn service(&self, id: &str) -> Option<Arc<ServiceRow>> {
         self.shared
             .local
@@ -442,7 +466,7 @@ impl Agent {
             .map(|service| Arc::clone(&service.row))
     }
 
-    /// All local services by id.
+    /// Returns all local services, sorted by ID.
     pub fn services(&self) -> Vec<Arc<ServiceRow>> {
         self.shared
             .local
@@ -453,7 +477,7 @@ impl Agent {
             .collect()
     }
 
-    /// One local check.
+    /// Returns the local check with the given ID.
     pub fn check(&self, id: &str) -> Option<Arc<CheckRow>> {
         self.shared
             .local
@@ -463,7 +487,7 @@ impl Agent {
             .map(|check| Arc::clone(&check.row))
     }
 
-    /// All local checks by id.
+    /// Returns all local checks, sorted by ID.
     pub fn checks(&self) -> Vec<Arc<CheckRow>> {
         self.shared
             .local
@@ -474,30 +498,32 @@ impl Agent {
             .collect()
     }
 
-    /// Resolves with each change of the local services.
+    /// Returns a receiver that is notified whenever the local services change.
     pub fn watch_services(&self) -> watch::Receiver<u64> {
         self.shared.services_changed.subscribe()
     }
 
-    /// The events that reached this agent.
+    /// Returns the buffer of user events that this agent has received.
     pub fn events(&self) -> &Events {
         &self.shared.events
     }
 
-    /// The certificate authority of this server.
+    /// Returns this server's Connect certificate authority.
     pub fn certificate_authority(&self) -> &CertificateAuthority {
         &self.shared.ca
     }
 
-    /// The tokens of this agent.
+    /// Returns the agent's own ACL tokens.
     pub fn tokens(&self) -> &Arc<Tokens> {
         &self.shared.tokens
     }
 
-    /// Sets one of them, and brings the catalog up to date with it.
+    /// Sets one of the agent's tokens and triggers a full anti-entropy sync with it.
     ///
     /// # Errors
-    /// [`Error::Disk`]; then it holds until the agent stops.
+    ///
+    /// Returns [`Error::Disk`] if the token cannot be persisted. The token then stays in effect until the
+    /// agent stops or reloads.
     pub async fn set_token(&self, purpose: Purpose, secret: Secret) -> Result<(), Error> {
         let tokens = Arc::clone(&self.shared.tokens);
         let done = tokio::task::spawn_blocking(move || tokens.set(purpose, secret)).await;
@@ -505,20 +531,21 @@ impl Agent {
         Ok(done.map_err(io::Error::other)??)
     }
 
-    /// The version that this server shows.
+    /// Returns the version that this agent reports.
     pub fn version(&self) -> &str {
         &self.shared.version
     }
 
-    /// The port that members are shown with.
+    /// Returns the Serf LAN port reported in member lists.
     pub fn serf_lan_port(&self) -> u16 {
         self.shared.serf_lan_port
     }
 
-    /// Has the process read its configuration again and take over what can change.
+    /// Asks the process to reload its configuration and apply the reloadable settings.
     ///
     /// # Errors
-    /// What is wrong with it.
+    ///
+    /// Returns a message that explains why the configuration was rejected.
     pub async fn request_reload(&self) -> Result<(), String> {
         match &self.shared.request_reload {
             Some(request) => request().await,
@@ -526,21 +553,22 @@ impl Agent {
         }
     }
 
-    /// Begins the orderly stop of this server.
+    /// Starts a graceful shutdown of the process.
     pub fn leave(&self) {
         if let Some(leave) = &self.shared.leave {
             leave();
         }
     }
 
-    /// The row by which this server's node is registered.
+    /// Returns the catalog row of this agent's node.
     pub fn own_node(&self) -> NodeRow {
         self.shared.own().node.clone()
     }
 }
 
 impl Shared {
-    /// The secret of the token that a command is proposed with: that of what it registers, or the agent's own.
+    /// Returns the secret of the ACL token to propose `command` with. The token supplied at registration
+    /// takes precedence over the agent's own tokens.
     pub(crate) fn token_for(&self, command: &Command) -> String {
         let first = |purposes: &[Purpose]| {
             let mut tokens = purposes.iter().map(|purpose| self.tokens.get(*purpose));
@@ -568,12 +596,12 @@ impl Shared {
         }
     }
 
-    /// What this server says of itself.
+    /// Returns the catalog entries that the agent registers for itself.
     pub(crate) fn own(&self) -> Arc<Own> {
         Arc::clone(&self.own.lock())
     }
 
-    /// Changes the local state and tells the tasks that have to know.
+    /// Mutates the local state, then wakes each background task that has new work.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Local) -> T) -> T {
         let (result, sync, save, rearm) = {
             let mut local = self.local.lock();
@@ -597,15 +625,16 @@ impl Shared {
         result
     }
 
-    /// Tells those who wait for a change of services.
+    /// Notifies the receivers returned by [`Agent::watch_services`].
     pub(crate) fn services_changed(&self) {
         self.services_changed.send_modify(|count| *count += 1);
     }
 
-    /// Does disk work off the runtime's threads.
+    /// Runs file I/O on tokio's blocking thread pool.
     ///
     /// # Errors
-    /// [`Error::Disk`].
+    ///
+    /// Returns [`Error::Disk`] if the I/O fails.
     pub(crate) async fn on_disk(
         &self,
         work: impl FnOnce(&Store) -> io::Result<()> + Send + 'static,
@@ -615,10 +644,11 @@ impl Shared {
         Ok(done.map_err(io::Error::other)??)
     }
 
-    /// Removes the files of a service and its checks.
+    /// Deletes the state files of a service and its checks.
     ///
     /// # Errors
-    /// [`Error::Disk`].
+    ///
+    /// Returns [`Error::Disk`] if a file cannot be deleted.
     pub(crate) async fn forget_service(&self, id: String, checks: Vec<String>) -> Result<(), Error> {
         self.on_disk(move |store| {
             store.remove_service(&id)?;
@@ -645,20 +675,20 @@ fn spawn(shared: &Arc<Shared>, task: Task) -> tokio::task::JoinHandle<()> {
     })
 }
 
-/// A time as Consul's telemetry prints it: `2026-01-02 03:04:05 +0000 UTC`.
+/// Formats a time like Consul's telemetry output: `2026-01-02 03:04:05 +0000 UTC`.
 pub fn timestamp(at: SystemTime) -> String {
     let at = OffsetDateTime::from(at);
     let (date, hour, minute, second) = (at.date(), at.hour(), at.minute(), at.second());
     format!("{date} {hour:02}:{minute:02}:{second:02} +0000 UTC")
 }
 
-/// A time as JSON has it (RFC 3339, UTC).
+/// Formats a time as RFC 3339 in UTC, as used in JSON responses.
 pub fn rfc3339(at: SystemTime) -> String {
-    // Only years beyond 9999 cannot be written.
+    // Formatting fails only for years after 9999.
     OffsetDateTime::from(at).format(&Rfc3339).unwrap_or_default()
 }
 
-/// Registers a check whose first run comes at a random point of its interval, so that runs spread out.
+/// Registers a check and schedules its first run at a random point within its interval, to spread the load.
 fn put_check(
     local: &mut Local,
     check: CheckDefinition,
@@ -667,7 +697,7 @@ fn put_check(
     now: Instant,
 ) -> Result<(), LocalError> {
     let offset = match check.kind {
-        // Costs nothing, and people wait for it.
+        // Alias checks are cheap to evaluate, so their first result is not delayed.
         CheckKind::Alias(_) => Duration::ZERO,
         _ if check.kind.runs() => check.run_interval().mul_f64(random_fraction()),
         _ => Duration::ZERO,
@@ -675,7 +705,7 @@ fn put_check(
     local.put_check(check, source, restored, offset, now)
 }
 
-/// A number from 0 to below 1.
+/// Returns a random number in `[0, 1)`.
 fn random_fraction() -> f64 {
     use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
@@ -683,7 +713,7 @@ fn random_fraction() -> f64 {
     f64::from(u32::try_from(random >> 32).unwrap_or(0)) / (f64::from(u32::MAX) + 1.0)
 }
 
-/// The free entries of the node with those that Consul adds.
+/// Adds the node metadata keys that Consul sets automatically.
 fn shown_meta(mut meta: BTreeMap<String, String>, version: &str) -> BTreeMap<String, String> {
     meta.insert("consul-network-segment".to_owned(), String::new());
     meta.insert("consul-version".to_owned(), version.to_owned());
@@ -708,7 +738,8 @@ fn put_definitions(
     Ok(())
 }
 
-/// Removes what came from configuration files and is no longer there; answers the ids of removed checks.
+/// Removes the services and checks that came from configuration files and are not in `definitions`. Returns
+/// the IDs of the removed checks.
 fn remove_configured(local: &mut Local, definitions: &Definitions) -> Vec<String> {
     let from_config = |source: Source| source == Source::Config;
     let services: Vec<String> = local
@@ -727,7 +758,7 @@ fn remove_configured(local: &mut Local, definitions: &Definitions) -> Vec<String
         .map(|(id, _)| id.clone())
         .collect();
     for check in &checks {
-        // It was just found.
+        // Cannot fail: the ID was just read from the local state.
         let _ = local.remove_check(check);
     }
     for service in &services {
@@ -736,7 +767,7 @@ fn remove_configured(local: &mut Local, definitions: &Definitions) -> Vec<String
     checks
 }
 
-/// An agent's node as it is registered.
+/// Builds the catalog row for an agent's node.
 pub fn node_row(identity: &Identity, config: &Config) -> NodeRow {
     let text = |text: &str| text.to_owned();
     let (lan, wan) = if identity.address.contains(':') {
@@ -760,7 +791,7 @@ pub fn node_row(identity: &Identity, config: &Config) -> NodeRow {
     }
 }
 
-/// What an agent says of itself in the catalog; only a server has a service.
+/// Builds the catalog entries that an agent registers for itself. Only servers register the `consul` service.
 fn own_rows(identity: &Identity, config: &Config) -> Own {
     let text = |text: &str| text.to_owned();
     let entries = |entries: &[(&str, &str)]| {

@@ -1,4 +1,4 @@
-//! Alias checks: as healthy as the checks of another service or node.
+//! Alias checks, which mirror the health of another service or node.
 
 use lictor_proto::v1::CheckRow;
 
@@ -7,7 +7,7 @@ use crate::definition::{Alias, Health};
 use crate::run::Finding;
 
 impl Shared {
-    /// How well that is which the alias check `id` looks at.
+    /// Evaluates the alias check `id` against the checks of its target.
     pub(crate) fn follow(&self, id: &str, alias: &Alias) -> Finding {
         if alias.node.is_empty() {
             let local = self.local.lock();
@@ -23,7 +23,8 @@ impl Shared {
     }
 }
 
-/// What follows from the checks of the node that the alias looks at. Its own check must not be among them.
+/// Aggregates the checks of the target node into the alias check's result. `checks` must not include the
+/// alias check itself.
 fn judge<'a>(alias: &Alias, checks: impl Iterator<Item = &'a CheckRow>, service_exists: bool) -> Finding {
     let mut finding = Finding::new(Health::Passing, "No checks found.");
     let mut found = false;

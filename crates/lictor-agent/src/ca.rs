@@ -1,7 +1,7 @@
-//! The certificate authority of a server, made at its first start.
+//! The server's Connect certificate authority (CA), generated at first startup.
 //!
-//! `<data-dir>/agent/ca.json` holds the certificate, its key and what clients are told of it; only its owner may read
-//! the file.
+//! `<data-dir>/agent/ca.json` stores the root certificate, its private key and the metadata that the API
+//! reports. Only the file's owner can read it.
 
 use std::fs;
 use std::io;
@@ -17,35 +17,37 @@ use uuid::Uuid;
 
 use crate::store;
 
-/// How long the root certificate is valid.
+/// Validity period of the root certificate.
 const VALID_FOR: Duration = Duration::days(3650);
 
-/// A certificate authority. Its times are in RFC 3339, its ids hexadecimal with colons.
+/// A self-signed root CA. Times are RFC 3339; IDs are colon-separated hexadecimal.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CertificateAuthority {
-    /// The fingerprint of the certificate.
+    /// Fingerprint of the root certificate.
     pub id: String,
-    /// The serial number.
+    /// Serial number of the root certificate.
     pub serial: u64,
-    /// The identifier of its key.
+    /// Key identifier of the signing key.
     pub signing_key_id: String,
-    /// The domain of the identities that it vouches for.
+    /// SPIFFE trust domain of the CA.
     pub trust_domain: String,
-    /// From when it is valid.
+    /// Start of the validity period.
     pub not_before: String,
-    /// Until when it is valid.
+    /// End of the validity period.
     pub not_after: String,
-    /// The certificate as PEM.
+    /// PEM-encoded root certificate.
     pub certificate: String,
-    /// The private key as PEM.
+    /// PEM-encoded private key.
     key: String,
 }
 
 impl CertificateAuthority {
-    /// Opens the authority of a data directory, or makes one there; without a directory it lives in memory.
+    /// Loads the CA from the data directory, or generates and persists a new one. Without a data directory,
+    /// the CA exists only in memory.
     ///
     /// # Errors
-    /// The disk's, and damage to the file.
+    ///
+    /// Returns an error if `ca.json` cannot be read or written, or is corrupt.
     pub fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         let Some(data_dir) = data_dir else {
             return Self::make();
@@ -73,7 +75,7 @@ impl CertificateAuthority {
         let cluster = Uuid::new_v4();
         let trust_domain = format!("{cluster}.consul");
         let now = OffsetDateTime::now_utc().truncate_to_second();
-        // Positive, so that it needs no more bytes than a signed number.
+        // Clear the top bit so that the serial number is positive and fits in 8 bytes as a signed integer.
         let serial = Uuid::new_v4().as_u64_pair().0 >> 1;
         let key = KeyPair::generate().map_err(io::Error::other)?;
         let mut params = CertificateParams::default();

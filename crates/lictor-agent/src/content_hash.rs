@@ -1,13 +1,13 @@
-//! The hash of what a service says, by which clients wait for another: the same as Consul's agent answers for the same
-//! service (release 1.22), so that a client may keep its own over a change of the server.
+//! The content hash of a service, used for hash-based blocking queries. It equals the hash that Consul 1.22
+//! computes for the same service, so a client's hash stays valid when it switches servers.
 //!
-//! A text is hashed by FNV-1 with 64 bits, a number by its 8 little-endian bytes, a list by one element after the other,
-//! and an object by its name and, in no order, its pairs of field and value. Parts that are kept as JSON are hashed as
-//! text; there the hashes differ from Consul's.
+//! Strings are hashed with 64-bit FNV-1, numbers as 8 little-endian bytes, lists element by element in order,
+//! and structs by their type name and their unordered field-value pairs. Fields that Lictor stores as raw
+//! JSON are hashed as strings, so the hash differs from Consul's when those fields are set.
 
 use lictor_proto::v1::ServiceRow;
 
-/// The hash as hexadecimal digits.
+/// Returns the content hash of a service as a hexadecimal string.
 pub fn content_hash(service: &ServiceRow) -> String {
     let addresses = service.tagged_addresses.iter().map(|(tag, address)| {
         let fields = [
@@ -62,7 +62,7 @@ fn number(number: i64) -> u64 {
     fnv(&number.to_le_bytes())
 }
 
-/// A part that is JSON here; `absent` is the hash of none.
+/// Hashes a field stored as raw JSON. Returns `absent` if the field is empty.
 fn kept(json: &str, absent: u64) -> u64 {
     if json.is_empty() { absent } else { text(json) }
 }
@@ -87,7 +87,7 @@ fn object(name: &str, fields: &[(&str, u64)]) -> u64 {
 mod tests {
     use super::*;
 
-    /// What Consul answers for this service.
+    /// The expected value is the hash that Consul returns for this service.
     #[test]
     fn the_hash_is_consuls() {
         let service = ServiceRow {

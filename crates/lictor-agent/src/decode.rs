@@ -1,45 +1,47 @@
-//! Reads JSON objects as Consul's clients and configuration files write them: names in any case, with or without
-//! underscores, `null` for what is absent, durations as text or as a number of nanoseconds. What was not asked for is
-//! an error.
+//! Lenient decoding of the JSON objects that Consul clients and configuration files contain.
+//!
+//! Field names are matched ignoring case and underscores, `null` counts as absent, and durations are Go
+//! duration strings or nanoseconds. Unknown fields are errors.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-/// Why a document is no definition. The texts follow Go's decoder, since clients show them.
+/// An error decoding a JSON object. The messages follow Go's `encoding/json`, because clients display them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// A name that the definition does not have.
+    /// The object has a field that the target type does not define.
     #[error("json: unknown field {}", lictor_proto::go::quote(.0.as_bytes()))]
     UnknownField(String),
-    /// A value of another kind than the name asks for.
+    /// A field has the wrong JSON type.
     #[error("json: cannot unmarshal {found} into field {field} of type {wanted}")]
     WrongKind {
-        /// What stood there.
+        /// The JSON type that was found.
         found: &'static str,
-        /// The field.
+        /// The name of the field.
         field: String,
-        /// What belongs there.
+        /// The expected type.
         wanted: &'static str,
     },
-    /// A text that is no duration, in Go's words.
+    /// A string is not a valid duration. Holds Go's error message.
     #[error("{0}")]
     Duration(String),
 }
 
-/// An object whose fields are taken one by one.
+/// A JSON object whose fields are consumed one at a time.
 #[derive(Debug)]
 pub struct Object {
-    /// Normalised name, name as written, value.
+    /// The remaining fields as `(normalized name, original name, value)`.
     fields: Vec<(String, String, Value)>,
 }
 
 impl Object {
-    /// Takes an object; `null` is an empty one.
+    /// Wraps a JSON object. `null` is treated as an empty object.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`] for anything else; `field` names it in the text.
+    ///
+    /// Returns [`DecodeError::WrongType`] for any other value, with `field` as the field name.
     pub fn new(value: Value, field: &str) -> Result<Self, DecodeError> {
         let map = match value {
             Value::Null => Map::new(),
@@ -54,7 +56,8 @@ impl Object {
         })
     }
 
-    /// The value of a field; of several spellings the last one given. `None` for `null`.
+    /// Removes a field and returns its value, or `None` if it is absent or `null`. If several spellings of
+    /// the name are present, the last one wins.
     pub fn take(&mut self, name: &str) -> Option<Value> {
         let mut found = None;
         self.fields.retain_mut(|(normal, _, value)| {
@@ -67,10 +70,11 @@ impl Object {
         found.filter(|value| !value.is_null())
     }
 
-    /// A text, empty when absent.
+    /// Takes a string field. Returns an empty string if it is absent.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`].
+    ///
+    /// Returns [`DecodeError::WrongType`] if the value is not a string.
     pub fn text(&mut self, name: &str) -> Result<String, DecodeError> {
         match self.take(name) {
             None => Ok(String::new()),
@@ -79,10 +83,11 @@ impl Object {
         }
     }
 
-    /// The first non-empty text of several names for one thing.
+    /// Takes a string field that has several alias names. Returns the first non-empty value.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`].
+    ///
+    /// Returns [`DecodeError::WrongType`] if a value is not a string.
     pub fn text_of(&mut self, names: &[&str]) -> Result<String, DecodeError> {
         let mut first = String::new();
         for name in names {
@@ -94,10 +99,11 @@ impl Object {
         Ok(first)
     }
 
-    /// A boolean, `false` when absent.
+    /// Takes a boolean field. Returns `false` if it is absent.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`].
+    ///
+    /// Returns [`DecodeError::WrongType`] if the value is not a boolean.
     pub fn flag(&mut self, name: &str) -> Result<bool, DecodeError> {
         match self.take(name) {
             None => Ok(false),
@@ -106,10 +112,11 @@ impl Object {
         }
     }
 
-    /// A whole number, 0 when absent.
+    /// Takes an integer field. Returns 0 if it is absent.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`], also for fractions and what is out of range.
+    ///
+    /// Returns [`DecodeError::WrongType`] if the value is not an integer or is out of range for `N`.
     pub fn number<N: TryFrom<i64> + Default>(&mut self, name: &str) -> Result<N, DecodeError> {
         let Some(value) = self.take(name) else {
             return Ok(N::default());
@@ -118,10 +125,13 @@ impl Object {
         number.ok_or_else(|| wrong_kind(&value, name, "int"))
     }
 
-    /// A duration in nanoseconds, 0 when absent: Go's text form, or a number of nanoseconds.
+    /// Takes a duration field, given as a Go duration string or as a number of nanoseconds. Returns
+    /// nanoseconds, or 0 if it is absent.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`] and [`DecodeError::Duration`].
+    ///
+    /// Returns [`DecodeError::Duration`] for an invalid string, or [`DecodeError::WrongType`] if the value is
+    /// neither a string nor a number.
     pub fn duration(&mut self, name: &str) -> Result<i64, DecodeError> {
         match self.take(name) {
             None => Ok(0),
@@ -140,18 +150,20 @@ impl Object {
         }
     }
 
-    /// A list of texts; `None` when absent.
+    /// Takes a list of strings. Returns `None` if the field is absent.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`].
+    ///
+    /// Returns [`DecodeError::WrongType`] if the value is not a list of strings.
     pub fn texts(&mut self, name: &str) -> Result<Option<Vec<String>>, DecodeError> {
         self.take(name).map(|value| texts(value, name)).transpose()
     }
 
-    /// A map of texts; `None` when absent.
+    /// Takes a map of strings. Returns `None` if the field is absent.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`].
+    ///
+    /// Returns [`DecodeError::WrongType`] if the value is not a map of strings.
     pub fn text_map(&mut self, name: &str) -> Result<Option<BTreeMap<String, String>>, DecodeError> {
         self.map(name, |value, field| match value {
             Value::String(text) => Ok(text),
@@ -160,10 +172,13 @@ impl Object {
         })
     }
 
-    /// A map of anything; `None` when absent. Its keys stay as they are written.
+    /// Takes a map and decodes its values with `decode_value`. Keys are not normalized. Returns `None` if the
+    /// field is absent.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`], and those of `each`.
+    ///
+    /// Returns [`DecodeError::WrongType`] if the value is not an object, or the first error from
+    /// `decode_value`.
     pub fn map<T>(
         &mut self,
         name: &str,
@@ -180,10 +195,11 @@ impl Object {
         }
     }
 
-    /// A list of objects, empty when absent; entries that are `null` are left out.
+    /// Takes a list of objects, skipping `null` entries. Returns an empty list if the field is absent.
     ///
     /// # Errors
-    /// [`DecodeError::WrongKind`].
+    ///
+    /// Returns [`DecodeError::WrongType`] if the value is not a list of objects.
     pub fn objects(&mut self, name: &str) -> Result<Vec<Self>, DecodeError> {
         match self.take(name) {
             None => Ok(Vec::new()),
@@ -196,22 +212,23 @@ impl Object {
         }
     }
 
-    /// Reads fields that mean nothing here.
+    /// Discards fields that are accepted for compatibility but ignored.
     pub fn skip(&mut self, names: &[&str]) {
         for name in names {
             self.take(name);
         }
     }
 
-    /// Whether nothing is left.
+    /// Returns `true` if no non-null field remains.
     pub fn is_empty(&self) -> bool {
         self.fields.iter().all(|(_, _, value)| value.is_null())
     }
 
-    /// Ends the reading.
+    /// Checks that every field has been consumed.
     ///
     /// # Errors
-    /// [`DecodeError::UnknownField`] for the first field that nobody took.
+    ///
+    /// Returns [`DecodeError::UnknownField`] for the first remaining field.
     pub fn finish(self) -> Result<(), DecodeError> {
         match self.fields.into_iter().next() {
             None => Ok(()),
@@ -220,10 +237,11 @@ impl Object {
     }
 }
 
-/// A list of texts.
+/// Decodes a list of strings. `null` entries become empty strings.
 ///
 /// # Errors
-/// [`DecodeError::WrongKind`].
+///
+/// Returns [`DecodeError::WrongType`] if the value is not a list of strings.
 pub fn texts(value: Value, field: &str) -> Result<Vec<String>, DecodeError> {
     let Value::Array(items) = value else {
         return Err(wrong_kind(&value, field, "list"));
@@ -245,13 +263,14 @@ fn normal(name: &str) -> String {
         .collect()
 }
 
-/// Whether [`normal`] makes this of a field's name, which is ASCII.
+/// Returns `true` if `normalized` equals [`normalize`] applied to `name`, without allocating. `name` must be
+/// ASCII.
 fn is_normal_of(normal: &str, name: &str) -> bool {
     let wanted = name.bytes().filter(|byte| *byte != b'_');
     normal.bytes().eq(wanted.map(|byte| byte.to_ascii_lowercase()))
 }
 
-/// What Go's decoder calls a value's kind.
+/// Returns the name that Go's JSON decoder uses for the value's type.
 pub fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",

@@ -1,4 +1,4 @@
-//! Definitions of services and checks, as clients register them and configuration files list them.
+//! Service and check definitions, as registered through the API or listed in configuration files.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,153 +12,152 @@ use crate::tokens::Secret;
 use crate::decode::{self, DecodeError, Object};
 use crate::mesh;
 
-/// The shortest interval between two runs of a check (Consul: checks, `interval`).
+/// Minimum interval between two runs of a check, as in Consul.
 pub const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// How long a run may take that names no timeout.
+/// Default timeout of a check run.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-/// The same for a program.
+/// Default timeout of a script check.
 pub const SCRIPT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
-/// The shortest `DeregisterCriticalServiceAfter` that acts.
+/// Minimum effective `DeregisterCriticalServiceAfter`. Shorter values are raised to this.
 pub const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
-/// How much of a check's output is kept unless the configuration says otherwise, in bytes (Consul:
-/// `check_output_max_size`).
+/// Default limit on stored check output, in bytes (Consul's `check_output_max_size`).
 pub const OUTPUT_MAX_BYTES: usize = 4096;
 
-/// The health of a check.
+/// The status of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
-    /// All is well.
+    /// The check is healthy.
     Passing,
-    /// Not well, but in service.
+    /// The check is degraded, but its service stays available.
     Warning,
-    /// Out of service; ends sessions that are bound to the check.
+    /// The check is failing. Sessions bound to it are invalidated.
     Critical,
 }
 
-/// A definition that was refused; the texts are Consul's.
+/// A validation error in a service or check definition. The messages match Consul's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidDefinition {
-    /// A service without a name.
+    /// The service has no name.
     #[error("Missing service name")]
     NoServiceName,
-    /// A check without a name.
+    /// The check has no name.
     #[error("Missing check name")]
     NoCheckName,
-    /// A status that does not exist.
+    /// A standalone check has an unknown status.
     #[error("Bad check status")]
     BadStatus,
-    /// The same in a service's check, for which Consul has other words.
+    /// A check embedded in a service has an unknown status. Consul uses a different message for this case.
     #[error("Status for checks must 'passing', 'warning', 'critical'")]
     BadServiceCheckStatus,
-    /// A check that cannot run as it is defined.
+    /// The check's settings are incomplete, contradictory or unsupported.
     #[error("Invalid check: {0}")]
     Check(&'static str),
-    /// An address that nobody can connect to.
+    /// The service address is a wildcard address.
     #[error("Invalid service address")]
     BadAddress,
-    /// Weights that make no sense.
+    /// The service weights are out of range.
     #[error("Invalid Weights: {0}")]
     Weights(&'static str),
-    /// Metadata over its bounds.
+    /// The service metadata exceeds a limit or has an invalid key.
     #[error("Invalid Service Meta: {0}")]
     Meta(String),
-    /// A member of a service mesh that does not say enough, or too much.
+    /// The service mesh settings are invalid. Holds one message per violation.
     #[error("Validation failed: {}", listed(.0))]
     Mesh(Vec<String>),
 }
 
-/// As Consul lists several errors.
+/// Formats several errors as a bulleted list, as Consul does.
 fn listed(faults: &[String]) -> String {
     let errors = if faults.len() == 1 { "error" } else { "errors" };
     let list: Vec<_> = faults.iter().map(|fault| format!("\t* {fault}\n")).collect();
     format!("{} {errors} occurred:\n{}\n", faults.len(), list.concat())
 }
 
-/// A service as it was registered.
+/// A service definition as registered with the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceDefinition {
-    /// Its id on this node; the name if empty.
+    /// Service ID, unique on this node. Defaults to the name.
     pub id: String,
-    /// What clients look for.
+    /// Service name, used for discovery.
     pub name: String,
-    /// Free words to select instances by.
+    /// Tags for filtering service instances.
     pub tags: Vec<String>,
-    /// Where it listens; the node's address if empty.
+    /// Service address. If empty, clients use the node's address.
     pub address: String,
-    /// The port it listens on.
+    /// Service port.
     pub port: i32,
-    /// The Unix socket it listens on.
+    /// Path of the service's Unix socket.
     pub socket_path: String,
-    /// Free entries.
+    /// User-defined key-value metadata.
     pub meta: BTreeMap<String, String>,
-    /// Addresses for particular networks, by name: address and port.
+    /// Additional `(address, port)` pairs, keyed by network tag such as `wan_ipv4`.
     pub tagged_addresses: BTreeMap<String, (String, i32)>,
-    /// Weights while passing and while warning.
+    /// Load-balancing weights as `(passing, warning)`.
     pub weights: Option<(i64, i64)>,
-    /// Whether others may change the tags in the catalog.
+    /// Whether anti-entropy preserves tags that were changed directly in the catalog.
     pub enable_tag_override: bool,
-    /// What kind of mesh member it is, empty for a plain service.
+    /// Service mesh kind, such as `connect-proxy`. Empty for a regular service.
     pub kind: String,
-    /// The proxy's settings as JSON, kept for clients.
+    /// The `Proxy` settings as raw JSON, stored only to be returned to clients.
     pub proxy: Option<String>,
-    /// The mesh settings as JSON, kept for clients.
+    /// The `Connect` settings as raw JSON, stored only to be returned to clients.
     pub connect: Option<String>,
-    /// Its named ports as JSON, kept for clients.
+    /// The named `Ports` as raw JSON, stored to be returned to clients.
     pub ports: Option<String>,
-    /// Its region and zone as JSON, kept for clients.
+    /// The `Locality` (region and zone) as raw JSON, stored only to be returned to clients.
     pub locality: Option<String>,
-    /// What it is to language models as JSON, kept for clients.
+    /// The `AI` settings as raw JSON, stored only to be returned to clients.
     pub ai: Option<String>,
-    /// Its checks.
+    /// Checks embedded in the service definition.
     pub checks: Vec<CheckDefinition>,
-    /// The token that it is registered with; empty for the agent's own.
+    /// ACL token for syncing the service to the catalog. If empty, the agent's own token is used.
     pub token: Secret,
 }
 
-/// What runs or feeds a check.
+/// The type of a check, with its type-specific settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CheckKind {
-    /// Nobody: it is set once, by maintenance mode.
+    /// A check with a fixed status, used for maintenance mode.
     #[default]
     Fixed,
-    /// The application reports by itself, at least this often (nanoseconds).
+    /// The application must update the check within this TTL, in nanoseconds.
     Ttl(i64),
-    /// A request to this server.
+    /// Sends an HTTP request.
     Http(HttpRequest),
-    /// A connection, with a TLS handshake if it says so.
+    /// Opens a TCP connection, optionally with a TLS handshake.
     Tcp(Target),
-    /// A datagram to this address that is not refused.
+    /// Sends a UDP datagram to this address. Passes unless the datagram is refused.
     Udp(String),
-    /// A call of the standard health service; the address may name a service behind a slash.
+    /// Calls the standard gRPC health service. The address may end in `/SERVICE`.
     Grpc(Target),
-    /// An HTTP/2 connection and a ping.
+    /// Opens an HTTP/2 connection and sends a ping.
     H2ping(Target),
-    /// A program and its arguments.
+    /// Runs a program. Holds the program and its arguments.
     Script(Vec<String>),
-    /// The checks of another service or node.
+    /// Mirrors the health of another service or node.
     Alias(Alias),
 }
 
-/// A server that a check connects to.
+/// The endpoint that a TCP, gRPC or H2PING check connects to.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Target {
-    /// `HOST:PORT`.
+    /// Address in `HOST:PORT` form.
     pub address: String,
-    /// Whether the connection is secured.
+    /// Whether to connect with TLS.
     pub use_tls: bool,
-    /// The name that the certificate must carry; the host if empty.
+    /// Server name to verify the certificate against. Defaults to the host.
     pub tls_server_name: String,
-    /// Whether any certificate will do.
+    /// Whether to skip certificate verification.
     pub tls_skip_verify: bool,
 }
 
 impl Target {
-    /// The name that the certificate of a server at `HOST:PORT` must carry.
+    /// Returns the TLS server name: the configured one, or else the host part of `server` (`HOST:PORT`).
     pub(crate) fn server_name<'a>(&'a self, server: &'a str) -> &'a str {
         if self.tls_server_name.is_empty() {
             server.rsplit_once(':').map_or(server, |(host, _)| host)
@@ -168,74 +167,76 @@ impl Target {
     }
 }
 
-/// What an alias check looks at.
+/// The target of an alias check.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Alias {
-    /// A node of the catalog; this agent's own services and checks if empty.
+    /// Name of a catalog node. If empty, the agent's local services and checks are used.
     pub node: String,
-    /// The id of a service on that node; the node alone if empty.
+    /// ID of a service on that node. If empty, only node-level checks count.
     pub service: String,
 }
 
-/// The request of an HTTP check.
+/// The request that an HTTP check sends.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HttpRequest {
-    /// Where to.
+    /// Request URL.
     pub url: String,
-    /// The method, GET if empty.
+    /// Request method. Defaults to GET.
     pub method: String,
-    /// Headers; several values each.
+    /// Request headers. Each name can have several values.
     pub header: BTreeMap<String, Vec<String>>,
-    /// The body.
+    /// Request body.
     pub body: String,
-    /// Whether a redirect is an answer rather than a way to one.
+    /// Whether to treat a redirect as the final response instead of following it.
     pub disable_redirects: bool,
-    /// The name that the certificate must carry; that of the URL if empty.
+    /// Server name to verify the certificate against. Defaults to the URL's host.
     pub tls_server_name: String,
-    /// Whether any certificate will do.
+    /// Whether to skip certificate verification.
     pub tls_skip_verify: bool,
 }
 
-/// A check as it was registered.
+/// A check definition as registered with the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CheckDefinition {
-    /// Its id on this node; made from the service's or the name if empty.
+    /// Check ID, unique on this node. By default it is derived from the service ID or the check name.
     pub id: String,
-    /// For people.
+    /// Human-readable name.
     pub name: String,
-    /// For people.
+    /// Human-readable notes.
     pub notes: String,
-    /// The service it speaks for; the node if empty.
+    /// ID of the associated service. Empty for a node-level check.
     pub service_id: String,
-    /// Its health until the first result.
+    /// Initial status, used until the first result. Defaults to critical.
     pub status: Option<Health>,
-    /// What runs or feeds it.
+    /// Check type and type-specific settings.
     pub kind: CheckKind,
-    /// Nanoseconds between two runs.
+    /// Interval between runs, in nanoseconds.
     pub interval: i64,
-    /// Nanoseconds that a run may take, 0 for the default.
+    /// Timeout of one run, in nanoseconds. 0 selects the default.
     pub timeout: i64,
-    /// Good results in a row before it counts as passing.
+    /// Consecutive successes required before the status becomes passing.
     pub success_before_passing: u32,
-    /// Bad results in a row before it counts as warning.
+    /// Consecutive failures required before the status becomes warning.
     pub failures_before_warning: u32,
-    /// Bad results in a row before it counts as critical.
+    /// Consecutive failures required before the status becomes critical.
     pub failures_before_critical: u32,
-    /// Nanoseconds of being critical after which its service is removed, 0 for never.
+    /// How long the check can stay critical before its service is deregistered, in nanoseconds. 0 means
+    /// never.
     pub deregister_critical_service_after: i64,
-    /// How much output is kept, in bytes; 0 for the default.
+    /// Maximum output to store, in bytes. 0 selects the agent's limit.
     pub output_max_size: usize,
-    /// The token that it is registered with; empty for that of its service, or the agent's own.
+    /// ACL token for syncing the check to the catalog. If empty, the service's token or the agent's own token
+    /// is used.
     pub token: Secret,
-    /// Whether it was defined by itself and not within its service.
+    /// Whether the check was defined standalone rather than embedded in a service definition.
     pub is_alone: bool,
 }
 
 impl Health {
-    /// Reads `passing`, `warning` or `critical`.
+    /// Parses `passing`, `warning` or `critical`.
     pub fn parse(text: &str) -> Option<Self> {
         match text {
             "passing" => Some(Self::Passing),
@@ -245,7 +246,7 @@ impl Health {
         }
     }
 
-    /// The word in the API.
+    /// Returns the status string used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Passing => "passing",
@@ -255,20 +256,21 @@ impl Health {
     }
 }
 
-/// Why a JSON document is not registered.
+/// An error parsing a service or check definition from JSON.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// It does not decode.
+    /// The JSON has an unknown field or a malformed value.
     #[error("Request decode failed: {0}")]
     Decode(#[from] DecodeError),
-    /// It decodes to something that cannot be.
+    /// The definition was decoded but failed validation.
     #[error("{0}")]
     Invalid(#[from] InvalidDefinition),
 }
 
 impl ReadError {
-    /// On one line, and without the words for a request, which a file is none.
+    /// Returns a single-line message for configuration file errors, without the "Request decode failed"
+    /// prefix.
     pub fn in_file(&self) -> String {
         match self {
             Self::Decode(error) => error.to_string(),
@@ -279,10 +281,11 @@ impl ReadError {
 }
 
 impl ServiceDefinition {
-    /// Reads the JSON of a registration, and fills in the defaults.
+    /// Parses the body of a service registration request and fills in defaults.
     ///
     /// # Errors
-    /// See [`ReadError`].
+    ///
+    /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
     pub fn from_json(value: Value) -> Result<Self, ReadError> {
         let service = Self::read(value, false)?;
         if is_no_address(&service.address) {
@@ -291,10 +294,11 @@ impl ServiceDefinition {
         Ok(service)
     }
 
-    /// The same for a `service` block of a configuration file, which may give any address.
+    /// Parses a `service` block of a configuration file. Unlike the API, files may use a wildcard address.
     ///
     /// # Errors
-    /// See [`ReadError`].
+    ///
+    /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
     pub fn from_file(value: Value) -> Result<Self, ReadError> {
         Self::read(value, true)
     }
@@ -347,10 +351,11 @@ impl ServiceDefinition {
         Ok(service)
     }
 
-    /// Fills in ids and names of the service and its checks, and checks them all.
+    /// Validates the service and its checks, and fills in their default IDs and names.
     ///
     /// # Errors
-    /// See [`InvalidDefinition`].
+    ///
+    /// Returns the first [`InvalidDefinition`] found.
     fn complete(&mut self) -> Result<(), InvalidDefinition> {
         if self.name.is_empty() {
             return Err(InvalidDefinition::NoServiceName);
@@ -386,7 +391,7 @@ impl ServiceDefinition {
         Ok(())
     }
 
-    /// The catalog row of this service on a node.
+    /// Builds the catalog row for this service on `node`.
     pub fn to_row(&self, node: &str) -> ServiceRow {
         let (weight_passing, weight_warning) = self.weights.unwrap_or((1, 1));
         ServiceRow {
@@ -413,7 +418,8 @@ impl ServiceDefinition {
         }
     }
 
-    /// The given tagged addresses, and those that follow from the address.
+    /// Returns the configured tagged addresses, plus the LAN and WAN defaults derived from the service's IP
+    /// address.
     fn all_tagged_addresses(&self) -> BTreeMap<String, ServiceAddress> {
         let mut all: BTreeMap<String, ServiceAddress> = self
             .tagged_addresses
@@ -444,7 +450,8 @@ impl ServiceDefinition {
     }
 }
 
-/// The port for clients that know no named ones: the given one, else the default of `ports`, else the first.
+/// Returns the port to report to clients that do not support named ports: `explicit` if it is nonzero,
+/// otherwise the default entry of `ports`, otherwise its first entry.
 pub fn port_of(given: i32, ports: &Value) -> i32 {
     let member = |port: &Value, name: &str| {
         let mut members = port.as_object()?.iter();
@@ -458,15 +465,17 @@ pub fn port_of(given: i32, ports: &Value) -> i32 {
     if given == 0 { default.unwrap_or(0) } else { given }
 }
 
-/// Whether an address is one to listen on and not to connect to.
+/// Returns `true` for a wildcard address, which is valid for listening but not for connecting.
 pub fn is_no_address(address: &str) -> bool {
     matches!(address, "0.0.0.0" | "::" | "[::]")
 }
 
-/// The bounds of metadata (Consul: at most 64 entries, keys of 128 and values of 512 characters).
+/// Validates metadata against Consul's rules: at most 64 entries, keys of up to 128 bytes, and values of up
+/// to 512 bytes.
 ///
 /// # Errors
-/// Why it is over them, in Consul's words.
+///
+/// Returns Consul's error message for the first violation.
 pub fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
     if meta.len() > 64 {
         return Err("Node metadata cannot contain more than 64 key/value pairs".to_owned());
@@ -508,10 +517,11 @@ fn weights(value: Value) -> Result<(i64, i64), DecodeError> {
 }
 
 impl CheckDefinition {
-    /// Reads the JSON of a registration, and fills in the defaults.
+    /// Parses the body of a check registration request and fills in defaults.
     ///
     /// # Errors
-    /// See [`ReadError`].
+    ///
+    /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
     pub fn from_json(value: Value) -> Result<Self, ReadError> {
         let check = Self::alone(value, false)?;
         if check.name.is_empty() {
@@ -520,10 +530,12 @@ impl CheckDefinition {
         Ok(check)
     }
 
-    /// The same for a `check` block of a configuration file, which needs no name if it has an id.
+    /// Parses a `check` block of a configuration file. Unlike the API, files may omit the name if they set an
+    /// ID.
     ///
     /// # Errors
-    /// See [`ReadError`].
+    ///
+    /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
     pub fn from_file(value: Value) -> Result<Self, ReadError> {
         Self::alone(value, true)
     }
@@ -541,7 +553,8 @@ impl CheckDefinition {
         Ok(check)
     }
 
-    /// In a file a status that does not exist is none.
+    /// Decodes the fields of a check. In a configuration file, an unknown status is ignored instead of
+    /// rejected.
     fn read(mut object: Object, is_in_file: bool) -> Result<Self, ReadError> {
         let http = object.text("HTTP")?;
         let request = HttpRequest {
@@ -606,9 +619,9 @@ impl CheckDefinition {
         fault.map_or(Ok(()), |fault| Err(InvalidDefinition::Check(fault)))
     }
 
-    /// The catalog row of this check on a node, for the service it speaks for.
+    /// Builds the catalog row for this check on `node`. `service` is the associated service, if any.
     pub fn to_row(&self, node: &str, service: Option<&ServiceRow>, health: Health, output: &str) -> CheckRow {
-        // Checks within services show what was given, others zero durations too.
+        // Embedded checks report an unset duration as an empty string; standalone checks report `0s`.
         let shown = |nanos: i64| match (service, &self.kind) {
             (_, CheckKind::Fixed) => String::new(),
             (Some(_), _) if nanos == 0 && !self.is_alone => String::new(),
@@ -631,12 +644,12 @@ impl CheckDefinition {
         }
     }
 
-    /// How often it runs.
+    /// Returns the effective interval between runs.
     pub fn run_interval(&self) -> Duration {
         nanos(self.interval).max(INTERVAL_MIN)
     }
 
-    /// How long a run may take.
+    /// Returns the effective timeout of one run.
     pub fn run_timeout(&self) -> Duration {
         match (&self.kind, self.timeout) {
             (_, 1..) => nanos(self.timeout),
@@ -645,13 +658,13 @@ impl CheckDefinition {
         }
     }
 
-    /// How long it may be critical before its service goes.
+    /// Returns how long the check can stay critical before its service is deregistered, or `None` for never.
     pub fn deregister_after(&self) -> Option<Duration> {
         (self.deregister_critical_service_after > 0)
             .then(|| nanos(self.deregister_critical_service_after).max(DEREGISTER_AFTER_MIN))
     }
 
-    /// How much output is kept, in bytes, of at most `most`.
+    /// Returns the output limit in bytes: the check's own limit, capped at `agent_limit`.
     pub fn output_max_bytes(&self, most: usize) -> usize {
         if self.output_max_size > 0 {
             self.output_max_size.min(most)
@@ -662,7 +675,7 @@ impl CheckDefinition {
 }
 
 impl CheckKind {
-    /// The word in the API.
+    /// Returns the check type string used in the API.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Fixed => "maintenance",
@@ -677,18 +690,19 @@ impl CheckKind {
         }
     }
 
-    /// Whether it runs by itself, now and then.
+    /// Returns `true` if the agent runs this type of check periodically.
     pub fn runs(&self) -> bool {
         !matches!(self, Self::Fixed | Self::Ttl(_))
     }
 
-    /// Whether whoever registers it must say how often it runs.
+    /// Returns `true` if the definition must specify an interval.
     fn has_interval(&self) -> bool {
         self.runs() && !matches!(self, Self::Alias(_))
     }
 }
 
-/// The kind of check that the fields of a definition ask for. Of several, the first in this order.
+/// Determines the check type from the fields that are set. If several types match, the first in the order
+/// below wins.
 fn kind(object: &mut Object, http: HttpRequest, ttl: i64) -> Result<CheckKind, DecodeError> {
     let target = |address: String, use_tls: bool| Target {
         address,
@@ -699,7 +713,7 @@ fn kind(object: &mut Object, http: HttpRequest, ttl: i64) -> Result<CheckKind, D
     let tcp = target(object.text("TCP")?, object.flag("TCPUseTLS")?);
     let udp = object.text("UDP")?;
     let grpc = target(object.text("GRPC")?, object.flag("GRPCUseTLS")?);
-    // Secured unless told otherwise.
+    // H2PING checks use TLS by default.
     let h2ping_tls = object.take("H2PingUseTLS") != Some(Value::Bool(false));
     let h2ping = target(object.text("H2PING")?, h2ping_tls);
     let mut args = object.texts("ScriptArgs")?.unwrap_or_default();
@@ -730,7 +744,7 @@ fn kind(object: &mut Object, http: HttpRequest, ttl: i64) -> Result<CheckKind, D
     })
 }
 
-/// Reads the fields of kinds of checks that this agent does not run; the answer says which was asked for.
+/// Consumes the fields of unsupported check types. Returns the error to report if one of them is set.
 fn unavailable_kind(object: &mut Object) -> Result<Option<InvalidDefinition>, DecodeError> {
     let mut found = None;
     for (name, why) in [
@@ -747,7 +761,7 @@ fn unavailable_kind(object: &mut Object) -> Result<Option<InvalidDefinition>, De
     Ok(found)
 }
 
-/// A duration of a definition; negative ones are none.
+/// Converts nanoseconds to a `Duration`. Negative values become zero.
 pub(crate) fn nanos(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }

@@ -1,4 +1,4 @@
-//! User events: a short memory of what was fired, for whoever lists or waits.
+//! User events: a bounded buffer of the most recently fired events, for listing and blocking queries.
 
 use std::collections::VecDeque;
 
@@ -7,29 +7,30 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-/// How many events are remembered (Consul: the size of its event buffer).
+/// Capacity of the event buffer, as in Consul.
 const EVENTS_MAX: usize = 256;
 
-/// An event as it was fired.
+/// A user event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// A uuid.
+    /// Unique event ID.
     pub id: Uuid,
-    /// What clients look for.
+    /// Event name, which clients filter by.
     pub name: String,
-    /// Any bytes.
+    /// Opaque payload.
     pub payload: Bytes,
-    /// A regular expression of node names, empty for all.
+    /// Regular expression for node names. Empty matches all nodes.
     pub node_filter: String,
-    /// A regular expression of service names, empty for all.
+    /// Regular expression for service names. Empty matches all services.
     pub service_filter: String,
-    /// A regular expression of tags, empty for all.
+    /// Regular expression for service tags. Empty matches all tags.
     pub tag_filter: String,
-    /// The order of arrival; 0 in the answer to whoever fired it.
+    /// Sequence number assigned on receipt (Consul's `LTime`). 0 in the response to the client that fired the
+    /// event.
     pub ltime: u64,
 }
 
-/// The events that reached this agent.
+/// The most recent user events that this agent has received.
 #[derive(Debug)]
 pub struct Events {
     received: Mutex<Received>,
@@ -52,7 +53,7 @@ impl Default for Events {
 }
 
 impl Events {
-    /// Takes an event in.
+    /// Appends an event, evicts the oldest one if the buffer is full, and notifies watchers.
     pub fn receive(&self, mut event: Event) {
         let ltime = {
             let mut received = self.received.lock();
@@ -67,7 +68,7 @@ impl Events {
         self.changed.send_replace(ltime);
     }
 
-    /// The remembered events of a name, oldest first; all for the empty name.
+    /// Returns the buffered events with the given name, oldest first. An empty name matches all events.
     pub fn list(&self, name: &str) -> Vec<Event> {
         let received = self.received.lock();
         received
@@ -78,14 +79,15 @@ impl Events {
             .collect()
     }
 
-    /// Resolves with each event that comes.
+    /// Returns a receiver that is notified of each new event.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 }
 
 impl Event {
-    /// A number made of the id: what Consul shows as the index of a list whose newest event this is.
+    /// Returns a hash of the event ID. As in Consul, the hash of the newest event is the blocking query index
+    /// of an event list.
     pub fn index(&self) -> u64 {
         let (high, low) = self.id.as_u64_pair();
         (high ^ low).max(1)

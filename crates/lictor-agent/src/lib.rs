@@ -1,15 +1,18 @@
-//! The local agent of a Lictor server: the services and checks that are registered with it, the runs of these checks,
-//! and their sync to the replicated catalog. It also keeps the server's events and certificate authority.
+//! The local agent. It holds the services and checks registered on this node, runs the checks, and syncs both
+//! to the replicated catalog (anti-entropy). It also holds user events and the Connect CA.
 //!
-//! It does not speak HTTP to clients (`lictor-http` does) and decides nothing about the catalog: it only proposes.
+//! The HTTP API is in `lictor-http`. The agent never modifies the catalog directly; it proposes commands like
+//! any client.
 //!
 //! ```text
-//! API, config files ──> Agent ──> local services, checks, deadlines ──> files below <data-dir>/agent
-//!                                   ^               │ changed ids
-//!                        run, script ──── runner   └──> sync ── compare with the view ──> Register, Deregister
+//! API, config files ──> Agent ──> local services, checks, deadlines ──> files in <data-dir>/agent
+//!                                   ^          │ changed IDs
+//!                       probe ──── runner      └──> anti_entropy ── diff with catalog ──> Register, Deregister
 //! ```
-//! Tasks: `runner` (one timer for all checks), `sync` and `saver`; each run of a check is a short task of its own.
-//! Twenty thousand TTL checks that are fed in time cost no timer, no file and no proposal each.
+//!
+//! The background tasks are `runner` (one timer for all checks), `anti_entropy` and `saver`. Each check run
+//! is a separate short-lived task. A TTL update that changes neither status nor output needs no timer, file
+//! write or proposal, so an agent can hold tens of thousands of TTL checks.
 
 mod agent;
 mod alias;

@@ -1,13 +1,14 @@
-//! What this agent was told: its services and checks, their health, and when something is due next. It does no I/O and
-//! reads no clock; time is a parameter.
+//! The agent's local state: registered services and checks, check status, and timers. This module does no I/O
+//! and reads no clock; time is a parameter.
 //!
 //! ```text
-//! register, report, run results ──> Local ──> pending ids for the catalog, unsaved ids for the disk
-//!                                     │
-//!                        one heap of deadlines: TTLs that lapse, runs, removals
+//! registrations, TTL updates, check results ──> LocalState ──> IDs to sync, IDs to persist
+//!                                                   │
+//!                            one timer heap: TTL expiry, check runs, deregistration
 //! ```
-//! A TTL that is renewed costs no heap operation: the heap holds an early deadline, and when that comes the check says
-//! how much later it really is.
+//!
+//! A TTL update does not touch the heap. The heap keeps the old, earlier deadline; when that timer fires, it
+//! is rescheduled for the check's current deadline.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -19,104 +20,106 @@ use lictor_proto::v1::{CheckRow, ServiceRow};
 use crate::definition::{CheckDefinition, CheckKind, Health, ServiceDefinition, nanos};
 use crate::tokens::Secret;
 
-/// How long that may be unless the configuration says otherwise (Consul: `check_update_interval`).
+/// Default delay before an output-only change is synced to the catalog (Consul's `check_update_interval`).
 pub(crate) const OUTPUT_SYNC_DELAY: Duration = Duration::from_secs(300);
-/// The check that node maintenance is.
+/// ID of the check that represents node maintenance mode.
 pub(crate) const NODE_MAINTENANCE: &str = "_node_maintenance";
-/// What a lapsed TTL check says.
+/// Output of a check whose TTL has expired.
 const EXPIRED: &str = "TTL expired";
 
-/// Why the agent cannot do what it was asked for. The texts are Consul's.
+/// An operation that the local state rejects. The messages match Consul's where Consul has the same error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LocalError {
-    /// No such check.
+    /// The check is not registered.
     #[error("Unknown check ID {}. Ensure that the check ID is passed, not the check name.", quote(.0))]
     UnknownCheck(String),
-    /// No such service.
+    /// The service is not registered.
     #[error("Unknown service ID {}. Ensure that the service ID is passed, not the service name.", quote(.0))]
     UnknownService(String),
-    /// A check that speaks for a service that is not registered.
+    /// A check refers to a service that is not registered.
     #[error("ServiceID {} does not exist", quote(.0))]
     NoSuchService(String),
-    /// A report on a check that runs by itself.
+    /// A TTL update was sent for a check that is not a TTL check.
     #[error("CheckID {} does not have associated TTL", quote(.0))]
     NotTtl(String),
-    /// A program from a client, which this agent does not run.
+    /// A script check was registered through the API, but remote script checks are disabled.
     #[error(
         "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
     )]
     RemoteScriptsDisabled,
-    /// A program from a configuration file, which this agent does not run.
+    /// A configuration file defines a script check, but script checks are disabled.
     #[error(
         "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or \
          'enable_local_script_checks' to true"
     )]
     ScriptsDisabled,
-    /// The registry of this agent is at its bound.
+    /// The agent has reached its limit of services or checks.
     #[error("too many services and checks on this agent")]
     Full,
 }
 
-/// Most services, and most checks, on one agent.
+/// Maximum number of services, and separately of checks, on one agent.
 pub(crate) const ENTRIES_MAX: usize = 100_000;
 
 fn quote(text: &str) -> String {
     lictor_proto::go::quote(text.as_bytes())
 }
 
-/// Who registered an entry.
+/// The origin of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Source {
-    /// A client; kept on disk.
+    /// Registered through the HTTP API and persisted in the data directory.
     Api,
-    /// A configuration file; goes when the file no longer has it.
+    /// Defined in a configuration file. Removed on reload if the file no longer defines it.
     Config,
 }
 
-/// Whose checks may run programs. Whoever may register such a check may run anything as this agent's user.
+/// Which registration sources may define script checks. A script check can run arbitrary commands as the
+/// agent's user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Scripts {
-    /// Those that clients register (Consul: `enable_script_checks`).
+    /// Allows script checks registered through the API (Consul's `enable_script_checks`).
     pub from_clients: bool,
-    /// Those in configuration files (Consul: `enable_local_script_checks`).
+    /// Allows script checks in configuration files (Consul's `enable_local_script_checks`).
     pub from_files: bool,
 }
 
-/// A local service.
+/// A service registered with this agent.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalService {
     pub(crate) row: Arc<ServiceRow>,
     pub(crate) source: Source,
-    /// The ids of its checks.
+    /// IDs of the service's checks.
     pub(crate) checks: BTreeSet<String>,
     pub(crate) token: Secret,
 }
 
-/// A local check.
+/// A check registered with this agent.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalCheck {
     pub(crate) definition: Arc<CheckDefinition>,
     pub(crate) row: Arc<CheckRow>,
     pub(crate) source: Source,
-    /// Tells deadlines and runs of this registration from those of an earlier one with the same id.
+    /// Distinguishes the timers and results of this registration from those of an earlier one with the same
+    /// ID.
     generation: u64,
     health: Health,
-    /// When a TTL lapses.
+    /// Expiry time of a TTL check.
     expires: Option<Instant>,
-    /// Whether anything was reported since it was registered.
+    /// Whether the check has received a TTL update since it was registered or last expired.
     is_reported: bool,
-    /// Since when it is critical without a break.
+    /// Start of the current uninterrupted critical period.
     critical_since: Option<Instant>,
-    /// Results of the same kind in a row.
+    /// Consecutive successes or failures.
     streak: Streak,
-    /// Whether a change of its output alone waits to go to the catalog.
+    /// Whether an output-only change is waiting for its deferred sync to the catalog.
     output_deferred: bool,
     armed: Armed,
 }
 
-/// Which deadlines of a check are in the heap: at most one of each.
+/// Tracks which of a check's timers are in the heap, so that each kind is scheduled at most once.
 #[derive(Debug, Clone, Copy, Default)]
 struct Armed {
     expire: bool,
@@ -130,35 +133,36 @@ struct Streak {
     failures: u32,
 }
 
-/// What a deadline is for.
+/// The purpose of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Due {
-    /// A TTL may have lapsed.
+    /// Expire the TTL, unless it has been renewed.
     Expire,
-    /// A check runs.
+    /// Run the check.
     Run,
-    /// A check may have been critical for long enough to remove its service.
+    /// Deregister the service if the check has been critical for long enough.
     Deregister,
-    /// A deferred output goes to the catalog.
+    /// Sync a deferred output change to the catalog.
     Output,
 }
 
 type Timer = Reverse<(Instant, Due, u64, String)>;
 
-/// Something that the owner must do now.
+/// Work that the runner task must do after a timer fires.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Run this check and report with its generation.
+    /// Run the check, and record the result under this generation.
     Run {
         id: String,
         generation: u64,
         definition: Arc<CheckDefinition>,
     },
-    /// A service was critical for too long and is gone, with these checks.
+    /// The service was critical for too long and has been removed from the local state, along with these
+    /// checks.
     Removed { service: String, checks: Vec<String> },
 }
 
-/// Ids that the catalog may not agree on.
+/// IDs of the services and checks that may be out of sync with the catalog.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Pending {
     pub(crate) services: BTreeSet<String>,
@@ -171,15 +175,15 @@ impl Pending {
     }
 }
 
-/// All local services and checks.
+/// All services and checks registered with this agent.
 #[derive(Debug, Clone)]
 pub(crate) struct Local {
     node: String,
-    /// How much of a check's output is kept that names no limit of its own.
+    /// Agent-wide limit on stored check output, in bytes.
     output_max_bytes: usize,
-    /// How long a change of output alone may be missing in the catalog.
+    /// How long the sync of an output-only change is deferred.
     pub(crate) output_delay: Duration,
-    /// Whether output is forgotten.
+    /// Whether check output is discarded instead of stored.
     pub(crate) discards_output: bool,
     scripts: Scripts,
     services: BTreeMap<String, LocalService>,
@@ -189,16 +193,16 @@ pub(crate) struct Local {
     pending: Pending,
     unsaved: BTreeSet<String>,
     fed: bool,
-    /// The deadline that the owner sleeps for.
+    /// The deadline that the runner task is currently sleeping until.
     armed_for: Option<Instant>,
 }
 
-/// The health to begin with, where it is known from before.
+/// Check status carried over from a previous registration or loaded from disk.
 #[derive(Debug, Clone)]
 pub(crate) struct Restored {
     pub(crate) health: Health,
     pub(crate) output: String,
-    /// How much of a TTL is spent.
+    /// The part of the TTL that has already elapsed.
     pub(crate) age: Duration,
 }
 
@@ -229,8 +233,8 @@ impl Local {
         &self.checks
     }
 
-    /// The token that a service or check was registered with, and who registered it; of a check without one that of its
-    /// service.
+    /// Returns the source and ACL token of a registration. A check without a token inherits its service's
+    /// token.
     pub(crate) fn token_of(&self, service: &str, check: Option<&str>) -> (Option<Source>, &str) {
         let check = check.and_then(|check| self.checks.get(check));
         let service = self.services.get(service);
@@ -244,10 +248,11 @@ impl Local {
         found.map_or((None, ""), |(source, token)| (Some(source), &token.0))
     }
 
-    /// Registers or replaces a service without its checks.
+    /// Registers or replaces a service. Ignores the checks embedded in `definition`.
     ///
     /// # Errors
-    /// [`LocalError::Full`].
+    ///
+    /// Returns [`LocalError::Full`] if the service limit has been reached.
     pub(crate) fn put_service(
         &mut self,
         definition: &ServiceDefinition,
@@ -281,10 +286,12 @@ impl Local {
         Ok(())
     }
 
-    /// Refuses a check that runs a program where that is not allowed.
+    /// Rejects a script check if `source` is not allowed to define one.
     ///
     /// # Errors
-    /// [`LocalError::RemoteScriptsDisabled`] and [`LocalError::ScriptsDisabled`].
+    ///
+    /// Returns [`LocalError::RemoteScriptsDisabled`] or [`LocalError::ScriptsDisabled`], depending on
+    /// `source`.
     pub(crate) fn permit(&self, definition: &CheckDefinition, source: Source) -> Result<(), LocalError> {
         if !matches!(definition.kind, CheckKind::Script(_)) {
             return Ok(());
@@ -296,10 +303,12 @@ impl Local {
         }
     }
 
-    /// Registers or replaces a check. Its first run comes after `first_run_after`.
+    /// Registers or replaces a check. A periodic check first runs after `first_run_after`.
     ///
     /// # Errors
-    /// [`LocalError::NoSuchService`], [`LocalError::Full`] and those of [`Self::permit`].
+    ///
+    /// Returns [`LocalError::NoSuchService`] if the check's service is not registered, [`LocalError::Full`]
+    /// if the check limit has been reached, or an error from [`Self::check_script_policy`].
     pub(crate) fn put_check(
         &mut self,
         definition: CheckDefinition,
@@ -379,10 +388,11 @@ impl Local {
         Ok(())
     }
 
-    /// Removes a service with its checks, and answers the ids of these.
+    /// Removes a service and its checks. Returns the IDs of the removed checks.
     ///
     /// # Errors
-    /// [`LocalError::UnknownService`].
+    ///
+    /// Returns [`LocalError::UnknownService`] if the service is not registered.
     pub(crate) fn remove_service(&mut self, id: &str) -> Result<Vec<String>, LocalError> {
         let service = self
             .services
@@ -400,7 +410,8 @@ impl Local {
     /// Removes a check.
     ///
     /// # Errors
-    /// [`LocalError::UnknownCheck`].
+    ///
+    /// Returns [`LocalError::UnknownCheck`] if the check is not registered.
     pub(crate) fn remove_check(&mut self, id: &str) -> Result<(), LocalError> {
         let check = self
             .checks
@@ -413,10 +424,12 @@ impl Local {
         Ok(())
     }
 
-    /// An application's report on its TTL check.
+    /// Sets the status and output of a TTL check and resets its TTL.
     ///
     /// # Errors
-    /// [`LocalError::UnknownCheck`] and [`LocalError::NotTtl`].
+    ///
+    /// Returns [`LocalError::UnknownCheck`] if the check is not registered, or [`LocalError::NotTtl`] if it
+    /// is not a TTL check.
     pub(crate) fn report(
         &mut self,
         id: &str,
@@ -443,7 +456,8 @@ impl Local {
         Ok(())
     }
 
-    /// The result of a run. One that belongs to an earlier registration is dropped.
+    /// Records the result of a check run and schedules the next run. Ignores results from an earlier
+    /// generation.
     pub(crate) fn ran(&mut self, id: &str, generation: u64, health: Health, output: &str, now: Instant) {
         let Some(check) = self
             .checks
@@ -463,23 +477,23 @@ impl Local {
         self.set(id, health, output, now);
     }
 
-    /// Puts a due run off, because too many are under way.
+    /// Postpones a check run until `at`. Used when too many runs are in flight.
     pub(crate) fn run_later(&mut self, id: String, generation: u64, at: Instant) {
         self.timers.push(Reverse((at, Due::Run, generation, id)));
     }
 
-    /// When [`Self::due`] has something to do next.
+    /// Returns the deadline of the earliest timer.
     fn next_deadline(&self) -> Option<Instant> {
         self.timers.peek().map(|Reverse((at, ..))| *at)
     }
 
-    /// The same for the one who sleeps until then.
+    /// Returns the earliest deadline and records that the runner task is sleeping until then.
     pub(crate) fn arm(&mut self) -> Option<Instant> {
         self.armed_for = self.next_deadline();
         self.armed_for
     }
 
-    /// Whether the next deadline is before the one that is slept for.
+    /// Returns `true` if a timer is due before the deadline that the runner task is sleeping until.
     pub(crate) fn must_rearm(&self) -> bool {
         match (self.next_deadline(), self.armed_for) {
             (Some(next), Some(armed)) => next < armed,
@@ -488,7 +502,7 @@ impl Local {
         }
     }
 
-    /// Does what is due, at most `limit` deadlines of it, and answers what the owner has to do.
+    /// Fires up to `limit` timers that are due. Returns the resulting work for the runner task.
     pub(crate) fn due(&mut self, now: Instant, limit: usize) -> Vec<Action> {
         let mut actions = Vec::new();
         for _ in 0..limit {
@@ -599,7 +613,7 @@ impl Local {
         }
     }
 
-    /// Arms what a change of health asks for.
+    /// Schedules the timers that a change of status requires.
     fn turned(&mut self, id: &str, now: Instant) {
         let Some(check) = self.checks.get_mut(id) else {
             return;
@@ -632,7 +646,7 @@ impl Local {
         }
     }
 
-    /// Deadlines of earlier registrations stay in the heap until they come; this keeps them from piling up.
+    /// Bounds the heap. Timers of earlier generations would otherwise stay in it until they fire.
     fn drop_stale_timers(&mut self) {
         if self.timers.len() > 8 * self.checks.len() + 1024 {
             let checks = &self.checks;
@@ -644,28 +658,28 @@ impl Local {
         }
     }
 
-    /// Whether the catalog has to hear of something.
+    /// Returns `true` if any service or check needs to be synced to the catalog.
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Takes the ids that the catalog has to hear of.
+    /// Takes the IDs that need to be synced to the catalog.
     pub(crate) fn take_pending(&mut self) -> Pending {
         std::mem::take(&mut self.pending)
     }
 
-    /// Whether the disk has to hear of something.
+    /// Returns `true` if any check status needs to be persisted.
     pub(crate) fn has_unsaved(&self) -> bool {
         !self.unsaved.is_empty()
     }
 
-    /// Takes the checks whose health on disk is not the present one.
+    /// Takes the checks whose status or output has changed since it was last persisted.
     pub(crate) fn take_unsaved(&mut self) -> Vec<LocalCheck> {
         let ids = std::mem::take(&mut self.unsaved);
         ids.iter().filter_map(|id| self.checks.get(id).cloned()).collect()
     }
 
-    /// Whether any application reported since this was asked last.
+    /// Returns `true` if any TTL check has been registered or updated since the previous call.
     pub(crate) fn take_fed(&mut self) -> bool {
         std::mem::take(&mut self.fed)
     }
@@ -680,7 +694,7 @@ impl LocalCheck {
         self.output_deferred
     }
 
-    /// The present health, for a registration that replaces this one.
+    /// Returns the current status, to be carried over when the check is registered again.
     pub(crate) fn restored(&self, now: Instant) -> Restored {
         let age = match (&self.definition.kind, self.expires) {
             (CheckKind::Ttl(ttl), Some(expires)) => {
@@ -697,7 +711,7 @@ impl LocalCheck {
 }
 
 impl Streak {
-    /// Counts one result and answers the health that follows from it.
+    /// Records one result and returns the new status, applying the check's success and failure thresholds.
     fn judge(&mut self, definition: &CheckDefinition, result: Health, present: Health) -> Health {
         if result == Health::Passing {
             self.failures = 0;
@@ -721,7 +735,7 @@ impl Streak {
     }
 }
 
-/// At most `max` bytes of a report, and how much it was.
+/// Truncates `output` to at most `max` bytes and, if it was longer, appends its original length.
 fn cut(output: &str, max: usize) -> String {
     if output.len() <= max {
         return output.to_owned();

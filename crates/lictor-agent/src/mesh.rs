@@ -1,15 +1,16 @@
-//! What members of a service mesh must say of themselves. Lictor keeps them for clients, and holds them to what a Consul
-//! does.
+//! Validation of service mesh (Connect) settings. Lictor only stores these settings, but validates them as
+//! Consul does.
 
 use serde_json::Value;
 
 use crate::decode::{DecodeError, Object};
 use crate::definition::ServiceDefinition;
 
-/// All that is wrong with a service as a member of a mesh, in Consul's words and order.
+/// Returns all violations in a service's mesh settings, with Consul's messages and in Consul's order.
 ///
 /// # Errors
-/// [`DecodeError::WrongKind`].
+///
+/// Returns [`DecodeError::WrongType`] if a `Proxy` or `Connect` field has the wrong JSON type.
 pub(crate) fn faults(service: &ServiceDefinition) -> Result<Vec<String>, DecodeError> {
     let destination = object(service.proxy.as_deref(), "Proxy")?.text("DestinationServiceName")?;
     let native = object(service.connect.as_deref(), "Connect")?.flag("Native")?;
@@ -55,7 +56,7 @@ pub(crate) fn faults(service: &ServiceDefinition) -> Result<Vec<String>, DecodeE
 }
 
 fn object(json: Option<&str>, field: &str) -> Result<Object, DecodeError> {
-    // It was written from a value, and so can be read.
+    // Parsing cannot fail, because the string was serialized from a JSON value.
     let value = json.and_then(|json| serde_json::from_str(json).ok());
     Object::new(value.unwrap_or(Value::Null), field)
 }

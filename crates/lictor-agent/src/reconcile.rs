@@ -1,4 +1,4 @@
-//! What has to be proposed so that the catalog says of this node what the agent says. Pure.
+//! Computes the commands that make this node's catalog entries match the agent's local state. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use lictor_state::State;
 
 use crate::local::{Local, Pending};
 
-/// What a server says of itself, beside what clients register with its agent.
+/// The catalog entries that an agent registers for itself, as opposed to those that clients register with it.
 #[derive(Debug, Clone)]
 pub(crate) struct Own {
     pub(crate) node: NodeRow,
@@ -17,7 +17,8 @@ pub(crate) struct Own {
     pub(crate) checks: Vec<Arc<CheckRow>>,
 }
 
-/// The rows that the catalog should have, for some or all ids of this node.
+/// The desired catalog rows for some or all of this node's service and check IDs. `None` means that the row
+/// must not exist.
 #[derive(Debug, Default)]
 pub(crate) struct Wanted {
     services: BTreeMap<String, Option<Arc<ServiceRow>>>,
@@ -25,7 +26,7 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
-    /// The rows of these ids.
+    /// Returns the desired state of the IDs in `pending`.
     pub(crate) fn of(pending: &Pending, local: &Local) -> Self {
         let mut wanted = Self::default();
         for id in &pending.services {
@@ -39,7 +40,7 @@ impl Wanted {
                 check.map(|check| (Arc::clone(&check.row), check.output_is_deferred())),
             );
         }
-        // A check is refused without its service, so that the service comes along and is compared too.
+        // The catalog rejects a check whose service is missing, so the service is compared as well.
         for (check, _) in wanted.checks.values().flatten() {
             if let Some(service) = local.services().get(&check.service_id) {
                 wanted
@@ -51,7 +52,8 @@ impl Wanted {
         wanted
     }
 
-    /// All rows of this node, those that the catalog has and should not have included.
+    /// Returns the desired state of the whole node, including the removal of rows that exist only in the
+    /// catalog.
     pub(crate) fn all(local: &Local, own: &Own, state: &State) -> Self {
         let mut wanted = Self::default();
         let node = own.node.node.as_str();
@@ -88,7 +90,7 @@ impl Wanted {
         wanted
     }
 
-    /// The commands that bring the catalog there, independent of each other.
+    /// Returns the commands that bring the catalog to the desired state. They can be applied in any order.
     pub(crate) fn commands(&self, own: &Own, state: &State) -> Vec<Command> {
         let node = own.node.node.as_str();
         let mut commands = Vec::new();
@@ -138,14 +140,15 @@ impl Wanted {
     }
 }
 
-/// Registers the server itself: its node row, services and checks. `None` if the catalog has them already.
+/// Returns the commands that register the agent's own node row, services and checks. Empty if the catalog is
+/// up to date.
 pub(crate) fn own_registration(own: &Own, state: &State) -> Vec<Command> {
     let node_differs = state.node(&own.node.node).is_none_or(|known| {
         let indexes = (known.create_index, known.modify_index);
         NodeRow {
             create_index: indexes.0,
             modify_index: indexes.1,
-            // A server that was a client agent once: the mark stays.
+            // A server that used to be a client agent keeps its client marker in the catalog.
             client: own.node.client.clone().or_else(|| known.client.clone()),
             ..own.node.clone()
         } != **known
@@ -197,7 +200,8 @@ fn deregister(node: &str, service_id: &str, check_id: &str) -> Command {
     })
 }
 
-/// The row to propose, unless the catalog has it. With tag override the catalog's tags stand.
+/// Returns the row to propose, or `None` if the catalog is up to date. With `EnableTagOverride`, the
+/// catalog's tags are preserved.
 fn changed_service(service: &ServiceRow, state: &State) -> Option<ServiceRow> {
     let mut wanted = service.clone();
     if let Some(known) = state.service(&service.node, &service.id) {

@@ -1,5 +1,6 @@
-//! Sleeps until the next deadline of any check, then runs it, lets it lapse or removes its service. One task and one
-//! timer for all checks; only runs under way have a task of their own.
+//! The runner task. It sleeps until the earliest timer of any check, then runs the check, expires its TTL or
+//! deregisters its service. All checks share this task and one timer; only runs in flight have their own
+//! task.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,17 +12,17 @@ use crate::definition::{CheckDefinition, CheckKind};
 use crate::local::Action;
 use crate::run::{self, Finding};
 
-/// How many checks run at once.
+/// Maximum number of concurrent check runs.
 const RUNS_MAX: usize = 128;
-/// How long a check waits that was due while too many ran.
+/// How long a due check is postponed when [`RUNS_MAX`] runs are in flight.
 const BUSY_DELAY: Duration = Duration::from_millis(100);
-/// How many deadlines are dealt with before others get the lock.
+/// Maximum number of timers fired before the local state lock is released.
 const DEADLINES_PER_TURN: usize = 256;
 
-/// A run that ended: which check, of which registration, and what it found.
+/// A completed check run: check ID, generation and result.
 type Ran = (String, u64, Finding);
 
-/// Runs until the agent stops; runs under way are dropped then.
+/// Runs until the agent stops, then cancels the check runs in flight.
 pub(crate) async fn run(shared: &Shared) {
     let mut runs: JoinSet<Ran> = JoinSet::new();
     loop {
@@ -73,7 +74,7 @@ async fn act(shared: &Shared, runs: &mut JoinSet<Ran>, action: Action) {
             );
             let _turn = shared.registrations.lock().await;
             shared.services_changed();
-            // It may have been registered again meanwhile; then its files are those of the new registration.
+            // If the service was registered again in the meantime, the files belong to the new registration.
             if shared.local.lock().services().contains_key(&service) {
                 return;
             }

@@ -1,14 +1,16 @@
-//! Writes the health of checks to disk as it changes, and a sign of life while TTLs are fed.
+//! The saver task. It persists check status when it changes, and periodically records a timestamp while TTL
+//! checks are being updated.
 
 use std::time::Duration;
 
 use crate::agent::Shared;
 use crate::store::StoredCheck;
 
-/// How often a sign of life is written, which is also how exactly a TTL goes on after a crash.
+/// Interval between writes of the TTL timestamp. This is also the precision with which remaining TTLs are
+/// restored after a crash.
 const ALIVE_EVERY: Duration = Duration::from_secs(5);
 
-/// Runs until the agent stops, and writes what is left then.
+/// Runs until the agent stops, then persists any remaining changes.
 pub(crate) async fn run(shared: &Shared) {
     let mut alive = tokio::time::interval(ALIVE_EVERY);
     alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -24,7 +26,8 @@ pub(crate) async fn run(shared: &Shared) {
 }
 
 async fn save(shared: &Shared) {
-    // With the turn in hand nobody deregisters a check between its being taken and its being written.
+    // Holding the lock prevents a check from being deregistered after it is taken and before its file is
+    // written.
     let _turn = shared.registrations.lock().await;
     let unsaved: Vec<StoredCheck> = shared
         .local

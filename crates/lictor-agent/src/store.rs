@@ -1,13 +1,15 @@
-//! The agent's own files: what clients registered, and the last health of each check.
+//! The agent's state files: API registrations and the last status of each check.
 //!
 //! ```text
-//! <data-dir>/agent/services/<sha256 of the id>.json   a service without its checks
-//! <data-dir>/agent/checks/<sha256 of the id>.json     a check and its health
-//! <data-dir>/agent/alive                              milliseconds since 1970 when TTLs were last seen to be fed
+//! <data-dir>/agent/services/<sha256 of the ID>.json   a service without its checks
+//! <data-dir>/agent/checks/<sha256 of the ID>.json     a check and its status
+//! <data-dir>/agent/alive                              Unix time in milliseconds of the last observed TTL updates
 //! ```
-//! A file is written beside its place, synced and renamed, so that a crash leaves the old or the new one. A TTL check
-//! is not written each time it is fed: every check that says passing was within its TTL when `alive` was written, and
-//! when its own file was.
+//!
+//! Service and check files are written to a temporary file, fsynced and renamed, so a crash leaves either the
+//! old or the new content. A TTL check's file is not rewritten on every update. A check stored as passing was
+//! within its TTL both when its file was written and when `alive` was written, so its TTL resumes from the
+//! later of the two.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -22,20 +24,20 @@ use serde::{Deserialize, Serialize};
 use crate::definition::{CheckDefinition, Health, ServiceDefinition};
 use crate::local::{LocalCheck, Restored, Source};
 
-/// The files of one agent, or none for an agent that forgets.
+/// Access to the agent's state files. Without a data directory, every operation is a no-op.
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
     dir: Option<PathBuf>,
 }
 
-/// What was found at the start.
+/// The services and checks loaded from disk at startup.
 #[derive(Debug, Default)]
 pub(crate) struct Stored {
     pub(crate) services: Vec<ServiceDefinition>,
     pub(crate) checks: Vec<(StoredCheck, Restored)>,
 }
 
-/// A check on disk. One from a configuration file is kept for its health alone.
+/// A persisted check. For a check from a configuration file, only the status and output are restored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct StoredCheck {
     pub(crate) source: Source,
@@ -56,10 +58,11 @@ impl From<&LocalCheck> for StoredCheck {
 }
 
 impl Store {
-    /// Opens the files below a data directory.
+    /// Opens the store under `data_dir`, creating its directories if necessary.
     ///
     /// # Errors
-    /// A directory cannot be made.
+    ///
+    /// Returns an error if a directory cannot be created.
     pub(crate) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         let dir = data_dir.map(|data_dir| data_dir.join("agent"));
         if let Some(dir) = &dir {
@@ -69,7 +72,7 @@ impl Store {
         Ok(Self { dir })
     }
 
-    /// Reads all files. One that cannot be read is named in the log and left as it is.
+    /// Loads all state files. An unreadable file is logged, skipped and left on disk.
     pub(crate) fn load(&self) -> Stored {
         let Some(dir) = &self.dir else {
             return Stored::default();
@@ -97,48 +100,53 @@ impl Store {
         }
     }
 
-    /// Writes a service; its checks are written by themselves.
+    /// Persists a service. Its checks are persisted separately.
     ///
     /// # Errors
-    /// The disk's.
+    ///
+    /// Returns an error if the file cannot be written.
     pub(crate) fn save_service(&self, service: &ServiceDefinition) -> io::Result<()> {
         self.save("services", &service.id, service)
     }
 
-    /// Writes a check.
+    /// Persists a check and its status.
     ///
     /// # Errors
-    /// The disk's.
+    ///
+    /// Returns an error if the file cannot be written.
     pub(crate) fn save_check(&self, check: &StoredCheck) -> io::Result<()> {
         self.save("checks", &check.definition.id, check)
     }
 
-    /// Removes a service's file.
+    /// Deletes a service's file.
     ///
     /// # Errors
-    /// The disk's; a file that is not there is none.
+    ///
+    /// Returns an error if the file exists and cannot be deleted, or if the directory cannot be fsynced.
     pub(crate) fn remove_service(&self, id: &str) -> io::Result<()> {
         self.remove("services", id)
     }
 
-    /// Removes a check's file.
+    /// Deletes a check's file.
     ///
     /// # Errors
-    /// The disk's; a file that is not there is none.
+    ///
+    /// Returns an error if the file exists and cannot be deleted, or if the directory cannot be fsynced.
     pub(crate) fn remove_check(&self, id: &str) -> io::Result<()> {
         self.remove("checks", id)
     }
 
-    /// Notes that TTLs are being fed.
+    /// Records the current time as the time of the last TTL updates.
     ///
     /// # Errors
-    /// The disk's.
+    ///
+    /// Returns an error if the file cannot be written.
     pub(crate) fn save_alive(&self) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         let now = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
-        // Not synced: if it is lost, checks only lapse a little early.
+        // No fsync: if this write is lost, TTL checks only expire slightly early.
         let beside = dir.join("alive.tmp");
         fs::write(&beside, now.as_millis().to_string())?;
         fs::rename(beside, dir.join("alive"))
@@ -161,11 +169,12 @@ impl Store {
     }
 }
 
-/// Writes a file so that a crash leaves the old or the new content. Only its owner may read it: checks carry
-/// credentials in their headers.
+/// Replaces a file atomically, so that a crash leaves either the old or the new content. The file has mode
+/// 0600, because check headers can contain credentials.
 ///
 /// # Errors
-/// The disk's.
+///
+/// Returns an error if writing, syncing or renaming the file fails.
 pub(crate) fn write_whole(path: &Path, content: &[u8]) -> io::Result<()> {
     let beside = path.with_extension("tmp");
     let mut file = OpenOptions::new()
@@ -180,20 +189,20 @@ pub(crate) fn write_whole(path: &Path, content: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
-/// Ids may hold any character and be of any length, file names may not.
+/// Derives a file name by hashing, because IDs can have any length and contain any character.
 fn file_name(id: &str) -> String {
     use std::fmt::Write as _;
 
     let mut name = String::with_capacity(69);
     for byte in Sha256::digest(id.as_bytes()) {
-        // Writing to a String cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(name, "{byte:02x}");
     }
     name.push_str(".json");
     name
 }
 
-/// Reads all files of a directory, each with the time that it was written.
+/// Reads all JSON files in a directory and returns each value with its file's modification time.
 fn read_all<T: DeserializeOwned>(dir: &Path) -> Vec<(T, SystemTime)> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,

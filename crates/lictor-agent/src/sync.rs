@@ -1,4 +1,5 @@
-//! Brings the catalog to what the agent says: at once after a change, and all of it now and then.
+//! Anti-entropy: syncs the agent's local state to the catalog, immediately after each change and periodically
+//! in full.
 
 use std::time::Duration;
 
@@ -11,21 +12,22 @@ use tokio::time::Instant;
 use crate::agent::Shared;
 use crate::reconcile::{self, Wanted};
 
-/// How often everything is compared (Consul: anti-entropy of small clusters).
+/// Interval between full syncs. Matches Consul's anti-entropy interval for small clusters.
 const FULL_EVERY: Duration = Duration::from_secs(60);
-/// How many commands are under way at once.
+/// Maximum number of proposals in flight.
 const COMMANDS_MAX: usize = 64;
-/// The wait after the first failure; it doubles up to [`RETRY_MAX`].
+/// Initial retry backoff. It doubles after each failure, up to [`RETRY_MAX`].
 const RETRY_FIRST: Duration = Duration::from_millis(50);
-/// The longest wait after a failure.
+/// Maximum retry backoff.
 const RETRY_MAX: Duration = Duration::from_secs(15);
 
-/// Runs until the agent stops. After a failure everything is compared again, since a command whose outcome is unknown
-/// may or may not have been applied.
+/// Runs until the agent stops. A failure schedules a full sync, because a command with an unknown outcome may
+/// or may not have been applied.
 pub(crate) async fn run(shared: &Shared) {
     let mut retry = RETRY_FIRST;
     let mut full_at = Instant::now();
-    // No node has this name, so that only a restore wakes it: then nothing of this server may be in the catalog.
+    // No node has this name, so only a snapshot restore fires the watch. The restored catalog may lack this
+    // node's entries.
     let restored = shared.node.watches().register(&[Topic::Row(Area::Node, b"\0")]);
     let mut restored = restored.ok();
     loop {
@@ -57,7 +59,8 @@ pub(crate) async fn run(shared: &Shared) {
     }
 }
 
-/// Without a waiter, which only a crowd of them can cause, the next full comparison has to do.
+/// Waits for the watch to fire. If the watch registry was full there is no waiter, and the periodic full sync
+/// is the fallback.
 async fn woken(waiter: &mut Option<Waiter>) {
     match waiter {
         Some(waiter) => waiter.changed().await,
@@ -65,10 +68,11 @@ async fn woken(waiter: &mut Option<Waiter>) {
     }
 }
 
-/// Registers the server itself, as soon as somebody leads.
+/// Registers the agent's own node in the catalog, retrying until a leader is available.
 ///
 /// # Errors
-/// [`ProposeError::Stopping`].
+///
+/// Returns [`ProposeError::Stopping`] if the agent or the node shuts down first.
 pub(crate) async fn register_own(shared: &Shared) -> Result<(), ProposeError> {
     let mut retry = RETRY_FIRST;
     loop {
@@ -98,7 +102,7 @@ async fn everything(shared: &Shared) -> Result<(), ProposeError> {
     let view = shared.node.view();
     let wanted = {
         let mut local = shared.local.lock();
-        // What changed until now is part of the whole.
+        // A full sync covers all pending changes.
         local.take_pending();
         Wanted::all(&local, &shared.own(), &view)
     };
@@ -111,11 +115,13 @@ async fn what_changed(shared: &Shared) -> Result<(), ProposeError> {
         let pending = local.take_pending();
         Wanted::of(&pending, &local)
     };
-    // Taken after the local rows: a view from before them could hide that the catalog has an older row already.
+    // Take the catalog view after reading the local rows. An older view could miss a stale row that is
+    // already in the catalog.
     propose_all(shared, wanted.commands(&shared.own(), &shared.node.view())).await
 }
 
-/// Proposes commands that do not depend on each other, and answers the first failure after all have ended.
+/// Proposes independent commands concurrently. Returns the first error after all proposals in flight have
+/// completed.
 async fn propose_all(shared: &Shared, commands: Vec<Command>) -> Result<(), ProposeError> {
     let mut under_way = JoinSet::new();
     let mut result = Ok(());
@@ -139,7 +145,7 @@ async fn propose_all(shared: &Shared, commands: Vec<Command>) -> Result<(), Prop
     result
 }
 
-/// Proposes one command. A refusal is logged and tried again with the next full comparison.
+/// Proposes one command. If it is rejected, the rejection is logged and the next full sync retries it.
 async fn propose(node: &lictor_node::Node, token: &str, command: Command) -> Result<(), ProposeError> {
     let what = described(&command);
     let why = match node.propose_as(token, command).await {
@@ -154,7 +160,7 @@ async fn propose(node: &lictor_node::Node, token: &str, command: Command) -> Res
     Ok(())
 }
 
-/// What a command is about, for the log.
+/// Describes a command for log messages.
 fn described(command: &Command) -> String {
     match command {
         Command::Register(register) => match (&register.service, register.checks.first()) {

@@ -1,7 +1,8 @@
-//! The tokens that an agent has itself, for its own work and for requests that bring none (Consul: `acl.tokens`).
+//! The agent's own ACL tokens, used for its internal operations and for requests without a token (Consul's
+//! `acl.tokens`).
 //!
-//! They come from the configuration, or from whoever sets them while the agent runs. Such ones may be kept in
-//! `<data-dir>/acl-tokens.json`, which goes before the configuration.
+//! Tokens come from the configuration or are set through the API at run time. Tokens set through the API can
+//! be persisted in `<data-dir>/acl-tokens.json`, which takes precedence over the configuration.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::write_whole;
 
-/// The secret of a token. It does not show in logs.
+/// The secret ID of an ACL token. Its `Debug` output is redacted.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(pub String);
@@ -23,26 +24,26 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// What a token of an agent is for.
+/// The purpose of an agent token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
-    /// Requests that bring none.
+    /// Used for requests that do not supply a token.
     Default,
-    /// The agent's own work.
+    /// Used for the agent's internal operations, such as anti-entropy.
     Agent,
-    /// Whoever has it may manage this agent while no server answers.
+    /// Grants access to this agent's management endpoints even when no server is reachable.
     AgentRecovery,
-    /// Services and checks in configuration files that name none.
+    /// Used to register services and checks from configuration files that do not specify a token.
     ConfigFileServiceRegistration,
-    /// Copies between datacenters, which this release does not make.
+    /// Accepted for compatibility. Lictor does not replicate between datacenters.
     Replication,
-    /// Lookups by DNS, which this release does not answer.
+    /// Accepted for compatibility. Lictor does not serve DNS.
     Dns,
 }
 
 impl Purpose {
-    /// By its name in the configuration and the API, of today or an older one.
+    /// Parses a token name from the configuration or the API, including Consul's legacy names.
     pub fn named(name: &str) -> Option<Self> {
         Some(match name {
             "default" | "acl_token" => Self::Default,
@@ -56,22 +57,23 @@ impl Purpose {
     }
 }
 
-/// The tokens of an agent.
+/// Agent tokens by kind.
 pub type Held = BTreeMap<Purpose, Secret>;
 
-/// The tokens of a running agent.
+/// The current tokens of a running agent.
 #[derive(Debug)]
 pub struct Tokens {
     held: Mutex<Held>,
-    /// Where those are kept that were set while it ran, if they are.
+    /// File for tokens that are set through the API. `None` disables token persistence.
     file: Option<PathBuf>,
 }
 
 impl Tokens {
-    /// Takes those of the configuration, but for what was set and kept.
+    /// Loads the configured tokens. Persisted tokens override them.
     ///
     /// # Errors
-    /// The file cannot be read.
+    ///
+    /// Returns an error if the token file cannot be read or parsed.
     pub(crate) fn open(configured: Held, file: Option<PathBuf>) -> io::Result<Self> {
         let tokens = Self {
             held: Mutex::default(),
@@ -81,7 +83,7 @@ impl Tokens {
         Ok(tokens)
     }
 
-    /// The same for another configuration.
+    /// Replaces all tokens with those of a new configuration. Persisted tokens override them.
     pub(crate) fn configure(&self, mut configured: Held) -> io::Result<()> {
         configured.extend(self.kept()?);
         *self.held.lock() = configured;
@@ -101,7 +103,7 @@ impl Tokens {
         }
     }
 
-    /// The secret for a purpose; empty without one.
+    /// Returns the secret of the given token, or an empty string if it is not set.
     pub fn get(&self, purpose: Purpose) -> String {
         let held = self.held.lock();
         held.get(&purpose)
@@ -109,10 +111,12 @@ impl Tokens {
             .unwrap_or_default()
     }
 
-    /// Sets the token for a purpose, and keeps it if that is wanted. An empty one takes it away.
+    /// Sets a token, and persists it if token persistence is enabled. An empty secret clears the token.
     ///
     /// # Errors
-    /// The disk's; then it holds until the agent stops.
+    ///
+    /// Returns an error if the token file cannot be updated. The token then stays in effect until the agent
+    /// stops or reloads.
     pub(crate) fn set(&self, purpose: Purpose, secret: Secret) -> io::Result<()> {
         self.held.lock().insert(purpose, secret.clone());
         let Some(file) = &self.file else { return Ok(()) };

@@ -1,7 +1,8 @@
-//! Who may read what this process makes: its owner alone, but for sockets and what the programs of checks make.
+//! Manages the process umask. New files are private to the owner, except for Unix sockets and files created
+//! by script checks.
 //!
-//! The mask belongs to the whole process. While it is another one for a moment, a file that another thread makes may be
-//! open to others; it lies in a folder that is not.
+//! The umask is process-wide. While it is temporarily relaxed, a file that another thread creates may get
+//! wider permissions, but its parent directory is still private.
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 
@@ -10,15 +11,15 @@ use rustix::process::umask;
 
 const OWNER_ALONE: Mode = Mode::RWXG.union(Mode::RWXO);
 
-/// The mask that the process was started with.
+/// The umask that the process inherited at startup.
 static INHERITED: OnceLock<Mode> = OnceLock::new();
 
-/// From now on new files are their owner's alone.
+/// Sets the umask so that new files are accessible only to their owner.
 pub fn close_new_files() {
     INHERITED.get_or_init(|| umask(OWNER_ALONE));
 }
 
-/// Makes something with exactly these permissions, or with those that the process's user is used to.
+/// Runs `create` with a umask that yields exactly `mode`, or with the inherited umask if `mode` is `None`.
 pub fn with_mode<T>(mode: Option<u32>, make: impl FnOnce() -> T) -> T {
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);

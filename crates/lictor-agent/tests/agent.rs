@@ -1,4 +1,4 @@
-//! The agent on a whole node that keeps everything in memory.
+//! Integration tests of the agent against an in-memory node.
 
 #![expect(
     clippy::unwrap_used,
@@ -16,7 +16,7 @@ use lictor_proto::{Command, v1};
 use lictor_state::{Area, Outcome, State};
 use serde_json::{Value, json};
 
-/// For what takes milliseconds, on a busy machine.
+/// Generous timeout for operations that normally take milliseconds, to tolerate a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 fn node() -> Node {
@@ -48,7 +48,7 @@ fn service(value: Value) -> ServiceDefinition {
     ServiceDefinition::from_json(value).unwrap()
 }
 
-/// Waits until the state is as wanted.
+/// Waits until the replicated state satisfies `condition`.
 async fn until(node: &Node, wanted: impl Fn(&State) -> bool) {
     let topics =
         [Area::Nodes, Area::Services, Area::Checks, Area::Sessions].map(|area| Topic::Row(area, b""));
@@ -67,7 +67,8 @@ fn status(state: &State, check: &str) -> Option<String> {
     state.check("n1", check).map(|check| check.status.clone())
 }
 
-/// Registers one more service and waits for it: what was to be proposed before has been proposed then.
+/// Registers a marker service and waits for it to reach the catalog. All earlier changes have been proposed
+/// by then.
 async fn marked(node: &Node, agent: &Agent, name: &str) {
     agent
         .register_service(service(json!({"Name": name})), false)
@@ -453,7 +454,7 @@ async fn a_registration_with_a_program_that_may_not_run_changes_nothing() {
     assert!(first.check("service:web").is_some());
     first.stop().await;
 
-    // What was taken once does not run once it is no longer allowed.
+    // A persisted script check is not restored after script checks are disabled.
     let second = agent(&node, in_dir(dir.path())).await;
     assert!(second.service("web").is_some() && second.check("service:web").is_none());
 

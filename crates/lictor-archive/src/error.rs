@@ -1,29 +1,30 @@
-//! Why an archive is refused. The texts are Consul's where it has one.
+//! Errors from reading a snapshot file. The messages match Consul's wherever Consul has an equivalent.
 
 use std::io;
 
 use lictor_state::snapshot::SnapshotError;
 
-/// Why a file is no archive that can be restored. Nothing was changed by it.
+/// The reason a snapshot file cannot be restored. The server's state is unchanged when this error is
+/// returned.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ArchiveError {
-    /// It is not gzip.
+    /// The file is not gzip-compressed.
     #[error("failed to decompress snapshot: {0}")]
     NotGzip(&'static str),
-    /// It is not a tar of the three files.
+    /// The file is not a tar archive of `meta.json`, `state.bin` and `SHA256SUMS`.
     #[error("failed to read snapshot file: {0}")]
     Form(String),
-    /// A digest is wrong or missing.
+    /// A SHA-256 checksum is missing or does not match.
     #[error("failed to read snapshot file: failed checking integrity of snapshot: {0}")]
     Integrity(String),
-    /// It does not end where it should.
+    /// The end of the gzip stream is truncated or corrupt, or unexpected data follows the tar archive.
     #[error("{0}")]
     End(String),
-    /// Its digests are right, but its rows make no state.
+    /// The checksums match, but the contents do not form a valid state.
     #[error("Raft error when restoring snapshot: {0}")]
     Content(String),
-    /// The file cannot be read.
+    /// Reading the file failed.
     #[error("failed to read snapshot file: {0}")]
     Io(#[source] io::Error),
 }

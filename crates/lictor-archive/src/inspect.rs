@@ -1,4 +1,4 @@
-//! Counts and sizes of what an archive holds.
+//! Computes record counts and sizes for `snapshot inspect`.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, Read};
@@ -11,41 +11,43 @@ use crate::msgpack::{Source, Value};
 use crate::read::{RECORD_MAX_BYTES, last_index};
 use crate::{ArchiveError, LICTOR_RECORD, Meta, UNPACKED_MAX_BYTES};
 
-/// How many rows there are of one kind, and their size.
+/// The count and total size of the rows of one record type or key prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stat {
-    /// The kind, or the beginning of the keys.
+    /// Name of the record type, or the key prefix.
     pub name: String,
-    /// Bytes in `state.bin`.
+    /// Total size of the rows in `state.bin`, in bytes.
     pub sum_bytes: u64,
-    /// How many.
+    /// Number of rows.
     pub count: u64,
 }
 
-/// Which keys to count, and by what.
+/// Options for breaking down KV usage by key prefix.
 #[derive(Debug, Clone)]
 pub struct KvSizes {
-    /// Names of a key, divided by slashes, that are told apart.
+    /// Number of leading slash-separated segments by which keys are grouped.
     pub depth: usize,
-    /// Only keys that begin so.
+    /// Only keys with this prefix are counted.
     pub filter: String,
 }
 
-/// What an archive holds. Both lists begin with the largest.
+/// Statistics about a snapshot file. Both lists are sorted by size, largest first.
 #[derive(Debug)]
 pub struct Inspection {
-    /// Where the state stood.
+    /// The snapshot's metadata.
     pub meta: Meta,
-    /// By kind.
+    /// Statistics per record type.
     pub kinds: Vec<Stat>,
-    /// By the beginning of the keys, if asked for.
+    /// Statistics per key prefix. Empty unless a KV breakdown was requested.
     pub keys: Vec<Stat>,
 }
 
-/// Counts what an archive holds, and checks its digests.
+/// Verifies the checksums of a snapshot file and returns statistics about its contents, without keeping the
+/// rows in memory.
 ///
 /// # Errors
-/// See [`ArchiveError`].
+///
+/// Returns an [`ArchiveError`] if the file is unreadable or corrupt.
 pub fn inspect(source: impl Read, keys: Option<&KvSizes>) -> Result<Inspection, ArchiveError> {
     let mut counts = Counts {
         wanted: keys,
@@ -81,7 +83,7 @@ impl Counts<'_> {
     fn content(&mut self, state_bin: &mut dyn BufRead) -> Result<(), ArchiveError> {
         let mut source = Source::new(state_bin);
         last_index(&mut source)?;
-        // As Consul counts: what comes before the first record belongs to it.
+        // Like Consul, attribute the size of the header to the first record.
         let mut before = 0;
         let mut next = source.byte()?;
         if next == Some(LICTOR_RECORD) {
@@ -141,7 +143,7 @@ fn key_of(value: &Value) -> &[u8] {
 }
 
 fn count(counts: &mut BTreeMap<String, (u64, u64)>, name: &str, len: u64) {
-    // Looked up first: names repeat far more often than not.
+    // Look up before inserting to avoid an allocation, because most names repeat.
     match counts.get_mut(name) {
         Some((count, sum)) => {
             *count += 1;

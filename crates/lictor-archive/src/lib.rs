@@ -1,28 +1,31 @@
-//! Archives of the whole state, as `/v1/snapshot` gives them out and takes them in. Everything here blocks; nothing here
-//! knows of HTTP, Raft or the data directory.
+//! Reads and writes the snapshot files that `/v1/snapshot` saves and restores. All I/O in this crate is
+//! blocking, and the crate does not depend on HTTP, Raft or the data directory.
 //!
 //! ```text
-//! State ──Saved::new──> length, digest ──Saved::send──> .tar.gz   meta.json  state.bin  SHA256SUMS
-//! .tar.gz ──read──> Contents: State, and what was left out
-//! .tar.gz ──inspect──> Inspection: counts and sizes, no rows kept
-//! .tar.gz, log ──replay──> Saved: the state at a later point
-//! Contents ──ForConsul──> .tar.gz that a Consul restores
+//! State ──SnapshotWriter::new──> length ──SnapshotWriter::write_to──> .tar.gz   meta.json  state.bin  SHA256SUMS
+//! .tar.gz ──read──> SnapshotContents: the state, and counts of skipped records
+//! .tar.gz ──inspect──> SnapshotStats: counts and sizes, without keeping rows
+//! .tar.gz, log ──replay──> SnapshotWriter: the state at a later point in time
+//! SnapshotContents ──ConsulExport──> .tar.gz that Consul can restore
 //! ```
-//! The archive is Consul's: a gzip'd tar of three files, in this order.
 //!
-//! | file | what |
+//! The container format is Consul's: a gzip-compressed tar archive of three files, in this order.
+//!
+//! | file | contents |
 //! |---|---|
-//! | `meta.json` | where the state stood: [`Meta`] |
-//! | `state.bin` | a `MessagePack` map with `LastIndex`, then records: a byte for the type, a `MessagePack` value |
-//! | `SHA256SUMS` | the SHA-256 of the two, as `sha256sum` writes them |
+//! | `meta.json` | the index and term of the snapshot: [`SnapshotMetadata`] |
+//! | `state.bin` | a `MessagePack` map with `LastIndex`, then records of a type byte and a `MessagePack` value |
+//! | `SHA256SUMS` | the SHA-256 checksums of the other two files, in `sha256sum` format |
 //!
-//! Lictor's records are all of type 200, binary strings that make up one stream of [`lictor_state::snapshot`] when put one
-//! after the other. So tools for Consul's archives find their way through them, and see where the state stood; and the
-//! version in `meta.json` is 2, which a Consul does not restore. A Consul's archive has version 1, and a type for each kind
-//! of row: keys, sessions, the catalog, prepared queries and access control are taken over, other kinds are counted and left out.
+//! All of Lictor's records have type 200. They are binary strings that concatenate to one
+//! [`lictor_state::snapshot`] stream. Tools written for Consul snapshots can therefore parse the file and
+//! read its index. Lictor writes version 2 to `meta.json`, so that Consul refuses to restore the file.
 //!
-//! An archive is read once, front to back, in bounded memory beside the rows; nothing may be made of what was read until
-//! all digests were right.
+//! A Consul snapshot has version 1 and one record type per kind of row. Keys, sessions, the catalog, prepared
+//! queries and ACL objects are imported. Other record types are counted and skipped.
+//!
+//! A snapshot file is read in a single pass, with bounded memory in addition to the rows. No result is
+//! returned until all checksums have been verified.
 
 mod consul;
 mod error;
@@ -43,7 +46,7 @@ pub use read::{Contents, read};
 pub use replay::{Moment, Point, ReplayError, begin, replay};
 pub use write::Saved;
 
-/// The type of Lictor's records.
+/// Record type byte of Lictor's own records in `state.bin`.
 const LICTOR_RECORD: u8 = 200;
-/// The most that an archive may hold when unpacked, against archives that are small and hold nothing but zeros.
+/// Maximum decompressed size of a snapshot file, in bytes. Protects against decompression bombs.
 pub const UNPACKED_MAX_BYTES: u64 = 16 << 30;

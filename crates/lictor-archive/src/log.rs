@@ -1,76 +1,82 @@
-//! The log beside an archive: committed entries one after the other, each with the time at which a server gave it out.
+//! File format of the backup log that accompanies a snapshot: consecutive committed Raft entries, each with
+//! the time at which the server streamed it.
 //!
-//! A log begins with the line `LICTOR-LOG 1`. Records follow, their numbers little-endian:
+//! A log starts with the line `LICTOR-LOG 1`, followed by records. Integers are little-endian.
 //!
-//! | at | bytes | what |
+//! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 4 | length of the data |
-//! | 4 | 4 | CRC-32 of all that follows in the record |
+//! | 4 | 4 | CRC-32 of the rest of the record |
 //! | 8 | 8 | index of the entry |
-//! | 16 | 8 | its term |
-//! | 24 | 8 | time in milliseconds since 1970, or [`UNTIMED`] |
-//! | 32 | | the data |
+//! | 16 | 8 | term of the entry |
+//! | 24 | 8 | Unix time in milliseconds, or [`UNKNOWN_TIME`] |
+//! | 32 | | data |
 //!
-//! The index says what a record is. One above the index before it: an entry, whose data are the bytes in the Raft log; none for
-//! those that change no row. The same index again: a mark, which says that nothing came after that entry up to this time. The
-//! first record is a mark. The data of a mark are what is to be added to an index to make the one that clients see (8), and the
-//! CRC-32 of the data of the entry where the log stands (4), 0 if that is not known.
+//! The index determines the record type:
 //!
-//! What lies behind a record that is not whole or not right counts for nothing: a log may end in the middle of one, where its
-//! writer was cut off.
+//! * An *entry* has the previous record's index plus one. Its data is the payload of the Raft entry, or empty
+//!   if the entry changes no row.
+//! * A *marker* repeats the previous record's index and states that no later entry existed up to its
+//!   timestamp. Its data is the offset from Raft indexes to client-visible indexes (8 bytes), then the CRC-32
+//!   of the data of the entry at that index (4 bytes, 0 if unknown).
+//!
+//! The first record is always a marker. Readers ignore everything from the first incomplete or corrupt record
+//! on, because an interrupted writer can leave a partial record at the end.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use lictor_proto::limits::ENTRY_MAX_BYTES;
 use lictor_proto::{LogIndex, Term};
 
-/// What a log begins with.
+/// Magic bytes at the start of every backup log.
 pub const HEAD: &[u8] = b"LICTOR-LOG 1\n";
-/// The time of an entry that was given out late: it came at some time between the records around it that have one.
+/// Timestamp of an entry that was streamed late. The entry's real time lies between the nearest records that
+/// have a timestamp.
 pub const UNTIMED: u64 = 0;
 const RECORD_HEAD: usize = 32;
 const MARK_BYTES: usize = 12;
 
-/// Where a log stands.
+/// A position in the backup log, identified by the last entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
-    /// The last entry.
+    /// Raft index of the last entry.
     pub index: LogIndex,
-    /// Its term.
+    /// Term of the last entry.
     pub term: Term,
-    /// What is to be added to an index to make the one that clients see.
+    /// Offset to add to a Raft index to get the client-visible index.
     pub offset: u64,
-    /// The CRC-32 of the entry's data; 0 if it is not known.
+    /// CRC-32 of the last entry's data, or 0 if unknown.
     pub sum: u32,
 }
 
 impl Place {
-    /// Whether the other may be the same place in the same log.
+    /// Returns `true` if `other` can be the same position in the same log. An unknown checksum matches any
+    /// checksum.
     pub fn is_same(&self, other: &Self) -> bool {
         let sums = [self.sum, other.sum];
         let same_data = sums[0] == sums[1] || sums.contains(&0);
         self.index == other.index && self.term == other.term && same_data
     }
 
-    /// The same index, with what is known of its entry.
+    /// Returns this position with the given term and the checksum of the entry's `data`.
     #[must_use]
     pub fn of(self, term: Term, data: &[u8]) -> Self {
         let sum = crc32fast::hash(data);
         Self { term, sum, ..self }
     }
 
-    /// The index that clients see.
+    /// Returns the client-visible index.
     pub fn visible(&self) -> u64 {
         self.index.0.saturating_add(self.offset)
     }
 
-    /// Writes a mark: nothing came after this place up to that time.
+    /// Appends a marker to `out`, stating that no entry followed this position up to `time_ms`.
     pub fn put_mark(&self, time_ms: u64, out: &mut Vec<u8>) {
         let mut data = self.offset.to_le_bytes().to_vec();
         data.extend_from_slice(&self.sum.to_le_bytes());
         put(self, time_ms, &data, out);
     }
 
-    /// Goes on to the next entry, and writes it.
+    /// Advances this position by one entry and appends that entry to `out`.
     pub fn put_entry(&mut self, term: Term, time_ms: u64, data: &[u8], out: &mut Vec<u8>) {
         self.index.0 += 1;
         *self = self.of(term, data);
@@ -80,7 +86,7 @@ impl Place {
 
 fn put(place: &Place, time_ms: u64, data: &[u8], out: &mut Vec<u8>) {
     let begin = out.len();
-    // An entry is far shorter than 4 GiB.
+    // Entries are limited to far less than 4 GiB.
     let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
     out.extend_from_slice(&len.to_le_bytes());
     out.extend_from_slice(&[0; 4]);
@@ -92,19 +98,19 @@ fn put(place: &Place, time_ms: u64, data: &[u8], out: &mut Vec<u8>) {
     out[begin + 4..begin + 8].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// A record that was read.
+/// A decoded record of the backup log: an entry or a marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// Where the log stands after it.
+    /// Position of the log after this record.
     pub place: Place,
-    /// Its time in milliseconds since 1970.
+    /// Unix time of the record, in milliseconds.
     pub time_ms: u64,
-    /// The entry's data; `None` for a mark.
+    /// Payload of the entry, or `None` for a marker.
     pub entry: Option<Bytes>,
 }
 
 impl Record {
-    /// Writes it.
+    /// Appends the encoded record to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         match &self.entry {
             Some(data) => put(&self.place, self.time_ms, data, out),
@@ -113,12 +119,12 @@ impl Record {
     }
 }
 
-/// The bytes are no log, or not any more.
+/// The input is not a backup log, or contains a corrupt record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a Lictor backup log, or the log is corrupt")]
 pub struct NoLog;
 
-/// Reads a log piece by piece.
+/// Incremental decoder for the backup log.
 #[derive(Debug, Default)]
 pub struct Decoder {
     bytes: BytesMut,
@@ -127,15 +133,17 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Takes the next bytes, of any number.
+    /// Appends a chunk of input, which may have any length.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next record; `None` until there are more bytes.
+    /// Returns the next record, or `None` if more input is needed.
     ///
     /// # Errors
-    /// [`NoLog`]. The reader is of no use after it.
+    ///
+    /// Returns [`InvalidLogError`] if the header or a record is invalid. The decoder must not be used
+    /// afterwards.
     #[expect(
         clippy::should_implement_trait,
         reason = "unlike an iterator, the decoder can return more records after `None`"

@@ -1,56 +1,56 @@
-//! `meta.json`, with the fields of Consul's.
+//! The `meta.json` file of a snapshot, which has the same fields as Consul's.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-/// The version of the archive's form: one that a Consul knows nothing of, and refuses. It would take the rows of version
-/// 1 for its own, and end when it meets the first.
+/// Format version of Lictor snapshots. Consul rejects this unknown version. With version 1, Consul would try
+/// to decode Lictor's records and exit at the first one.
 pub(crate) const VERSION: i64 = 2;
-/// A Consul's, and that of the first archives of Lictor.
+/// Format version of Consul snapshots, and of snapshots from older Lictor builds.
 pub(crate) const CONSUL_VERSION: i64 = 1;
 
-/// Where the state of an archive stood.
+/// Snapshot metadata, as stored in `meta.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Meta {
-    /// The version of the archive's form: 2, and 1 for a Consul's.
+    /// Format version: 2 for Lictor snapshots, 1 for Consul snapshots.
     pub version: i64,
-    /// A name for the snapshot: term, index, milliseconds since 1970.
+    /// Snapshot ID in the form `TERM-INDEX-UNIX_MILLISECONDS`.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The index under which clients saw the last change.
+    /// Client-visible index of the last applied entry.
     pub index: u64,
-    /// The term of the last entry.
+    /// Term of the last applied entry.
     pub term: u64,
-    /// The servers' addresses, as a `MessagePack` list in Base64; for tools that look for it.
+    /// Server addresses as a Base64-encoded `MessagePack` list. Written only for tools that expect the field.
     pub peers: String,
-    /// The servers.
+    /// Raft configuration at the time of the snapshot.
     pub configuration: Configuration,
-    /// The index since which these are the servers.
+    /// Index at which `configuration` took effect.
     pub configuration_index: u64,
-    /// The length of `state.bin` in bytes.
+    /// Size of `state.bin` in bytes.
     pub size: i64,
 }
 
-/// The servers of the cluster that was saved.
+/// Raft configuration of the cluster from which the snapshot was saved.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Configuration {
-    /// All of them.
+    /// All servers, including non-voters.
     pub servers: Vec<Server>,
 }
 
-/// A server of the cluster that was saved. A restore does not look at it.
+/// A server of the cluster from which the snapshot was saved. Ignored on restore.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Server {
-    /// 0 for a voter, 1 for others.
+    /// 0 for a voter, 1 for a non-voter.
     pub suffrage: u8,
-    /// The node's id.
+    /// Node ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// `address:port`.
+    /// Server address as `address:port`.
     pub address: String,
 }
 
@@ -61,7 +61,8 @@ impl Default for Meta {
 }
 
 impl Meta {
-    /// The description of a state at `index`, saved at `now_ms` since 1970.
+    /// Creates the metadata for a snapshot at `index` and `term`, saved at Unix time `now_ms` (in
+    /// milliseconds).
     pub fn new(index: u64, term: u64, now_ms: u64, servers: Vec<Server>) -> Self {
         Self {
             version: VERSION,
@@ -76,9 +77,9 @@ impl Meta {
     }
 }
 
-/// A `MessagePack` list of short texts.
+/// Encodes short strings as a `MessagePack` list.
 fn list<'a>(texts: impl ExactSizeIterator<Item = &'a str>) -> Vec<u8> {
-    // A cluster has a few servers; what would not fit is left out.
+    // Clusters are small, so use only `fixarray` and `fixstr`, and drop any address that does not fit.
     let (few, short) = (15, 31);
     let texts: Vec<_> = texts.filter(|text| text.len() <= short).take(few).collect();
     let mut bytes = vec![0x90 | u8::try_from(texts.len()).unwrap_or(0)];

@@ -1,4 +1,5 @@
-//! `MessagePack` as far as a Consul's archive needs it: read within bounds, and written as its own encoder does.
+//! The subset of `MessagePack` that Consul snapshots need. Decoding uses bounded memory, and encoding uses
+//! the same formats as Consul's encoder.
 
 use std::io::{BufRead, Read};
 
@@ -6,16 +7,18 @@ use serde_json::{Number, json};
 
 use crate::ArchiveError;
 
-/// Lists and maps in one another.
+/// Maximum nesting depth of lists and maps.
 const DEPTH_MAX: u32 = 32;
-/// What one value may take in memory; the largest, a key's value, has half a megabyte by default.
+/// Memory budget for one decoded value. The largest legitimate value is a KV entry, which is limited to 512
+/// KiB by default.
 const VALUE_MAX_BYTES: u64 = 64 << 20;
-/// What an element of a list or map is counted with beside its bytes.
+/// Overhead charged against the memory budget for each element, in addition to its payload.
 const ELEMENT_BYTES: u64 = 64;
-/// Below it a float holds every whole number.
+/// 2^53. An `f64` represents every integer below this value exactly.
 const WHOLE_FLOAT_MAX: f64 = 9_007_199_254_740_992.0;
 
-/// A value. Texts and binary strings are the same: writers of old make no difference.
+/// A `MessagePack` value. Strings and binary data share one variant, because older encoders do not
+/// distinguish them.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Value {
     Nil,
@@ -26,16 +29,16 @@ pub(crate) enum Value {
     Bytes(Vec<u8>),
     List(Vec<Self>),
     Map(Vec<(Self, Self)>),
-    /// An extension, of which nothing is needed here.
+    /// An extension type. Its payload is discarded.
     Other,
 }
 
-/// Reads values one after the other.
+/// Decodes consecutive `MessagePack` values from a reader.
 pub(crate) struct Source<'a> {
     inner: &'a mut dyn BufRead,
-    /// Bytes read so far.
+    /// Number of bytes read so far.
     pub(crate) read_bytes: u64,
-    /// What the value that is being read may still take.
+    /// Remaining memory budget of the value being decoded.
     left_bytes: u64,
 }
 
@@ -48,7 +51,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The next byte by itself; `None` at the end.
+    /// Reads one raw byte. Returns `None` at the end of the input.
     pub(crate) fn byte(&mut self) -> Result<Option<u8>, ArchiveError> {
         let next = self.inner.fill_buf().map_err(ArchiveError::Io)?.first().copied();
         if next.is_some() {
@@ -58,13 +61,13 @@ impl<'a> Source<'a> {
         Ok(next)
     }
 
-    /// The next value.
+    /// Decodes the next value.
     pub(crate) fn value(&mut self) -> Result<Value, ArchiveError> {
         self.left_bytes = VALUE_MAX_BYTES;
         self.nested(0)
     }
 
-    /// The next value, a binary string of at most `max_bytes`, put into `into`.
+    /// Decodes the next value into `buffer`. The value must be a `bin 32` of at most `max_bytes`.
     pub(crate) fn bytes_into(&mut self, max_bytes: usize, into: &mut Vec<u8>) -> Result<(), ArchiveError> {
         self.left_bytes = max_bytes as u64;
         into.clear();
@@ -162,7 +165,7 @@ impl<'a> Source<'a> {
         Ok(Value::Other)
     }
 
-    /// A big-endian number of 1, 2, 4 or 8 bytes.
+    /// Reads a big-endian unsigned integer of 1, 2, 4 or 8 bytes.
     fn number(&mut self, len_bytes: usize) -> Result<u64, ArchiveError> {
         let mut number = 0;
         for _ in 0..len_bytes {
@@ -187,7 +190,7 @@ impl<'a> Source<'a> {
 }
 
 impl Value {
-    /// The value of a map's field; nil where there is none.
+    /// Returns the map entry with the key `name`, or nil if the key is missing or `self` is not a map.
     pub(crate) fn field(&self, name: &str) -> &Self {
         let Self::Map(entries) = self else {
             return &Self::Nil;
@@ -203,7 +206,7 @@ impl Value {
         *self == Self::Nil
     }
 
-    /// A number; 0 for nil.
+    /// Returns the value as an unsigned integer, treating nil as 0.
     pub(crate) fn uint(&self) -> Option<u64> {
         match *self {
             Self::Nil => Some(0),
@@ -213,7 +216,7 @@ impl Value {
         }
     }
 
-    /// A number that may be negative; 0 for nil.
+    /// Returns the value as a signed integer, treating nil as 0.
     pub(crate) fn int(&self) -> Option<i64> {
         match *self {
             Self::Nil => Some(0),
@@ -223,7 +226,7 @@ impl Value {
         }
     }
 
-    /// Bytes; none for nil.
+    /// Returns the value as a byte string, treating nil as empty.
     pub(crate) fn bytes(&self) -> Option<&[u8]> {
         match self {
             Self::Nil => Some(&[]),
@@ -232,19 +235,20 @@ impl Value {
         }
     }
 
-    /// A text; "" for nil.
+    /// Returns the value as a UTF-8 string, treating nil as empty.
     pub(crate) fn text(&self) -> Option<&str> {
         std::str::from_utf8(self.bytes()?).ok()
     }
 
-    /// The same in JSON; `None` for what has no place there.
+    /// Converts the value to JSON. Returns `None` if JSON cannot represent it.
     pub(crate) fn to_json(&self) -> Option<serde_json::Value> {
         Some(match self {
             Self::Nil => json!(null),
             Self::Bool(flag) => json!(flag),
             Self::Int(number) => json!(number),
             Self::Uint(number) => json!(number),
-            // Numbers that came as JSON are all of this kind.
+            // Consul stores every number that it parsed from JSON as a float, so convert integral floats back
+            // to integers.
             #[expect(
                 clippy::cast_possible_truncation,
                 reason = "the guard ensures an integral value in range"
@@ -283,7 +287,7 @@ impl Value {
         }
     }
 
-    /// Writes it in the forms that all releases of Consul read.
+    /// Appends the encoded value to `out`, using only formats that every Consul version can decode.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Nil | Self::Other => out.push(0xc0),
@@ -331,7 +335,8 @@ impl From<&str> for Value {
     }
 }
 
-/// A length: within a byte if it is at most `small.1`, else with two or four bytes behind `wide` or the tag after it.
+/// Appends a length header. A length of at most `small.1` is combined with the tag `small.0` into one byte.
+/// Larger lengths follow the tag `wide` as 16 bits, or the tag `wide + 1` as 32 bits.
 fn put_len(out: &mut Vec<u8>, len: usize, small: (u8, u8), wide: u8) {
     match (u8::try_from(len), u16::try_from(len)) {
         (Ok(len), _) if len <= small.1 => out.push(small.0 | len),
@@ -341,7 +346,7 @@ fn put_len(out: &mut Vec<u8>, len: usize, small: (u8, u8), wide: u8) {
         }
         _ => {
             out.push(wide + 1);
-            // No value of a state is longer.
+            // No value in the state exceeds `u32::MAX` bytes.
             out.extend_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes());
         }
     }

@@ -1,4 +1,5 @@
-//! Takes the archive apart, front to back, and checks its form and its digests.
+//! Reads the gzip and tar container of a snapshot file in a single pass, and verifies its layout and
+//! checksums.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 
@@ -8,13 +9,13 @@ use lictor_proto::Sha256;
 use crate::meta::{CONSUL_VERSION, VERSION};
 use crate::{ArchiveError, Meta, UNPACKED_MAX_BYTES};
 
-/// `meta.json` and `SHA256SUMS` are a few hundred bytes.
+/// Read limit for `meta.json` and `SHA256SUMS`, which are normally a few hundred bytes.
 const SMALL_MAX_BYTES: u64 = 1 << 20;
-/// What tar programs may pad an archive with.
+/// Maximum amount of zero padding accepted after the end of the tar archive.
 const PADDING_MAX_BYTES: u64 = 64 << 10;
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The names of the files, and how far each was read.
+/// The files read from the tar archive so far, with their computed checksums.
 #[derive(Default)]
 struct Found {
     meta: Option<(Meta, [u8; 32])>,
@@ -22,8 +23,8 @@ struct Found {
     sums: Option<Vec<u8>>,
 }
 
-/// Reads an archive; `content` makes something of `state.bin`. What it made, or why it could not, only comes out if the
-/// archive is whole.
+/// Reads a snapshot file and passes `state.bin` to `parse_state`. The result of `parse_state`, including an
+/// error, is returned only after the whole file has been verified.
 pub(crate) fn open<T>(
     source: impl Read,
     content: impl FnOnce(&mut dyn BufRead) -> Result<T, ArchiveError>,
@@ -34,7 +35,8 @@ pub(crate) fn open<T>(
     let mut found = Found::default();
     let mut content = Some(content);
     let mut made = None;
-    // Raw: extensions of tar that would be kept in memory, such as long names, are files that do not belong here.
+    // Raw mode stops the `tar` crate from buffering extension headers, such as long names, in memory. They
+    // are rejected as unexpected files instead.
     for entry in tar.entries().map_err(not_tar)?.raw(true) {
         let mut entry = entry.map_err(not_tar)?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
@@ -99,7 +101,7 @@ impl Found {
     }
 }
 
-/// Lines of a digest in hexadecimal, two spaces, and a name.
+/// Parses `SHA256SUMS`. Each line has a hexadecimal checksum, two spaces and a file name.
 fn parse_sums(text: &[u8]) -> Result<Vec<(&str, Vec<u8>)>, ArchiveError> {
     let refuse = |what: &str| ArchiveError::Integrity(what.to_owned());
     let text = std::str::from_utf8(text).map_err(|_| refuse("SHA256SUMS is not valid UTF-8"))?;
@@ -138,7 +140,7 @@ fn small(entry: &mut impl Read) -> Result<Vec<u8>, ArchiveError> {
     Ok(bytes)
 }
 
-/// What remains is padding, and then the end of the gzip with the right checksum.
+/// Verifies that only padding follows the tar archive, and that the gzip stream ends with a valid checksum.
 fn check_end<R: BufRead>(mut rest: io::Take<GzDecoder<R>>) -> Result<(), ArchiveError> {
     let end = |error: &io::Error| ArchiveError::End(in_words(error));
     let mut unread = 0;
@@ -195,7 +197,7 @@ fn cut(error: &io::Error) -> ArchiveError {
     ))
 }
 
-/// Go's words for what gzip finds wrong.
+/// Returns the message that Go's gzip package uses for this error.
 fn in_words(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::UnexpectedEof => "unexpected EOF".to_owned(),
@@ -204,7 +206,8 @@ fn in_words(error: &io::Error) -> String {
     }
 }
 
-/// Takes the digest of what passes through, and keeps the first failure, which whoever reads may put in other words.
+/// A reader that hashes the data it reads. It also records the first read error, because the consumer may
+/// replace that error with a less specific one.
 struct Hashed<R> {
     inner: R,
     digest: Sha256,
@@ -222,10 +225,10 @@ impl<R: Read> Hashed<R> {
         }
     }
 
-    /// Reads what is left; the length and the digest.
+    /// Reads the remaining data, and returns the total length and the SHA-256 checksum.
     fn end(mut self) -> Result<(u64, [u8; 32]), ArchiveError> {
         if self.failure.is_none() {
-            // The failure says more than this error.
+            // `read` records any error in `self.failure`, which is returned below.
             let _ = io::copy(&mut self, &mut io::sink());
         }
         match self.failure {

@@ -1,4 +1,4 @@
-//! Reading an archive into a state.
+//! Loads a snapshot file into a state.
 
 use std::io::{BufRead, Read};
 
@@ -10,25 +10,25 @@ use crate::consul::{self, Import};
 use crate::msgpack::Source;
 use crate::{ArchiveError, LICTOR_RECORD, Meta, UNPACKED_MAX_BYTES};
 
-/// The most that a record of Lictor's may hold.
+/// Maximum payload size of one Lictor record, in bytes.
 pub(crate) const RECORD_MAX_BYTES: usize = 1 << 20;
 
-/// What an archive holds.
+/// The verified contents of a snapshot file.
 #[derive(Debug)]
 pub struct Contents {
-    /// Where the state stood.
+    /// The snapshot's metadata.
     pub meta: Meta,
-    /// The state; its applied index is that of the cluster that was saved.
+    /// The loaded state. Its applied index is from the cluster that saved the snapshot.
     pub state: State,
-    /// Kinds of rows that a Consul's archive has and Lictor does not, with their number.
+    /// Name and count of each Consul record type that Lictor does not support and skipped.
     pub left_out: Vec<(String, u64)>,
-    /// Whether a Consul saved it.
+    /// Whether the snapshot is in Consul's record format.
     pub is_consuls: bool,
 }
 
 impl Contents {
-    /// The cluster level from which on all members make the same of the archive. Earlier releases leave out what a Consul's
-    /// has of access control and prepared queries.
+    /// Returns the minimum cluster version at which all servers restore this snapshot identically. Older
+    /// builds skip the ACL objects and prepared queries of a Consul snapshot.
     pub fn level(&self) -> u32 {
         let has_queries = || self.state.prepared_queries().next().is_some();
         let has_authors = || {
@@ -47,10 +47,12 @@ impl Contents {
     }
 }
 
-/// Reads an archive and checks all of it.
+/// Reads a snapshot file, verifies it completely, and returns its contents.
 ///
 /// # Errors
-/// See [`ArchiveError`].
+///
+/// Returns an [`ArchiveError`] if the file is unreadable or corrupt, or if its rows do not form a valid
+/// state.
 pub fn read(source: impl Read) -> Result<Contents, ArchiveError> {
     let (meta, (state, left_out)) = crate::open::open(source, content)?;
     state.check_archive().map_err(ArchiveError::content)?;
@@ -64,7 +66,7 @@ pub fn read(source: impl Read) -> Result<Contents, ArchiveError> {
 
 type LeftOut = Vec<(String, u64)>;
 
-/// The state, and of a Consul's archive what was left out.
+/// Parses `state.bin`. Returns the state and, for a Consul snapshot only, the counts of skipped records.
 fn content(state_bin: &mut dyn BufRead) -> Result<(State, Option<LeftOut>), ArchiveError> {
     let mut source = Source::new(state_bin);
     let last_index = last_index(&mut source)?;
@@ -85,7 +87,7 @@ fn content(state_bin: &mut dyn BufRead) -> Result<(State, Option<LeftOut>), Arch
     Ok((import.finish(meta)?, Some(left_out)))
 }
 
-/// The map that `state.bin` begins with.
+/// Reads the header map at the start of `state.bin` and returns its `LastIndex`.
 pub(crate) fn last_index(source: &mut Source<'_>) -> Result<u64, ArchiveError> {
     let head = source.value()?;
     let index = head.field("LastIndex");
@@ -95,7 +97,8 @@ pub(crate) fn last_index(source: &mut Source<'_>) -> Result<u64, ArchiveError> {
         .ok_or_else(|| consul::damaged("header has no LastIndex"))
 }
 
-/// Lictor's own records; the type of the first is read.
+/// Loads the state from Lictor's own records. The caller has already consumed the type byte of the first
+/// record.
 fn stream(source: &mut Source<'_>) -> Result<State, ArchiveError> {
     let mut receiver = Receiver::new(UNPACKED_MAX_BYTES);
     let mut bytes = Vec::new();

@@ -1,5 +1,5 @@
-//! A state of the past: an archive and the [`log`](crate::log) beside it make each state that came after the archive, up to the
-//! end of the log.
+//! Point-in-time restore. Replaying the [`log`](crate::log) on top of a snapshot reconstructs any state
+//! between the snapshot and the end of the log.
 
 use std::io::{self, Read};
 use std::ops::ControlFlow;
@@ -13,53 +13,53 @@ use crate::{ArchiveError, Contents, Meta, Saved};
 
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Which state is wanted.
+/// The point to which the state is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Point {
-    /// The one after the entry of this index, as clients see it.
+    /// The state after the entry with this client-visible index.
     Index(u64),
-    /// The one at this time, in milliseconds since 1970.
+    /// The state at this Unix time, in milliseconds.
     Time(u64),
 }
 
-/// A place in the past.
+/// The index and time of a state that a snapshot and its backup log can restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
-    /// The index of the last entry, as clients see it.
+    /// Client-visible index of the last applied entry.
     pub index: u64,
-    /// In milliseconds since 1970.
+    /// Unix time in milliseconds.
     pub time_ms: u64,
 }
 
-/// Why there is no state.
+/// The reason a point-in-time restore failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplayError {
-    /// The archive cannot be read.
+    /// The snapshot file is unreadable or corrupt.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
-    /// The log cannot be read.
+    /// Reading the backup log failed.
     #[error("failed to read the backup log: {0}")]
     Io(#[from] io::Error),
-    /// The log has an entry that this release cannot apply.
+    /// The backup log has an entry that this build cannot decode.
     #[error(transparent)]
     Entry(#[from] DecodeError),
-    /// The log is that of another archive.
+    /// The backup log does not continue from the snapshot, or has a gap between two segments.
     #[error("the backup log does not continue from the snapshot")]
     Apart,
-    /// The archive is of a later state than the wanted one.
+    /// The snapshot is newer than the restore target.
     #[error("the snapshot at index {} is newer than the restore target", .0.index)]
     Later(Moment),
-    /// The log ends before the wanted state.
+    /// The backup log ends before the restore target.
     #[error("the backup log ends at index {}, before the restore target", .0.index)]
     Earlier(Moment),
-    /// The wanted time lies between these two, where nobody took note of when entries came.
+    /// The target time lies between these two points, and the entries between them have no timestamps.
     #[error("the backup log has no timestamps for the entries from index {} to {}", .0.index, .1.index)]
     Untimed(Moment, Moment),
 }
 
 impl Point {
-    /// Whether a place in the log lies behind the point.
+    /// Returns `true` if this target is earlier than `point`.
     pub fn is_before(self, at: Moment) -> bool {
         match self {
             Self::Index(index) => at.index > index,
@@ -68,11 +68,12 @@ impl Point {
     }
 }
 
-/// Makes the state at a point of an archive and the parts of the log that goes on from it, or begins before it. Takes as much
-/// memory as the state.
+/// Reconstructs the state at `target` from a snapshot file and the segments of its backup log. The log must
+/// start at or before the snapshot's index. The whole state is held in memory.
 ///
 /// # Errors
-/// See [`ReplayError`].
+///
+/// Returns a [`ReplayError`] if an input is unreadable or does not cover `target`.
 pub fn replay<R: Read>(
     archive: impl Read,
     log: impl IntoIterator<Item = io::Result<R>>,
@@ -91,7 +92,7 @@ pub fn replay<R: Read>(
             return replay.end(meta);
         }
     }
-    // The last entry of all is the wanted one, or it is not there.
+    // The log is exhausted, so the target is either its last position or not covered.
     let last = replay.moment();
     let is_there = match point {
         Point::Index(index) => index == last.index,
@@ -104,10 +105,12 @@ pub fn replay<R: Read>(
     }
 }
 
-/// The first place of a log, and its time.
+/// Returns the index and time of the first record of a backup log.
 ///
 /// # Errors
-/// Those of `log`; [`io::ErrorKind::InvalidData`] if it does not begin as one.
+///
+/// Returns [`io::ErrorKind::InvalidData`] if `log` does not start like a backup log, or the error from
+/// reading `log`.
 pub fn begin(mut log: impl Read) -> io::Result<Moment> {
     let (mut decoder, mut piece) = (Decoder::default(), [0; 64]);
     loop {
@@ -132,14 +135,14 @@ struct Replay {
     state: State,
     effects: Effects,
     point: Point,
-    /// Where the log stands, and the latest time in it.
+    /// Position of the last record read, and the latest timestamp seen so far.
     last: Option<(Place, u64)>,
-    /// Where the state stood before changes without a time, until a later time comes.
+    /// The point before a run of changes that have no timestamp. Cleared when a later timestamp is read.
     untimed: Option<Moment>,
 }
 
 impl Replay {
-    /// Breaks when the state is the wanted one.
+    /// Replays one log segment. Returns `Break` once the state has reached the target.
     fn part(&mut self, mut log: impl Read) -> Result<ControlFlow<()>, ReplayError> {
         let (mut decoder, mut piece) = (Decoder::default(), vec![0; PIECE_BYTES]);
         let mut is_first = true;
@@ -149,7 +152,7 @@ impl Replay {
                 return Ok(ControlFlow::Continue(()));
             }
             decoder.push(&piece[..len]);
-            // What is not right ends the log.
+            // Stop decoding at an invalid record.
             while let Ok(Some(record)) = decoder.next() {
                 if std::mem::take(&mut is_first)
                     && self.last.is_some_and(|(last, _)| !last.is_same(&record.place))
@@ -183,11 +186,12 @@ impl Replay {
                 },
             ));
         }
-        // Servers that took turns may have different clocks.
+        // Keep timestamps monotonic, because the log may have been streamed by several servers with different
+        // clocks.
         let time_ms = self.last.map_or(time_ms, |(_, last)| last.max(time_ms));
         let index = place.visible();
         if self.point.is_before(Moment { index, time_ms }) {
-            // The wanted state is that after the record before.
+            // This record is past the target, so the current state is the result.
             return if self.has_passed_the_archive() {
                 Ok(ControlFlow::Break(()))
             } else {
@@ -205,7 +209,7 @@ impl Replay {
             };
             match command {
                 None | Some(Command::CompareStates(_)) => self.state.apply_empty(place.index, place.term),
-                // A server ends the log before it.
+                // The server ends the log stream before a restore or an index rebase.
                 Some(Command::Restore(_) | Command::Adopt(_)) => {
                     return Err(ReplayError::Earlier(self.moment()));
                 }
@@ -220,7 +224,7 @@ impl Replay {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Where the state stands.
+    /// Returns the index and time of the current state.
     fn moment(&self) -> Moment {
         Moment {
             index: self.state.visible(self.state.applied().0).0,
@@ -228,7 +232,7 @@ impl Replay {
         }
     }
 
-    /// Whether the log was read up to where the archive stands, or further.
+    /// Returns `true` if the log has been read at least up to the snapshot's index.
     fn has_passed_the_archive(&self) -> bool {
         let applied = self.state.applied().0;
         self.last.is_some_and(|(last, _)| last.index >= applied)

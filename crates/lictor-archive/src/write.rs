@@ -1,4 +1,4 @@
-//! Writing an archive.
+//! Writes snapshot files.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -10,20 +10,20 @@ use lictor_state::{State, snapshot};
 
 use crate::{LICTOR_RECORD, Meta};
 
-/// Bytes of a record.
+/// Payload size of a full record, in bytes.
 const RECORD_BYTES: usize = 256 * 1024;
-/// What goes before each.
+/// Record header: the type byte, the `bin 32` tag, and four bytes reserved for the payload length.
 const HEAD: [u8; 6] = [LICTOR_RECORD, 0xc6, 0, 0, 0, 0];
-/// Records that are ready before the reader has taken those before them.
+/// Maximum number of encoded records buffered between the encoder thread and the writer.
 const AHEAD: usize = 4;
-/// What a tar is made of.
+/// Size of a tar block, in bytes.
 const BLOCK_BYTES: usize = 512;
 
-/// An archive that is ready to be sent.
+/// A snapshot of a state, ready to be streamed as a snapshot file.
 ///
-/// `meta.json` and the tar say how long the rows are before they come. So they are packed twice, the first time for their
-/// length alone: the same state gives the same bytes, and an archive takes no room while its client reads. Gzip only wraps
-/// what is packed already.
+/// `meta.json` and the tar header need the size of `state.bin` before its contents. The rows are therefore
+/// encoded twice, first only to measure them. Encoding is deterministic, and this avoids buffering the file
+/// while a client downloads it. The rows are already compressed, so the gzip layer stores them as they are.
 #[derive(Debug)]
 pub struct Saved {
     state: Arc<State>,
@@ -32,10 +32,11 @@ pub struct Saved {
 }
 
 impl Saved {
-    /// Looks at the rows of `state`. `row` is as for [`snapshot::write`].
+    /// Prepares a snapshot of `state` and measures its encoded size. `row` is passed to [`snapshot::write`].
     ///
     /// # Errors
-    /// When they are more than an archive can have.
+    ///
+    /// Returns an error if encoding fails or the size does not fit in an `i64`.
     pub fn new(state: Arc<State>, row: MetaRow, meta: Meta) -> io::Result<Self> {
         let stream_bytes = std::thread::scope(|scope| {
             let other = scope.spawn(|| snapshot::measure(&state, &row, 1, 2));
@@ -56,22 +57,23 @@ impl Saved {
         })
     }
 
-    /// Where the state stood.
+    /// Returns the snapshot's metadata.
     pub fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// Writes the archive. Rows are packed on a thread of their own meanwhile.
+    /// Writes the snapshot file to `out`, while a separate thread encodes the rows.
     ///
     /// # Errors
-    /// Those of `out`.
+    ///
+    /// Returns an error if encoding or writing to `out` fails.
     pub fn send(&self, out: impl Write) -> io::Result<()> {
         let mut out = Gzip::begin(out)?;
         files(&mut out, &self.meta, |out| self.send_rows(out))?;
         out.end()
     }
 
-    /// Writes `state.bin`; answers its digest.
+    /// Writes `state.bin` and returns its SHA-256 checksum.
     fn send_rows(&self, out: &mut impl Write) -> io::Result<[u8; 32]> {
         let mut digest = Sha256::default();
         std::thread::scope(|scope| {
@@ -81,7 +83,7 @@ impl Saved {
                 snapshot::write(&self.state, &self.row, &mut records)?;
                 records.flush()
             });
-            // When this fails the receiver is dropped with it, and the other thread ends.
+            // A write error drops the receiver, which stops the encoder thread.
             for record in records {
                 digest.update(&record);
                 out.write_all(&record)?;
@@ -94,7 +96,8 @@ impl Saved {
     }
 }
 
-/// Writes the tar of the three files. `state_bin` writes the second one, which has `meta.size` bytes, and answers its digest.
+/// Writes the tar archive of the three files. The `state_bin` callback must write exactly `meta.size` bytes
+/// and return their SHA-256 checksum.
 pub(crate) fn files<W: Write>(
     out: &mut W,
     meta: &Meta,
@@ -120,7 +123,7 @@ pub(crate) fn files<W: Write>(
     out.write_all(&[0; 2 * BLOCK_BYTES])
 }
 
-/// Writes what the tar says of a file before its bytes.
+/// Writes the tar header of a file.
 fn begin(out: &mut impl Write, meta: &Meta, name: &str, len: u64) -> io::Result<()> {
     let at = meta.id.rsplit('-').next();
     let at = at.and_then(|ms| ms.parse::<u64>().ok());
@@ -133,22 +136,22 @@ fn begin(out: &mut impl Write, meta: &Meta, name: &str, len: u64) -> io::Result<
     out.write_all(header.as_bytes())
 }
 
-/// Fills the last block of a file.
+/// Pads a file of `len` bytes to a whole number of tar blocks.
 fn end(out: &mut impl Write, len: u64) -> io::Result<()> {
     const BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let over = usize::try_from(len % BLOCK_BYTES as u64).unwrap_or_default();
     out.write_all(&BLOCK[..(BLOCK_BYTES - over) % BLOCK_BYTES])
 }
 
-/// The map that `state.bin` begins with.
+/// Encodes the header map at the start of `state.bin`.
 pub(crate) fn last_index(index: u64) -> Vec<u8> {
     [&b"\x81\xa9LastIndex\xcf"[..], &index.to_be_bytes()].concat()
 }
 
-/// Cuts a stream into records, for whoever takes them.
+/// Splits a byte stream into records and sends them over a channel.
 struct Records {
     taken_by: SyncSender<Vec<u8>>,
-    /// The record that is being filled, its head included.
+    /// The record being filled, including its header.
     record: Vec<u8>,
 }
 
@@ -192,7 +195,8 @@ impl Write for Records {
     }
 }
 
-/// Gzip that packs nothing, at the speed of a copy: bytes in blocks as they are (RFC 1951, 3.2.4), and their checksum.
+/// A gzip writer that uses stored (uncompressed) blocks, as defined in RFC 1951 section 3.2.4, and so runs at
+/// the speed of a copy.
 struct Gzip<W> {
     out: W,
     checksum: crc32fast::Hasher,
@@ -201,7 +205,7 @@ struct Gzip<W> {
 
 impl<W: Write> Gzip<W> {
     fn begin(mut out: W) -> io::Result<Self> {
-        // Deflate, no flags, no time, of no system that matters.
+        // Gzip header: deflate, no flags, no modification time, unknown operating system.
         out.write_all(&[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff])?;
         Ok(Self {
             out,
@@ -220,7 +224,7 @@ impl<W: Write> Gzip<W> {
     fn end(mut self) -> io::Result<()> {
         self.block(&[], true)?;
         self.out.write_all(&self.checksum.finalize().to_le_bytes())?;
-        // Modulo 2^32.
+        // The trailer holds the input length modulo 2^32.
         self.out.write_all(&self.len.to_le_bytes()[..4])?;
         self.out.flush()
     }

@@ -1,4 +1,5 @@
-//! Archives there and back, damaged ones, and one that a Consul 1.20.6 saved.
+//! Tests for snapshot round trips, corrupt snapshot files, and the import of a snapshot saved by Consul
+//! 1.20.6.
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 mod consul;
@@ -43,7 +44,7 @@ fn save(state: &State) -> Vec<u8> {
     archive
 }
 
-/// The files of an archive.
+/// Returns the name and contents of each file in a snapshot archive.
 fn files(archive: &[u8]) -> Vec<(String, Vec<u8>)> {
     let mut tar = tar::Archive::new(flate2::read::GzDecoder::new(archive));
     let entries = tar.entries().unwrap().map(|entry| {
@@ -75,7 +76,7 @@ fn sums(files: &[(&str, &[u8])]) -> Vec<u8> {
     text
 }
 
-/// An archive of these two files with the right digests.
+/// Builds a snapshot archive from `meta.json` and `state.bin`, with valid checksums.
 fn sealed(meta: &[u8], state: &[u8]) -> Vec<u8> {
     let files = [("meta.json", meta), ("state.bin", state)];
     archive(&[files[0], files[1], ("SHA256SUMS", &sums(&files))])
@@ -116,7 +117,7 @@ fn an_archive_has_consuls_files_in_consuls_order() {
     assert_eq!(names, ["meta.json", "state.bin", "SHA256SUMS"]);
     let (meta, state_bin) = (&files[0].1, &files[1].1);
     assert_eq!(files[2].1, sums(&[("meta.json", meta), ("state.bin", state_bin)]));
-    // The map that a Consul's state.bin begins with, then the first record.
+    // `state.bin` starts with the same header map as Consul's, followed by the first record.
     assert_eq!(state_bin[..20], *b"\x81\xa9LastIndex\xcf\0\0\0\0\0\0\0\x03");
     assert_eq!(state_bin[20..22], [200, 0xc6]);
     assert_eq!(
@@ -134,14 +135,14 @@ fn a_changed_byte_anywhere_is_refused_or_without_effect() {
     for at in 0..archive.len() {
         let mut damaged = archive.clone();
         damaged[at] ^= 0x11;
-        // Times and owners in the headers of gzip and tar mean nothing.
+        // A change may go unnoticed if it only affects header metadata, such as a timestamp.
         match read(&damaged[..]) {
             Ok(contents) => assert_eq!(rows(&contents.state), rows(&state), "byte {at}"),
             Err(_) => refused += 1,
         }
     }
 
-    // All of what is checked: the gzip's checksum sees any change behind its head.
+    // The gzip checksum detects every change after the 10-byte gzip header.
     assert!(refused >= archive.len() - 10, "{refused} of {}", archive.len());
 }
 
@@ -309,7 +310,7 @@ fn keys_sessions_and_the_catalog_of_a_consul_are_taken_over() {
         (held.session(), held.lock_index(), held.flags()),
         (Some(holder), 1, u64::MAX)
     );
-    // The table's index, that of a key's tombstone, and that of a recursive delete.
+    // Check the indexes of the table, of a key tombstone, and of a prefix tombstone.
     assert_eq!(state.kv_list_index(b"").0, 14);
     assert_eq!(
         (state.kv_list_index(b"gone").0, state.kv_list_index(b"tree/a").0),

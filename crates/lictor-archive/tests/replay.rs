@@ -1,4 +1,4 @@
-//! States of the past, made of an archive and the log beside it.
+//! Tests for point-in-time restore from a snapshot and its backup log.
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::io::Cursor;
@@ -10,7 +10,7 @@ use lictor_proto::v1::{KvSet, Restore};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{Effects, State};
 
-/// The entry at an index: one in three changes no row.
+/// Returns the command at `index`. Every third entry is empty.
 fn command(index: u64) -> Option<Command> {
     let set = KvSet {
         key: format!("key{}", index % 5).into(),
@@ -22,7 +22,7 @@ fn command(index: u64) -> Option<Command> {
     (!index.is_multiple_of(3)).then_some(Command::KvSet(set))
 }
 
-/// The state after the entry at an index.
+/// Returns the state after applying the entries up to `index`.
 fn state(index: u64) -> State {
     let (mut state, mut out) = (State::default(), Effects::default());
     for at in 1..=index {
@@ -43,7 +43,8 @@ fn archive(index: u64) -> Vec<u8> {
     archive
 }
 
-/// The log behind `from` up to `to`; each entry at ten times its index, and a mark at the end five later.
+/// Builds a backup log of the entries after `from` up to `to`. Each entry's timestamp is ten times its index,
+/// and a marker follows 5 ms after the last entry.
 fn log(from: u64, to: u64) -> Vec<u8> {
     let mut place = Place {
         index: LogIndex(from),
@@ -77,7 +78,7 @@ fn rows(state: &State) -> Vec<Vec<u8>> {
 
 #[test]
 fn every_state_from_the_archive_to_the_end_of_the_log_comes_back() {
-    // The log begins before the archive was made, and is in two parts.
+    // The log starts before the snapshot and has two segments.
     let (archive, parts) = (archive(20), [log(15, 30), log(30, 40)]);
 
     for index in 20..=40 {

@@ -1,4 +1,4 @@
-//! Work under access control, beside the same without it.
+//! Benchmarks requests with ACLs enabled and compares them with the same requests without ACLs.
 
 use std::time::Instant;
 
@@ -12,15 +12,16 @@ use crate::script::{Get, List, Put, Register};
 use crate::server::{Binary, Mode, Product, Server};
 use crate::wire::{Blocking, add_token, request};
 
-/// How often each row is measured, with access control and without it in turn.
+/// Number of times each scenario is measured, alternating between the servers with and without ACLs.
 const TURNS: usize = 10;
 const POLICIES: usize = 1_000;
-/// Tokens while work is measured, and in the end.
+/// Number of tokens during the throughput scenarios. `TOKENS_MANY` is the number for the memory scenario.
 const TOKENS: usize = 10_000;
 const TOKENS_MANY: usize = 100_000;
-/// How often a policy is changed.
+/// Number of policy updates in the `access-change` scenario.
 const CHANGES: usize = 50;
-/// The token that works. Also sent without access control: it is not to be measured what it costs to read a header.
+/// Secret ID of the token that the clients use. It is also sent to the server without ACLs, so that the cost
+/// of parsing the header does not affect the comparison.
 const WORKER: &str = "5c0a7a4e-6a3d-4c57-8d6a-1b1f2f6f7c11";
 
 impl Bench {
@@ -49,7 +50,7 @@ impl Bench {
                     std::thread::sleep(PAUSE);
                     drive(server, work(id), self.pace, 1.0)
                 };
-                // Without access control the list is twice as long.
+                // Without ACL filtering the list is twice as long, so the results would not be comparable.
                 let beside = open.as_ref().filter(|_| id != "access-recurse");
                 let before = beside.filter(|_| turn % 2 == 0).map(measure).transpose()?;
                 let mut with = measure(&guarded)?;
@@ -61,7 +62,7 @@ impl Bench {
                 self.note(id, binary.product, with);
             }
         }
-        // Consul needs minutes for as many tokens.
+        // Consul takes minutes to create this many tokens, so only Lictor is measured.
         let wants_many = ROWS
             .iter()
             .any(|row| row.id == "access-memory" && self.wants(row));
@@ -118,7 +119,7 @@ fn put(connection: &mut Blocking, target: &str, body: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(answer.body).into_owned())
 }
 
-/// The clients of a row, with the worker's token.
+/// Returns the client scripts of scenario `id`, authenticated with the worker token.
 fn work(id: &str) -> Scripts {
     match id {
         "access-get" => clients(CLIENTS, |n| {
@@ -150,7 +151,8 @@ fn token(n: usize) -> Vec<u8> {
     request("PUT", "/v1/acl/token", body.as_bytes())
 }
 
-/// Fifty rules, of which one is about the small keys and five let half of the list be seen.
+/// Returns a policy with 50 rules. One grants write access to the `SMALL` keys, and five grant read access to
+/// half of the `LIST` keys.
 fn worker_policy(change: usize) -> String {
     let rule = |prefix: &str, access| format!(r#"key_prefix \"{prefix}\" {{ policy = \"{access}\" }} "#);
     let mut rules = rule(SMALL.prefix, "write");

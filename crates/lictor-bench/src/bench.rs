@@ -1,4 +1,4 @@
-//! The phases: which servers run when, what is stored in them, and which work is measured.
+//! Runs the benchmark phases: starts servers, loads data into them and measures each scenario.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -27,39 +27,40 @@ const WATCHED: Keys = Keys::flat("bench/watch/", 10_000);
 const MILLION: Keys = Keys::flat("bench/million/", 1_000_000);
 const LARGE: Keys = Keys::flat("bench/large/", 10_000_000);
 const GZIP: &str = "Accept-Encoding: gzip\r\n";
-/// Clients of the rows that name no other number, and of loading.
+/// Default number of concurrent clients, also used for loading data.
 pub(crate) const CLIENTS: usize = 64;
-/// How long a server rests before its memory is read.
+/// Time for which a server is left idle before its memory usage is read.
 pub(crate) const SETTLE: Duration = Duration::from_secs(5);
-/// Rest between two measurements, so that what the last one left does not run into the next.
+/// Pause between measurements, so that background work from one does not affect the next.
 pub(crate) const PAUSE: Duration = Duration::from_millis(300);
-/// Services, which share names in groups of [`INSTANCES`] and have [`CHECKS`] checks each.
+/// Number of service instances. Each service name has [`INSTANCES`] instances, and each instance has
+/// [`CHECKS`] checks.
 const SERVICES: usize = 10_000;
 const INSTANCES: usize = 100;
 const CHECKS: usize = 2;
-/// How long a server is left alone to see what it does by itself.
+/// Time over which the CPU usage of an idle server is measured.
 const ALONE: Duration = Duration::from_secs(10);
 const WAKE_ONE_TIMES: usize = 300;
 const WAKE_ALL_TIMES: usize = 5;
-/// How often the leader of a cluster is lost in each way.
+/// Number of leader failures injected for each kind of fault.
 const FAULTS: usize = 10;
 
 pub(crate) type Scripts = Vec<Box<dyn Script>>;
 
-/// What to measure, and what was measured.
+/// The settings and results of a benchmark run.
 pub(crate) struct Bench {
     pub(crate) binaries: Vec<Binary>,
-    /// Folder for the servers' data, on the disk to be measured.
+    /// Parent of the servers' data directories. It determines which disk is measured.
     pub(crate) dir: PathBuf,
     pub(crate) rounds: usize,
     pub(crate) pace: Pace,
-    /// Starts of ids of the rows to measure; all if empty.
+    /// ID prefixes of the scenarios to measure. If empty, all scenarios are measured.
     pub(crate) only: Vec<String>,
     pub(crate) results: BTreeMap<(&'static str, Product), Vec<Sample>>,
 }
 
 impl Bench {
-    /// Measures all selected rows.
+    /// Measures all selected scenarios.
     pub(crate) fn run(&mut self) -> Result<()> {
         ensure!(
             ROWS.iter().any(|row| self.wants(row)),
@@ -94,7 +95,7 @@ impl Bench {
         self.only.is_empty() || self.only.iter().any(|start| row.id.starts_with(start.as_str()))
     }
 
-    /// Every other round the peer goes first.
+    /// Returns the binaries in the order for this round. The order is reversed in odd rounds to avoid bias.
     fn order(&self, round: usize) -> Vec<Binary> {
         let mut order = self.binaries.clone();
         if round % 2 == 1 {
@@ -108,7 +109,7 @@ impl Bench {
             .figures()
             .map(|(figure, value)| format!("{} {}", figure.name(), figure.show(value)))
             .collect();
-        // Progress only; a closed standard error must not end the run.
+        // This is only progress output, so a closed stderr must not abort the run.
         let _ = writeln!(
             std::io::stderr(),
             "{id:16} {:6} {}",
@@ -118,7 +119,7 @@ impl Bench {
         self.results.entry((id, product)).or_default().push(sample);
     }
 
-    /// Both servers stay up and are measured in turn, row by row.
+    /// Starts one server per binary and measures each scenario of `phase` on the servers alternately.
     fn take_turns(&mut self, phase: Phase) -> Result<()> {
         let rows: Vec<&Row> = ROWS
             .iter()
@@ -174,7 +175,8 @@ impl Bench {
         )?))
     }
 
-    /// Renews a session while others read all keys; the time is that of the slowest renewal, the rate that of the lists.
+    /// Renews a session repeatedly while `readers` clients list all keys. In the sample, `Time` is the
+    /// latency of the slowest renewal and `Rate` is the number of lists per second.
     fn renew_beside(&self, server: &Server, readers: usize, headers: &str) -> Result<Sample> {
         let all = format!("GET /v1/kv/bench/tree/?recurse HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
         let session = create_sessions(server, 1)?.remove(0);
@@ -210,7 +212,7 @@ impl Bench {
         Ok(sample)
     }
 
-    /// Sets each key once by transactions; the rate is in keys.
+    /// Writes each key once, using transactions. The sample's rate is in keys per second.
     pub(crate) fn load<'a>(&self, aim: impl Into<Aim<'a>>, keys: Keys) -> Result<Sample> {
         let scripts = clients(CLIENTS, |n| Txn::load(keys, n, CLIENTS));
         let mut sample = drive(
@@ -228,7 +230,8 @@ impl Bench {
         Ok(sample)
     }
 
-    /// After a rest: ten thousand connections that come or go leave work behind.
+    /// Measures PUT requests. Waits first, because opening or closing 10,000 connections leaves the server
+    /// with background work.
     fn puts(&self, server: &Server) -> Result<Sample> {
         std::thread::sleep(SETTLE);
         drive(server, clients(CLIENTS, |_| Put::new(SMALL)), self.pace, 1.0)
@@ -252,7 +255,8 @@ impl Bench {
             took.push(watchers.wake_one(dice.below(WATCHED.count))?);
         }
         self.note("watch-wake-one", binary.product, percentiles(took));
-        // Consul keeps an abandoned query until its wait is over, so all are answered before they are dropped.
+        // Consul keeps an abandoned blocking query until it times out, so wake all queries before closing
+        // their connections.
         self.load(&server, WATCHED)?;
         drop(watchers);
         server.await_descriptors_below(WATCHED.count / 2)?;
@@ -301,7 +305,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Not of Consul, which needs some 20 GB for as many keys.
+    /// Runs the phase with ten million keys. Skips Consul, which needs about 20 GB of memory for them.
     fn large(&mut self, binary: &Binary) -> Result<()> {
         if binary.product == Product::Consul {
             return Ok(());
@@ -337,7 +341,8 @@ impl Bench {
         });
         let sample = drive(&server, lists, self.pace, 1.0)?;
         self.note("services-health", binary.product, sample);
-        // Consul's agent takes minutes for as many, since it looks at all of them for each.
+        // Consul's agent takes minutes to register this many services, because each registration scans all
+        // existing ones.
         if binary.product == Product::Consul {
             return Ok(());
         }
@@ -412,7 +417,8 @@ impl Bench {
         let watchers = Watchers::open(&addrs, WATCHED, false)?;
         std::thread::sleep(SETTLE);
         let each = (resident()? - before) / float(watchers.count());
-        // Consul keeps an abandoned query until its wait is over, so all are answered before they are dropped.
+        // Consul keeps an abandoned blocking query until it times out, so wake all queries before closing
+        // their connections.
         self.load(cluster.aim_at(&[&cluster.servers()[leader]]), WATCHED)?;
         Ok(Sample::of(Figure::Memory, each))
     }
@@ -444,7 +450,7 @@ impl Bench {
         Ok(())
     }
 
-    /// An empty server joins while clients write.
+    /// Measures how long a new, empty server takes to catch up while clients write.
     fn catch_up(&self, binary: &Binary, cluster: &mut Cluster, keys: Keys) -> Result<Sample> {
         let leader = cluster.leader()?;
         let alone = drive(
@@ -458,7 +464,8 @@ impl Bench {
         let (pace, dir) = (self.pace, self.dir.clone());
         let caught_up = AtomicBool::new(false);
         let (took, during) = std::thread::scope(|scope| {
-            // Writes to the end, however long that takes; the window in the middle, by its 99th percentile, is the sample.
+            // Write until the new server has caught up. The sample is the measurement window with the median
+            // p99 latency.
             let writing = scope.spawn(|| {
                 let write = || {
                     let aim = Aim {
@@ -513,7 +520,7 @@ impl Bench {
     }
 }
 
-/// The time from `kill -9` to the first consistent read of the last key.
+/// Measures the time from `kill -9` to the first consistent read of the last key.
 fn restart(server: &mut Server, keys: Keys) -> Result<Sample> {
     server.kill_and_relaunch()?;
     let last = format!("/v1/kv/{}?consistent", keys.name(keys.count - 1));
@@ -521,7 +528,7 @@ fn restart(server: &mut Server, keys: Keys) -> Result<Sample> {
     Ok(Sample::of(Figure::Time, took.as_secs_f64()))
 }
 
-/// The time of `snapshot save` or `snapshot restore`.
+/// Measures the duration of `snapshot save` or `snapshot restore`.
 fn snapshot(server: &Server, verb: &str) -> Result<Sample> {
     let file = server.dir().join("snapshot");
     let begun = Instant::now();
@@ -537,7 +544,7 @@ fn service_name(n: usize) -> String {
     format!("bench-{}", n / INSTANCES)
 }
 
-/// Registers service `n` and its checks, on one of a hundred nodes.
+/// Returns a request that registers service `n` and its checks in the catalog, on one of 100 nodes.
 fn in_catalog(n: usize) -> Vec<u8> {
     let (name, node) = (service_name(n), n % INSTANCES);
     let check = |check: usize| {
@@ -553,7 +560,8 @@ fn in_catalog(n: usize) -> Vec<u8> {
     request("PUT", "/v1/catalog/register", body.as_bytes())
 }
 
-/// The same at the server's own agent, with checks that pass for an hour.
+/// Returns a request that registers service `n` with the server's local agent, with two passing checks whose
+/// TTL is one hour.
 fn at_agent(n: usize) -> Vec<u8> {
     let name = service_name(n);
     let body = format!(
@@ -562,7 +570,7 @@ fn at_agent(n: usize) -> Vec<u8> {
     request("PUT", "/v1/agent/service/register", body.as_bytes())
 }
 
-/// How long each renewal takes, of one client that rests in between.
+/// Renews a session every 5 ms for the duration of `window` and returns the latency of each renewal.
 fn renewals(server: &Server, renew: &[u8], window: Duration) -> Result<Vec<Duration>> {
     let mut connection = Blocking::open(server.http())?;
     let end = Instant::now() + window;
@@ -591,7 +599,7 @@ pub(crate) fn clients<S: Script + 'static>(count: usize, script: impl Fn(usize) 
         .collect()
 }
 
-/// The clients of a row of the phases that take turns.
+/// Returns the client scripts for a scenario of the `Small` or `Tree` phase.
 fn scripts(id: &str, server: &Server) -> Result<Scripts> {
     Ok(match id {
         "put-1" => clients(1, |_| Put::new(SMALL)),

@@ -1,4 +1,4 @@
-//! Three servers as one: forming, who leads, and what becomes of a writer when the leader goes.
+//! Runs a three-server cluster and measures how leader failures and leadership transfers affect writes.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,33 +11,33 @@ use crate::drive::Aim;
 use crate::server::{Binary, Mode, Ports, Server};
 use crate::wire::{Blocking, request};
 
-/// How long a cluster may be without a leader, or a newcomer without the data.
+/// Maximum time to wait for a leader, or for a successful write after a fault.
 const DEADLINE: Duration = Duration::from_secs(300);
-/// Pause between two looks at something that takes seconds.
+/// Interval at which the servers are polled for the current leader.
 const POLL_PAUSE: Duration = Duration::from_millis(5);
-/// A writer that gets no answer for so long after a fault tries anew.
+/// Timeout of a single request after a fault. The client retries on a new connection when it expires.
 const PATIENCE: Duration = Duration::from_millis(250);
-/// Rest after a fault, so that the next one meets a whole cluster.
+/// Recovery time after a fault, so that the next fault is injected into a healthy cluster.
 const SETTLE: Duration = Duration::from_secs(5);
-/// How long a writer goes on before and after a hand-over.
+/// Time for which the client writes before and after a leadership transfer.
 const AROUND: Duration = Duration::from_secs(1);
 
-/// What happens to a leader.
+/// A fault that is injected into the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// `kill -9`; it is started again afterwards.
+    /// Sends SIGKILL. The server is restarted afterwards.
     Kill,
-    /// SIGSTOP; it is continued afterwards.
+    /// Sends SIGSTOP. The server is resumed afterwards.
     Pause,
 }
 
-/// A running cluster; killed, and its data removed, when dropped.
+/// A running cluster. Dropping it kills the servers and removes their data.
 pub(crate) struct Cluster {
     servers: Vec<Server>,
 }
 
 impl Cluster {
-    /// Starts three servers and waits until each takes writes.
+    /// Starts three servers and waits until each accepts writes.
     pub(crate) fn start(binary: &Binary, parent: &Path) -> Result<Self> {
         let ports = [Ports::free()?, Ports::free()?, Ports::free()?];
         let servers = ports
@@ -54,7 +54,7 @@ impl Cluster {
         &self.servers
     }
 
-    /// The place of the leader.
+    /// Waits for a leader and returns its index in `servers`.
     pub(crate) fn leader(&self) -> Result<usize> {
         let begun = Instant::now();
         loop {
@@ -81,7 +81,7 @@ impl Cluster {
         Ok(others.map(|(_, server)| server).collect())
     }
 
-    /// Clients that talk to some of the servers; the counters are those of all.
+    /// Returns endpoints that send requests to `servers` but count the resource usage of the whole cluster.
     pub(crate) fn aim_at<'a>(&'a self, servers: &[&Server]) -> Aim<'a> {
         Aim {
             addrs: servers.iter().map(|server| server.http()).collect(),
@@ -89,7 +89,7 @@ impl Cluster {
         }
     }
 
-    /// Time from a fault of the leader to the first write that a survivor acknowledges.
+    /// Injects `fault` into the leader and returns the time until another server acknowledges a write.
     pub(crate) fn lose_leader(&mut self, fault: Fault) -> Result<Duration> {
         let leader = self.leader()?;
         let begun = Instant::now();
@@ -109,8 +109,8 @@ impl Cluster {
         took
     }
 
-    /// The longest time between two answers to a writer at a follower while the leadership is handed over, and how many
-    /// of its requests failed.
+    /// Transfers leadership while a client writes through a follower. Returns the longest gap between two
+    /// responses and the number of failed requests.
     pub(crate) fn hand_over(&self) -> Result<(Duration, usize)> {
         let leader = &self.servers[self.leader()?];
         let writer = self.followers()?[0].http();
@@ -137,7 +137,8 @@ impl Cluster {
         })
     }
 
-    /// Starts an empty fourth server; answers the time until it has `target` in its own data, and all that was written since.
+    /// Starts an empty fourth server. Returns the time until it can serve `target` from its local state and
+    /// has caught up with all later writes.
     pub(crate) fn add_server(&mut self, binary: &Binary, parent: &Path, target: &str) -> Result<Duration> {
         let known: Vec<Ports> = self.servers.iter().map(Server::ports).collect();
         let mut newcomer = Server::launch_at(binary, Mode::Newcomer, parent, Ports::free()?, &known)?;
@@ -150,7 +151,7 @@ impl Cluster {
         took
     }
 
-    /// Waits until a write through each server is acknowledged.
+    /// Waits until every server has acknowledged a write.
     fn await_whole(&mut self) -> Result<()> {
         for server in &mut self.servers {
             server.await_first_write()?;
@@ -159,7 +160,7 @@ impl Cluster {
     }
 }
 
-/// Has a leader give its place to another server.
+/// Requests a leadership transfer from `leader`.
 fn hand_over(leader: &Server) -> Result<()> {
     let mut connection = Blocking::open(leader.http())?;
     let answer = connection.call(&request("POST", "/v1/operator/raft/transfer-leader", b""))?;
@@ -171,7 +172,7 @@ fn hand_over(leader: &Server) -> Result<()> {
     Ok(())
 }
 
-/// The consensus port of the leader that a server names.
+/// Returns the server RPC port of the leader that `server` reports.
 fn named_leader(server: &Server) -> Result<u16> {
     let mut connection = Blocking::open_within(server.http(), PATIENCE)?;
     let answer = connection.call(&request("GET", "/v1/status/leader", b""))?;

@@ -1,8 +1,8 @@
-//! Runs scripts against a server and takes the figures.
+//! Load generator: runs client scripts against servers and collects the metrics.
 //!
 //! ```text
-//! thread 1..T: single-threaded runtime, its share of the connections, latencies in a plain vector
-//! main thread: waits for all to be connected, lets them warm up, reads the server's counters at both ends
+//! thread 1..T: single-threaded runtime with a share of the connections; records latencies in a vector
+//! main thread: waits for all connections and the warm-up, reads the servers' counters before and after
 //! ```
 
 use std::cell::RefCell;
@@ -21,23 +21,23 @@ use crate::script::{Script, Step};
 use crate::server::{Server, Usage};
 use crate::wire::Connection;
 
-/// How long scripts run before they are measured.
+/// Time for which scripts run before the measurement starts.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// Pause between two looks at whether all scripts have ended.
+/// Interval at which the main thread checks whether all scripts have finished.
 const END_POLL: Duration = Duration::from_millis(1);
 
-/// How the load side runs.
+/// Settings of the load generator.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pace {
-    /// Threads of the load program; one leaves the most to the server.
+    /// Number of load generator threads. A single thread leaves the most CPU to the server.
     pub(crate) threads: usize,
-    /// Length of the measured window; `None` runs each script to its own end.
+    /// Length of the measurement window. If `None`, each script runs to completion.
     pub(crate) window: Option<Duration>,
 }
 
 type Scripts = Vec<Box<dyn Script>>;
 
-/// Whom clients talk to, in turn, and whose counters are read.
+/// The addresses that clients connect to (round-robin), and the servers whose resource usage is measured.
 pub(crate) struct Aim<'a> {
     pub(crate) addrs: Vec<SocketAddr>,
     pub(crate) servers: Vec<&'a Server>,
@@ -53,7 +53,7 @@ impl<'a> From<&'a Server> for Aim<'a> {
 }
 
 impl Aim<'_> {
-    /// What all servers have used together.
+    /// Returns the combined resource usage of all servers.
     fn usage(&self) -> Result<Usage> {
         let usages = self.servers.iter().map(|server| server.usage());
         let sum = usages.reduce(|sum, one| Ok(sum?.with(one?)));
@@ -63,17 +63,17 @@ impl Aim<'_> {
 
 struct Shared {
     addrs: Vec<SocketAddr>,
-    /// All connections are open.
+    /// Released when all connections are open.
     ready: Barrier,
     stop: watch::Sender<bool>,
     running: AtomicUsize,
 }
 
-/// One operation: when it ended and how long it took.
+/// The completion time and latency of one operation.
 type Record = (Instant, Duration);
 
-/// Lets every script run as one client and measures them together. `units` is by how much one operation counts in
-/// the figures per operation (a transaction of 64 sets counts as 64).
+/// Runs each script as one client and measures all clients together. `units` is the weight of one operation
+/// in the per-operation metrics: a transaction of 64 writes counts as 64.
 pub(crate) fn drive<'a>(aim: impl Into<Aim<'a>>, scripts: Scripts, pace: Pace, units: f64) -> Result<Sample> {
     let aim = aim.into();
     let threads = pace.threads.clamp(1, scripts.len());
@@ -112,7 +112,7 @@ pub(crate) fn drive<'a>(aim: impl Into<Aim<'a>>, scripts: Scripts, pace: Pace, u
     sample(records.iter().map(|&(_, took)| took).collect(), &window, units)
 }
 
-/// The measured span and the server's counters at both its ends.
+/// The measurement window, with the servers' resource usage at its start and end.
 struct Window {
     start: Instant,
     end: Instant,
@@ -189,7 +189,7 @@ async fn run_share(share: Scripts, shared: &Arc<Shared>) -> Result<Vec<Record>> 
             Err(error) => failed = Some(error),
         }
     }
-    // Also after a failure: the others wait here.
+    // Wait even after a connection error, because the other threads block on this barrier.
     shared.ready.wait();
     if let Some(error) = failed {
         return Err(error).context("failed to connect to the server");
@@ -206,7 +206,8 @@ async fn run_share(share: Scripts, shared: &Arc<Shared>) -> Result<Vec<Record>> 
                 Some(result) => result??,
                 None => break,
             },
-            // What is under way is dropped with its connections; a blocking query would sit there for long.
+            // Drop in-flight requests with their connections, because a blocking query could delay the
+            // shutdown for a long time.
             _ = stop.wait_for(|&stop| stop) => break,
         }
     }
@@ -214,7 +215,7 @@ async fn run_share(share: Scripts, shared: &Arc<Shared>) -> Result<Vec<Record>> 
     Ok(records.take())
 }
 
-/// Cancel safe: a dropped operation leaves no record.
+/// Runs one script and records its operations. Cancel safe: a cancelled operation is not recorded.
 async fn run_client(
     mut script: Box<dyn Script>,
     mut connection: Connection,

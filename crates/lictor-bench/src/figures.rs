@@ -1,35 +1,37 @@
-//! Figures, samples of them, and what they are to be.
+//! Benchmark metrics, samples and performance targets.
 
 use std::collections::BTreeMap;
 
-/// One measured quantity. All are kept in base units: seconds, bytes, operations per second.
+/// A measured quantity. Values are stored in base units: seconds, bytes and operations per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Figure {
     /// Operations per second.
     Rate,
     /// Median latency in seconds.
     P50,
-    /// 99th percentile of the latency in seconds.
+    /// 99th percentile latency in seconds.
     P99,
-    /// CPU seconds of the server per operation.
+    /// CPU seconds used by the server per operation.
     Cpu,
-    /// CPU seconds of the load program per operation.
+    /// CPU seconds used by the load generator per operation.
     LoadCpu,
-    /// Bytes the server caused to be written per operation.
+    /// Bytes that the server process wrote to disk per operation.
     Written,
-    /// Bytes that reached the data's device per operation, file system journal and other processes included.
+    /// Bytes written to the block device per operation, including the file system journal and other
+    /// processes.
     Device,
-    /// Cache flushes of the data's device per second.
+    /// Cache flushes of the block device per second.
     Flushes,
     /// Resident memory in bytes.
     Memory,
-    /// Seconds that something took once.
+    /// Duration of a one-time event in seconds.
     Time,
-    /// The same work with and without something else going on, as a ratio.
+    /// Performance under an additional load or feature, relative to the baseline without it. 1.0 means no
+    /// change.
     Kept,
-    /// Requests that were not answered by 200.
+    /// Number of requests whose response status was not 200.
     Failed,
-    /// The part of one processor that a server takes while nobody asks it anything.
+    /// Fraction of one CPU core that an idle server uses.
     Idle,
 }
 
@@ -52,7 +54,7 @@ impl Figure {
         }
     }
 
-    /// The value with a unit, at three significant digits.
+    /// Formats the value with its unit, to three significant digits.
     pub(crate) fn show(self, value: f64) -> String {
         match self {
             Self::Rate | Self::Flushes => format!("{}/s", grouped(value)),
@@ -88,7 +90,7 @@ fn digits(value: f64) -> String {
     }
 }
 
-/// Thousands apart, as in 72,700; small rates keep three digits.
+/// Formats a number with thousands separators, as in 72,700. Values below 100 keep three significant digits.
 fn grouped(value: f64) -> String {
     if value < 100.0 {
         return digits(value);
@@ -104,14 +106,14 @@ fn grouped(value: f64) -> String {
     out
 }
 
-/// A count as a float; counts here stay far below 2^52.
+/// Converts a count to `f64`. The conversion is exact because counts stay far below 2^52.
 pub(crate) fn float(count: usize) -> f64 {
     #[expect(clippy::cast_precision_loss, reason = "counts stay far below 2^52")]
     let value = count as f64;
     value
 }
 
-/// What one measurement brought.
+/// The metric values from one measurement.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Sample(BTreeMap<Figure, f64>);
 
@@ -132,7 +134,7 @@ impl Sample {
         self.0.iter().map(|(&figure, &value)| (figure, value))
     }
 
-    /// The median of each figure over several samples.
+    /// Returns the median of each metric over `samples`.
     pub(crate) fn median(samples: &[Self]) -> Self {
         let mut values: BTreeMap<Figure, Vec<f64>> = BTreeMap::new();
         for (figure, value) in samples.iter().flat_map(Self::figures) {
@@ -157,20 +159,20 @@ fn median(values: &mut [f64]) -> f64 {
     }
 }
 
-/// What a figure is compared with, and where goal and floor lie.
+/// A performance target for a metric. `goal` is the desired value and `floor` is the worst acceptable one.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Target {
-    /// At least so many times the peer's.
+    /// At least this multiple of Consul's value.
     Times { goal: f64, floor: f64 },
-    /// At most the so-manieth part of the peer's; a floor of 0 means none.
+    /// At most Consul's value divided by this number. A `floor` of 0 means that there is no floor.
     Part { goal: f64, floor: f64 },
-    /// At most so much, whatever the peer does.
+    /// At most this absolute value, independent of Consul's.
     AtMost { goal: f64, floor: f64 },
-    /// Off 1 by at most so much, whatever the peer does.
+    /// Within this distance of 1.0, independent of Consul's value.
     Unchanged { goal: f64, floor: f64 },
 }
 
-/// How a figure stands.
+/// The result of comparing a metric with its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
     BelowFloor,
@@ -197,7 +199,8 @@ impl Verdict {
 }
 
 impl Target {
-    /// `None` if a peer's figure is needed and missing.
+    /// Compares a value with the target. Returns `None` if the target is relative to Consul and Consul was
+    /// not measured.
     pub(crate) fn judge(self, own: f64, peer: Option<f64>) -> Option<Verdict> {
         Some(match self {
             Self::Times { goal, floor } => {
@@ -216,7 +219,7 @@ impl Target {
         })
     }
 
-    /// Goal and floor as text.
+    /// Formats the goal and the floor.
     pub(crate) fn show(self, figure: Figure) -> (String, String) {
         let text = |bound: f64| match self {
             Self::Times { .. } | Self::Part { .. } if bound <= 0.0 => "-".to_owned(),
@@ -232,7 +235,8 @@ impl Target {
         (text(goal), text(floor))
     }
 
-    /// How the two figures relate, in the target's own words.
+    /// Formats the ratio of Lictor's value to Consul's in the notation of this target, such as `3.00x` or
+    /// `1/8.00`.
     pub(crate) fn relation(self, own: f64, peer: Option<f64>) -> String {
         match (self, peer) {
             (_, None) => "-".to_owned(),

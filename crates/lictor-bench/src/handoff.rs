@@ -1,8 +1,9 @@
-//! How long a lock is without a holder when it is passed on by the watch recipe.
+//! Measures the handoff latency of a contended lock whose clients wait with blocking queries.
 //!
-//! One key, `n` contenders. Whoever holds it keeps it until all others watch the key, then releases it; the others
-//! wake, all try to acquire it, one succeeds. The figure is the time from sending the release to having the answer
-//! that the next one holds it. The herd of losers is part of the work; waiting for it to settle is not.
+//! `n` contenders compete for one key. The holder keeps the lock until all others watch the key, then
+//! releases it. The others wake and try to acquire the lock, and one succeeds. The latency runs from sending
+//! the release to receiving the successful acquire response. It includes the load from the failed attempts,
+//! but not the wait for those clients to block again.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -14,10 +15,11 @@ use tokio::task::{JoinSet, LocalSet};
 
 use crate::wire::{Answer, Connection, request};
 
-/// How often the holder looks whether the others watch, and the time it then gives their queries to arrive.
+/// Interval at which the holder checks that all other contenders are watching. The holder then waits this
+/// long again for their queries to reach the server.
 const SETTLE: Duration = Duration::from_millis(2);
 
-/// What the contenders of one process know of each other; none of it decides who gets the lock.
+/// Bookkeeping shared by the contenders. It has no influence on which contender acquires the lock.
 struct Ring {
     key: String,
     contenders: usize,
@@ -26,9 +28,9 @@ struct Ring {
     took: RefCell<Vec<Duration>>,
 }
 
-/// Passes one lock around between sessions for a while; answers how long each hand-off took.
+/// Lets the sessions contend for one lock for the duration of `window`. Returns the latency of each handoff.
 pub(crate) fn measure(addr: SocketAddr, sessions: Vec<String>, window: Duration) -> Result<Vec<Duration>> {
-    // A key of its own for each measurement: the last holder of an earlier one may still hold.
+    // Use a new key for each measurement, because the last holder of an earlier key may not have released it.
     let key = format!(
         "bench/handoff/{}",
         sessions.first().context("no sessions to contend for the lock")?
@@ -82,7 +84,8 @@ async fn contend(addr: SocketAddr, session: String, ring: Rc<Ring>) -> Result<()
                 is_true(&connection.call(&release).await?)?,
                 "server rejected the lock release"
             );
-            // One look first, so that its own release does not wake it.
+            // Read the current index first, so that this contender's own release does not wake its blocking
+            // query.
             let index = look(&mut connection, &ring, 0).await?.0;
             watch(&mut connection, &ring, index).await?;
         } else {
@@ -94,7 +97,7 @@ async fn contend(addr: SocketAddr, session: String, ring: Rc<Ring>) -> Result<()
     }
 }
 
-/// Waits until the key changes to being free.
+/// Waits until the key changes after `index` and is unlocked.
 async fn watch(connection: &mut Connection, ring: &Ring, mut index: u64) -> Result<()> {
     loop {
         ring.watching.set(ring.watching.get() + 1);
@@ -108,7 +111,8 @@ async fn watch(connection: &mut Connection, ring: &Ring, mut index: u64) -> Resu
     }
 }
 
-/// Reads the key, blocking if `index` is above 0; answers its index and whether nobody holds it.
+/// Reads the key, as a blocking query if `index` is above 0. Returns the key's index and whether it is
+/// unlocked.
 async fn look(connection: &mut Connection, ring: &Ring, index: u64) -> Result<(u64, bool)> {
     let target = format!("/v1/kv/{}?index={index}&wait=60s", ring.key);
     let answer = connection.call(&request("GET", &target, b"")).await?;

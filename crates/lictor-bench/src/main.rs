@@ -1,14 +1,16 @@
-//! Measures Lictor: throughput, latency, CPU, disk and memory, alone or in turns with a Consul on the same machine.
+//! Benchmarks Lictor's throughput, latency and use of CPU, disk and memory, optionally alternating with
+//! Consul on the same machine.
 //!
-//! It starts the servers itself, each with a fresh data directory and on loopback ports, drives them over plain
-//! HTTP/1.1, reads what the kernel counted for them, and prints markdown. It does not check the contract beyond what
-//! a figure needs to be true: every write must be acknowledged, every list must be complete.
+//! The tool starts each server with an empty data directory on loopback ports, sends load over plain
+//! HTTP/1.1, reads the kernel's counters for the server processes, and prints Markdown tables. It validates
+//! responses only as far as correct results require: every write must be acknowledged and every list must be
+//! complete.
 //!
 //! ```text
-//! rows ── what to measure, goals          bench ── phases: servers, data, turns, rounds
+//! scenarios ── workloads and targets      bench ── phases: servers, data, rounds
 //!                                            │
-//! script ── one client, no IO ──> drive ── connections, time, counters ──> figures ──> report
-//! watchers, handoff, cluster ── what a closed loop cannot express ─────────────┘
+//! script ── one client, no I/O ──> load ── connections, timing, counters ──> metrics ──> report
+//! watchers, handoff, cluster ── workloads that are not closed loops ────────────┘
 //! ```
 
 mod access;
@@ -40,34 +42,34 @@ use crate::bench::Bench;
 use crate::drive::Pace;
 use crate::server::{Binary, Product};
 
-/// Descriptors needed: ten thousand watchers, on both sides.
+/// Number of file descriptors that the load generator and each server need for 10,000 watchers.
 const DESCRIPTORS: u64 = 16_000;
 
-/// Measure a Lictor binary, and a Consul beside it if one is given.
+/// Benchmark a Lictor binary and optionally compare it with Consul.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The Lictor binary
+    /// Path of the Lictor binary to benchmark
     #[arg(long, env = "LICTOR_BIN")]
     lictor: Option<PathBuf>,
-    /// A Consul binary to measure in turns with it
+    /// Path of a Consul binary to benchmark for comparison
     #[arg(long, env = "CONSUL_BIN")]
     consul: Option<PathBuf>,
-    /// Folder for data directories, on the disk to measure; what is made there is removed
+    /// Directory on the disk to measure, in which temporary data directories are created and removed
     #[arg(long, default_value = "bench-data")]
     dir: PathBuf,
-    /// How often each row is measured; figures are medians
+    /// Number of times each scenario is measured; the report shows medians
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Length of one measurement in seconds
+    /// Duration of one measurement in seconds
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
-    /// Threads of the load side
+    /// Number of load generator threads
     #[arg(long, default_value_t = 1)]
     threads: usize,
-    /// Measure only rows whose id starts so; may be repeated
+    /// Run only the scenarios whose ID starts with this prefix; may be repeated
     #[arg(long)]
     only: Vec<String>,
-    /// Print the ids of all rows and end
+    /// List all scenarios with their IDs and exit
     #[arg(long)]
     list: bool,
 }
@@ -76,7 +78,7 @@ fn main() -> ExitCode {
     match run(Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // If standard error is closed nobody is there to tell.
+            // The error cannot be reported if stderr is closed.
             let _ = writeln!(std::io::stderr(), "lictor-bench: {error:#}");
             ExitCode::FAILURE
         }
@@ -122,17 +124,18 @@ fn run(options: Options) -> Result<()> {
         results: BTreeMap::new(),
     };
     let outcome = bench.run();
-    // What was measured before a failure is worth having.
+    // Print the partial results even if the run failed.
     writeln!(out, "{}", machine(&bench))?;
     writeln!(out, "{}", bench.report())?;
     for binary in &bench.binaries {
-        // It lies in the folder the user named.
+        // Best effort: a leftover copy is in the directory that the user chose with `--dir`.
         let _ = fs::remove_file(&binary.path);
     }
     outcome
 }
 
-/// Servers inherit the limit. Where it cannot be raised the watch rows will say what failed.
+/// Raises the file descriptor limit, which the servers inherit. If this fails, the watch scenarios report the
+/// error later.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < DESCRIPTORS) {
@@ -146,7 +149,7 @@ fn raise_descriptor_limit() {
     }
 }
 
-/// What the figures were measured on and with.
+/// Describes the machine, the binary versions and the benchmark settings.
 fn machine(bench: &Bench) -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let (cpus, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));

@@ -1,4 +1,4 @@
-//! The measured table as markdown.
+//! Formats the benchmark results as Markdown.
 
 use std::fmt::Write as _;
 
@@ -14,7 +14,7 @@ impl Bench {
             .map(|samples| Sample::median(samples))
     }
 
-    /// Two tables: figures that have a goal, and all figures.
+    /// Returns two tables: the metrics that have a target, and all metrics.
     pub(crate) fn report(&self) -> String {
         let mut out = String::new();
         // Writing to a String cannot fail.
@@ -92,7 +92,7 @@ impl Bench {
     }
 }
 
-/// How far apart the ratios of the runs were.
+/// Formats the range of the `BaselineRatio` values across runs. Returns an empty string for other metrics.
 fn spread(figure: Figure, samples: &[Sample]) -> String {
     let all = || samples.iter().filter_map(|sample| sample.get(figure));
     match (all().min_by(f64::total_cmp), all().max_by(f64::total_cmp)) {

@@ -1,39 +1,41 @@
-//! The rows of the table: each kind of work, and what its figures are to reach beside a Consul on the same machine.
+//! The benchmark scenarios and their performance targets, most of them relative to Consul on the same
+//! machine.
 
 use crate::figures::Figure::{self, Cpu, Idle, Kept, Memory, P50, Rate, Time, Written};
 use crate::figures::Target::{self, AtMost, Part, Times, Unchanged};
 
-/// Servers and data are shared by the rows of one phase.
+/// A group of scenarios that share servers and data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Ten thousand keys; both servers run all the time and take turns row by row.
+    /// 10,000 keys. Both servers keep running and are measured alternately, scenario by scenario.
     Small,
-    /// A hundred thousand keys in a thousand folders; as above.
+    /// 100,000 keys under 1,000 prefixes. Both servers keep running and are measured alternately.
     Tree,
-    /// Ten thousand watchers; fresh servers in each round.
+    /// 10,000 watchers. Each round starts new servers.
     Watch,
-    /// A million keys; fresh servers in each round.
+    /// One million keys. Each round starts new servers.
     Million,
-    /// Nothing stored; fresh servers in each round.
+    /// Startup with no data. Each round starts new servers.
     Start,
-    /// Ten thousand services with twenty thousand checks; fresh servers in each round.
+    /// 10,000 services with 20,000 checks. Each round starts new servers.
     Services,
-    /// Ten thousand keys, tokens and a thousand policies; fresh servers in each round, one of them without access control.
+    /// 10,000 keys, 10,000 tokens and 1,000 policies. Each round starts new servers, including a baseline
+    /// server without ACLs.
     Access,
-    /// Three servers with ten thousand keys; fresh ones in each round.
+    /// A three-server cluster with 10,000 keys. Each round starts a new cluster.
     Cluster,
-    /// Three servers with a million keys; fresh ones in each round.
+    /// A three-server cluster with one million keys. Each round starts a new cluster.
     ClusterMillion,
-    /// Ten million keys, on Lictor alone; a fresh server in each round.
+    /// Ten million keys, on Lictor only. Each round starts a new server.
     Large,
-    /// The same on three servers.
+    /// A three-server cluster with ten million keys, on Lictor only.
     ClusterLarge,
 }
 
-/// One kind of work.
+/// A workload and its performance targets.
 #[derive(Debug)]
 pub(crate) struct Row {
-    /// What `--only` selects by.
+    /// The ID that `--only` matches.
     pub(crate) id: &'static str,
     pub(crate) title: &'static str,
     pub(crate) phase: Phase,
@@ -66,7 +68,7 @@ const fn part(goal: f64, floor: f64) -> Target {
     Part { goal, floor }
 }
 
-/// A figure with a goal but without a floor.
+/// The `floor` value of a target that has a goal but no floor.
 const NONE: f64 = 0.0;
 
 const PUT_MANY: &[(Figure, Target)] = &[
@@ -80,7 +82,7 @@ const SAME_CPU: Target = Unchanged {
     floor: 0.07,
 };
 
-/// All rows, in the order of the table.
+/// All scenarios, in the order of the report.
 pub(crate) static ROWS: &[Row] = &[
     row(
         "put-1",

@@ -1,7 +1,7 @@
-//! What one client of the load does, without any IO: it names its next request and judges the answer.
+//! Client scripts. A script produces requests and validates responses, and does no I/O.
 //!
-//! A [`Script`] is a closed loop: one request at a time. One *operation* may be several requests (a session cycle is
-//! three). The driver in [`crate::drive`] times operations and never looks inside.
+//! A [`Script`] is a closed loop with one request in flight. One *operation* may consist of several requests;
+//! a session cycle has three. The load generator times whole operations and does not inspect them.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::wire::{Answer, request};
 
-/// What an answer meant for the operation under way.
+/// The state of the current operation after a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
     /// The operation needs another request.
@@ -19,16 +19,16 @@ pub(crate) enum Step {
     Done,
 }
 
-/// One client's closed loop.
+/// The closed request loop of one client.
 pub(crate) trait Script: Send {
-    /// The request to send now; `None` when all work is done.
+    /// Returns the next request to send, or `None` if the script has finished.
     fn next(&mut self) -> Option<&[u8]>;
 
-    /// Judges the answer to it. An error ends the measurement.
+    /// Validates the response to the last request. An error aborts the measurement.
     fn judge(&mut self, answer: &Answer<'_>) -> Result<Step>;
 }
 
-/// A small generator (xorshift64*): which key is next must cost nothing.
+/// A xorshift64* random number generator. It is cheap enough not to affect the measurement.
 #[derive(Debug, Clone)]
 pub(crate) struct Dice(u64);
 
@@ -37,7 +37,8 @@ impl Dice {
         Self((client as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15))
     }
 
-    /// Dice that throw what no others do: a write of what is there already would change nothing.
+    /// Returns a generator with a unique seed. Values must not repeat, because rewriting an identical value
+    /// would be a no-op.
     fn fresh() -> Self {
         static NEXT: AtomicUsize = AtomicUsize::new(1 << 24);
         Self::new(NEXT.fetch_add(1, Ordering::Relaxed))
@@ -50,14 +51,14 @@ impl Dice {
         self.0.wrapping_mul(0x2545_F491_4F6C_DD1D)
     }
 
-    /// Random bytes, which no server packs into less.
+    /// Fills `bytes` with random data, which the server cannot compress.
     fn fill(&mut self, bytes: &mut [u8]) {
         for part in bytes.chunks_mut(8) {
             part.copy_from_slice(&self.throw().to_le_bytes()[..part.len()]);
         }
     }
 
-    /// The same in base64.
+    /// Fills `text` with random base64 characters.
     fn fill_base64(&mut self, text: &mut [u8]) {
         const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
         self.fill(text);
@@ -66,10 +67,10 @@ impl Dice {
         }
     }
 
-    /// A number below `bound`.
+    /// Returns a random number in `0..bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         let wide = u128::from(self.throw()) * bound as u128;
-        // The high half of the product is below `bound`, which is a usize.
+        // The high half of the product is less than `bound`, so it fits in a `usize`.
         #[expect(
             clippy::cast_possible_truncation,
             reason = "the value is less than a usize bound"
@@ -79,17 +80,17 @@ impl Dice {
     }
 }
 
-/// Bytes of every value written.
+/// Size of each written value.
 pub(crate) const VALUE_BYTES: usize = 100;
-/// Operations in one transaction.
+/// Number of operations in one transaction.
 pub(crate) const TXN_OPS: usize = 64;
-/// Length of `VALUE_BYTES` in base64.
+/// Length of a base64-encoded value of `VALUE_BYTES` bytes.
 const VALUE_BASE64_BYTES: usize = VALUE_BYTES.div_ceil(3) * 4;
 
-/// Overwrites decimal digits; slashes between them stay.
+/// Writes `number` in decimal over the digits in `buf`, leaving slashes in place.
 fn write_number(place: &mut [u8], mut number: usize) {
     for digit in place.iter_mut().rev().filter(|byte| **byte != b'/') {
-        // The remainder is below ten.
+        // The remainder is less than 10.
         #[expect(clippy::cast_possible_truncation, reason = "a decimal digit fits in a u8")]
         let value = (number % 10) as u8;
         *digit = b'0' + value;
@@ -112,11 +113,11 @@ fn expect_ok(answer: &Answer<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Numbered keys, of which a script picks one at random each time or sets all.
+/// A range of numbered keys under a common prefix.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Keys {
     pub(crate) prefix: &'static str,
-    /// How the number is written: digits, and slashes where folders end.
+    /// Template of the key's number: zeros for digits, and slashes as path separators.
     pub(crate) digits: &'static str,
     pub(crate) count: usize,
 }
@@ -130,7 +131,7 @@ impl Keys {
         }
     }
 
-    /// A hundred keys in each folder.
+    /// Returns keys that are grouped under sub-prefixes of 100 keys each.
     pub(crate) const fn folders(prefix: &'static str, count: usize) -> Self {
         Self {
             prefix,
@@ -148,13 +149,13 @@ impl Keys {
             .collect()
     }
 
-    /// Where the number lies if the name ends at `end`.
+    /// Returns the byte range of the number in a key name that ends at offset `end`.
     fn place(&self, end: usize) -> Range<usize> {
         end - self.digits.len()..end
     }
 }
 
-/// PUT of a fresh value to a random key.
+/// A script that writes a new random value to a random key.
 pub(crate) struct Put {
     pub(crate) bytes: Vec<u8>,
     key: Range<usize>,
@@ -192,7 +193,7 @@ impl Script for Put {
     }
 }
 
-/// GET of a random key.
+/// A script that reads a random key.
 pub(crate) struct Get {
     pub(crate) bytes: Vec<u8>,
     key: Range<usize>,
@@ -201,7 +202,7 @@ pub(crate) struct Get {
 }
 
 impl Get {
-    /// `query` begins with `?` or is empty.
+    /// Creates the script. `query` must be empty or start with `?`.
     pub(crate) fn new(keys: Keys, query: &str, client: usize) -> Self {
         let path = format!("/v1/kv/{}", keys.name(0));
         let key = keys.place("GET ".len() + path.len());
@@ -229,7 +230,7 @@ impl Script for Get {
     }
 }
 
-/// Nine GETs to one PUT, at random.
+/// A script that randomly mixes 90 % GET and 10 % PUT requests.
 pub(crate) struct Mixed {
     get: Get,
     put: Put,
@@ -268,14 +269,15 @@ impl Script for Mixed {
     }
 }
 
-/// The same GET again and again; the body must hold what `expected` counts.
+/// A script that repeats one list request and checks that the response has `expected` items.
 pub(crate) struct List {
     pub(crate) bytes: Vec<u8>,
     expected: usize,
 }
 
 impl List {
-    /// A list must have `expected` items; they are counted by a cheap mark: the commas between them.
+    /// Creates a script that expects `expected` items. Items are counted by their separators, which is
+    /// cheaper than parsing JSON.
     pub(crate) fn new(target: &str, expected: usize) -> Self {
         Self {
             bytes: request("GET", target, b""),
@@ -291,7 +293,7 @@ impl Script for List {
 
     fn judge(&mut self, answer: &Answer<'_>) -> Result<Step> {
         expect_ok(answer)?;
-        // Keys and base64 hold no comma, so each item of a list ends in `",` or `},`, or it is the last one.
+        // Keys and base64 values contain no commas, so every item except the last ends in `",` or `},`.
         let separators = memchr::memmem::find_iter(answer.body, b"\",\"").count();
         let objects = memchr::memmem::find_iter(answer.body, b"},{").count();
         let found = if answer.body.starts_with(b"[{") {
@@ -308,13 +310,14 @@ impl Script for List {
     }
 }
 
-/// Transactions of [`TXN_OPS`] sets: either endless over a ring of keys, or one pass over a share of them.
+/// A script that sends transactions of [`TXN_OPS`] writes over this client's share of the keys, either once
+/// or in an endless loop.
 pub(crate) struct Txn {
     bytes: Vec<u8>,
     keys: Keys,
-    /// Offsets of the ends of each operation's key and of its value's start.
+    /// For each operation, the offsets in `bytes` of the end of its key and the start of its value.
     places: Vec<(usize, usize)>,
-    /// First key of the next transaction, and the step from one to the next.
+    /// Number of the first key in the next transaction. It advances by `stride`.
     next_key: usize,
     stride: usize,
     endless: bool,
@@ -322,12 +325,12 @@ pub(crate) struct Txn {
 }
 
 impl Txn {
-    /// Client `client` of `clients` sets every `clients`-th block of keys, once.
+    /// Creates a script that writes every `clients`-th block of keys once, starting with block `client`.
     pub(crate) fn load(keys: Keys, client: usize, clients: usize) -> Self {
         Self::new(keys, client, clients, false)
     }
 
-    /// The same, but begins again at the end.
+    /// Creates a script like [`Self::load`] that starts over after the last key.
     pub(crate) fn endless(keys: Keys, client: usize, clients: usize) -> Self {
         Self::new(keys, client, clients, true)
     }
@@ -375,7 +378,7 @@ impl Script for Txn {
             self.next_key %= self.stride;
         }
         for (op, &(key_end, value_at)) in self.places.iter().enumerate() {
-            // The last block may reach beyond the end; it then sets the last key several times.
+            // If the last block extends past the key range, it writes the last key several times.
             let key = (self.next_key + op).min(self.keys.count - 1);
             write_number(&mut self.bytes[self.keys.place(key_end)], key);
             let value_end = value_at + VALUE_BASE64_BYTES - "A==".len();
@@ -391,7 +394,7 @@ impl Script for Txn {
     }
 }
 
-/// Every `clients`-th of `count` requests that are made by number, once.
+/// A script that sends this client's share of `count` numbered requests once: every `clients`-th request.
 pub(crate) struct Register {
     make: fn(usize) -> Vec<u8>,
     bytes: Vec<u8>,
@@ -428,7 +431,7 @@ impl Script for Register {
     }
 }
 
-/// The id in `{"ID":"..."}`.
+/// Extracts the session ID from a response body of the form `{"ID":"..."}`.
 pub(crate) fn session_id(body: &[u8]) -> Result<String> {
     let text = std::str::from_utf8(body)?;
     let id = text.split('"').nth(3).filter(|id| id.len() == 36);
@@ -437,7 +440,7 @@ pub(crate) fn session_id(body: &[u8]) -> Result<String> {
         .to_owned())
 }
 
-/// Create, renew, destroy.
+/// A script that creates, renews and destroys a session.
 #[derive(Default)]
 pub(crate) struct SessionCycle {
     bytes: Vec<u8>,
@@ -465,7 +468,7 @@ impl Script for SessionCycle {
     }
 }
 
-/// Acquire and release of the client's own key.
+/// A script that acquires and releases a lock on an uncontended key.
 pub(crate) struct LockCycle {
     acquire: Vec<u8>,
     release: Vec<u8>,
@@ -473,7 +476,8 @@ pub(crate) struct LockCycle {
 }
 
 impl LockCycle {
-    /// A lock of the session's own: what an earlier round was cut off in still holds its locks.
+    /// Creates the script with a key named after the session, because sessions of an earlier round may still
+    /// hold their locks.
     pub(crate) fn new(session: &str) -> Self {
         let target = |verb: &str| format!("/v1/kv/lock/{session}?{verb}={session}");
         let bytes = |verb: &str| request("PUT", &target(verb), b"holder");
@@ -555,7 +559,7 @@ mod tests {
             }
         }
 
-        // The last block is filled up with the last key.
+        // The last block is padded with the last key.
         assert!(seen[..999].iter().all(|&times| times == 1));
         assert_eq!(seen[999], 1 + (1000_usize.next_multiple_of(TXN_OPS) - 1000));
     }

@@ -1,4 +1,4 @@
-//! The measured servers: start, readiness, kill -9, and what `/proc` says about them.
+//! Starts, stops and signals the servers under test, and reads their resource usage from `/proc`.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,13 +14,15 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::wire::{Blocking, request};
 
-/// How long a start, also one that has to read a large data directory, may take.
+/// Maximum startup time, including the time to load a large data directory.
 const START_DEADLINE: Duration = Duration::from_secs(300);
-/// How long a server may take to notice closed connections.
+/// Maximum time for a server to release the descriptors of closed connections.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(30);
-/// Pause between two attempts to reach a starting server; it bounds the error of the start-up figures.
+/// Interval between attempts to reach a starting server. It bounds the error of the startup time
+/// measurements.
 const POLL_PAUSE: Duration = Duration::from_millis(1);
-/// More than any row opens. Consul refuses to start if its descriptor limit is below this.
+/// Connection limit, higher than any scenario needs. Consul refuses to start if its file descriptor limit is
+/// below this value.
 const CONNECTIONS_MAX: u32 = 15_000;
 const GUARDED: &str = r#"acl {
  enabled = true
@@ -32,10 +34,10 @@ const GUARDED: &str = r#"acl {
 }"#;
 const FIRST_PORT: u16 = 21_000;
 const LAST_PORT: u16 = 32_000;
-/// `/proc/PID/stat` counts CPU time in these (`USER_HZ`, fixed at 100 on Linux).
+/// Unit of the CPU times in `/proc/PID/stat` (`USER_HZ`, which is 100 on Linux).
 const CLOCK_TICKS_PER_SECOND: f64 = 100.0;
 
-/// Which of the two is measured.
+/// The product under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Product {
     Lictor,
@@ -51,7 +53,7 @@ impl Product {
     }
 }
 
-/// A binary to measure.
+/// A server binary under test.
 #[derive(Debug, Clone)]
 pub(crate) struct Binary {
     pub(crate) product: Product,
@@ -59,8 +61,8 @@ pub(crate) struct Binary {
 }
 
 impl Binary {
-    /// A copy in this folder. How a file was written decides in what pieces its code is mapped, which is worth 8 % of a
-    /// read's time: two equal programs were that far apart until both were copies.
+    /// Copies the binary into `dir`. The way a file was written affects the chunk size in which the kernel
+    /// maps its code. That made two identical binaries differ by 8 % in read latency until both were copied.
     pub(crate) fn copy(product: Product, from: &Path, folder: &Path) -> Result<Self> {
         let folder = std::path::absolute(folder)?;
         fs::create_dir_all(&folder)
@@ -72,22 +74,22 @@ impl Binary {
     }
 }
 
-/// How a server is started.
+/// The configuration with which a server is started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// `-dev`: nothing to be kept.
+    /// Development mode (`-dev`), with no persistence.
     Dev,
     /// One durable server with its own data directory.
     Durable,
-    /// The same with access control; who names no token may do everything.
+    /// One durable server with ACLs enabled. Requests without a token have full access.
     Guarded,
-    /// One of three durable servers that form a cluster.
+    /// One of the three initial members of a cluster.
     Founder,
-    /// A durable server that joins one.
+    /// A durable server that joins an existing cluster.
     Newcomer,
 }
 
-/// A running server; it is killed, and its data removed, when dropped.
+/// A running server. Dropping it kills the process and removes its data.
 pub(crate) struct Server {
     binary: Binary,
     mode: Mode,
@@ -99,12 +101,13 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a server in a fresh directory below `parent`, without waiting for it.
+    /// Starts a server in a new directory under `parent`, without waiting for it to be ready.
     pub(crate) fn launch(binary: &Binary, mode: Mode, parent: &Path) -> Result<Self> {
         Self::launch_at(binary, mode, parent, Ports::free()?, &[])
     }
 
-    /// The same at given ports, as a member of a cluster that is met at the others' ports.
+    /// Starts a server like [`Self::launch`], but on `ports`, and configures it to join the servers at
+    /// `others`.
     pub(crate) fn launch_at(
         binary: &Binary,
         mode: Mode,
@@ -126,7 +129,7 @@ impl Server {
         })
     }
 
-    /// Starts a server and waits until it takes writes and sessions.
+    /// Starts a server and waits until it accepts writes and creates sessions.
     pub(crate) fn start(binary: &Binary, mode: Mode, parent: &Path) -> Result<Self> {
         let mut server = Self::launch(binary, mode, parent)?;
         server.await_first_write()?;
@@ -146,7 +149,7 @@ impl Server {
         self.ports
     }
 
-    /// Runs the product's own command line against this server.
+    /// Runs a CLI command of this server's binary against this server.
     pub(crate) fn command(&self, arguments: &[&str]) -> Result<()> {
         let output = Command::new(&self.binary.path)
             .args(arguments)
@@ -161,17 +164,18 @@ impl Server {
         Ok(())
     }
 
-    /// Where files of a measurement may lie; removed with the server.
+    /// Returns a directory for temporary files. It is removed when the server is dropped.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Time from the launch of the process to the answer to its first write.
+    /// Waits for the first successful write and returns the time since the process was launched.
     pub(crate) fn await_first_write(&mut self) -> Result<Duration> {
         self.await_first("PUT", "/v1/kv/bench-ready", b"x")
     }
 
-    /// Time from the launch of the process to the first 200 to this request.
+    /// Retries a request until it succeeds with status 200, and returns the time since the process was
+    /// launched.
     pub(crate) fn await_first(&mut self, method: &str, target: &str, body: &[u8]) -> Result<Duration> {
         let bytes = request(method, target, body);
         loop {
@@ -197,7 +201,7 @@ impl Server {
         }
     }
 
-    /// Ends the process without warning and starts it again on the same data and ports.
+    /// Kills the process with SIGKILL and restarts it with the same data and ports.
     pub(crate) fn kill_and_relaunch(&mut self) -> Result<()> {
         let killed = Instant::now();
         self.kill()?;
@@ -206,18 +210,18 @@ impl Server {
         Ok(())
     }
 
-    /// Starts a server that was killed again, on the same data and ports.
+    /// Restarts a killed server with the same data and ports.
     pub(crate) fn relaunch(&mut self) -> Result<()> {
         (self.child, self.launched) = spawn(&self.binary, self.mode, &self.dir, &self.config)?;
         Ok(())
     }
 
-    /// Stops or continues the process.
+    /// Sends a signal to the process, such as SIGSTOP or SIGCONT.
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
-    /// Ends the process without warning.
+    /// Kills the process with SIGKILL and waits for it to exit.
     pub(crate) fn kill(&mut self) -> Result<()> {
         if self.child.try_wait()?.is_none() {
             kill_process(Pid::from_child(&self.child), Signal::KILL)?;
@@ -226,14 +230,15 @@ impl Server {
         Ok(())
     }
 
-    /// The end of the log, since the directory goes with the server.
+    /// Returns the last lines of the log for an error message, because the log file is removed when the
+    /// server is dropped.
     fn last_words(&self) -> String {
         let log = fs::read_to_string(self.dir.join("log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(5)..].join("\n")
     }
 
-    /// Resident memory in bytes.
+    /// Returns the resident memory of the process in bytes.
     pub(crate) fn resident_bytes(&self) -> Result<f64> {
         let status = fs::read_to_string(self.proc_file("status"))?;
         let line = status
@@ -244,7 +249,7 @@ impl Server {
         Ok(kib * 1024.0)
     }
 
-    /// Waits until the server has noticed that connections are gone.
+    /// Waits until the process has fewer than `count` open file descriptors.
     pub(crate) fn await_descriptors_below(&self, count: usize) -> Result<()> {
         let begun = Instant::now();
         while fs::read_dir(self.proc_file("fd"))?.count() >= count {
@@ -258,11 +263,11 @@ impl Server {
         Ok(())
     }
 
-    /// Counters of the process so far.
+    /// Returns the cumulative resource usage of the process.
     pub(crate) fn usage(&self) -> Result<Usage> {
         let cpu_seconds = self::cpu_seconds(&self.proc_file("stat"))?;
         let load_cpu_seconds = self::cpu_seconds(Path::new("/proc/self/stat"))?;
-        // Reading another user's counters may be refused; the figure is then left out.
+        // Reading the I/O counters of another user's process may be denied. The metric is then omitted.
         let written_bytes = fs::read_to_string(self.proc_file("io")).ok().and_then(|io| {
             io.lines()
                 .find_map(|line| line.strip_prefix("write_bytes:"))?
@@ -285,27 +290,28 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Nothing useful can be done about errors here; the directory lies in the folder the user named.
+        // Errors cannot be handled here. A leftover directory is under the one that the user chose with
+        // `--dir`.
         let _ = self.kill();
         let _ = fs::remove_dir_all(&self.dir);
     }
 }
 
-/// What a server has used since its start.
+/// Cumulative resource usage of a server since it started.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Usage {
-    /// User and system time of all its threads.
+    /// User and system CPU time of all threads of the server.
     pub(crate) cpu_seconds: f64,
-    /// The same of the load program.
+    /// User and system CPU time of the load generator.
     pub(crate) load_cpu_seconds: f64,
-    /// Bytes it caused to be written to disk, if the system tells.
+    /// Bytes that the server wrote to disk, if the kernel reports them.
     pub(crate) written_bytes: Option<f64>,
-    /// Counters of the whole device that holds its data, if the system tells.
+    /// Counters of the block device that holds the data directory, if the kernel reports them.
     pub(crate) device: Option<Device>,
 }
 
 impl Usage {
-    /// The use of this server and another one on the same machine.
+    /// Combines the usage of two servers on the same machine.
     pub(crate) fn with(self, other: Self) -> Self {
         Self {
             cpu_seconds: self.cpu_seconds + other.cpu_seconds,
@@ -319,18 +325,19 @@ impl Usage {
     }
 }
 
-/// Counters of a block device since the machine's start.
+/// Cumulative counters of a block device since boot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Device {
     pub(crate) written_bytes: f64,
-    /// Cache flushes: one or more for each fsync that had something to do.
+    /// Number of cache flushes. Each fsync of dirty data causes at least one.
     pub(crate) flushes: f64,
 }
 
-/// User and system time from a `stat` file of `/proc`.
+/// Reads the user plus system CPU time from a `/proc/PID/stat` file.
 fn cpu_seconds(stat: &Path) -> Result<f64> {
     let stat = fs::read_to_string(stat)?;
-    // The name in parentheses may hold blanks; utime and stime are the 12th and 13th fields after it.
+    // The process name in parentheses may contain spaces. `utime` and `stime` are the 12th and 13th fields
+    // after it.
     let fields: Vec<&str> = stat
         .rsplit_once(')')
         .context("malformed /proc/PID/stat: no process name")?
@@ -354,7 +361,7 @@ fn device(dir: &Path) -> Option<Device> {
         rustix::fs::minor(id)
     );
     let stat = fs::read_to_string(stat).ok()?;
-    // The 7th field counts sectors of 512 bytes, the 16th flush requests.
+    // The 7th field counts written 512-byte sectors, and the 16th counts flush requests.
     let field = |n: usize| stat.split_whitespace().nth(n)?.parse::<f64>().ok();
     Some(Device {
         written_bytes: field(6)? * 512.0,
@@ -389,7 +396,7 @@ pub(crate) struct Ports {
     pub(crate) http: u16,
     pub(crate) serf_lan: u16,
     pub(crate) serf_wan: u16,
-    /// Consensus; how a server is named in `/v1/status/leader`.
+    /// The server RPC port, which identifies the server in `/v1/status/leader`.
     pub(crate) server: u16,
 }
 
@@ -405,8 +412,8 @@ impl Ports {
     }
 }
 
-/// Ports nobody listens on now. They lie below the range that outgoing connections draw from, so that none is taken
-/// between a kill and the start after it.
+/// Returns `N` unused ports. They are below the ephemeral port range, so an outgoing connection cannot take
+/// one between a kill and the restart.
 fn free_ports<const N: usize>() -> Result<[u16; N]> {
     static NEXT: AtomicU16 = AtomicU16::new(FIRST_PORT);
     let mut ports = [0; N];
@@ -425,7 +432,8 @@ fn free_ports<const N: usize>() -> Result<[u16; N]> {
     Ok(ports)
 }
 
-/// The same for both products: loopback ports, no other services, no limit that load would hit.
+/// Returns the configuration for both products: the given ports, DNS and gRPC disabled, and a connection
+/// limit above the benchmark's load.
 fn config(own: Ports, others: &[Ports]) -> String {
     let Ports {
         http,

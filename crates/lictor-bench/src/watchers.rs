@@ -1,4 +1,5 @@
-//! Thousands of blocking queries: plain sockets without tasks or buffers, so that their cost is the server's alone.
+//! Holds thousands of blocking queries open. They use plain sockets without tasks or buffers, so that the
+//! measured cost is the server's.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,26 +9,26 @@ use anyhow::{Context, Result, ensure};
 use crate::script::Keys;
 use crate::wire::{Blocking, Buffer, request};
 
-/// Longer than any measurement.
+/// The `wait` parameter of the blocking queries, longer than any measurement.
 const WAIT: &str = "10m";
-/// How often the next answer is looked for while all are awaited: a thread that slept for each of them would have the server
-/// wake it ten thousand times.
+/// Polling interval when waiting for the responses of all watchers. With blocking reads, the server would
+/// have to wake this thread 10,000 times.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 
-/// Watchers `0..n`, each waiting on a key that exists.
+/// Watchers numbered `0..n`, each with a blocking query on an existing key.
 pub(crate) struct Watchers {
     connections: Vec<Blocking>,
     keys: Keys,
-    /// All watch key 0 instead of each its own.
+    /// Whether all watchers watch key 0. Otherwise watcher `n` watches key `n`.
     same_key: bool,
     writer: Blocking,
-    /// Answers are taken one after the other, so one buffer serves all.
+    /// Receive buffer shared by all watchers, whose responses are read one at a time.
     buffer: Buffer,
     writes: u64,
 }
 
 impl Watchers {
-    /// Connects them all, to the servers in turn, and sends their queries.
+    /// Connects the watchers to `addrs` round-robin and sends their blocking queries.
     pub(crate) fn open(addrs: &[SocketAddr], keys: Keys, same_key: bool) -> Result<Self> {
         let first = addrs.first().context("no server addresses to connect to")?;
         let mut watchers = Self {
@@ -52,7 +53,8 @@ impl Watchers {
         self.connections.len()
     }
 
-    /// An index that no key's last change is above: that of a write made now.
+    /// Writes a separate key and returns the index of that write, which is at least the modify index of every
+    /// watched key.
     fn newest_index(&mut self) -> Result<u64> {
         let target = format!("/v1/kv/{}-newest", self.keys.prefix);
         self.writes += 1;
@@ -67,7 +69,8 @@ impl Watchers {
         request("GET", &format!("/v1/kv/{key}?index={index}&wait={WAIT}"), b"")
     }
 
-    /// Takes watcher `n`'s answer: woken by it, or by looking for it every so often.
+    /// Receives the response of watcher `n`, by polling if `poll_interval` is set and with a blocking read
+    /// otherwise.
     fn take_answer(&mut self, n: usize, look_every: Option<Duration>) -> Result<()> {
         let connection = &mut self.connections[n];
         let answer = match look_every {
@@ -88,7 +91,8 @@ impl Watchers {
         Ok(self.connections[n].send(&query)?)
     }
 
-    /// Changes the key of watcher `n`; answers the time from sending the write to having the watcher's answer.
+    /// Writes the key of watcher `n`. Returns the time from sending the write to receiving the watcher's
+    /// response.
     pub(crate) fn wake_one(&mut self, n: usize) -> Result<Duration> {
         let bytes = self.change(n);
         let sent = Instant::now();
@@ -101,7 +105,8 @@ impl Watchers {
         Ok(took)
     }
 
-    /// Changes the key that all watch; answers the time from sending the write to having the last one's answer.
+    /// Writes the key that all watchers watch. Returns the time from sending the write to receiving the last
+    /// watcher's response.
     pub(crate) fn wake_all(&mut self) -> Result<Duration> {
         let bytes = self.change(0);
         let sent = Instant::now();

@@ -1,7 +1,7 @@
-//! HTTP/1.1 on the client's side, reduced to what a load program needs.
+//! A minimal HTTP/1.1 client for the load generator.
 //!
-//! Requests are bytes built once and patched in place; answers are cut by [`parse`] without copying. Both ends of
-//! every connection share the machine's cores, so each microsecond saved here is one that the server can use.
+//! Requests are built once and patched in place, and [`parse`] locates responses without copying. Client and
+//! server share the machine's cores, so CPU time saved here is available to the server.
 
 use std::fmt::Write as _;
 use std::io::{self, ErrorKind, Read, Write};
@@ -12,23 +12,23 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 
-/// Longest answer that is taken in, in bytes; anything longer is an error of the measurement.
+/// Maximum response size. A larger response fails the measurement.
 const ANSWER_MAX_BYTES: usize = 256 * 1024 * 1024;
 const READ_CHUNK_BYTES: usize = 16 * 1024;
 
-/// One answer, borrowed from the connection's buffer.
+/// An HTTP response, borrowed from the connection's buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Answer<'a> {
-    /// Status code.
+    /// HTTP status code.
     pub(crate) status: u16,
-    /// `X-Consul-Index`, if it was sent.
+    /// Value of the `X-Consul-Index` header, if present.
     pub(crate) index: Option<u64>,
-    /// Body with the chunks joined.
+    /// Response body, with chunked encoding removed.
     pub(crate) body: &'a [u8],
 }
 
 impl Answer<'_> {
-    /// The body's start as text, for error messages.
+    /// Returns the first 200 bytes of the body as text, for error messages.
     pub(crate) fn excerpt(&self) -> String {
         String::from_utf8_lossy(&self.body[..self.body.len().min(200)])
             .trim()
@@ -36,7 +36,7 @@ impl Answer<'_> {
     }
 }
 
-/// What the head says; offsets count from the start of the answer.
+/// The parsed status line and headers. Offsets are relative to the start of the response.
 struct Head {
     status: u16,
     index: Option<u64>,
@@ -45,26 +45,26 @@ struct Head {
     body_start: usize,
 }
 
-/// Where one answer lies at the front of a buffer.
+/// The location of a complete response at the start of a buffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Cut {
     status: u16,
     index: Option<u64>,
     body: Range<usize>,
-    /// Bytes of the whole answer, framing included.
+    /// Length of the whole response in bytes, including headers and chunk framing.
     taken: usize,
 }
 
-/// What [`parse`] found.
+/// The result of [`parse`].
 #[derive(Debug, PartialEq, Eq)]
 enum Progress {
-    /// Not all there; nothing can be said before the buffer holds this many bytes.
+    /// The response is incomplete. Parse again when the buffer holds at least this many bytes.
     Needs(usize),
     Whole(Cut),
 }
 
-/// Finds one whole answer at the front of `buf`. Chunks are joined in place, which is why the buffer is mutable; as
-/// long as something is missing nothing is touched.
+/// Parses one response at the start of `buf`. The chunks of a complete response are joined in place. If the
+/// response is incomplete, `buf` is not modified.
 fn parse(buf: &mut [u8]) -> io::Result<Progress> {
     let Some(head) = parse_head(buf)? else {
         return Ok(Progress::Needs(buf.len() + 1));
@@ -114,7 +114,7 @@ fn parse_head(buf: &[u8]) -> io::Result<Option<Head>> {
             continue;
         };
         let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
-        // The length is compared first: most headers are none of these.
+        // Compare the name's length first, which rules out most headers cheaply.
         match colon {
             14 if name.eq_ignore_ascii_case(b"content-length") => {
                 let len = number(value).ok_or_else(|| bad("invalid Content-Length header"))?;
@@ -132,9 +132,11 @@ fn number(digits: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Moves the chunks together and answers where the body and where the whole answer ends.
+/// Joins the chunks in place. Returns the end offsets of the body and of the whole response, or `None` if the
+/// response is incomplete.
 fn join_chunks(buf: &mut [u8], start: usize) -> io::Result<Option<(usize, usize)>> {
-    // Nothing may be moved before all of it is there: a second call would not understand what the first left.
+    // Check that all chunks have arrived before moving any, because a later call could not parse a partly
+    // joined body.
     let mut at = start;
     loop {
         let Some((len, data)) = chunk_head(buf, at)? else {
@@ -173,7 +175,7 @@ fn chunk_head(buf: &[u8], at: usize) -> io::Result<Option<(usize, usize)>> {
     Ok(Some((len, at + end + 2)))
 }
 
-/// The bytes of a request with a body; pass `b""` for none.
+/// Serializes a request. Pass `b""` for an empty body.
 pub(crate) fn request(method: &str, target: &str, body: &[u8]) -> Vec<u8> {
     let mut head = String::with_capacity(96 + target.len());
     // Writing to a String cannot fail.
@@ -187,7 +189,7 @@ pub(crate) fn request(method: &str, target: &str, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Adds the header with a token of access control to a request.
+/// Adds an `X-Consul-Token` header to a serialized request.
 pub(crate) fn add_token(request: &mut Vec<u8>, token: &str) {
     let end = memchr::memmem::find(request, b"\r\n\r\n").map_or(request.len(), |end| end + 2);
     request.splice(end..end, format!("X-Consul-Token: {token}\r\n").into_bytes());
@@ -209,7 +211,7 @@ impl Connection {
         })
     }
 
-    /// Sends one request and waits for its answer.
+    /// Sends one request and waits for its response.
     pub(crate) async fn call(&mut self, request: &[u8]) -> io::Result<Answer<'_>> {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -224,7 +226,7 @@ impl Connection {
     }
 }
 
-/// A blocking connection, for set-up work and for the many idle watchers, which need no task.
+/// A blocking connection, used for setup and for idle watchers, which need no task.
 pub(crate) struct Blocking {
     stream: TcpStream,
     patience: Duration,
@@ -236,7 +238,7 @@ impl Blocking {
         Self::open_within(addr, Duration::from_secs(60))
     }
 
-    /// One whose answers must not keep it waiting for longer than that.
+    /// Opens a connection whose reads time out after `timeout`.
     pub(crate) fn open_within(addr: SocketAddr, patience: Duration) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&addr, Duration::from_secs(10))?;
         stream.set_nodelay(true)?;
@@ -257,19 +259,20 @@ impl Blocking {
         self.stream.write_all(request)
     }
 
-    /// Waits for the answer to the oldest request that has none.
+    /// Waits for the response to the oldest outstanding request.
     pub(crate) fn receive(&mut self) -> io::Result<Answer<'_>> {
         self.buf.receive(|room| self.stream.read(room))?;
         self.buf.answer()
     }
 
-    /// The same into a buffer that many connections share.
+    /// Waits for the next response and reads it into a buffer shared by many connections.
     pub(crate) fn receive_with<'a>(&mut self, spare: &'a mut Buffer) -> io::Result<Answer<'a>> {
         spare.receive(|room| self.stream.read(room))?;
         spare.answer()
     }
 
-    /// The same, but nobody is woken by the answer: it is looked for every so often, for as long as the patience is.
+    /// Polls for the next response every `interval` until the read timeout expires. Unlike a blocking read,
+    /// polling does not require the sender to wake this thread.
     pub(crate) fn look_with<'a>(&mut self, spare: &'a mut Buffer, every: Duration) -> io::Result<Answer<'a>> {
         let mut left = self.patience;
         spare.receive(|room| {
@@ -285,7 +288,7 @@ impl Blocking {
     }
 }
 
-/// Receive buffer that holds at most one answer, since requests are not pipelined.
+/// A receive buffer. It holds at most one response, because requests are not pipelined.
 #[derive(Default)]
 pub(crate) struct Buffer {
     bytes: Vec<u8>,
@@ -295,7 +298,7 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    /// Takes one answer in by reads that fill what room they are given.
+    /// Reads one complete response by calling `read` with the buffer's free space.
     fn receive(&mut self, mut read: impl FnMut(&mut [u8]) -> io::Result<usize>) -> io::Result<()> {
         self.drop_answer();
         while !self.is_complete()? {

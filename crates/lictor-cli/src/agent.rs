@@ -1,4 +1,4 @@
-//! `agent`: from arguments to a running server and back to an exit code.
+//! The `agent` command: loads the configuration, runs the server and returns the exit code.
 
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,31 +16,32 @@ use crate::config::{ConfigError, DataDir, Definitions, Listen, RuntimeConfig, So
 use crate::life::{self, Control, LevelHandle, Monitors, PidFile, Watches};
 use crate::out::started_as;
 
-/// How long tasks that outlive the server may take to end.
+/// Time that remaining runtime tasks get to finish after the server has stopped.
 const STRAGGLERS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Where commands look for a server that are not told.
+/// The HTTP address that CLI commands connect to by default.
 const DEFAULT_HTTP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8500);
 
-/// All that a server is started with.
+/// The configuration and process-level handles that a server is started with.
 #[derive(Debug)]
 pub struct Start {
-    /// The configuration.
+    /// The resolved agent configuration.
     pub config: RuntimeConfig,
-    /// Where everything durable lives; exists, and is empty at the first start.
+    /// The data directory. It exists, and is empty on the first start.
     pub data_dir: PathBuf,
-    /// Requests to stop and to reload.
+    /// Delivers shutdown and reload requests.
     pub control: Control,
-    /// Changes the level of the log.
+    /// Changes the log level at runtime.
     pub log_level: LevelHandle,
-    /// The log for clients that watch it.
+    /// Streams log lines to clients of `/v1/agent/monitor`.
     pub monitors: Monitors,
-    /// What runs at changes.
+    /// Runs the watches defined in the configuration.
     pub watches: Watches,
 }
 
 impl Start {
-    /// To be called when HTTP is being served: tells people where to go, and begins the watches.
+    /// Starts the configured watches and announces readiness in the log, to systemd and, in development mode,
+    /// on stdout. Call it once the HTTP listeners are serving.
     pub fn ready(&self) {
         self.watches.follow(&self.config, &self.control);
         for listen in &self.config.http {
@@ -55,13 +56,14 @@ impl Start {
             tracing::warn!(%error, "failed to notify systemd that the agent is ready");
         }
         if self.config.dev && !self.config.http.is_empty() {
-            // Nobody may be there to read it.
+            // Ignore the error: stdout may be closed.
             let _ = io::stdout().write_all(banner(&self.config, &started_as()).as_bytes());
         }
     }
 }
 
-/// What a server in development mode says when it is ready: where its page is, and three lines that work as they are printed.
+/// Returns the startup banner of development mode, with the web UI's URL and three example commands that can
+/// be run as printed.
 fn banner(config: &RuntimeConfig, program: &str) -> String {
     let tcp = config.http.iter().find_map(|listen| match listen {
         Listen::Tcp(address) => Some(within_reach(*address)),
@@ -90,12 +92,13 @@ fn banner(config: &RuntimeConfig, program: &str) -> String {
     )
 }
 
-/// The server that `agent` runs. It is called on a thread of its own runtime and returns when it has stopped.
+/// The server that the `agent` command runs on its tokio runtime.
 pub trait Server {
-    /// Runs until [`Control::stop_requested`], then shuts down in order.
+    /// Runs until [`Control::stop_requested`] completes, then shuts down gracefully.
     ///
     /// # Errors
-    /// One line for the operator: what failed, and what to do about it.
+    ///
+    /// Returns a one-line error for the operator that names the failure and its remedy.
     fn run(self, start: Start) -> impl Future<Output = anyhow::Result<()>>;
 }
 
@@ -109,7 +112,7 @@ where
     }
 }
 
-/// Runs the agent and answers the process's exit code: 0 after an orderly stop, 1 otherwise.
+/// Runs the agent. Returns exit code 0 after a graceful shutdown and 1 on error.
 pub(crate) fn run<S: Server>(args: AgentArgs, definitions: Definitions, server: S) -> ExitCode {
     let mut sources = args.into_sources();
     sources.environment = environment();
@@ -118,7 +121,7 @@ pub(crate) fn run<S: Server>(args: AgentArgs, definitions: Definitions, server: 
     code(config.and_then(|config| try_run(sources, config, server)))
 }
 
-/// Runs a node of Raft-KV-Demo; answers as [`run`] does.
+/// Runs the agent as a Raft-KV-Demo node. Returns the same exit codes as [`run`].
 pub(crate) fn run_demo<S: Server>(args: DemoArgs, server: S) -> ExitCode {
     code(
         args.into_sources()
@@ -176,16 +179,16 @@ fn try_run<S: Server>(sources: Sources, config: RuntimeConfig, server: S) -> any
     stopped
 }
 
-/// What the environment says, under the names of the configuration keys.
+/// Returns the settings from environment variables, keyed by configuration key.
 fn environment() -> Map<String, Value> {
-    // etcd's name of the same.
+    // `ETCD_CORS` is etcd's environment variable for the `cors` setting.
     let cors = std::env::var("ETCD_CORS").ok();
     cors.map(|cors| ("cors".to_owned(), cors.into()))
         .into_iter()
         .collect()
 }
 
-/// Says what was asked for and is not done.
+/// Logs the configuration keys that are ignored, and other configuration warnings.
 fn warn_of_gaps(config: &RuntimeConfig) {
     if !config.absent_keys.is_empty() {
         let keys = config.absent_keys.join(", ");

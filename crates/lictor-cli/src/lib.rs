@@ -1,13 +1,15 @@
-//! The command line of Lictor: flags, configuration, the HTTP client, the client commands and the life of the
-//! agent's process. It does not hold the server: [`main`] is given that as a function, so that everything here
-//! builds and tests without a storage engine.
+//! Lictor's command line: flags, configuration, the HTTP client, the client commands and the agent's process
+//! lifecycle.
+//!
+//! The server itself is passed to [`main`] as a function, so this crate builds and tests without a storage
+//! engine.
 //!
 //! ```text
 //! argv ─> args ─┬─> commands (kv, lock, members, ...) ─> client ─> HTTP
-//!               └─> config ─> RuntimeConfig ─> life (log, signals, pid file) ─> the server, given by the binary
+//!               └─> config ─> RuntimeConfig ─> lifecycle (log, signals, PID file) ─> the binary's server
 //! ```
 //!
-//! Where to start: [`main`], [`Sources::load`](config::Sources::load), [`Start`].
+//! Start reading at [`main`], [`ConfigSources::load`](config::ConfigSources::load) and [`StartContext`].
 
 mod agent;
 mod args;
@@ -38,12 +40,12 @@ use commands::{Exit, Failure, Ui};
 use config::Definitions;
 use out::Out;
 
-/// Consul's exit code for a command that does not exist.
+/// Consul's exit code for an unknown command.
 const NO_SUCH_COMMAND: u8 = 127;
-/// A command that is a program of its own as well.
+/// The subcommand that runs if the binary is invoked under this name.
 const RAFT_KV_DEMO: &str = "raft-kv-demo";
 
-/// What people need first, for those who start the program without a word.
+/// The getting-started text, printed if the binary is run without arguments.
 const FIRST_STEPS: &str = "\
 A key-value, lock and session server that speaks Consul's HTTP API.
 
@@ -64,11 +66,11 @@ To run it:
 `lictor -h` lists all commands, `lictor COMMAND -h` the flags of one.
 ";
 
-/// Carries out `recover`, and writes what people are to know.
+/// The function that implements `recover`. It writes its report to the given writer.
 pub type Recover = fn(&RecoverArgs, &mut dyn Write) -> anyhow::Result<()>;
 
-/// Runs the program: `agent` runs `server`, `recover` works on data directories, everything else talks to a server.
-/// `definitions` reads the services and checks of configuration files.
+/// Runs the CLI. `agent` runs `server`, `recover` operates on data directories, and the other commands are
+/// clients of an agent. `validators` checks the service and check definitions in configuration files.
 pub fn main<S: Server>(
     arguments: impl IntoIterator<Item = OsString>,
     definitions: Definitions,
@@ -87,7 +89,7 @@ pub fn main<S: Server>(
         }) => match recover(&args, &mut io::stdout().lock()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                // A closed terminal is no reason to fail twice.
+                // The error cannot be reported if stderr is closed.
                 let _ = writeln!(io::stderr(), "Error! {error:#}");
                 ExitCode::FAILURE
             }
@@ -114,7 +116,8 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, Usage> {
         })
 }
 
-/// Started as `raft-kv-demo`, for instance through a link, the program is that command.
+/// Inserts the `raft-kv-demo` subcommand if the binary was invoked under that name, for example through a
+/// symlink.
 fn under_own_name(arguments: impl IntoIterator<Item = OsString>) -> impl Iterator<Item = OsString> {
     let mut arguments = arguments.into_iter();
     let program = arguments.next();
@@ -123,18 +126,19 @@ fn under_own_name(arguments: impl IntoIterator<Item = OsString>) -> impl Iterato
     program.into_iter().chain(command).chain(arguments)
 }
 
-/// A command line that is not run: help was asked for, or something is wrong with it.
+/// A command line that does not run a command, because it is invalid or requests help.
 #[derive(Debug)]
 struct Usage {
     error: clap::Error,
-    /// Whether a command was named that exists.
+    /// Whether the command line names an existing command.
     known_command: bool,
 }
 
 impl Usage {
-    /// Help that was asked for goes to standard output and is no failure; all else is one.
+    /// Prints the help or usage error and returns the exit code. Requested help goes to stdout and is a
+    /// success.
     fn print(&self) -> ExitCode {
-        // A closed terminal is no reason to fail twice.
+        // Ignore the error: the output may be closed.
         let _ = if self.nothing_asked() {
             io::stderr().write_all(FIRST_STEPS.as_bytes())
         } else {
@@ -143,7 +147,7 @@ impl Usage {
         ExitCode::from(self.code())
     }
 
-    /// Whether the program was started without a word.
+    /// Returns whether the binary was run without a command.
     fn nothing_asked(&self) -> bool {
         let missing = clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
         self.error.kind() == missing && !self.known_command
@@ -171,28 +175,28 @@ fn client_command(command: Command, definitions: Definitions) -> ExitCode {
         definitions: Some(definitions),
     };
     let exit = run_client_command(command, &mut ui);
-    // What was printed before a failure is part of the answer.
+    // Flush even after a failure, because the partial output is still valid.
     let exit = ui.out.flush().map_err(Failure::from).and(exit);
     match exit {
         _ if reader_gone.get() => ExitCode::from(out::READER_GONE),
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
-            // A closed terminal is no reason to fail twice.
+            // The error cannot be reported if stderr is closed.
             let _ = writeln!(ui.err, "{}", failure.0);
             ExitCode::FAILURE
         }
     }
 }
 
-/// The command has this thread to itself. Connections, and sessions that are to be renewed, have another, so that a disk or a
-/// reader that stands still loses no lock.
+/// Runs a client command on the calling thread. Connections and session renewals run on a worker thread, so
+/// that a stalled disk or a slow reader of stdout cannot cause a lock to be lost.
 fn run_client_command(command: Command, ui: &mut Ui<'_>) -> Exit {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()?;
     let exit = runtime.block_on(Box::pin(dispatch(command, ui)));
-    // What still waits for a disk is not waited for.
+    // Do not wait for tasks that are still blocked on disk I/O.
     runtime.shutdown_background();
     exit
 }
@@ -281,7 +285,7 @@ mod tests {
 
         let steps = FIRST_STEPS.lines().filter_map(|line| line.strip_prefix("  "));
         for step in steps {
-            // An explanation stands behind two blanks.
+            // Two spaces separate the command from its explanation.
             let line = step
                 .split("  ")
                 .next()
@@ -291,7 +295,7 @@ mod tests {
         }
     }
 
-    /// Every command that can be run, as in `operator raft list-peers`.
+    /// Returns the full names of all runnable commands, such as `operator raft list-peers`.
     fn commands() -> Vec<String> {
         fn below(command: &clap::Command, path: &str, found: &mut Vec<String>) {
             for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
@@ -339,7 +343,8 @@ mod tests {
         let page = page("cli.md");
         for command in commands().iter().filter(|command| *command != "exec") {
             let shown = page.contains(&format!("lictor {command}")) || page.contains(&format!("`{command}"));
-            // A settings command is named beside the one that shows them.
+            // A command such as `set-config` may be mentioned by its last word only, next to a related
+            // command.
             let last = command.rsplit(' ').next().unwrap_or_default();
             assert!(shown || page.contains(&format!("`{last}`")), "{command}");
         }

@@ -1,14 +1,14 @@
-//! Standard output of the client commands, whose reader may go before it has read all (`| head`), and what it says of
-//! the program.
+//! Stdout handling of the client commands, including readers that exit early (`| head`), and the program name
+//! used in output.
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind, Write};
 
-/// The exit code of a command whose reader has gone: what a shell makes of a program that SIGPIPE ended, as it ends a
-/// Consul.
+/// Exit code if stdout is closed early. It is the shell's code for a process killed by SIGPIPE, as Consul
+/// would be.
 pub(crate) const READER_GONE: u8 = 141;
 
-/// The program as it was called, for lines that people may type again.
+/// Returns the name by which the binary was invoked, for use in example commands.
 pub(crate) fn started_as() -> String {
     let program = std::env::args_os().next();
     program.map_or_else(
@@ -17,8 +17,8 @@ pub(crate) fn started_as() -> String {
     )
 }
 
-/// Notes in a cell that the reader has gone. The command fails by it like by any other error and cleans up; only then is
-/// it known that there is nothing to tell.
+/// A writer that records a broken pipe in a flag. The command fails and cleans up as for any other error; the
+/// caller then checks the flag and suppresses the error message.
 pub(crate) struct Out<'a, W> {
     inner: W,
     reader_gone: &'a Cell<bool>,

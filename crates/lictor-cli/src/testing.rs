@@ -1,4 +1,4 @@
-//! For tests: a server that answers from a script, and a run of one command line.
+//! Test support: runs one command line against an HTTP server with scripted responses.
 
 use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, BufWriter, Cursor, Read as _, Write as _};
@@ -7,22 +7,22 @@ use std::sync::mpsc;
 
 use crate::commands::Ui;
 
-/// What a command did.
+/// The observed behaviour of one command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Ran {
-    /// Each request as `METHOD target body`.
+    /// The requests that the command sent, each as `METHOD target body`.
     pub(crate) asked: Vec<String>,
     pub(crate) out: String,
-    /// What went to standard error beside the failure.
+    /// Output on stderr, excluding the failure message.
     pub(crate) err: String,
-    /// The exit code; 1 with a failure.
+    /// The exit code, which is 1 if the command failed.
     pub(crate) code: u8,
-    /// The line on standard error; `None` with exit code 0.
+    /// The failure message, or `None` if the command did not fail.
     pub(crate) failed: Option<String>,
 }
 
-/// Runs `line` (words separated by blanks; `_` stands for an empty word) against a server that gives `answers`, each
-/// a status and a body, one a request.
+/// Runs `line` against a server that returns `responses`, one (status, body) pair per request. Arguments are
+/// separated by spaces, and `_` stands for an empty argument.
 pub(crate) fn run(line: &str, stdin: &str, answers: &[(u16, &str)]) -> Ran {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a port");
     let address = listener
@@ -60,7 +60,7 @@ pub(crate) fn run(line: &str, stdin: &str, answers: &[(u16, &str)]) -> Ran {
     ui.out.flush().expect("writing to a Vec cannot fail");
     drop(ui);
 
-    // Wakes a server that nobody asked.
+    // Unblock the server's `accept` if the command sent no request.
     let _ = TcpStream::connect(&address);
     server.join().expect("mock server thread panicked");
     Ran {

@@ -1,5 +1,6 @@
-//! Rules of the repository that a machine can hold, so that reviews need not: lengths, layout, and what each crate may
-//! depend on. They look at the whole workspace and stand in this crate because it builds without RocksDB.
+//! Checks repository-wide rules automatically: file and line lengths, layering, and the dependencies allowed
+//! for each crate. The tests cover the whole workspace, and live in this crate because it builds without
+//! RocksDB.
 
 #![expect(
     clippy::expect_used,
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 const FILE_LINES_MAX: usize = 900;
 const LINE_CHARS_MAX: usize = 130;
 
-/// What each crate may use of the others. A crate that is not here may not exist.
+/// The workspace crates that each crate may depend on. Every crate must be listed.
 const LAYERS: &[(&str, &[&str])] = &[
     ("lictor-proto", &[]),
     ("lictor-hcl", &[]),
@@ -93,7 +94,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Third-party crates that one crate alone may name, so that each can be replaced in one place.
+/// Third-party crates that only one workspace crate may depend on, so that each can be replaced in one place.
 const OWNED: &[(&str, &str)] = &[
     ("raft", "lictor-raft"),
     ("raft-proto", "lictor-raft"),
@@ -101,10 +102,10 @@ const OWNED: &[(&str, &str)] = &[
     ("rocksdb", "lictor-store"),
 ];
 
-/// The storeys of `lictor-http`, the lowest first: folders whose files use nothing of a higher one.
+/// The layers of `lictor-http`, lowest first. Each is a directory whose files must not use a higher layer.
 const STOREYS: [&str; 5] = ["wire", "response", "request", "routes", "server"];
 
-/// The crates that decide: no runtime, no sockets, no clock, no chance.
+/// The deterministic crates, which must not use an async runtime, sockets, clocks or randomness.
 const PURE: &[&str] = &[
     "lictor-proto",
     "lictor-hcl",
@@ -117,7 +118,8 @@ const PURE: &[&str] = &[
 const IMPURE: &[&str] = &["tokio", "hyper", "rand", "rustls", "socket2"];
 
 fn root() -> PathBuf {
-    // At run time: a test program may have been built in another clone that shares the target folder.
+    // Read the variable at run time, because the test binary may have been built in another clone that shares
+    // the target directory.
     PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR"))
         .join("../..")
 }
@@ -160,7 +162,7 @@ fn sources() -> Vec<(String, String)> {
     found.into_iter().map(read).collect()
 }
 
-/// The crates that each crate names under `[dependencies]`.
+/// Returns the `[dependencies]` of each crate, by crate name.
 fn dependencies() -> BTreeMap<String, Vec<String>> {
     let mut manifests = Vec::new();
     files(
@@ -189,7 +191,7 @@ fn dependencies() -> BTreeMap<String, Vec<String>> {
         .collect()
 }
 
-/// Everything that a rule finds, one a line.
+/// Applies `rule` to every source file and returns the violations, one per line.
 fn complaints(rule: impl Fn(&str, &str) -> Option<String>) -> String {
     let found: Vec<_> = sources()
         .iter()
@@ -224,7 +226,8 @@ fn lines_fit_a_screen_and_have_no_tabs() {
     assert_eq!(bad, "");
 }
 
-/// A long text in a test or a table is data, which does not get better by being broken.
+/// Returns whether a line is exempt from the length limit, because it is test code or contains a string or
+/// URL that wrapping would not improve.
 fn is_data(name: &str, line: &str) -> bool {
     line.contains('"') || line.contains("http") || name.contains("tests")
 }
@@ -343,7 +346,8 @@ fn crates_that_decide_have_no_way_to_the_outside() {
     assert_eq!(clocks, "");
 }
 
-/// Without these it cannot have a server of its own: the only way to consensus is through the node.
+/// The simulator must drive consensus only through the real node. Without these types, it cannot implement a
+/// server of its own.
 #[test]
 fn the_simulation_drives_no_consensus_itself() {
     let found = complaints(|name, text| {
@@ -355,7 +359,7 @@ fn the_simulation_drives_no_consensus_itself() {
     assert_eq!(found, "");
 }
 
-/// Else there are two places that decide.
+/// If `lictor-node` drove Raft or expiry directly, that logic would exist in two places.
 #[test]
 fn the_core_alone_drives_consensus_and_ends_things_by_the_clock() {
     let found = complaints(|name, text| {

@@ -1,47 +1,48 @@
-//! Proposals that wait for others, so that they go to the members together.
+//! Batches proposals on the leader (group commit).
 //!
-//! Each batch costs every member a message, a sync of its log and several wake-ups, whatever is in it. Where many writers
-//! keep the servers busy, batches that leave as soon as something is there are small ones, many under way at a time.
-//! Fewer and larger ones cost less and so are sooner done. With few writers there is nothing to gain: they never wait.
+//! Each batch costs every member a message, a log fsync and several thread wake-ups, regardless of its size.
+//! Under heavy write load, sending each proposal immediately produces many small batches in flight, which
+//! take longer in total than a few large ones. So while 16 or more proposals are in flight, new ones are held
+//! until the log is fully committed, for at most 1 ms. Under light load, proposals are never delayed.
 
 use std::time::Duration;
 
 use lictor_proto::Term;
 use lictor_raft::Proposal;
 
-/// From so many proposals under way on, the next wait.
+/// Number of in-flight proposals at which new proposals start to be held for batching.
 const CROWD: usize = 16;
-/// How long, unless all before have been committed. Where that takes longer, by the distance of the members, more batches
-/// are under way at a time.
+/// Maximum time that a proposal is held while earlier entries are uncommitted. If commits take longer, for
+/// example on a high-latency network, several batches are in flight at once.
 const WAIT: Duration = Duration::from_millis(1);
 
-/// A proposal, and the one term in which it is to be made if not in any.
+/// A proposal and, if set, the only term in which it may be proposed.
 pub(crate) type Bound = (Option<Term>, Proposal);
 
-/// What waits.
+/// Buffers proposals until they are due to be passed to Raft as one batch.
 #[derive(Debug, Default)]
 pub(crate) struct Convoy {
     waiting: Vec<Bound>,
     leaves_at: Option<Duration>,
 }
 
-/// What a leader has proposed before.
+/// Status of the leader's earlier proposals.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ahead {
-    /// How many proposals have no outcome yet.
+    /// Number of proposals that have no outcome yet.
     pub(crate) under_way: usize,
-    /// Whether all of the log is committed.
+    /// Whether every entry in the log is committed.
     pub(crate) is_committed: bool,
 }
 
 impl Convoy {
-    /// Joins those that wait.
+    /// Adds a proposal to the batch. The first proposal starts the linger timer.
     pub(crate) fn join(&mut self, proposal: Bound, now: Duration) {
         self.leaves_at.get_or_insert(now + WAIT);
         self.waiting.push(proposal);
     }
 
-    /// What goes now: all or nothing.
+    /// Removes and returns the whole batch if it is due, or returns an empty vector.
     pub(crate) fn leave(&mut self, ahead: Ahead, now: Duration) -> Vec<Bound> {
         let is_crowd = ahead.under_way >= CROWD && !ahead.is_committed;
         if is_crowd && self.leaves_at.is_some_and(|at| now < at) {
@@ -51,7 +52,7 @@ impl Convoy {
         std::mem::take(&mut self.waiting)
     }
 
-    /// When it goes at the latest, if somebody waits.
+    /// Returns the deadline for flushing the batch, or `None` if the batch is empty.
     pub(crate) fn leaves_at(&self) -> Option<Duration> {
         self.leaves_at
     }

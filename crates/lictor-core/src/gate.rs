@@ -1,19 +1,21 @@
-//! ReadIndex rounds, one for all reads that have gathered.
+//! Batches concurrent reads into shared ReadIndex requests.
 //!
-//! A round costs the servers as much as several reads, so only a few are under way at a time: under load reads gather for the
-//! next one. Every round ends, since consensus asks again and gives up in time.
+//! A ReadIndex request costs as much as several reads, so only a few are in flight at a time. Under load,
+//! reads accumulate for the next request. Every request completes, because the Raft layer retries it and
+//! eventually times it out.
 
 use lictor_raft::ReadId;
 
-/// Of each proof. Two, so that a read on an otherwise idle server that just misses a round need not wait for its end.
+/// Maximum number of in-flight ReadIndex requests per read policy. With two, a read that just misses a
+/// request on an otherwise idle server does not have to wait for that request to complete.
 const UNDER_WAY_MAX: usize = 2;
 
-/// What a round must establish.
+/// How the leader confirms its leadership before it returns a read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
-    /// The leader's lease will do.
+    /// A valid leader lease is sufficient.
     Lease,
-    /// A quorum of the voters confirms that it leads.
+    /// A quorum of voters must confirm the leader (Raft thesis, section 6.4).
     Quorum,
 }
 
@@ -29,7 +31,8 @@ impl Gate {
         self.is_wanted[proof as usize] = true;
     }
 
-    /// The round that is to begin now, if any.
+    /// Starts a ReadIndex request and returns its ID. Returns `None` if no read is waiting or the in-flight
+    /// limit is reached.
     pub(crate) fn begin(&mut self, proof: Proof) -> Option<ReadId> {
         let kind = proof as usize;
         if self.under_way[kind].len() == UNDER_WAY_MAX || !std::mem::take(&mut self.is_wanted[kind]) {

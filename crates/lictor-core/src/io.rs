@@ -1,4 +1,4 @@
-//! What goes into a server and what comes out of it.
+//! The inputs ([`Event`]) and outputs ([`Action`]) of the server core.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,42 +10,48 @@ use lictor_session::SessionManager;
 
 use crate::{Joiner, Proof, Roster, Signs, Survey};
 
-/// What happened.
+/// An input to [`crate::Server::step`].
 #[derive(Debug)]
 pub enum Event {
-    /// Something for consensus as it is: a message, a sync, an applied entry.
+    /// An input that is passed unchanged to Raft, such as a peer message, a completed fsync or an applied
+    /// index.
     Raft(Input),
-    /// A client's command. It is answered once: by whoever applies it, or by [`Action::Answer`].
+    /// A client command. It is completed exactly once: by the apply stage, or by
+    /// [`Action::CompleteProposal`].
     Propose(Proposal),
-    /// The same for a command that follows from what a leader knew in this term, and is proposed in no other.
+    /// A command that the leader derived from its state in the given term. It is rejected in any other term.
     ProposeIn(Term, Proposal),
-    /// A server is to become a learner, or has moved. Answered like a command.
+    /// A request to add a server as a learner, or to update a member's address. It is completed like a
+    /// command.
     TakeIn(ProposalId, Box<Joiner>),
-    /// Reads have begun to gather for an [`Action::Round`].
+    /// Reads are waiting for a ReadIndex request; see [`Action::ReadIndexStarted`].
     Read(Proof),
-    /// Apply has changed the members. Told before the entry is told to be applied.
+    /// The apply stage has applied a membership change. Sent before the entry is reported as applied.
     Roster(Arc<Roster>),
-    /// Answers [`Action::Arm`].
+    /// [`Action::ArmTimers`] has completed.
     Armed(Reign),
-    /// A deadline of the timers has come forward.
+    /// A timer deadline has moved earlier.
     Due,
-    /// Answers [`Action::Look`].
+    /// The result of [`Action::CollectHealth`].
     Seen(Reign, Box<Signs>),
-    /// Answers [`Action::Pin`]: where the view of this number ends, and its members.
+    /// The result of [`Action::PinSnapshot`]: the snapshot's ID, its last log position and its Raft
+    /// membership.
     Pinned(u64, LogPosition, Membership),
-    /// The follower has come for the view of this number.
+    /// The follower has started to fetch the Raft snapshot with this ID.
     Fetching(u64),
-    /// Whether it has got all of it. Also answers an [`Action::Pin`] that cannot be done.
+    /// The transfer of the Raft snapshot with this ID has ended; `true` means success. Also sent, with
+    /// `false`, if [`Action::PinSnapshot`] fails.
     Fetched(u64, bool),
-    /// The state is not that of the other servers.
+    /// The consistency check found that the local state differs from that of a quorum.
     Wrong,
-    /// The state of another server has taken its place.
+    /// The local state has been replaced with the state of another server.
     Mended,
-    /// Hand the leadership over; to the most caught-up voter if nobody is named.
+    /// A request to transfer leadership to the given server, or to the most up-to-date voter if `None`.
     Transfer(Option<RaftId>),
-    /// Somebody asks what this server knows of the others.
+    /// A request for this server's view of cluster health.
     Survey(Asker),
-    /// Hand over, carry through what was proposed, refuse the rest. See [`crate::Server::is_over`].
+    /// Starts a graceful shutdown: the server transfers leadership, finishes in-flight proposals and rejects
+    /// new ones. See [`crate::Server::is_stopped`].
     Stop,
 }
 
@@ -55,57 +61,64 @@ impl From<Input> for Event {
     }
 }
 
-/// What is to be done, in order.
+/// An output of [`crate::Server::step`]. The runtime must execute actions in order.
 #[derive(Debug)]
 pub enum Action {
-    /// What consensus asks for, unless the server has seen to it itself or has an action of its own for it.
+    /// A Raft output that the core neither handles itself nor maps to another action.
     Raft(Output),
-    /// Requests go by this role from now on.
+    /// Publish the role by which requests are routed from now on.
     Serve(Role),
-    /// Answer a proposal that will not be applied here.
+    /// Complete a proposal that will not reach the apply stage on this server.
     Answer(ProposalId, Result<(), ProposeError>),
-    /// All reads that have gathered for this proof belong to this round. No message of the round has left yet.
+    /// Assign all reads that are waiting with this policy to this ReadIndex request. No message for the
+    /// request has been sent yet.
     Round(ReadId, Proof),
-    /// They may be served once this index is applied; `None` if no round could be had.
+    /// Complete a ReadIndex request. Its reads may be served once the index is applied; `None` means that the
+    /// request failed.
     RoundOver(ReadId, Option<LogIndex>),
-    /// Behind what was given to apply: [`crate::Timers::arm`], then [`Event::Armed`].
+    /// After the work already queued for the apply stage, call [`crate::Timers::arm`], then send
+    /// [`Event::TimersArmed`].
     Arm(Reign),
-    /// Gather the [`Signs`], then [`Event::Seen`].
+    /// Collect an [`AutopilotInput`], then send [`Event::HealthCollected`].
     Look(Reign),
-    /// Behind what was given to apply: keep a view of the state under this number for this follower.
+    /// After the work already queued for the apply stage, pin the state as a Raft snapshot with this ID for
+    /// this follower.
     Pin(u64, RaftId),
-    /// Let it go.
+    /// Release the pinned Raft snapshot with this ID.
     Unpin(u64),
-    /// Stop applying and fetch the state of another server, then [`Event::Mended`].
+    /// Stop applying entries, fetch the state from another server, then send [`Event::Resynced`].
     Rebuild,
-    /// Answer [`Event::Survey`].
+    /// Respond to [`Event::QueryHealth`].
     Tell(Asker, Box<Survey>),
-    /// Drop the timers of a reign that is over, where that holds nobody up.
+    /// Drop the timers of an ended leadership epoch, on a thread where that does not delay requests.
     Free(Arc<SessionManager>),
-    /// For the log, where that holds nobody up: nodes whose health is to change, each with its new status.
+    /// Log the nodes whose health is about to change, each with its new status, without blocking the Raft
+    /// thread.
     Judged(Vec<(String, String)>),
-    /// For the metrics: so many commands were proposed at once.
+    /// Record in the metrics that this many commands were proposed as one batch.
     Proposed(usize),
-    /// For the metrics: the ends of so many sessions were proposed.
+    /// Record in the metrics that the leader proposed to expire this many sessions.
     Expired(usize),
 }
 
-/// How things stand at a turn.
+/// The environment of one call to [`crate::Server::step`].
 #[derive(Clone, Copy)]
 pub struct Moment<'a> {
-    /// The time since the start, read after all events of the turn had come. It goes on while the machine is suspended.
+    /// Time since startup, read after all events of the step have arrived. It includes time that the machine
+    /// spent suspended.
     pub now: Duration,
-    /// Whether the disk has no room for more entries.
+    /// Whether the disk is too full to accept more entries.
     pub is_disk_full: bool,
-    /// Whether a client of this server stands at the place of this index in a line.
+    /// Returns whether a client of this server is waiting on the lock queue entry with the given index.
     pub is_waited_for: &'a dyn Fn(u64) -> bool,
 }
 
-/// Counts the times that this server has begun to serve as the leader. What was begun for one of them is void in the next.
+/// Identifies one period of leadership of this server. It is a local counter, not the Raft term. Results of
+/// work started in an earlier epoch are discarded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reign(pub(crate) u64);
 
-/// Who is to be told a survey.
+/// Callback that receives the result of [`Event::QueryHealth`].
 pub struct Asker(pub Box<dyn FnOnce(Survey) + Send>);
 
 impl fmt::Debug for Asker {
@@ -114,59 +127,62 @@ impl fmt::Debug for Asker {
     }
 }
 
-/// Who decides, as this server sees it.
+/// The role of this server, which determines where requests are routed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// No leader is known, or the leader is this server and its first entry of its term is not applied yet.
+    /// No leader is known, or this server was elected but has not yet applied the first entry of its term.
     NoLeader,
-    /// Another server leads.
+    /// The given server is the leader.
     Follows(RaftId),
-    /// This server leads and has applied an entry of its term.
+    /// This server is the leader and has applied an entry of its term.
     Leads,
-    /// The pipeline has ended or is about to.
+    /// The server is shutting down or has stopped.
     Stopping,
 }
 
-/// Why a proposal did not produce an applied entry.
+/// The reason why a proposal did not return the result of an applied entry.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ProposeError {
-    /// Nobody leads, and nobody did within the bounded wait.
+    /// No leader became available before the timeout.
     #[error("No cluster leader")]
     NoLeader,
-    /// The queue is at its bound; nothing was proposed.
+    /// The proposal queue is full. Nothing was proposed.
     #[error("too many proposals in flight")]
     Overloaded,
-    /// The entry may or may not be committed. Never retried on the caller's behalf.
+    /// The entry may or may not be committed. The server never retries it on the caller's behalf.
     #[error("outcome unknown: leadership changed")]
     OutcomeUnknown,
-    /// The disk is full or failing; nothing was proposed.
+    /// The disk is full or failing. Nothing was proposed.
     #[error("{0}")]
     Storage(String),
-    /// The encoded command is over its bound.
+    /// The encoded command, of this many bytes, exceeds the entry size limit.
     #[error("command of {0} bytes exceeds the Raft entry size limit")]
     TooLarge(usize),
-    /// The transaction was carried out, but its results, of about so many bytes, cannot be sent from the leader to here.
+    /// The transaction was applied, but its results, of about this many bytes, are too large for the leader
+    /// to return to this server.
     #[error(
         "transaction was applied, but its results ({0} bytes) are too large to forward from the \
          leader; read the keys separately"
     )]
     ResultsTooLarge(usize),
-    /// The leader does not take this command, in Consul's words; nothing was proposed.
+    /// The leader rejected the command, with Consul's error text where Consul has one. Nothing was proposed.
     #[error("{0}")]
     Refused(String),
-    /// A lock verb met a lock-delay before anything was proposed; for a transaction the failed operations.
+    /// A lock-delay blocked a lock operation. Nothing was proposed. For a transaction, holds the indexes of
+    /// the failed operations.
     #[error("key is under a lock-delay")]
     LockDelay(Vec<usize>),
-    /// Another change of the members is under way; nothing was proposed.
+    /// Another membership change is in progress. Nothing was proposed.
     #[error("another membership change is in progress; try again")]
     ChangePending,
-    /// The node is stopping.
+    /// The server is shutting down.
     #[error("the server is shutting down")]
     Stopping,
 }
 
 impl ProposeError {
-    /// Proposals are refused while the disk is nearly full, before writes to it begin to fail.
+    /// Returns the error for a proposal that is rejected because the disk is nearly full. Proposals are
+    /// rejected before disk writes start to fail.
     pub fn disk_full() -> Self {
         let text = "the disk of the data directory is nearly full; writes are rejected until space is freed";
         Self::Storage(text.to_owned())

@@ -1,7 +1,8 @@
-//! What the leader does for the members: takes servers in, lets them vote once they are caught up, removes those that
-//! are replaced, and says of each server and client agent whether it is alive.
+//! Autopilot: the leader's automatic management of members. It adds learners, promotes them once they have
+//! caught up, removes replaced servers, and maintains the `serfHealth` check of every server and client
+//! agent.
 //!
-//! All of it goes through the log; a leader that is none any more achieves nothing.
+//! All changes go through the Raft log, so a deposed leader cannot make any.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,35 +14,38 @@ use lictor_raft::{MemberChange, PeerProgress};
 use crate::signs::Whose;
 use crate::{ALIVE_WITHIN, DEAD_AFTER, Heard, Roster, Signs, Survey};
 
-/// A leader that has not looked at the members for so long stood still. What it did not hear meanwhile says nothing.
+/// A gap this long between autopilot runs means that the leader stalled. Heartbeats missed during a stall are
+/// not evidence that a peer has failed.
 const STALL: Duration = Duration::from_secs(2);
-/// For so long the node of a server that is no member may stay healthy: it may be about to join.
+/// Grace period before the catalog node of a non-member server is marked as failed. The server may be about
+/// to join.
 const FORMER_DEAD_AFTER: Duration = Duration::from_secs(30);
-/// An agent is taken for dead after so long a silence. Longer than for servers: an agent whose server is gone needs some
-/// seconds to find another, and its sessions are not to end for that.
+/// Time without a heartbeat after which a client agent is considered dead. It is longer than for servers,
+/// because an agent needs a few seconds to find a new upstream server, and its sessions must survive that.
 const AGENT_DEAD_AFTER: Duration = Duration::from_secs(10);
-/// An agent that was heard of within this time is alive.
+/// A client agent is considered alive if its last heartbeat is more recent than this.
 pub(crate) const AGENT_ALIVE_WITHIN: Duration = Duration::from_secs(3);
-/// The node of an agent that is gone for so long is removed (Consul: `reconnect_timeout`).
+/// Time without a heartbeat after which a client agent's node is deregistered (Consul: `reconnect_timeout`).
 const AGENT_FORGOTTEN_AFTER: Duration = Duration::from_secs(72 * 60 * 60);
-/// What a server hears that asks to be taken in again.
+/// Rejection sent to a server that tries to rejoin after an operator removed it. The receiver compares this
+/// text, so it is part of the wire protocol.
 pub const TAKEN_OUT: &str = "this server was taken out of its cluster (leave, force-leave, remove-peer, or a new server of its \
                          name) and stays out; to bring it back, stop it, empty its data directory and start it again";
-/// Changes of health that one look proposes; the next ones see to the rest.
+/// Maximum number of health updates that one autopilot run proposes. Later runs propose the rest.
 const VERDICTS_MAX: usize = 1024;
 
-/// How the group of servers looks after itself (Consul: autopilot).
+/// Autopilot settings, as in Consul.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Autopilot {
-    /// Whether dead servers are removed once others have taken their place.
+    /// Whether a dead voter is removed when a new server is promoted to replace it.
     pub cleanup_dead_servers: bool,
-    /// The longest silence of a healthy server.
+    /// Maximum time since the last contact with the leader for a server to count as healthy.
     pub last_contact_threshold: Duration,
-    /// The most entries that a healthy server lags.
+    /// Maximum number of entries by which a healthy server may trail the commit index.
     pub max_trailing_logs: u64,
-    /// The fewest voters that are left by removals; 0 for no such bound.
+    /// Minimum number of voters that must remain after a dead server is removed; 0 means no minimum.
     pub min_quorum: u32,
-    /// How long a new server must be healthy before it votes.
+    /// Time that a learner must stay healthy before it is promoted to voter.
     pub server_stabilization_time: Duration,
 }
 
@@ -84,18 +88,19 @@ impl From<&Autopilot> for AutopilotRow {
     }
 }
 
-/// A server that is to become a learner, or a member that says where it is.
+/// A request to add a server as a learner, or to update the address of an existing member.
 #[derive(Debug)]
 pub struct Joiner {
-    /// What it says of itself.
+    /// The name, address and version that the server advertises.
     pub server: ServerRow,
-    /// Whether a person asks for it. Else one that a person took out stays out.
+    /// Whether an operator made the request. Only such a request can readmit a server that an operator
+    /// removed.
     pub is_invited: bool,
-    /// By this a member of the same name is found to live.
+    /// Last contact times, used to check whether a member with the same name is still alive.
     pub heard: Heard,
 }
 
-/// What is to be proposed: commands, and behind them one change of the members at most.
+/// Changes that autopilot proposes: commands, followed by at most one membership change.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     pub(crate) commands: Vec<Command>,
@@ -103,29 +108,29 @@ pub(crate) struct Plan {
     pub(crate) context: MembersContext,
 }
 
-/// What is known of somebody's life.
+/// The failure detector's verdict on a server or client agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Life {
     Alive,
-    /// Silent, but not for long enough.
+    /// Not heard from recently, but not yet for long enough to be considered dead.
     Unsure,
     Dead,
 }
 
-/// What a leader remembers between two looks.
+/// State that the leader keeps between autopilot runs.
 #[derive(Debug, Default)]
 pub(crate) struct Keeper {
-    /// Since when each server is healthy without a break.
+    /// For each healthy server, the time since which it has been continuously healthy.
     healthy_since: BTreeMap<RaftId, Duration>,
-    /// Since when nothing speaks for the life of each server of the catalog that is no member.
+    /// For each non-member server in the catalog, the time since which it has shown no activity.
     former_since: BTreeMap<String, Duration>,
-    /// For how long this server has looked after the members without a break.
+    /// How long this server has been running autopilot without a stall.
     pub(crate) listened: Duration,
     looked: Option<Duration>,
 }
 
 impl Keeper {
-    /// See [`Survey::stable`].
+    /// See [`ClusterHealth::healthy_for`].
     pub(crate) fn stable(&self, now: Duration) -> BTreeMap<RaftId, Duration> {
         let healthy = self.healthy_since.iter();
         healthy
@@ -133,7 +138,8 @@ impl Keeper {
             .collect()
     }
 
-    /// Told at the begin and the end of each look.
+    /// Records that autopilot is running, and resets its state after a stall. Called at the start and end of
+    /// each run.
     pub(crate) fn awake(&mut self, now: Duration) {
         match self.looked.map(|looked| now.saturating_sub(looked)) {
             Some(pause) if pause <= STALL => self.listened += pause,
@@ -142,7 +148,7 @@ impl Keeper {
         self.looked = Some(now);
     }
 
-    /// What follows from what a leader sees now.
+    /// Runs autopilot once and returns the changes to propose.
     pub(crate) fn look(&mut self, survey: &Survey, signs: &Signs, now: Duration) -> Plan {
         self.awake(now);
         let healthy = survey
@@ -179,7 +185,7 @@ impl Keeper {
         }
     }
 
-    /// Who did not listen did not hear silence.
+    /// Returns the time since the last contact, capped at the time for which this leader has been observing.
     fn silence(&self, quiet: Option<Duration>) -> Duration {
         quiet.map_or(self.listened, |quiet| quiet.min(self.listened))
     }
@@ -196,7 +202,7 @@ impl Keeper {
         self.life(survey.quiet(peer, &signs.heard), ALIVE_WITHIN, DEAD_AFTER)
     }
 
-    /// The next change that the members need; the next look sees what it made of them.
+    /// Returns the next membership change, if one is needed. The following run sees its result.
     fn change(&self, survey: &Survey, signs: &Signs, now: Duration) -> Option<Plan> {
         let Signs {
             roster, autopilot, ..
@@ -208,7 +214,8 @@ impl Keeper {
                 ..Plan::default()
             }
         };
-        // Who is silent may run another release meanwhile, and have said so to others.
+        // Ignore reports from unreachable servers: they may since have restarted with another version and
+        // reported that to other members.
         let is_there = |id| {
             survey.status.leader == Some(id) || signs.heard.get(&id).is_some_and(|ago| *ago < ALIVE_WITHIN)
         };
@@ -216,7 +223,8 @@ impl Keeper {
         if let Some(new) = said.find(|new| is_there(RaftId(new.raft_id)) && !takes_a_name(roster, new)) {
             let stays = vec![staying(roster, RaftId(new.raft_id))];
             let mut plan = plan(stays, "member changed its address, name or version");
-            // All others are told again: one that ran an earlier release for a while has forgotten their levels.
+            // Include all other members again: a server that ran an older build for a while has lost their
+            // cluster versions.
             let others = roster.servers().filter(|other| other.raft_id != new.raft_id);
             plan.context.servers = others.chain([new]).cloned().collect();
             return Some(plan);
@@ -225,7 +233,7 @@ impl Keeper {
         if let Some(old) = survey.peers.iter().find(|peer| peer.is_old_copy) {
             let others = voters.iter().filter(|voter| **voter != old.id);
             let healthy = others.clone().filter(|id| self.healthy_since.contains_key(id));
-            // Without its vote the others have to do, and not one of them alone.
+            // Demote it only if the remaining voters have a healthy majority of at least two servers.
             if healthy.count() > (others.count() / 2).max(1) {
                 let why = "member has a stale data directory; demoting it to learner until it has caught up";
                 return Some(plan(vec![MemberChange::AddLearner(old.id)], why));
@@ -235,8 +243,8 @@ impl Keeper {
         let mut learners = survey.peers.iter().filter(|peer| peer.is_learner);
         let new = learners.find(|peer| self.healthy_since.get(&peer.id).is_some_and(is_stable))?;
         let new = MemberChange::AddVoter(new.id);
-        // A dead voter is removed by nothing but the vote of another in its place: one that is only stopped for a while, as for
-        // an upgrade, finds its own when it is back.
+        // A dead voter is removed only when a learner is promoted in its place. A voter that is stopped
+        // temporarily, for example for an upgrade, therefore keeps its seat.
         if autopilot.cleanup_dead_servers && voters.len() >= autopilot.min_quorum as usize {
             let voter = |life| {
                 let mut peers = survey.peers.iter();
@@ -247,7 +255,7 @@ impl Keeper {
                 return Some(plan(vec![new, MemberChange::Remove(dead.id)], why));
             }
             if voter(Life::Unsure).is_some() {
-                // That shows in a moment.
+                // Wait: a later run will find that voter either alive or dead.
                 return None;
             }
         }
@@ -255,7 +263,7 @@ impl Keeper {
     }
 }
 
-/// Since when each of `those` is among them without a break.
+/// Returns the time since which each key in `current` has been continuously present.
 fn since<K: Ord>(
     before: &BTreeMap<K, Duration>,
     those: impl Iterator<Item = K>,
@@ -268,7 +276,8 @@ fn since<K: Ord>(
     those.map(with_time).collect()
 }
 
-/// What makes a server a learner. Of one that is a member already, takes over where it says it is. The error is why not.
+/// Plans the addition of a server as a learner, or updates the address of an existing member. Returns the
+/// reason for a rejection as the error.
 pub(crate) fn take_in(joiner: Joiner, roster: &Roster, survey: &Survey) -> Result<Plan, String> {
     let Joiner { server, heard, .. } = joiner;
     if !joiner.is_invited && roster.was_taken_out(RaftId(server.raft_id)) {
@@ -286,9 +295,10 @@ pub(crate) fn take_in(joiner: Joiner, roster: &Roster, survey: &Survey) -> Resul
     } else {
         if let Some(old) = predecessor(&server, roster, survey, &heard)? {
             plan.changes.push(MemberChange::Remove(RaftId(old.raft_id)));
-            // Should it still run, it is not to take its place back when the new one restarts.
+            // If the old server is still running, it must not rejoin while the new one restarts.
             plan.context.taken_out.push(old.raft_id);
-            // Its node would keep the name from the new one, and its sessions would live by the new one's health.
+            // Otherwise the old catalog node would block the name, and the new server's health would keep the
+            // old sessions alive.
             if old.node_id != server.node_id {
                 plan.commands.push(deregistration(&old.name));
             }
@@ -301,8 +311,8 @@ pub(crate) fn take_in(joiner: Joiner, roster: &Roster, survey: &Survey) -> Resul
     Ok(plan)
 }
 
-/// The member whose place a new server takes: one of the same name or node id that is silent (rule R18). One that lives
-/// makes the join refused.
+/// Returns the member that a new server replaces: an unreachable one with the same name or node ID, as after
+/// a wiped data directory. Rejects the join if that member is still alive.
 fn predecessor<'a>(
     new: &ServerRow,
     roster: &'a Roster,
@@ -314,7 +324,7 @@ fn predecessor<'a>(
         return Ok(None);
     };
     let id = RaftId(old.raft_id);
-    // One at another address may only be restarting.
+    // A member at a different address may only be restarting, so wait longer for it.
     let is_in_its_place = (&old.address, old.port) == (&new.address, new.port);
     let dead_after = if is_in_its_place { ALIVE_WITHIN } else { DEAD_AFTER };
     let quiet = survey.peer(id).and_then(|peer| survey.quiet(peer, heard));
@@ -329,13 +339,14 @@ fn predecessor<'a>(
     Ok(Some(old))
 }
 
-/// Whether a member has come back under the name of another, whose health would then go by its own.
+/// Returns whether a member has restarted under another member's name. The two would then share one health
+/// check.
 fn takes_a_name(roster: &Roster, new: &ServerRow) -> bool {
     let old = roster.get(RaftId(new.raft_id));
     old.is_some_and(|old| !old.name.eq_ignore_ascii_case(&new.name)) && roster.has_name(&new.name)
 }
 
-/// The change that leaves a member what it is.
+/// Returns the no-op membership change that keeps a member's current voter or learner status.
 fn staying(roster: &Roster, id: RaftId) -> MemberChange {
     if roster.members().voters().any(|voter| voter == id) {
         MemberChange::AddVoter(id)
@@ -344,7 +355,8 @@ fn staying(roster: &Roster, id: RaftId) -> MemberChange {
     }
 }
 
-/// A member as it should stand in the roster after it has said who it is, if that is news.
+/// Returns the membership record `current` updated with the server's own report, or `None` if nothing
+/// changed.
 pub fn renewed(listed: &ServerRow, said: &ServerRow) -> Option<ServerRow> {
     let mut new = ServerRow {
         name: said.name.clone(),
@@ -361,7 +373,7 @@ pub fn renewed(listed: &ServerRow, said: &ServerRow) -> Option<ServerRow> {
     (new != *listed).then_some(new)
 }
 
-/// What must be written of the health of a node.
+/// Returns the command that updates a node's health check, or `None` if no update is needed.
 fn health_change(node: &NodeRow, check: &CheckRow, life: Life) -> Option<Command> {
     let (status, output) = match (check.status.as_str(), life) {
         ("passing", Life::Dead) => ("critical", "Agent not live or unreachable"),
@@ -381,7 +393,7 @@ fn health_change(node: &NodeRow, check: &CheckRow, life: Life) -> Option<Command
     }))
 }
 
-/// The command that takes a node out of the catalog, and with it its sessions.
+/// Returns the command that removes a node from the catalog, which also invalidates its sessions.
 pub fn deregistration(node: &str) -> Command {
     Command::Deregister(Deregister {
         node: node.to_owned(),

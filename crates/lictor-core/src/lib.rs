@@ -1,19 +1,21 @@
-//! What a server decides, without a clock, a thread, a socket or a file.
+//! The decision logic of a server, free of I/O: it uses no clock, thread, socket or file.
 //!
 //! ```text
-//!            ┌─ Server ──────────────────────────────────────────────────┐
-//! Event ───> │ consensus   role, serving   proposals   rounds for reads  │ ───> Action
-//! Moment ──> │ timers      members         snapshots   stopping          │ ───> when to come again
-//!            └───────────────────────────────────────────────────────────┘
+//!                 ┌─ Server ──────────────────────────────────────────────┐
+//! Event ────────> │ Raft     role        proposals        ReadIndex       │ ───> Action
+//! StepContext ──> │ timers   autopilot   Raft snapshots   shutdown        │ ───> next deadline
+//!                 └───────────────────────────────────────────────────────┘
 //! ```
-//! [`Server::turn`] takes what happened and answers what is to be done, in order. The threads of `lictor-node` do it, and
-//! what comes of it is the next [`Event`]. A simulation plays those threads, and so runs this very code.
+//! [`Server::step`] consumes events and returns an ordered list of actions. The threads of `lictor-node`
+//! execute the actions and report each result as a new [`Event`]. The simulator replaces those threads, so it
+//! runs this same code.
 //!
-//! A turn is short, since heartbeats wait for it. Work that grows with the state is an action too: to arm all timers
-//! ([`Action::Arm`]), to go through the catalog ([`Action::Look`]).
+//! A step must be short, because it delays heartbeats. Work that is proportional to the size of the state is
+//! therefore also an action: arming all timers ([`Action::ArmTimers`]) and scanning the catalog
+//! ([`Action::CollectHealth`]).
 //!
-//! One part is shared: the [`Timers`]. A renewal and the check of a lock-delay are a look-up there, which costs far less than
-//! to wake a thread.
+//! Only the [`Timers`] are shared with other threads. A session renewal or a lock-delay check is a single
+//! lookup there, which is much cheaper than waking the Raft thread.
 
 mod convoy;
 mod gate;

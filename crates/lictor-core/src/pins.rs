@@ -1,4 +1,5 @@
-//! The views of the state that a leader keeps for followers which are too far behind for the log: one for each at most.
+//! Tracks the Raft snapshots that the leader has pinned for followers that are too far behind to catch up
+//! from the log. Each follower has at most one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,12 +8,13 @@ use lictor_proto::RaftId;
 
 use crate::Action;
 
-/// A follower that was told of a snapshot and does not come for it has gone, or another leads.
+/// Time for a follower to start fetching its Raft snapshot. After that, the follower is assumed to be down or
+/// following another leader.
 const FETCH_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
-    /// By their numbers: the follower, and until when it is waited for if it has not come yet.
+    /// Maps each snapshot ID to its follower and, until the transfer starts, the deadline for starting it.
     views: BTreeMap<u64, (RaftId, Option<Duration>)>,
     last: u64,
 }
@@ -35,13 +37,13 @@ impl Pins {
         self.views.entry(view).and_modify(|(_, until)| *until = None);
     }
 
-    /// Answers whose it was, unless it was let go before.
+    /// Releases a snapshot and returns its follower, or `None` if it was already released.
     pub(crate) fn unpin(&mut self, view: u64, actions: &mut Vec<Action>) -> Option<RaftId> {
         actions.push(Action::Unpin(view));
         self.views.remove(&view).map(|(to, _)| to)
     }
 
-    /// A view that nobody came for.
+    /// Returns the ID of a snapshot whose fetch deadline has passed, if any.
     pub(crate) fn late(&self, now: Duration) -> Option<u64> {
         let mut views = self.views.iter();
         views.find_map(|(view, (_, until))| ((*until)? < now).then_some(*view))

@@ -1,4 +1,4 @@
-//! Who the members are. Replicated: it changes with the entries that change the members.
+//! The replicated cluster membership. It changes only when a membership change entry is applied.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +7,24 @@ use lictor_proto::{LogIndex, RaftId};
 use lictor_raft::{LogEntry, Membership};
 use prost::Message as _;
 
-/// So many that were taken out are remembered; of one that comes back later still nobody knows why it was removed.
+/// Maximum number of operator-removed servers that are remembered. A server that was evicted from this list
+/// can rejoin like any other.
 const TAKEN_OUT_MAX: usize = 256;
 
-/// The members and who they are, as of some entry.
+/// The Raft configuration, the members' names and addresses, and the cluster-wide settings, as of one log
+/// entry.
 #[derive(Debug, Clone, Default)]
 pub struct Roster {
     members: Membership,
     servers: BTreeMap<u64, ServerRow>,
     autopilot: Option<AutopilotRow>,
-    /// Servers that a person took out, the last one last.
+    /// Raft IDs of servers that an operator removed, oldest first.
     taken_out: Vec<u64>,
     level: u32,
 }
 
 impl Roster {
-    /// The founders of a cluster, all of them voters.
+    /// Returns the initial membership of a new cluster, in which all servers are voters.
     pub fn founding(servers: impl IntoIterator<Item = ServerRow>) -> Self {
         let servers: BTreeMap<u64, ServerRow> = servers
             .into_iter()
@@ -36,7 +38,8 @@ impl Roster {
         }
     }
 
-    /// The same cluster when this server alone is left of it: what was set for all stays.
+    /// Returns the membership for recovery from quorum loss: `server` is the only member, and the autopilot
+    /// settings are kept.
     #[must_use]
     pub fn left_with(&self, server: ServerRow) -> Self {
         Self {
@@ -45,7 +48,8 @@ impl Roster {
         }
     }
 
-    /// What a server knows that has joined a cluster and has no state yet: where others are, and no members.
+    /// Returns the membership of a server that has joined but has no state yet: it holds peer addresses and
+    /// an empty Raft configuration.
     pub fn joining(servers: impl IntoIterator<Item = ServerRow>) -> Self {
         Self {
             servers: servers
@@ -56,7 +60,7 @@ impl Roster {
         }
     }
 
-    /// Reads what [`Self::encode`] wrote; `None` for anything else.
+    /// Decodes the output of [`Self::encode`]. Returns `None` if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let stored = Members::decode(bytes).ok()?;
         Some(Self {
@@ -72,7 +76,7 @@ impl Roster {
         })
     }
 
-    /// The bytes to store. Equal rosters have equal bytes.
+    /// Encodes the membership for storage. The encoding is deterministic.
     pub fn encode(&self) -> Vec<u8> {
         Members {
             raft: self.members.encode().into(),
@@ -84,46 +88,48 @@ impl Roster {
         .encode_to_vec()
     }
 
-    /// Who votes and who learns.
+    /// Returns the Raft configuration: the voters and learners.
     pub fn members(&self) -> &Membership {
         &self.members
     }
 
-    /// All servers, by raft id.
+    /// Returns all servers, ordered by Raft ID.
     pub fn servers(&self) -> impl Iterator<Item = &ServerRow> {
         self.servers.values()
     }
 
-    /// One server.
+    /// Returns the server with this Raft ID.
     pub fn get(&self, id: RaftId) -> Option<&ServerRow> {
         self.servers.get(&id.0)
     }
 
-    /// Where a server is reached: host and port.
+    /// Returns the RPC address of a server as `host:port`.
     pub fn address(&self, id: RaftId) -> Option<String> {
         self.get(id).map(address)
     }
 
-    /// The server of this node name.
+    /// Returns the server with exactly this node name.
     pub fn named(&self, name: &str) -> Option<&ServerRow> {
         self.servers.values().find(|server| server.name == name)
     }
 
-    /// Whether a person took this server out, and nobody has taken it in again.
+    /// Returns whether an operator removed this server and it has not been added back.
     pub fn was_taken_out(&self, id: RaftId) -> bool {
         self.taken_out.contains(&id.0)
     }
 
-    /// The cluster level (see [`lictor_proto::LEVEL_MAX`]). It rises by itself once all members can read a higher one, and
-    /// never falls.
+    /// Returns the cluster version. It increases automatically once all members support a higher version, and
+    /// never decreases.
     pub fn level(&self) -> u32 {
         self.level
     }
 
-    /// Refuses the server of this name if it reads up to a level below the cluster's.
+    /// Checks that the server `name`, which supports cluster versions up to `version`, can take part in this
+    /// cluster.
     ///
     /// # Errors
-    /// One line with what to do.
+    ///
+    /// Returns a one-line message with the remedy if `version` is below the cluster version.
     pub fn check_level(&self, name: &str, level: u32) -> Result<(), String> {
         if level >= self.level {
             return Ok(());
@@ -135,31 +141,32 @@ impl Roster {
         ))
     }
 
-    /// Whether a server has this node name, in whatever case.
+    /// Returns whether any server has this node name, ignoring ASCII case.
     pub fn has_name(&self, name: &str) -> bool {
         self.servers()
             .any(|server| server.name.eq_ignore_ascii_case(name))
     }
 
-    /// How the group looks after itself, if that was ever set.
+    /// Returns the replicated autopilot settings, or `None` if they were never set.
     pub fn autopilot(&self) -> Option<&AutopilotRow> {
         self.autopilot.as_ref()
     }
 
-    /// The roster after an entry of the log of a server that does not run; `None` for an entry that is no change of the members.
+    /// Returns the membership after `entry`, for reading the log of a stopped server. Returns `None` if the
+    /// entry is not a membership change.
     pub fn after(&self, entry: &LogEntry) -> Option<Self> {
         let (members, context) = self.members.after(entry)?;
         Some(self.changed(members, entry.index, &context).0)
     }
 
-    /// The roster after an entry that changed the members, whose context is `context`; and whether all of it took
-    /// effect: autopilot is only set if it is what the entry expects.
+    /// Applies a membership change entry with the encoded `context`. Returns the new membership, and `false`
+    /// if the check-and-set of the autopilot settings failed.
     pub fn changed(&self, members: Membership, index: LogIndex, context: &[u8]) -> (Self, bool) {
         let mut servers = self.servers.clone();
         let mut autopilot = self.autopilot;
         let mut taken_out = self.taken_out.clone();
         let mut took = true;
-        // Written by this code: anything else would be another release's, which is refused before this.
+        // Decoding should not fail: a context from an incompatible build is rejected before this point.
         if let Ok(context) = MembersContext::decode(context) {
             servers.extend(context.servers.into_iter().map(|server| (server.raft_id, server)));
             taken_out.extend(context.taken_out);
@@ -181,7 +188,7 @@ impl Roster {
     }
 }
 
-/// The highest cluster level that all of them can read.
+/// Returns the highest cluster version that all of `servers` support.
 fn readable(servers: &BTreeMap<u64, ServerRow>) -> u32 {
     servers.values().map(|server| server.level).min().unwrap_or(0)
 }
@@ -199,7 +206,7 @@ fn set_autopilot(autopilot: &mut Option<AutopilotRow>, set: SetAutopilot, index:
     true
 }
 
-/// Where a server is reached.
+/// Returns the RPC address of a server as `host:port`, with brackets around an IPv6 address.
 pub fn address(server: &ServerRow) -> String {
     if server.address.contains(':') {
         format!("[{}]:{}", server.address, server.port)

@@ -1,8 +1,8 @@
-//! The server: consensus, and all that follows from who leads.
+//! The server state machine: drives Raft and performs the leader's background work. The Raft thread owns it.
 //!
 //! ```text
-//! elected ── its no-op is applied ── Arm ── Armed ── serves ── deposed, wrong or stopping: the timers are void at once
-//!                                                      └─ something is due ── lease, or a round with the voters ── proposed
+//! elected ── no-op applied ── ArmTimers ── TimersArmed ── serving ── deposed, quarantined or stopping: timers cleared
+//!                                                           └─ timer due ── lease or ReadIndex ── expiry proposed
 //! ```
 
 use std::collections::VecDeque;
@@ -20,51 +20,52 @@ use crate::keeper::{self, Keeper, Plan};
 use crate::pins::Pins;
 use crate::{Action, Event, Joiner, Moment, Proof, ProposeError, Reign, Role, Roster, Signs, Survey, Timers};
 
-/// A leader tells the others of a commit after this time. Above that in which a client that has its answer sends the next
-/// write, which the word can go with.
+/// Delay before the leader sends followers a new commit index in a message of its own. It is longer than a
+/// client typically takes to send its next write, which carries the commit index for free.
 const LULL: Duration = Duration::from_micros(500);
-/// Clients' proposals are written in batches that are full with this: a sync of more may take so long that the disk looks
-/// stuck.
+/// Size at which a batch of client proposals is full. A larger fsync could take long enough for the disk to
+/// appear stalled.
 const BATCH_BYTES: usize = 4 << 20;
-/// How long a stop waits for what was proposed before.
+/// Maximum time that a shutdown waits for in-flight proposals.
 const STOP_WAIT: Duration = Duration::from_secs(5);
-/// How long a leader that stops waits for another to take over.
+/// Maximum time that a leader waits for a leadership transfer during shutdown.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(3);
-/// The pause between two looks at the members.
+/// Interval between autopilot runs.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// The pause when something is due and cannot be done yet, unless something happens before.
+/// Delay before retrying work that is due but blocked, unless an event arrives first.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A leader that refuses writes for want of room hands over after so long: others may have room. Should none have, the
-/// leadership goes round at this pace.
+/// Time after which a leader with a full disk transfers leadership, since another server may have free space.
+/// If all disks are full, leadership rotates at this interval.
 const FULL_LEADS_FOR: Duration = Duration::from_secs(5);
-/// What the leader proposes itself has room of its own, however busy the clients are: others wait for the locks. While so
-/// much of it is not applied, what else is due waits.
+/// Maximum size of the leader's own unapplied proposals, such as expiries. At the limit, further expiries
+/// wait. This budget is separate from that of clients, so that heavy write load cannot delay the release of
+/// locks.
 const OWN_BYTES: usize = 4 << 20;
-/// What each of those commands counts at least.
+/// Minimum size that each internal proposal counts against `INTERNAL_BYTES_MAX`.
 const OWN_ENTRY_BYTES: usize = 4 << 10;
-/// Of those proposals. Nobody waits for them.
+/// ID shared by all internal proposals. No caller waits for their results.
 const UNHEARD: ProposalId = ProposalId(u64::MAX);
 
-/// One server of a cluster.
+/// The I/O-free state machine of one server in a cluster.
 pub struct Server<R: LogReader> {
     raft: Core<R>,
     timers: Arc<Timers>,
-    /// The members as of the last applied change.
+    /// Membership as of the last applied membership change.
     roster: Arc<Roster>,
     now: Duration,
     is_disk_full: bool,
     tick: Duration,
     next_tick: Duration,
-    /// When the others are told of a commit that they do not know, if nothing comes before.
+    /// Time at which to send followers the latest commit index, unless another message carries it first.
     lull: Option<Duration>,
-    /// Until when nobody else can lead.
+    /// End of the leader lease, before which no other server can become leader.
     lease: Option<MonoTime>,
     role: Role,
-    /// The first entry of this server's term, while it is the leader.
+    /// Index of the first entry of this server's term, while it is the leader.
     no_op: Option<LogIndex>,
     reign: Reign,
     duties: Duties,
-    /// Whether the state is being fetched anew.
+    /// Whether the local state failed the consistency check and is being fetched from another server.
     is_wrong: bool,
     stops_since: Option<Duration>,
     convoy: Convoy,
@@ -74,25 +75,26 @@ pub struct Server<R: LogReader> {
     actions: Vec<Action>,
 }
 
-/// What a leader keeps in mind for one reign.
+/// Leader-only state, reset at each new leadership epoch.
 #[derive(Debug, Default)]
 struct Duties {
-    /// Whether [`Action::Arm`] was asked for.
+    /// Whether [`Action::ArmTimers`] has been emitted.
     has_begun: bool,
-    /// The round that asks the voters whether this server leads, and whether they have just said so.
+    /// The in-flight ReadIndex request that verifies leadership. `is_confirmed` is set when it succeeds.
     round: Option<ReadId>,
     is_confirmed: bool,
-    /// Batches of its own that are not applied: the last index and the bytes of each.
+    /// Last index and size in bytes of each unapplied batch of internal proposals.
     own: VecDeque<(LogIndex, usize)>,
     keeper: Keeper,
-    /// When the members are looked at next, and what must be applied before. `None` while a look is under way.
+    /// Time of the next autopilot run, and the index that must be applied before it. `None` while a run is in
+    /// progress.
     look: Option<(Duration, LogIndex)>,
     wakes_at: Option<Duration>,
 }
 
 impl<R: LogReader> Server<R> {
-    /// A server around consensus as [`lictor_raft::open`] made it, which ticks at this interval. `roster` is that of the
-    /// state. The first event is [`Input::Start`].
+    /// Creates a server around the Raft core returned by [`lictor_raft::open`]. `tick` is the Raft tick
+    /// interval, and `membership` must match the applied state. The first event must be [`Input::Start`].
     pub fn new(
         raft: Core<R>,
         tick: Duration,
@@ -124,15 +126,19 @@ impl<R: LogReader> Server<R> {
         }
     }
 
-    /// Consensus, to look at. Its commit index is to be published after each turn, before the actions are carried out (rule R1).
+    /// Returns the Raft core for inspection.
+    ///
+    /// The caller must publish its commit index after each step, before executing the actions. Otherwise a
+    /// follower could serve a value that a later lease read on the leader does not see.
     pub fn raft(&self) -> &Core<R> {
         &self.raft
     }
 
-    /// Takes in what happened, does what is due, and adds to `actions` what is to be done.
+    /// Processes `events`, performs any work that is due, and appends the resulting actions to `actions`.
     ///
     /// # Panics
-    /// See [`Core::handle`].
+    ///
+    /// Panics if the Raft [`Core`] panics while handling an input.
     pub fn turn(
         &mut self,
         events: impl IntoIterator<Item = Event>,
@@ -157,7 +163,7 @@ impl<R: LogReader> Server<R> {
             }
         }
         self.propose();
-        // Unless it has gone with a proposal.
+        // Send the commit index separately only if no proposal has carried it.
         if self.lull.is_some_and(|lull| self.now >= lull) && self.raft.owes_commit() {
             self.step(Input::Lull);
         }
@@ -168,9 +174,10 @@ impl<R: LogReader> Server<R> {
         std::mem::swap(&mut self.actions, actions);
     }
 
-    /// When the next turn is to be, on the clock of [`Moment::now`], if nothing happens before.
+    /// Returns the time, on the clock of [`StepContext::now`], at which to call [`Self::step`] again if no
+    /// event arrives first.
     pub fn wakes_at(&self) -> Option<Duration> {
-        // Who has nobody to hear from need not tick.
+        // A server without peers needs no ticks.
         let tick = (!self.raft.is_alone()).then_some(self.next_tick);
         let stop = self.stops_since.map(|since| since + STOP_WAIT);
         let all = [
@@ -183,15 +190,16 @@ impl<R: LogReader> Server<R> {
         all.into_iter().flatten().min()
     }
 
-    /// Whether everything is done that a stop waits for: another leads, and whoever proposed something here knows what
-    /// became of it.
+    /// Returns whether shutdown is complete: leadership has been transferred and every local proposal has a
+    /// result, or the shutdown has timed out.
     pub fn is_over(&self) -> bool {
         let Some(since) = self.stops_since else {
             return false;
         };
         let status = self.raft.status();
         let hands_over = status.is_leader && !self.raft.is_sole_voter() && self.now < since + HAND_OVER_WAIT;
-        // What is not applied here is applied after the restart; only those who wait for an answer lose by it.
+        // Unapplied entries are applied after the restart, so stopping early affects only clients that are
+        // waiting for a result.
         let has_pending = self.raft.pending() > 0 || self.convoy.leaves_at().is_some();
         let is_done = !has_pending && (status.applied >= status.last || !status.is_leader);
         self.now >= since + STOP_WAIT || !hands_over && is_done
@@ -203,12 +211,13 @@ impl<R: LogReader> Server<R> {
 
     fn tick(&mut self) {
         self.step(Input::Tick);
-        // Missed ticks are not made up for (rule R3): a stalled leader must not count them as silence.
+        // Missed ticks are not replayed: a stalled leader must not mistake its own stall for unresponsive
+        // followers.
         self.next_tick = self.now + self.tick;
         if let Some(view) = self.pins.late(self.now) {
             self.take(Event::Fetched(view, false));
         }
-        // Again, should it have come to nothing.
+        // Retry the leadership transfer in case the previous attempt failed.
         let hands_over = self
             .stops_since
             .is_some_and(|since| self.now < since + HAND_OVER_WAIT);
@@ -233,7 +242,7 @@ impl<R: LogReader> Server<R> {
                 self.serve(Role::Leads);
             }
             Event::Seen(reign, signs) if reign == self.reign => self.keep(&signs),
-            // Each turn looks at the timers.
+            // Nothing to do: every step checks the timers, and results from an earlier epoch are ignored.
             Event::Due | Event::Armed(_) | Event::Seen(..) => {}
             Event::Pinned(id, position, members) => match self.pins.follower(id) {
                 Some(to) => {
@@ -274,7 +283,7 @@ impl<R: LogReader> Server<R> {
         }
     }
 
-    /// Tells consensus something, and sees to what comes of it.
+    /// Passes an input to Raft and handles the resulting outputs.
     fn step(&mut self, input: Input) {
         let mut outputs = std::mem::take(&mut self.outputs);
         self.raft.handle(input, self.millis(), &mut outputs);
@@ -310,7 +319,7 @@ impl<R: LogReader> Server<R> {
         self.pins.clear(&mut self.actions);
     }
 
-    /// Ends a reign, if there is one.
+    /// Starts a new leadership epoch, which clears the timers and all leader state, and publishes `role`.
     fn resign(&mut self, role: Role) {
         self.reign.0 += 1;
         let timers = self.timers.clear_for(self.reign);
@@ -347,7 +356,7 @@ impl<R: LogReader> Server<R> {
         }
     }
 
-    /// What a leader does by itself.
+    /// Performs the leader's background work: arming timers, scheduling autopilot and proposing expiries.
     fn lead(&mut self, moment: Moment<'_>) {
         let Some(no_op) = self.no_op else { return };
         let (applied, millis) = (self.raft.status().applied, self.millis());
@@ -359,7 +368,8 @@ impl<R: LogReader> Server<R> {
         if self.role != Role::Leads {
             return;
         }
-        // It may have slept and been replaced, and believe all others dead: it judges only while nobody else can lead (rule R16).
+        // A leader that was paused may have been deposed and would consider all peers and sessions dead. So
+        // it acts only under a valid lease or after a ReadIndex request has confirmed its leadership.
         let is_sure =
             std::mem::take(&mut duties.is_confirmed) || self.lease.is_some_and(|until| millis < until);
         let is_to_look = duties
@@ -375,7 +385,8 @@ impl<R: LogReader> Server<R> {
         let (due, next) = self.timers.due(millis, is_sure && has_room, moment);
         let next = next.map(|next| Duration::from_millis(next.0));
         let is_due = next.is_some_and(|next| next <= self.now);
-        // What waits for a round or for apply is woken by those.
+        // Work that is blocked on ReadIndex or on the apply stage resumes when their events arrive, so do not
+        // spin.
         let later = |at: Duration| if at <= self.now { self.now + PAUSE } else { at };
         let next = if is_sure && has_room {
             next
@@ -399,7 +410,7 @@ impl<R: LogReader> Server<R> {
         }
     }
 
-    /// Looks after the members.
+    /// Runs autopilot and proposes its changes. Transfers leadership instead if the disk is full.
     fn keep(&mut self, signs: &Signs) {
         let survey = self.survey();
         if self.is_disk_full && self.duties.keeper.listened > FULL_LEADS_FOR {
@@ -409,7 +420,7 @@ impl<R: LogReader> Server<R> {
             let plan = self.duties.keeper.look(&survey, signs, self.now);
             self.follow(plan, UNHEARD);
         }
-        // The next look is to see what this one did.
+        // The next run must see the effect of this run's proposals.
         let proposed = Some(self.raft.status().last).filter(|last| *last > survey.status.last);
         self.duties.look = Some((self.now + LOOK_EVERY, proposed.unwrap_or_default()));
     }
@@ -425,7 +436,8 @@ impl<R: LogReader> Server<R> {
         }
     }
 
-    /// The members are not changed without the commands before it.
+    /// Proposes an autopilot plan. The membership change is skipped if the commands that precede it cannot be
+    /// proposed.
     fn follow(&mut self, plan: Plan, id: ProposalId) {
         if self.is_disk_full && !plan.commands.is_empty() {
             return self.refuse(id, ProposeError::disk_full());
@@ -465,7 +477,7 @@ impl<R: LogReader> Server<R> {
         self.duties.own.push_back((self.raft.status().last, bytes));
     }
 
-    /// Proposes what has come for it and is to go now.
+    /// Passes the batched proposals to Raft if the batch is due.
     fn propose(&mut self) {
         if self.convoy.leaves_at().is_none() {
             return;
@@ -473,7 +485,8 @@ impl<R: LogReader> Server<R> {
         let status = self.raft.status();
         let ahead = Ahead {
             under_way: self.raft.pending(),
-            // A server alone waits for its own disk, whose syncs take in all that is there by themselves.
+            // A server without peers waits only for its own disk, and its fsyncs already batch all queued
+            // entries.
             is_committed: status.commit >= status.last || self.raft.is_alone(),
         };
         let leaving = self.convoy.leave(ahead, self.now);
@@ -498,7 +511,7 @@ impl<R: LogReader> Server<R> {
         }
     }
 
-    /// Has consensus make one raft message of proposals.
+    /// Passes `proposals` to Raft as a single message.
     fn hand_in(&mut self, proposals: Vec<Proposal>, input: fn(Vec<Proposal>) -> Input) {
         if !proposals.is_empty() {
             self.actions.push(Action::Proposed(proposals.len()));

@@ -1,4 +1,5 @@
-//! Signs of life: what consensus, the transport and the catalog say of servers and client agents.
+//! Inputs for failure detection: the health of servers and client agents according to Raft, the transport and
+//! the catalog.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,42 +13,44 @@ use lictor_state::State;
 use crate::keeper::AGENT_ALIVE_WITHIN;
 use crate::{Autopilot, Roster};
 
-/// A server is taken for dead after so long a silence. Far above an election timeout: its sessions end with it, and a
-/// server that is only half reachable for a moment is to be left alone.
+/// Time without contact after which a server is considered dead. It is far above the election timeout,
+/// because the server's sessions are invalidated with it, and a brief partial outage must not cause that.
 pub const DEAD_AFTER: Duration = Duration::from_secs(5);
-/// A server that was heard of within this time is alive.
+/// A server is considered alive if its last contact is more recent than this.
 pub const ALIVE_WITHIN: Duration = Duration::from_secs(1);
-/// The check that tells whether a node is alive (Consul: its gossip's).
+/// ID of the check that reports whether a node is alive. In Consul, the gossip layer maintains it.
 pub const HEALTH_CHECK: &str = "serfHealth";
 
-/// How long ago the transport heard of each server that it has heard of at all.
+/// Time since the transport last heard from each server. Servers that it has never heard from are absent.
 pub type Heard = BTreeMap<RaftId, Duration>;
 
-/// What a server knows of the other members, at one moment.
+/// One server's view of the other members at a point in time.
 #[derive(Debug, Clone)]
 pub struct Survey {
-    /// Consensus.
+    /// Raft status of this server.
     pub status: Status,
-    /// The moment, on the clock of `peers`.
+    /// Time of the observation, on the same clock as the contact times in `peers`.
     pub now: MonoTime,
-    /// All members but this one, if this one leads; else empty.
+    /// Replication progress of all other members. Empty unless this server is the leader.
     pub peers: Vec<PeerProgress>,
-    /// For how long those that are healthy have been so without a break, this one among them.
+    /// How long each healthy server, including this one, has been continuously healthy.
     pub stable: BTreeMap<RaftId, Duration>,
 }
 
 impl Survey {
-    /// One of the other members.
+    /// Returns the replication progress of another member.
     pub fn peer(&self, id: RaftId) -> Option<&PeerProgress> {
         self.peers.iter().find(|peer| peer.id == id)
     }
 
-    /// For how long raft has heard nothing of a server; `None` if it never has since this one leads.
+    /// Returns the time since Raft last heard from `peer`, or `None` if it has not since this server became
+    /// leader.
     pub fn silence(&self, peer: &PeerProgress) -> Option<Duration> {
         Some(Duration::from_millis(self.now.ms_since(peer.last_contact?)))
     }
 
-    /// For how long nothing at all came from a server: the transport hears of one, too, whose raft thread or disk is busy.
+    /// Returns the time since either Raft or the transport last heard from `peer`. The transport also hears
+    /// from a server whose Raft thread or disk is busy.
     pub fn quiet(&self, peer: &PeerProgress, heard: &Heard) -> Option<Duration> {
         self.silence(peer)
             .into_iter()
@@ -55,7 +58,7 @@ impl Survey {
             .min()
     }
 
-    /// Whether a server is in touch and keeps up.
+    /// Returns whether `peer` is within autopilot's limits for last contact and trailing logs.
     pub fn is_healthy(&self, peer: &PeerProgress, autopilot: &Autopilot) -> bool {
         self.silence(peer)
             .is_some_and(|silence| silence <= autopilot.last_contact_threshold)
@@ -63,41 +66,45 @@ impl Survey {
     }
 }
 
-/// What a leader needs, beside a [`Survey`], to look after the members.
+/// The data that an autopilot run needs in addition to [`ClusterHealth`].
 #[derive(Debug)]
 pub struct Signs {
-    /// The members that all this is about. Nothing follows from it once they have changed.
+    /// The membership for which this input was collected. Autopilot ignores the input if the membership has
+    /// changed since.
     pub roster: Arc<Roster>,
-    /// The settings in force.
+    /// The effective autopilot settings.
     pub autopilot: Arc<Autopilot>,
-    /// See [`Heard`].
+    /// Time since the transport last heard from each server.
     pub heard: Heard,
-    /// Members as they should stand in the roster after what they have said of themselves, where that is news.
+    /// Updated records of the members that reported a new name, address or version.
     pub said: Vec<ServerRow>,
-    /// See [`Nodes`].
+    /// The catalog nodes whose health may need an update.
     pub nodes: Nodes,
 }
 
-/// The nodes of the catalog whose health the leader judges, each with its [`HEALTH_CHECK`].
+/// The catalog nodes whose health the leader maintains, each with its [`HEALTH_CHECK`].
 #[derive(Debug, Default)]
 pub struct Nodes(pub(crate) Vec<(Whose, Arc<NodeRow>, Option<Arc<CheckRow>>)>);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Whose {
     Member(RaftId),
-    /// A server's that is no member. Nobody else would say that it is dead, and its sessions would hold locks for ever.
+    /// A server that is no longer a member. Unless the leader marks it as failed, its sessions hold their
+    /// locks forever.
     Former,
-    /// A client agent's, which was heard of so long ago, if this leader has heard of it.
+    /// A client agent, with the time since its last heartbeat if this leader has received one.
     Agent(Option<Duration>),
 }
 
 impl Nodes {
-    /// Goes through the whole catalog. `silence` says how long ago this leader heard of the client agent of a name.
+    /// Scans the whole catalog. `since_heartbeat` returns the time since this leader last heard from the
+    /// named client agent.
     pub fn of(state: &State, roster: &Roster, silence: impl Fn(&str) -> Option<Duration>) -> Self {
         let members = roster.servers();
         let members = members
             .filter_map(|server| Some((Whose::Member(RaftId(server.raft_id)), state.node(&server.name)?)));
-        // One with a session that is still renewed has clients that moved here, and is left alone.
+        // Skip a node that still has a TTL session: its clients have moved to this cluster and are renewing
+        // the session.
         let former = former_servers(state, roster)
             .filter(|node| {
                 !state
@@ -108,7 +115,7 @@ impl Nodes {
         let agents = client_agents(state, roster).map(|node| (Whose::Agent(silence(&node.node)), node));
         let judged = members.chain(former).chain(agents).filter_map(|(whose, node)| {
             let check = state.check(&node.node, HEALTH_CHECK);
-            // As most of them are, and there may be thousands.
+            // Skip healthy agents: they are the common case, and there may be thousands.
             let is_well = matches!(whose, Whose::Agent(Some(quiet)) if quiet < AGENT_ALIVE_WITHIN)
                 && check.is_some_and(|check| check.status == "passing");
             (!is_well).then(|| (whose, Arc::clone(node), check.cloned()))
@@ -117,7 +124,8 @@ impl Nodes {
     }
 }
 
-/// The servers in the catalog that are no members: they were replaced, or came with a snapshot.
+/// Returns the servers in the catalog that are not members, because they were replaced or were restored from
+/// a snapshot.
 pub fn former_servers<'a>(state: &'a State, roster: &Roster) -> impl Iterator<Item = &'a Arc<NodeRow>> {
     let nodes = state
         .services_named("consul")
@@ -129,7 +137,7 @@ pub fn former_servers<'a>(state: &'a State, roster: &Roster) -> impl Iterator<It
     })
 }
 
-/// The client agents in the catalog.
+/// Returns the client agents in the catalog.
 pub fn client_agents<'a>(state: &'a State, roster: &Roster) -> impl Iterator<Item = &'a Arc<NodeRow>> {
     state
         .nodes()

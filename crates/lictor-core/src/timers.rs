@@ -1,4 +1,4 @@
-//! What the leader ends by the clock: sessions, lock-delays, keys with a TTL, tombstones, places in line.
+//! The leader's expiry timers for sessions, lock-delays, keys with a TTL, tombstones and lock queue entries.
 
 use lictor_proto::v1::{KvTtlOver, LockDelayOver, QueueDrop, QueueForget, ReapTombstones, SessionDestroy};
 use lictor_proto::{Command, MonoTime};
@@ -8,15 +8,17 @@ use parking_lot::Mutex;
 
 use crate::{Moment, Reign};
 
-/// Expiries proposed in one turn, so that a mass expiry does not starve writes.
+/// Maximum number of expiries proposed in one step, so that a mass expiry does not starve client writes.
 const EXPIRIES_MAX: usize = 256;
-/// Lock-delays ended by one command.
+/// Maximum number of lock-delays that one command expires.
 const DELAYS_MAX: usize = 1024;
-/// Entries of fair queues taken out by one command.
+/// Maximum number of lock queue entries that one command removes.
 const QUEUE_DROPS_MAX: usize = 4096;
 
-/// The session manager of a server, while it leads. The server says when that is and asks what is due. Apply feeds it;
-/// requests renew sessions and check lock-delays.
+/// Holds the session manager while this server is the leader.
+///
+/// The server core sets its lifetime and polls it for expiries. The apply stage updates it, and request
+/// handlers use it to renew sessions and check lock-delays.
 #[derive(Debug, Default)]
 pub struct Timers(Mutex<Guarded>);
 
@@ -27,7 +29,8 @@ struct Guarded {
 }
 
 impl Timers {
-    /// Carries out [`crate::Action::Arm`] with the state as apply has it now. Does nothing if that reign is over.
+    /// Executes [`crate::Action::ArmTimers`] with the apply stage's current state. Does nothing if `epoch`
+    /// has ended.
     pub fn arm(&self, reign: Reign, state: &State, now: MonoTime) {
         let manager = SessionManager::new(now, Armed::of(state));
         let mut guarded = self.0.lock();
@@ -36,18 +39,21 @@ impl Timers {
         }
     }
 
-    /// Uses the manager; `None` while this server does not lead. Whoever brings a deadline forward, other than by applying
-    /// an entry, sends [`crate::Event::Due`].
+    /// Runs `work` on the session manager. Returns `None` if this server is not the leader.
+    ///
+    /// A caller that moves a deadline earlier, other than by applying an entry, must send
+    /// [`crate::Event::TimerDue`].
     pub fn with<T>(&self, work: impl FnOnce(&mut SessionManager) -> T) -> Option<T> {
         self.0.lock().manager.as_mut().map(work)
     }
 
-    /// Takes all timers away. They may be armed for this reign only.
+    /// Removes and returns the session manager. Afterwards, the timers can be armed only for `epoch`.
     pub(crate) fn clear_for(&self, reign: Reign) -> Option<SessionManager> {
         std::mem::replace(&mut *self.0.lock(), Guarded { reign, manager: None }).manager
     }
 
-    /// What is due, if it `may` be proposed now, and the next deadline. Never waits for whoever uses the manager.
+    /// Returns the expiry commands that are due, if `may_propose` is set, and the next deadline. Never
+    /// blocks: if the manager is locked, the next deadline is in 1 ms.
     pub(crate) fn due(
         &self,
         now: MonoTime,
@@ -63,7 +69,8 @@ impl Timers {
             return (Vec::new(), next);
         }
         if !may {
-            // However long the voters take, that is no stall of this server, after which clients get more time.
+            // Waiting for a quorum is not a stall of this server, so it must not extend the clients'
+            // deadlines.
             manager.awake(now);
             return (Vec::new(), next);
         }
@@ -71,7 +78,7 @@ impl Timers {
     }
 }
 
-/// What gets lost on its way is due again after a while.
+/// Returns the commands for all due timers. A timer whose command is lost becomes due again after a delay.
 fn take_due(manager: &mut SessionManager, now: MonoTime, moment: Moment<'_>) -> Vec<Command> {
     let expired = manager
         .expired(now, EXPIRIES_MAX)

@@ -1,68 +1,69 @@
-//! HCL 1, the language of Consul's configuration files and access rules, and JSON: text in, a tree of values out.
-//! Nothing here knows what a setting means, reads a file, or evaluates `${...}`, which stays as it is written.
+//! Parses HCL 1 and JSON, the formats of Consul's configuration files and ACL rules, into a tree of values.
+//!
+//! The parser does not interpret settings or read files. It leaves `${...}` interpolations unevaluated.
 //!
 //! ```text
-//! object  = setting*                                at the top, or between "{" and "}"
+//! object  = setting*                                at the top level, or between "{" and "}"
 //! setting = name "=" value [","]
 //!         | name name* "{" object "}" [","]         service "web" { } is service { web { } }
 //! value   = "true" | "false" | "null" | number | text | "{" object "}" | "[" [value ("," value)*] "]"
 //! number  = 10 | 0x1f | 017 (octal) | 1.5 | 1e3
-//! text    = "..." | "<<WORD" line* "WORD"           <<-WORD takes the closing line's indentation off all lines
+//! text    = "..." | "<<WORD" line* "WORD"           <<-WORD strips the closing line's indentation from all lines
 //! name    = word | "..."
 //! ```
-//! Blanks, new lines and comments (`#`, `//`, `/* */`) may stand between any two of these. A text that begins with
-//! `{` is JSON, of which this is the same grammar with `:` for `=`; only what stands in quotes is read differently.
+//! Whitespace and comments (`#`, `//`, `/* */`) may appear between any two tokens. Input that starts with `{`
+//! is JSON. JSON uses the same grammar with `:` for `=`; only quoted strings are parsed differently.
 //!
 //! ```
-//! let settings = lictor_hcl::parse("ports { http = 8500 }\n").expect("HCL");
+//! let settings = lictor_hcl::parse("ports { http = 8500 }\n").expect("input should be valid HCL");
 //!
 //! assert_eq!(settings[0].name, "ports");
-//! assert_eq!(settings[0].value.settings().expect("a block")[0].value.kind, lictor_hcl::Kind::Integer(8500));
+//! assert_eq!(settings[0].value.settings().expect("ports should be a block")[0].value.kind, lictor_hcl::Kind::Integer(8500));
 //! ```
 //!
-//! What the original library reads is read here alike, see `tests/recorded.json`. This one also takes `null`, `:` for
-//! `=`, all of JSON, and here documents whose closing word ends the text or, after `<<-`, stands at the start of its
-//! line. It refuses what the original drops or bends in silence: names without a value at the end of a text or block,
-//! and escapes that spell no UTF-8.
+//! The results match those of the Go library `hashicorp/hcl`; see `tests/recorded.json`. This parser also
+//! accepts `null`, `:` for `=`, all of JSON, and heredocs whose closing marker ends the input or, after
+//! `<<-`, is not indented. It rejects input that the Go library silently drops or alters: names without a
+//! value at the end of the input or of a block, and escapes that produce invalid UTF-8.
 
 mod read;
 
 pub use read::parse;
 
-/// Braces and brackets that may be open at once, and names before a block.
+/// Maximum nesting depth, counting braces, brackets and block labels.
 pub const DEPTH_MAX: usize = 100;
 
-/// Where something begins in a text. Both count from 1; a column is a character.
+/// A position in the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
-    /// The line.
+    /// Line number, starting at 1.
     pub line: u32,
-    /// The column.
+    /// Column in characters, starting at 1.
     pub column: u32,
 }
 
-/// One name with its value. An object may have several of one name, in their order.
+/// A name and its value. An object keeps its settings in source order and may repeat a name.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Setting {
-    /// The name, without quotes.
+    /// The setting's name, without quotes.
     pub name: String,
-    /// Where the name stands.
+    /// Position of the name.
     pub at: Position,
-    /// What it is set to.
+    /// The setting's value.
     pub value: Value,
 }
 
-/// A value and its place.
+/// A value and its source position.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Value {
-    /// Where it begins.
+    /// Position of the value's first character.
     pub at: Position,
-    /// What it is.
+    /// The value's type and content.
     pub kind: Kind,
 }
 
 impl Value {
-    /// What an object holds; `None` for anything else.
+    /// Returns the settings of an object, or `None` for any other type.
     pub fn settings(&self) -> Option<&[Setting]> {
         match &self.kind {
             Kind::Object(settings) => Some(settings),
@@ -71,33 +72,33 @@ impl Value {
     }
 }
 
-/// What a value can be.
+/// The type and content of a value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Kind {
-    /// `null`.
+    /// The literal `null`.
     Null,
-    /// `true` or `false`.
+    /// A boolean: `true` or `false`.
     Bool(bool),
-    /// A whole number.
+    /// An integer.
     Integer(i64),
-    /// A number with a fraction or an exponent; finite.
+    /// A finite number with a fraction or an exponent.
     Float(f64),
-    /// Text, with its escapes resolved.
+    /// A string, with its escapes resolved.
     Text(String),
-    /// Values in brackets.
+    /// A list of values, written in brackets.
     List(Vec<Value>),
-    /// Settings in braces.
+    /// An object or block, written in braces.
     Object(Vec<Setting>),
 }
 
-/// Why a text cannot be read, in one line.
+/// A syntax error. Its message is a single line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {}, column {}: expected {expected}, found {found}", .at.line, .at.column)]
 pub struct Error {
-    /// Where what was found begins.
+    /// Position of the unexpected input.
     pub at: Position,
-    /// What could stand there.
+    /// Description of the input that would be valid at this position.
     pub expected: String,
-    /// What stands there, cut short.
+    /// The unexpected input, truncated.
     pub found: String,
 }

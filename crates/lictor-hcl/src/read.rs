@@ -1,4 +1,4 @@
-//! The grammar, by recursive descent; its pieces by winnow.
+//! Recursive descent parser. Individual tokens are parsed with `winnow`.
 
 use winnow::combinator::{alt, delimited, opt, preceded, repeat};
 use winnow::error::ContextError;
@@ -7,13 +7,15 @@ use winnow::token::{any, take_till, take_until, take_while};
 
 use super::{DEPTH_MAX, Error, Kind, Position, Setting, Value};
 
-/// Characters of what stands in the wrong place that an error shows: enough to find it, too few to give a token away.
+/// Maximum number of input characters that an error quotes: enough to locate the mistake, too few to leak an
+/// ACL token.
 const SHOWN_MAX: usize = 16;
 
-/// Reads a whole text of HCL, or of JSON if it begins with `{`.
+/// Parses an HCL document, or a JSON document if the input starts with `{`.
 ///
 /// # Errors
-/// The first thing that does not belong where it stands, and what would.
+///
+/// Returns the first syntax error, with its position and the expected input.
 pub fn parse(text: &str) -> Result<Vec<Setting>, Error> {
     let text = text.replace("\r\n", "\n");
     let start = Position { line: 1, column: 1 };
@@ -36,7 +38,7 @@ pub fn parse(text: &str) -> Result<Vec<Setting>, Error> {
     }
 }
 
-/// What is still to be read, and where that begins.
+/// The remaining input and its position.
 #[derive(Clone, Copy)]
 struct Place<'t> {
     rest: &'t str,
@@ -45,7 +47,7 @@ struct Place<'t> {
 
 impl Place<'_> {
     fn lacks(self, expected: impl Into<String>) -> Error {
-        // Any comment that ends was gone past.
+        // Terminated comments were already skipped, so a comment here is unterminated.
         let is_open = self.rest.starts_with("/*");
         Error {
             at: self.at,
@@ -72,7 +74,8 @@ struct Reader<'t> {
 }
 
 impl<'t> Reader<'t> {
-    /// Goes past what the parser takes. `None` if that does not stand here.
+    /// Runs `parser` and consumes the input that it matches. Returns `None`, consuming nothing, if it does
+    /// not match.
     fn take<T>(&mut self, mut parser: impl Parser<&'t str, T, ContextError>) -> Option<T> {
         let mut rest = self.here.rest;
         let found = parser.parse_next(&mut rest).ok()?;
@@ -97,7 +100,7 @@ impl<'t> Reader<'t> {
         self.take(blank);
     }
 
-    /// Settings up to the end of the text, or up to the brace that closes the one at `opened`.
+    /// Parses settings up to the end of the input or, if `opened` is set, up to the matching closing brace.
     fn object(&mut self, opened: Option<Position>) -> Result<Vec<Setting>, Error> {
         let mut settings = Vec::new();
         loop {
@@ -130,7 +133,8 @@ impl<'t> Reader<'t> {
             if is_set || self.here.rest.starts_with('{') {
                 break self.value()?;
             }
-            // What is no name of a block lacks its sign right behind the first word.
+            // If the next token is not a block label, report the missing `=` or `{` directly after the first
+            // name.
             let label = self.name(set);
             let label = label.map_err(|error| {
                 if error.expected == set {
@@ -144,7 +148,7 @@ impl<'t> Reader<'t> {
                 return Err(self.here.is_too_deep());
             }
         };
-        // Names before a block are blocks around it.
+        // Block labels become nested blocks.
         while let Some(before) = outer.pop() {
             let (name, at) = std::mem::replace(&mut last, before);
             let kind = Kind::Object(vec![Setting { name, at, value }]);
@@ -197,12 +201,12 @@ impl<'t> Reader<'t> {
             if self.take(']').is_some() {
                 break;
             }
-            // Templates leave more commas than are needed.
+            // Accept extra commas, which templated files often contain.
             if self.take(',').is_some() {
                 is_parted = true;
             } else if is_parted {
                 let value = self.value()?;
-                // What follows a list needs no comma.
+                // The comma after a nested list is optional.
                 is_parted = matches!(value.kind, Kind::List(_));
                 values.push(value);
             } else {
@@ -213,10 +217,11 @@ impl<'t> Reader<'t> {
         Ok(values)
     }
 
-    /// Text in double quotes. What stands in `${...}` is for whoever evaluates that, and kept as it is, quotes and all.
+    /// Parses a double-quoted string. In HCL, `${...}` interpolations are kept verbatim, including any quotes
+    /// inside them.
     fn quoted(&mut self) -> Result<String, Error> {
         let opened = self.here;
-        // Escapes may name single bytes.
+        // Collect bytes rather than characters, because an escape can denote a single byte.
         let mut bytes = Vec::new();
         self.take('"');
         loop {
@@ -256,7 +261,7 @@ impl<'t> Reader<'t> {
                 self.skip(length + line.len());
                 let lines = text.split_inclusive('\n');
                 return Ok(if dash.is_none() {
-                    // So it is, odd as it looks.
+                    // Like `hashicorp/hcl`, keep the closing line's indentation as part of the string.
                     format!("{text}{indent}")
                 } else if lines.clone().all(|line| line.starts_with(indent)) {
                     lines.map(|line| &line[indent.len()..]).collect()
@@ -270,7 +275,7 @@ impl<'t> Reader<'t> {
     }
 }
 
-/// What stands at the start of a text, as an error tells it.
+/// Returns the first token of `rest`, truncated for use in an error message.
 fn shown(mut rest: &str) -> String {
     if rest.is_empty() {
         return "end of input".to_owned();
@@ -301,7 +306,7 @@ fn name<'t>(input: &mut &'t str) -> winnow::Result<&'t str> {
     (first, rest).take().parse_next(input)
 }
 
-/// A name or a number.
+/// Parses a bare word: an identifier or a number.
 fn word<'t>(input: &mut &'t str) -> winnow::Result<&'t str> {
     take_while(1.., |c| is_word(c) || "+-.".contains(c)).parse_next(input)
 }
@@ -336,7 +341,7 @@ fn number(word: &str) -> Option<Kind> {
     number.map(Kind::Float)
 }
 
-/// Where a text goes on after the brace that closes its first one.
+/// Returns the offset just past the brace that matches the first opening brace.
 fn closing_brace(text: &str) -> Option<usize> {
     let mut open = 0;
     text.bytes()
@@ -347,7 +352,8 @@ fn closing_brace(text: &str) -> Option<usize> {
         .map(|at| at + 1)
 }
 
-/// What stands after a backslash; what it means goes to `bytes`.
+/// Returns a parser for the escape sequence after a backslash. The parser appends the decoded bytes to
+/// `bytes`.
 fn escape<'t>(bytes: &mut Vec<u8>) -> impl Parser<&'t str, (), ContextError> {
     let digits = |count: usize, radix: u32| {
         take_while(count, move |c: char| c.is_digit(radix))
@@ -376,7 +382,7 @@ fn escape<'t>(bytes: &mut Vec<u8>) -> impl Parser<&'t str, (), ContextError> {
         let mut code = code
             .verify(|code: &u32| *code <= u32::from(char::MAX))
             .parse_next(input)?;
-        // JSON writes what is beyond 16 bits as two halves.
+        // JSON encodes code points above U+FFFF as surrogate pairs.
         if (0xd800..0xdc00).contains(&code) {
             let low = preceded("\\u", digits(4, 16)).verify(|low: &u32| (0xdc00..0xe000).contains(low));
             if let Some(low) = opt(low).parse_next(input)? {

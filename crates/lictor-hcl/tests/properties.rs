@@ -1,4 +1,5 @@
-//! What holds for every text: it is read or refused in one line, within bounds; and what was written is read.
+//! Property tests: any input either parses within the memory bound or fails with a one-line error, and
+//! formatted trees round-trip.
 
 #![expect(
     clippy::expect_used,
@@ -11,7 +12,7 @@ use std::mem::size_of;
 use lictor_hcl::{DEPTH_MAX, Kind, Position, Setting, Value, parse};
 use proptest::prelude::*;
 
-/// Bytes of a tree for each byte of its text, at most.
+/// Maximum size of the parsed tree, in bytes per byte of input.
 const TREE_BYTES_MAX: usize = 32;
 
 const PIECES: &[&str] = &[

@@ -1,13 +1,14 @@
-//! Texts, and what the original library, release 1.0.0, made of them: `recorded.json`. One without a value was refused.
+//! Compares the parser with results recorded from `hashicorp/hcl` 1.0.0 in `recorded.json`. A case without a
+//! value was rejected by that library.
 //!
-//! It knows no single object as a value: a block is a list of one, which grows with each block of the name.
+//! The Go library represents a block as a list of objects, with one element for each block of that name.
 
 #![expect(clippy::expect_used, reason = "an unreadable fixture should fail the test")]
 
 use lictor_hcl::{Kind, Setting, parse};
 use serde_json::{Map, Value, json};
 
-/// The form of the recorded values.
+/// Converts settings to the JSON form used in the recorded results.
 fn recorded(settings: &[Setting]) -> Value {
     let mut map = Map::new();
     for Setting { name, value, .. } in settings {
@@ -28,7 +29,7 @@ fn item(kind: &Kind) -> Value {
         Kind::Null => Value::Null,
         Kind::Bool(value) => json!(value),
         Kind::Integer(value) => json!(value),
-        // Whole ones were recorded without a fraction.
+        // Floats with integral values were recorded without a fraction.
         Kind::Float(value) => value
             .to_string()
             .parse()
@@ -41,7 +42,7 @@ fn item(kind: &Kind) -> Value {
 
 #[test]
 fn texts_are_read_as_the_original_reads_them() {
-    // `make hcl` has the library itself make many more.
+    // `make hcl` sets this variable to a much larger set of cases generated with the Go library.
     let fresh = std::env::var_os("HCL_RECORDS")
         .map(|file| std::fs::read_to_string(file).expect("HCL_RECORDS should name a readable file"));
     let cases: Vec<Value> = serde_json::from_str(fresh.as_deref().unwrap_or(include_str!("recorded.json")))

@@ -1,4 +1,4 @@
-//! Serves the API on a node that keeps everything in memory, on the address given as the first argument.
+//! Serves the HTTP API from an in-memory node, on the address given as the first argument.
 //!
 //! ```text
 //! cargo run -p lictor-http --example in_memory -- 127.0.0.1:8500

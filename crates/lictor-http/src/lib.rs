@@ -1,19 +1,20 @@
-//! The Consul-compatible HTTP API: sockets, routes, requests, answers and blocking queries.
+//! The Consul-compatible HTTP API: listeners, routing, request parsing, responses and blocking queries.
 //!
-//! It does not decide anything about data: writes become commands of `lictor-node`, reads are made on a snapshot
-//! of `lictor-state`, on the connection's own task, without a hop to another thread.
+//! This crate contains no state machine logic. Writes become commands that `lictor-node` proposes. Reads run
+//! against an immutable view of `lictor-state` on the connection's own task, without switching threads.
 //!
 //! ```text
-//! server ── accept, limits ──> conn ── hyper ──> service ── clean, look up, method ──> route
-//!                                                   │                                   │
-//!                             one key, no waiting ──┘              routes/* ── Ctx ──> handler
-//!                                   │                                                   │
-//!                                 reply <──── headers, gzip, layout ──── Reply or ApiError
+//! server ── accept, limits ──> conn ── hyper ──> service ── clean path, find route, check method ──> route
+//!                                                   │                                                 │
+//!                     non-blocking single-key read ─┘                            routes/* ── Ctx ──> handler
+//!                                   │                                                                 │
+//!                               response <──── headers, indentation, gzip <──── Reply or ApiError ────┘
 //! ```
 //!
-//! A blocking query waits in `routes/blocking.rs` and holds neither hyper's buffers nor a thread.
+//! A waiting blocking query holds neither a thread nor hyper's buffers.
 //!
-//! The modules are storeys, and none uses one above it: `wire`, `answer`, `request`, `routes`, `server`.
+//! The modules form layers, from lowest to highest: `wire`, `response`, `request`, `routes`, `server`. A
+//! layer never depends on a higher one.
 
 mod answer;
 mod request;

@@ -1,9 +1,11 @@
-//! The log given out as it is applied, to whoever keeps it elsewhere ([`lictor_archive::log`]).
+//! Streams applied log entries to a client for continuous backup, in the format of [`lictor_archive::log`].
 //!
-//! Entries are read from the Raft log, on the follower's own time, so that a server nobody follows does nothing for this.
-//! While it is followed the log is cut one flush of the durable copy later than else: who lags for longer finds its entries gone.
+//! Each tail reads from the Raft log at its own pace, so the feature costs nothing when unused. While a tail
+//! is active, log compaction is delayed by one checkpoint flush. A tail that lags further finds its entries
+//! compacted.
 //!
-//! A restore ends it. The entry names an archive, which is not in the log.
+//! A snapshot restore ends the stream, because the restore entry refers to a snapshot file that is not in the
+//! log.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -17,24 +19,25 @@ use tokio::time::timeout;
 
 use crate::{Consistency, Node};
 
-/// What is read at a time.
+/// Maximum number of bytes read from the log at once.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Who has seen all lets so much time pass before it asks for more, so that writes do not wake it one by one.
+/// Delay before a caught-up tail reads new entries, so that it reads them in batches instead of waking for
+/// each write.
 const GATHER: Duration = Duration::from_millis(250);
-/// How often a log in which nothing happens says so.
+/// Interval between time marks while no entries are written.
 const MARK_EVERY: Duration = Duration::from_secs(5);
-/// Who lets so much time pass before it asks for more is told no times until it has caught up.
+/// A consumer that pauses for this long receives entries without timestamps until it has caught up.
 const LATE_AFTER: Duration = Duration::from_secs(2);
 
 type Read = Box<dyn Fn(LogIndex, LogIndex) -> Result<Vec<LogEntry>, LogError> + Send>;
 
-/// The Raft log, for those who follow it.
+/// Gives log tails access to the Raft log, and delays compaction while any tail is active.
 #[derive(Default)]
 pub(crate) struct Followed {
-    /// Reads entries from an index up to another; once the pipeline has begun.
+    /// Reads the entries in a half-open index range. Set when the pipeline starts.
     read: OnceLock<Mutex<Read>>,
     followers: AtomicUsize,
-    /// How far the durable copy of the state went at its last flush.
+    /// Applied index of the checkpoint at its last flush.
     flushed: AtomicU64,
 }
 
@@ -44,21 +47,22 @@ impl std::fmt::Debug for Followed {
     }
 }
 
-/// The entries that are asked for are not in the log of this server any more, or not yet, or another state took the place of
-/// theirs.
+/// The requested entries were compacted or are not applied yet on this server, or a snapshot restore has
+/// replaced the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("cannot resume the log stream from the requested index; save a new snapshot")]
 pub struct LogGone;
 
 impl Followed {
-    /// The pipeline begins.
+    /// Installs the log reader when the pipeline starts.
     pub(crate) fn set(&self, reader: impl LogReader) {
         let read = move |low, high| reader.entries(low, high, PIECE_BYTES);
-        // It does so once.
+        // The pipeline starts only once, so this cannot fail.
         let _ = self.read.set(Mutex::new(Box::new(read)));
     }
 
-    /// The durable copy holds everything up to `flushed`; answers up to where the log need not be kept.
+    /// Records that the checkpoint is durable up to `flushed`. Returns the index up to which the log may be
+    /// compacted.
     pub(crate) fn needless(&self, flushed: LogIndex) -> LogIndex {
         let before = self.flushed.swap(flushed.0, Ordering::Relaxed);
         if self.followers.load(Ordering::Relaxed) == 0 {
@@ -67,7 +71,7 @@ impl Followed {
         LogIndex(before.min(flushed.0))
     }
 
-    /// Entries from `low` up to `high`, at least one. Blocks.
+    /// Reads at least one entry from `low..high`. Blocks on disk I/O.
     fn entries(&self, low: LogIndex, high: LogIndex) -> Result<Vec<LogEntry>, LogGone> {
         let read = self.read.get().ok_or(LogGone)?;
         let entries = (read.lock())(low, high);
@@ -78,16 +82,17 @@ impl Followed {
     }
 }
 
-/// Follows the log. Dropped, it does no more.
+/// A stream of applied log entries. Dropping it ends the stream.
 #[derive(Debug)]
 pub struct LogFollower {
     node: Node,
     place: Place,
-    /// Whether it has said where it begins.
+    /// Whether the stream header and the starting mark have been sent.
     has_begun: bool,
-    /// Whether there was more than could be read at once.
+    /// Whether more entries were available than one read returned.
     is_behind: bool,
-    /// Whether the next entries may be old, and when any were last given out.
+    /// Whether the next entries may have been applied long ago, so that the current time is not a valid
+    /// timestamp for them.
     is_late: bool,
     given: Instant,
 }
@@ -103,10 +108,12 @@ impl Drop for LogFollower {
 }
 
 impl Node {
-    /// Follows the log from behind the entry `from` on, or from behind what is applied now. Blocks for a short read.
+    /// Starts a log stream after the entry `from`, or after the last applied entry if `None`. Blocks briefly
+    /// on disk I/O.
     ///
     /// # Errors
-    /// [`LogGone`].
+    ///
+    /// Returns [`LogUnavailable`] if the log cannot be resumed from that entry.
     pub fn follow_log(&self, from: Option<LogIndex>) -> Result<LogFollower, LogGone> {
         let (applied, term, offset) = {
             let state = self.view();
@@ -114,7 +121,7 @@ impl Node {
             (index, term, state.visible(index).0 - index.0)
         };
         let followed = &self.shared().followed;
-        // Counted first: what is there now is not cut then.
+        // Register the tail first, so that the entries available now are not compacted.
         followed.followers.fetch_add(1, Ordering::Relaxed);
         let mut follower = LogFollower {
             node: self.clone(),
@@ -146,8 +153,8 @@ impl Node {
 }
 
 impl LogFollower {
-    /// The next bytes of the log: records, whole. `None` when it ends here, since the server stops, nobody leads, or the entries
-    /// are gone. Not to be dropped and called again.
+    /// Returns the next complete records of the stream. Returns `None` if the stream ends because the server
+    /// is stopping, there is no leader, or the entries are unavailable. Not cancel safe.
     pub async fn next(&mut self) -> Option<Vec<u8>> {
         if !std::mem::replace(&mut self.has_begun, true) {
             let mut begin = HEAD.to_vec();
@@ -158,7 +165,7 @@ impl LogFollower {
             (self.is_late, self.is_behind) = (true, true);
         }
         if self.is_late {
-            // This server may be behind too.
+            // This server may itself be behind the leader, so catch up first.
             self.node.read(Consistency::Default).await.ok()?;
         }
         let records = self.records().await;
@@ -166,7 +173,7 @@ impl LogFollower {
         records
     }
 
-    /// Waits for entries, or until it is time for a mark.
+    /// Waits for new entries, or until the next time mark is due, and returns the encoded records.
     async fn records(&mut self) -> Option<Vec<u8>> {
         let next = LogIndex(self.place.index.0 + 1);
         loop {
@@ -177,7 +184,8 @@ impl LogFollower {
                     tokio::time::sleep(GATHER).await;
                 } else {
                     let now = now_ms();
-                    // Others may know of more than a server that was cut off.
+                    // A partitioned server may be missing entries, so confirm with the leader before marking
+                    // the log as idle.
                     self.node.read(Consistency::Default).await.ok()?;
                     if progress.applied_index() < next {
                         let mut mark = Vec::new();
@@ -195,7 +203,7 @@ impl LogFollower {
         }
     }
 
-    /// The entries from `next` to `last`, or as many of them as are read at once.
+    /// Reads and encodes the entries `next..=last`, up to `CHUNK_BYTES`.
     async fn read(&mut self, next: LogIndex, last: LogIndex) -> Option<Vec<u8>> {
         let node = self.node.clone();
         let read = move || node.shared().followed.entries(next, LogIndex(last.0 + 1));
@@ -217,7 +225,8 @@ impl LogFollower {
     }
 }
 
-/// What an entry does to the rows; changes of the members do nothing.
+/// Returns the command bytes of an entry. They are empty for a membership change, which does not modify the
+/// state.
 fn data(entry: &LogEntry) -> &[u8] {
     match entry.kind {
         EntryKind::Normal => &entry.data,

@@ -1,17 +1,18 @@
-//! The runtime of a Lictor server: the threads and tasks that carry out what `lictor-core` decides, and the handle that
-//! requests use.
+//! The runtime of a Lictor server: the threads and tasks that execute the actions of `lictor-core`, and the
+//! [`Node`] handle that request handlers use.
 //!
-//! It speaks to its disk through the `LogStore` of `lictor-raft` and the [`Checkpoint`] trait, so that it builds
-//! and tests without RocksDB; the binary plugs `lictor-store` in. It knows nothing of HTTP.
+//! Storage is accessed through the `LogStore` trait of `lictor-raft` and the [`Checkpoint`] trait, so this
+//! crate builds and tests without RocksDB. The binary supplies the implementations from `lictor-store`. This
+//! crate does not depend on HTTP.
 //!
 //! ```text
-//! propose ─> [mailbox] ─> raft thread ─> [mailbox] ─> log thread (one fsync a batch)
+//! propose ─> [mailbox] ─> Raft thread ─> [mailbox] ─> log thread (one fsync per batch)
 //!                            ^   │                        │ persisted
 //!                            └───┼────────────────────────┘
-//!                                └─> [mailbox] ─> apply thread ─> publish the view, wake watchers, answer proposers
-//!                                                    └─> [mailbox] ─> checkpoint thread (durable copy, no fsync a batch)
+//!                                └─> [mailbox] ─> apply thread ─> publish state, wake watchers, complete proposals
+//!                                                    └─> [mailbox] ─> checkpoint thread (no fsync per batch)
 //! ```
-//! Reads take no hop: they look at the published [`lictor_state::State`] on the caller's own thread.
+//! Reads need no thread switch: they access the published [`lictor_state::State`] on the caller's thread.
 
 mod cluster;
 mod follow;

@@ -1,14 +1,14 @@
-//! Standing in line on behalf of clients of this server: for fair locks, and for the locks of keys.
+//! Waits in lock queues on behalf of this server's clients, for both fair locks and KV locks.
 //!
 //! ```text
-//! client ──> stand_in_line ──QueueEnter, KvLockEnter──> log ──> apply: has the lock, or waits
-//!              │ Attempt: registered with the watch registry, counted in `queues.rs`
-//!              ├ granted by apply ──────────────> woken, answers
-//!              └ gone, or out of patience ──────> left ──> the leader ends the place if all who came have left
+//! client ──> acquire_or_wait ──enqueue command──> log ──> apply: grants the lock or adds a queue entry
+//!              │ LockAttempt: registered with the watch registry, counted in `LocalWaiters`
+//!              ├ granted by apply ───────────> woken, responds to the client
+//!              └ disconnected or timed out ──> leaves ──> the leader removes the entry once all its waiters have left
 //! ```
-//! A fair lock is had by the place at the head of its line, the lock of a key by a session, which leaves the line with it. So a
-//! state does not show any more what a request for such a lock was given; apply tells it to those who asked, before it
-//! publishes that state.
+//! A fair lock is held by the entry at the head of its queue. A KV lock is held by a session, whose entry
+//! leaves the queue when the lock is granted. The state therefore does not record the result of a KV lock
+//! request, so the apply stage delivers it to the local waiters before it publishes the new state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,51 +27,54 @@ use crate::pipeline::now;
 use crate::queues::is_place;
 use crate::{Consistency, Node, ProposeError, TooManyWaiters, Topic, Waiter};
 
-/// How long somebody who gives up a fair lock waits until that is done.
+/// How long a client that stops waiting for a fair lock waits for its queue entry to be removed.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
 
-/// The pause between two attempts to find out what became of a request.
+/// Delay between attempts to find the queue entry of a request whose outcome is unknown.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
-/// What a client stands in line for.
+/// The lock that a client wants to acquire.
 #[derive(Debug)]
 pub enum Ask {
-    /// A fair lock. The request is drawn here.
+    /// A fair lock. The node generates the request ID.
     Fair(QueueEnter),
-    /// The lock of a key, for a session.
+    /// A KV lock, acquired for a session.
     Key(KvLock),
 }
 
-/// One client's request for a lock. Dropping it gives its place up, unless others wait there too.
+/// One client's pending request for a lock. Dropping it gives up the queue entry, unless other clients share
+/// that entry.
 #[derive(Debug)]
 pub struct Attempt {
     shared: Arc<Shared>,
-    /// Of the fair lock, or the key.
+    /// Name of the fair lock, or the key.
     name: Bytes,
-    /// Who is to have the lock of the key.
+    /// Session that acquires the KV lock; `None` for a fair lock.
     session: Option<String>,
     request: Bytes,
-    /// As of which whole state it began.
+    /// Index at which the state was last replaced as a whole, as of the start of the attempt.
     replaced_at: LogIndex,
-    /// What was answered at once.
+    /// The outcome, if the command completed without queueing.
     answer: Option<Outcome>,
-    /// Its place otherwise.
+    /// Index of the queue entry, if the request was queued.
     index: u64,
-    /// Whether it is counted there.
+    /// Whether this attempt is counted as a local waiter on that entry.
     stands: bool,
     waiter: Option<Waiter>,
 }
 
 impl Node {
-    /// Takes a lock, or stands in line for it. The place is kept as long as the [`Attempt`] is; whoever stops waiting for this
-    /// gives it up.
+    /// Acquires a lock or joins its queue. The queue entry is kept as long as the returned [`LockAttempt`]
+    /// exists. Cancelling this future also gives up the entry.
     ///
     /// # Errors
-    /// As for [`Self::propose`].
+    ///
+    /// Returns the same errors as [`Self::propose`].
     pub async fn stand_in_line(&self, ask: Ask) -> Result<Attempt, ProposeError> {
         let (tell, told) = oneshot::channel();
         let node = self.clone();
-        // Goes on if the client goes: a command that was sent stands, and somebody has to leave the line for it.
+        // Use a task that outlives the client: a command that was sent still takes effect, and its queue
+        // entry must then be removed.
         self.shared().spawn(async move {
             node.enter(ask, tell).await;
         });
@@ -88,7 +91,7 @@ impl Node {
             }
         };
         let request = Bytes::copy_from_slice(Uuid::new_v4().as_bytes());
-        // Before it is proposed: apply may give it the lock before the answer is here.
+        // Register before proposing, because the apply stage may grant the lock before the proposal returns.
         shared.callers.expect(request.clone());
         let mut attempt = Attempt {
             shared: Arc::clone(shared),
@@ -123,18 +126,18 @@ impl Node {
                 if may_stand && let Some(index) = self.find_place(&attempt).await {
                     attempt.stand(index, ttl_ms);
                 }
-                // To drop the attempt leaves the line.
+                // Dropping the attempt leaves the queue.
                 return;
             }
         }
-        // So it does where nobody is there to take it.
+        // If the client has disconnected, the attempt is dropped here, which leaves the queue.
         let _ = tell.send(Ok(attempt));
     }
 
-    /// Proposes a command that finds what it did before, and so may be proposed again where that is not known.
+    /// Proposes an idempotent command and retries while its outcome is unknown.
     ///
-    /// Once its client has given up it is not sent any more: the client may have asked again elsewhere, and this would put an
-    /// older TTL or value in the place of a newer one.
+    /// Retries stop once the client has disconnected. The client may have sent a newer request through
+    /// another server, and a retry would overwrite its TTL or value.
     async fn propose_until_known(
         &self,
         command: &Command,
@@ -151,18 +154,20 @@ impl Node {
         let mut answer = self.at_leader(ask).await;
         while matches!(answer, Err(ProposeError::OutcomeUnknown)) && now() < deadline && !is_given_up() {
             tokio::time::sleep(RETRY_PAUSE).await;
-            // Whatever refuses it now, the first may stand.
+            // Even if the retry is rejected, the first attempt may have been committed.
             answer = self.at_leader(ask).await.or(Err(ProposeError::OutcomeUnknown));
         }
         answer
     }
 
-    /// The place of a request whose outcome is not known, however long it takes until somebody leads: behind an empty command
-    /// the state shows it. No such requests are added while nobody leads.
+    /// Returns the index of the queue entry of a request whose outcome is unknown, if one exists. It commits
+    /// a no-op command as a barrier and then reads the state. It waits for a leader indefinitely, which is
+    /// bounded in memory because no such requests are added while there is no leader.
     async fn find_place(&self, attempt: &Attempt) -> Option<u64> {
         while !self.shared().progress.is_stopping() && !self.was_removed() {
             let empty = Command::QueueDrop(QueueDrop::default());
-            // A server that lags answers a command before it shows it.
+            // A lagging server can complete a proposal before applying it, so a linearizable read is also
+            // needed.
             if self.propose(empty).await.is_ok() && self.read(Consistency::Default).await.is_ok() {
                 return self.view().place_of(&attempt.name, &attempt.request);
             }
@@ -180,13 +185,17 @@ impl Attempt {
         (self.index, self.stands) = (index, true);
     }
 
-    /// What became of it, as this server sees it; `None` while it waits. The client is told, and keeps by itself what it has.
+    /// Returns the result as seen on this server, or `None` while the request is still queued. Once a result
+    /// has been returned, the client is responsible for any lock that it holds.
     ///
-    /// A fair lock is [`QueueAnswer::Granted`] or [`QueueAnswer::Held`], else it was not to be had at once or the place is gone.
-    /// The lock of a key is [`Outcome::Explained`], or its session [`Outcome::Failed`].
+    /// For a fair lock, the result is an [`Outcome::Queue`]: granted, already held, not immediately
+    /// available, or no longer queued. For a KV lock, it is [`Outcome::Explained`], or [`Outcome::Failed`] if
+    /// the session is invalid.
     ///
     /// # Errors
-    /// [`ProposeError::OutcomeUnknown`] if the state was replaced as a whole, and the session may have had the lock before.
+    ///
+    /// Returns [`ProposeError::OutcomeUnknown`] if the whole state was replaced, since the session may have
+    /// held the lock before that.
     pub fn outcome(&mut self) -> Result<Option<Outcome>, ProposeError> {
         if let Some(answer) = self.answer.take() {
             return Ok(Some(answer));
@@ -210,7 +219,7 @@ impl Attempt {
             };
             return Ok(Some(Outcome::Queue(answer)));
         };
-        // What was granted is told before a state shows it.
+        // A grant is recorded before the state that reflects it is published, so it cannot be missed here.
         match self.granted() {
             None if is_place => Ok(None),
             None => self.why_gone(session, &state).map(Some),
@@ -223,12 +232,12 @@ impl Attempt {
         granted.map(Outcome::Explained)
     }
 
-    /// Why a session has left the line for the lock of a key without having been given it.
+    /// Determines the outcome for a session whose queue entry disappeared without a recorded grant.
     fn why_gone(&self, session: &str, state: &State) -> Result<Outcome, ProposeError> {
         let row = state.kv_get(&self.name);
         let holds = row.filter(|row| row.session() == Some(session));
         if let Some(row) = holds {
-            // Whoever has a lock and asks for it again is told that he has it.
+            // Acquiring a lock that the session already holds succeeds.
             return Ok(Outcome::Explained(Explained {
                 done: true,
                 modify_index: Some(ConsulIndex(row.modify_index())),
@@ -244,21 +253,23 @@ impl Attempt {
         }
         let lock = Command::KvLock(KvLock {
             key: self.name.clone(),
-            // Delays are the leader's to know.
+            // Only the leader tracks lock-delays, so skip that check.
             checked_at: u64::MAX,
             ..KvLock::default()
         });
         Ok(Outcome::Explained(Explained::refused(state.why_refused(&lock))))
     }
 
-    /// Resolves when [`Self::outcome`] may have changed since it was last asked for. Cancel safe.
+    /// Waits until [`Self::outcome`] may have changed since its last call. Cancel safe.
     ///
     /// # Errors
-    /// [`TooManyWaiters`] when nobody more can wait on this server.
+    ///
+    /// Returns an error if this server has reached its limit of blocking queries.
     pub async fn changed(&mut self) -> Result<(), TooManyWaiters> {
         match &mut self.waiter {
             Some(waiter) => waiter.changed().await,
-            // It has to be looked at once more: what happened before was not heard.
+            // Return immediately after registering: a change before the registration would otherwise be
+            // missed.
             none => {
                 let topic = Topic::Row(Area::Queue, &self.index.to_be_bytes());
                 *none = Some(self.shared.watches.register(&[topic])?);
@@ -267,8 +278,8 @@ impl Attempt {
         Ok(())
     }
 
-    /// Ends the attempt but keeps the place as long as its lease lasts: the server stops, and the client may ask again
-    /// through another.
+    /// Ends the attempt but keeps the queue entry until its lease expires. Used during shutdown, so that the
+    /// client can retry through another server.
     pub fn stay(mut self) {
         self.keep();
     }
@@ -279,11 +290,12 @@ impl Attempt {
         }
     }
 
-    /// Leaves the line, and answers what became of the attempt until then.
+    /// Leaves the queue and returns the final outcome of the attempt.
     ///
     /// # Errors
-    /// [`ProposeError::OutcomeUnknown`] if a session may still get the lock of a key: the end of its place could not be
-    /// recorded in time.
+    ///
+    /// Returns [`ProposeError::OutcomeUnknown`] if removal of the queue entry was not confirmed before the
+    /// timeout, so that the session may still acquire the KV lock.
     pub async fn leave(mut self) -> Result<Outcome, ProposeError> {
         if let Some(outcome) = self.outcome()? {
             return Ok(outcome);
@@ -292,7 +304,8 @@ impl Attempt {
         let is_going = self.shared.leave_line(self.index);
         let is_fair = self.session.is_none();
         let gone = async {
-            // Where others wait for the same fair lock at the same place, it stays.
+            // A fair lock's entry stays if other clients are waiting on it, so there is no removal to wait
+            // for.
             if !is_fair || is_going.await.unwrap_or(false) {
                 while self.is_there() && self.changed().await.is_ok() {}
             }
@@ -300,7 +313,7 @@ impl Attempt {
         let wait = if is_fair { LEAVE_WAIT } else { LEADER_WAIT };
         let in_time = tokio::time::timeout(wait, gone).await;
         if is_fair {
-            // Whatever it is now, the client has waited long enough.
+            // The client's wait has ended, so report no entry regardless of the current state.
             return Ok(Outcome::Queue(QueueAnswer::NoEntry));
         }
         self.outcome()?.ok_or_else(|| {

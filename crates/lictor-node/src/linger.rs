@@ -1,22 +1,23 @@
-//! Whether it pays to poll for a moment before a thread sleeps.
+//! Adaptive busy polling: decides whether a thread should spin briefly before it sleeps.
 //!
-//! Waking a sleeping thread takes longer than a small request, several times over on virtual machines. A client that
-//! sends its next request as soon as it has the answer makes the server's threads fall asleep and wake again for each
-//! one. Polling in between saves that, and is waste when nothing comes. So a [`Linger`] counts how it went: where
-//! polling was in vain it is given up, and tried again now and then.
+//! Waking a sleeping thread takes longer than handling a small request, especially on virtual machines. A
+//! client that sends each request as soon as it has the previous response makes the server's threads sleep
+//! and wake for every request. Spinning avoids that cost, but wastes CPU if no work arrives. So [`BusyPoll`]
+//! keeps a score: it disables polling after repeated misses and retries it occasionally.
 
 use std::time::{Duration, Instant};
 
-/// The longest that a thread polls: what a write takes on a usual disk, and the way to a client on the same machine
-/// and back.
+/// Maximum time to poll. It covers a write on a typical disk plus a round trip to a client on the same
+/// machine.
 const LONGEST: Duration = Duration::from_micros(500);
-/// Above zero polling is worth it; a success counts [`GAIN`], a failure one.
+/// Upper bound of the score. Polling is enabled while the score is positive. A hit adds [`HIT_SCORE`], and a
+/// miss subtracts 1.
 const SCORE_MAX: u8 = 8;
 const GAIN: u8 = 2;
-/// With a score of zero, one occasion in so many is tried.
+/// While the score is zero, one wait in this many still polls.
 const TRY_EVERY: u8 = 32;
 
-/// How polling has gone for one kind of wait of a thread.
+/// Tracks the success of busy polling for one kind of wait on one thread.
 #[derive(Debug, Default)]
 pub struct Linger {
     score: u8,
@@ -24,8 +25,8 @@ pub struct Linger {
 }
 
 impl Linger {
-    /// Until when to poll on this occasion; `None` where it is not worth it. Followed by [`Self::paid`] or
-    /// [`Self::was_in_vain`].
+    /// Returns the deadline for polling during this wait, or `None` if the thread should sleep immediately.
+    /// After polling, call [`Self::record_hit`] or [`Self::record_miss`].
     pub fn until(&mut self, now: Instant) -> Option<Instant> {
         if self.score == 0 {
             self.skipped += 1;
@@ -37,12 +38,12 @@ impl Linger {
         Some(now + LONGEST)
     }
 
-    /// What was polled for came.
+    /// Records that work arrived while polling.
     pub fn paid(&mut self) {
         self.score = (self.score + GAIN).min(SCORE_MAX);
     }
 
-    /// It did not come in time.
+    /// Records that polling reached its deadline without any work.
     pub fn was_in_vain(&mut self) {
         self.score = self.score.saturating_sub(1);
     }

@@ -1,7 +1,7 @@
-//! A queue between two pipeline threads that hands over everything at once.
+//! A queue between pipeline threads whose receiver takes all items at once.
 //!
-//! The receiver takes all that is queued in one swap, so a busy receiver batches by itself and nobody waits for
-//! company. The lock is held for a push or a swap of two vectors only.
+//! The receiver swaps out the whole queue, so batches form naturally when it is busy, and no item is delayed
+//! to fill a batch. The lock is held only for a push or for swapping two vectors.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -9,15 +9,15 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-/// A closable queue with one receiver.
+/// A closable multi-producer, single-consumer queue with optional backpressure.
 #[derive(Debug)]
 pub(crate) struct Mailbox<T> {
     queue: Mutex<Queue<T>>,
     filled: Condvar,
     drained: Condvar,
-    /// Whether there are items or the mailbox is closed, for a look without the lock.
+    /// Whether items are queued or the mailbox is closed. Allows polling without the lock.
     is_ready: AtomicBool,
-    /// Senders block while the queued weight is above this.
+    /// Senders of weighted items block while the total queued weight exceeds this limit.
     weight_limit: usize,
 }
 
@@ -28,14 +28,14 @@ struct Queue<T> {
     closed: bool,
 }
 
-/// What ended a [`Mailbox::drain`].
+/// The result of [`Mailbox::drain`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Drained {
-    /// There is at least one item.
+    /// At least one item was received.
     Items,
-    /// The deadline passed with nothing queued.
+    /// The deadline passed while the mailbox was empty.
     TimedOut,
-    /// Closed, and everything that was queued has been taken.
+    /// The mailbox is closed and empty.
     Closed,
 }
 
@@ -55,12 +55,13 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Queues an item of no weight; gives it back when the mailbox is closed.
+    /// Queues an item without blocking. Returns the item as the error if the mailbox is closed.
     pub(crate) fn push(&self, item: T) -> Result<(), T> {
         self.push_weighing(item, 0)
     }
 
-    /// Queues an item of no weight unless `max` items wait already.
+    /// Queues an item without blocking. Returns the item as the error if `max` items are already queued or
+    /// the mailbox is closed.
     pub(crate) fn push_if_below(&self, max: usize, item: T) -> Result<(), T> {
         if self.queue.lock().items.len() >= max {
             return Err(item);
@@ -68,7 +69,8 @@ impl<T> Mailbox<T> {
         self.push(item)
     }
 
-    /// Queues an item, waiting first while the mailbox holds more than its limit.
+    /// Queues an item with the given weight. If the weight is nonzero, blocks while the mailbox is over its
+    /// limit.
     pub(crate) fn push_weighing(&self, item: T, weight: usize) -> Result<(), T> {
         let mut queue = self.queue.lock();
         while weight > 0 && queue.weight > self.weight_limit && !queue.closed {
@@ -88,19 +90,20 @@ impl<T> Mailbox<T> {
         Ok(())
     }
 
-    /// How many items are queued, and what they weigh.
+    /// Returns the number and total weight of the queued items.
     pub(crate) fn depth(&self) -> (usize, usize) {
         let queue = self.queue.lock();
         (queue.items.len(), queue.weight)
     }
 
-    /// Whether [`Self::push_weighing`] would not wait.
+    /// Returns whether [`Self::push_weighted`] would proceed without blocking.
     pub(crate) fn has_room(&self) -> bool {
         let queue = self.queue.lock();
         queue.weight <= self.weight_limit
     }
 
-    /// Takes everything that is queued, waiting until there is something or `until` has come.
+    /// Moves all queued items to `into`. Blocks until there is an item, the mailbox is closed, or `until` has
+    /// passed.
     pub(crate) fn drain(&self, into: &mut Vec<T>, until: Option<Instant>) -> Drained {
         debug_assert!(
             into.is_empty(),
@@ -128,8 +131,8 @@ impl<T> Mailbox<T> {
         Drained::Items
     }
 
-    /// Polls until [`Self::drain`] need not sleep, or `until` has come; says which. Gives way to other threads at
-    /// every turn.
+    /// Spins until [`Self::drain`] would not block, yielding the CPU on each iteration. Returns `false` if
+    /// `until` passes first.
     pub(crate) fn poll_until(&self, until: Instant) -> bool {
         loop {
             if self.is_ready.load(Ordering::Relaxed) {
@@ -142,7 +145,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Refuses further items and wakes everybody; what is queued can still be drained.
+    /// Rejects further items and wakes all blocked threads. Items already queued can still be drained.
     pub(crate) fn close(&self) {
         self.queue.lock().closed = true;
         self.is_ready.store(true, Ordering::Relaxed);

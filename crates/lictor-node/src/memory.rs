@@ -1,4 +1,4 @@
-//! A node without a disk, for development mode and the tests of the layers above.
+//! An in-memory node, for development mode and for the tests of dependent crates.
 
 use lictor_proto::{LogIndex, RaftId};
 use lictor_raft::{Config, MemLog};
@@ -6,7 +6,7 @@ use lictor_state::State;
 
 use crate::{Begin, Checkpoint, CheckpointError, Identity, Node, Options, StartError, WriteSet};
 
-/// A durable copy that is neither: it takes everything in and forgets it.
+/// A [`Checkpoint`] that discards all writes and tracks only the applied index.
 #[derive(Debug, Default)]
 pub struct MemCheckpoint {
     applied: LogIndex,
@@ -33,7 +33,7 @@ impl Checkpoint for MemCheckpoint {
 }
 
 impl Node {
-    /// One whose pipeline has not begun.
+    /// Returns a node whose pipeline has not been started.
     #[cfg(test)]
     pub(crate) fn of_a_test() -> Self {
         let options = Options {
@@ -45,11 +45,12 @@ impl Node {
         Self::new(options).unwrap()
     }
 
-    /// A sole voter on a log in memory, with the whole pipeline but no disk, except for archives while they are on their
-    /// way. What it holds is gone with it.
+    /// Starts a single-server cluster with the full pipeline and an in-memory log. Only uploaded snapshot
+    /// files are written to disk, in a temporary directory. All data is lost when the node is dropped.
     ///
     /// # Errors
-    /// See [`StartError`].
+    ///
+    /// Returns a [`StartError`] if the pipeline cannot be started.
     pub fn in_memory(identity: Identity) -> Result<Self, StartError> {
         let me = RaftId(1);
         let server = identity.server(me);

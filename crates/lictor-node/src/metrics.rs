@@ -1,4 +1,4 @@
-//! What the pipeline counts, and how it is shown.
+//! Metrics of the Raft pipeline, and their export.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -17,15 +17,15 @@ use crate::passage::{Passage, Passages};
 use crate::pipeline::{BACKLOG_BYTES, CheckpointWork};
 use crate::{Node, Roster};
 
-/// Kinds of commands have tags below this.
+/// Upper bound (exclusive) of the command kind tags.
 const KINDS: usize = 128;
-/// Lines on slow work of one sort in each [`LINES_PER`].
+/// Maximum number of slow-operation warnings of each type per [`SLOW_LOG_PERIOD`].
 const LINES_MAX: u32 = 10;
 const LINES_PER: Duration = Duration::from_secs(10);
-/// How long whoever reads the metrics waits for the raft thread to tell of the followers.
+/// How long a metrics scrape waits for the Raft thread to report follower progress.
 const SURVEY_WAIT: Duration = Duration::from_millis(250);
 
-/// Counted by the threads of the pipeline and by whoever asks something of them.
+/// Counters and histograms updated by the pipeline threads and by request handlers.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     pub(crate) proposals: Counter,
@@ -56,13 +56,13 @@ pub(crate) struct Metrics {
     pub(crate) passages: Passages,
     pub(crate) slow: Slow,
     stands: AtomicBool,
-    /// The last leader that was known; 0 before the first.
+    /// Raft ID of the last known leader; 0 before the first.
     led_by: AtomicU64,
-    /// The last term in which this server led.
+    /// The last term in which this server was the leader.
     led_in: AtomicU64,
 }
 
-/// What the stages of the pipeline have before them.
+/// Handles for reading the backlog of each pipeline stage.
 #[derive(Debug)]
 pub(crate) struct Stages {
     pub(crate) log: Arc<AtomicUsize>,
@@ -70,7 +70,7 @@ pub(crate) struct Stages {
     pub(crate) checkpoint: Arc<Mailbox<CheckpointWork>>,
 }
 
-/// How often something succeeded and failed.
+/// Counts the successes and failures of an operation.
 #[derive(Debug, Default)]
 pub(crate) struct Outcomes {
     done: Counter,
@@ -88,10 +88,10 @@ impl Outcomes {
     }
 }
 
-/// What takes too long is counted, and told in the log.
+/// Counts and logs operations that exceed the slow threshold.
 #[derive(Debug)]
 pub(crate) struct Slow {
-    /// Nanoseconds; the largest number for never.
+    /// Slow threshold in nanoseconds; `u64::MAX` disables it.
     after_ns: AtomicU64,
     syncs: Counter,
     applies: Counter,
@@ -104,7 +104,7 @@ impl Slow {
         took.as_nanos() >= u128::from(self.after_ns.load(Ordering::Relaxed))
     }
 
-    /// A batch of the log took so long.
+    /// Counts and logs a Raft log write if it was slow.
     pub(crate) fn synced(&self, took: Duration, now: Instant, entries: u64, bytes: usize) {
         if !self.is_slow(took) {
             return;
@@ -121,7 +121,7 @@ impl Slow {
         }
     }
 
-    /// A batch of entries took so long to apply.
+    /// Counts and logs the apply of a batch of entries if it was slow.
     pub(crate) fn applied(&self, took: Duration, now: Instant, first: u64, last: u64) {
         if !self.is_slow(took) {
             return;
@@ -139,7 +139,7 @@ impl Slow {
     }
 }
 
-/// Milliseconds with their fractions, as lines of the log show them.
+/// Converts a duration to fractional milliseconds for log fields.
 fn millis(took: Duration) -> f64 {
     took.as_secs_f64() * 1000.0
 }
@@ -186,7 +186,7 @@ impl Metrics {
         }
     }
 
-    /// Told by the raft thread, at each turn, whether this server stands for election.
+    /// Counts an election when this server becomes a candidate. Called by the Raft thread after each step.
     pub(crate) fn stands_for_election(&self, stands: bool) {
         if self.stands.load(Ordering::Relaxed) != stands {
             self.stands.store(stands, Ordering::Relaxed);
@@ -194,7 +194,8 @@ impl Metrics {
         }
     }
 
-    /// Told by the raft thread when leader, term or role changed.
+    /// Counts leader changes and elections won. Called by the Raft thread when the leader, term or role
+    /// changes.
     pub(crate) fn took_role(&self, role: &RoleChange) {
         let Some(leader) = role.leader else { return };
         if self.led_by.swap(leader.0, Ordering::Relaxed) != leader.0 {
@@ -205,14 +206,14 @@ impl Metrics {
         }
     }
 
-    /// Counts a command that was applied.
+    /// Counts an applied command by its kind.
     pub(crate) fn applied(&self, command: &Command) {
         if let Some(counter) = self.commands.get(command.kind() as usize) {
             counter.one();
         }
     }
 
-    /// Counts what apply did to sessions.
+    /// Counts the sessions that applied entries created and invalidated.
     pub(crate) fn took_effect(&self, effects: &[Effect]) {
         for effect in effects {
             match effect {
@@ -368,16 +369,16 @@ impl Metrics {
     }
 }
 
-/// A queue, or anything else with room for so many.
+/// Current usage of a queue or another bounded resource, for metrics.
 #[derive(Debug, Clone, Copy)]
 pub struct Queue {
-    /// The value of the label `queue`.
+    /// Value of the `queue` metric label.
     pub name: &'static str,
-    /// How many are in it.
+    /// Current number of items, or bytes if the name ends in `_bytes`.
     pub depth: usize,
-    /// How many there may be; `None` where the bound is that of another queue.
+    /// Maximum depth, or `None` if the queue is bounded only indirectly, by another queue.
     pub limit: Option<usize>,
-    /// How many were turned away since the start; `None` where whoever is too many waits.
+    /// Number of items rejected since startup, or `None` if the queue never rejects items.
     pub refused: Option<u64>,
 }
 
@@ -499,7 +500,7 @@ fn name_of(roster: &Roster, id: RaftId) -> String {
 }
 
 impl Node {
-    /// From which duration on work is told in the log as slow; zero means never.
+    /// Sets the duration at which an operation is logged as slow. Zero disables slow logging.
     pub fn set_slow_after(&self, after: Duration) {
         let ns = match after {
             Duration::ZERO => u64::MAX,
@@ -508,28 +509,29 @@ impl Node {
         self.shared().metrics.slow.after_ns.store(ns, Ordering::Relaxed);
     }
 
-    /// Whether something that took so long is to be told in the log.
+    /// Returns whether `duration` reaches the slow threshold.
     pub fn is_slow(&self, took: Duration) -> bool {
         self.shared().metrics.slow.is_slow(took)
     }
 
-    /// Where a write that was made here spent its time, if its answer came at `end` and it is remembered.
+    /// Returns the stage timings of the local write at log `index` that completed at `end`, or `None` if they
+    /// are no longer buffered.
     pub fn passage(&self, index: u64, end: Instant) -> Option<Passage> {
         self.shared().metrics.passages.of(index, end)
     }
 
-    /// All queues of the pipeline.
+    /// Returns the current usage of all pipeline queues.
     pub fn queues(&self) -> impl IntoIterator<Item = Queue> {
         self.shared().queues()
     }
 
-    /// Work that was slow since the start, by sort.
+    /// Returns the number of slow operations since startup, by type.
     pub fn slow_work(&self) -> [(&'static str, u64); 2] {
         let slow = &self.shared().metrics.slow;
         [("log_sync", slow.syncs.get()), ("apply", slow.applies.get())]
     }
 
-    /// Adds all that the pipeline counts, its [`Self::queues`] and [`Self::slow_work`] excepted. Cancel safe.
+    /// Encodes all pipeline metrics except [`Self::queues`] and [`Self::slow_counts`]. Cancel safe.
     pub async fn add_metrics(&self, page: &mut Page) {
         let shared = self.shared();
         let (metrics, roster) = (&shared.metrics, self.roster());

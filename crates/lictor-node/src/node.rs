@@ -1,4 +1,4 @@
-//! The handle of a running server: proposals, renewals.
+//! The [`Node`] handle: starts and stops the pipeline, proposes commands and renews sessions.
 
 use std::io;
 use std::path::PathBuf;
@@ -42,78 +42,80 @@ use crate::session_ttl;
 use crate::shown::Shown;
 use crate::{Checkpoint, Consistency, Identity, ProposeError, Registry, Status, Topic};
 
-/// How long a proposal waits for room in the queue before it is refused.
+/// How long a proposal waits for capacity in the proposal queue before it is rejected.
 pub(crate) const OVERLOAD_WAIT: Duration = Duration::from_millis(50);
 /// How long reads and writes wait for a leader (Consul: `rpc_hold_timeout`).
 pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(7);
-/// How long a server that could not reach the leader waits before it tries again, if it hears of no other before.
+/// Delay before retrying a request that did not reach the leader, unless the leader changes first.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-/// Broadcasts that a slow listener may be behind.
+/// Number of broadcasts by which a slow subscriber may lag before it loses some.
 const HEARD_MAX: usize = 256;
 
-/// A running server. Cloning shares it.
+/// A handle to a running server or client agent. Clones refer to the same node.
 #[derive(Clone, Debug)]
 pub struct Node(Arc<Shared>);
 
-/// What the handle and the pipeline threads share.
+/// State shared between the [`Node`] handle and the pipeline threads.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) identity: Identity,
-    /// The state after the last applied batch. Written by the apply thread only.
+    /// The published state, as of the last applied batch. On a server, only the apply stage writes it.
     pub(crate) view: ArcSwap<State>,
     pub(crate) watches: Registry,
     pub(crate) pending: Pending,
-    /// The raft thread's mailbox.
+    /// Mailbox of the Raft thread.
     pub(crate) raft: Mailbox<Event>,
-    /// Who goes on in its place while it is at the disk.
+    /// Wakes the standby Raft thread when the active one stalls on a disk write.
     pub(crate) relief: Relief,
     pub(crate) progress: Progress,
-    /// Up to where the state was shown; once the pipeline has begun.
+    /// The highest log position served to readers. Set when the pipeline starts.
     pub(crate) shown: OnceLock<Shown>,
     pub(crate) metrics: Metrics,
-    /// The stages of the pipeline, once it has begun.
+    /// Backlogs of the pipeline stages. Set when the pipeline starts.
     pub(crate) stages: OnceLock<Stages>,
     pub(crate) timers: Arc<Timers>,
     pub(crate) callers: Callers,
-    /// The log, for those who keep it elsewhere.
+    /// Access to the Raft log for backup streams.
     pub(crate) followed: Followed,
     pub(crate) staging: Staging,
     pub(crate) clock: Clock,
-    /// This server among the members.
+    /// Raft ID of this server.
     pub(crate) me: RaftId,
-    /// The members as of the last applied change of them.
+    /// Membership as of the last applied membership change.
     pub(crate) roster: ArcSwap<Roster>,
     pub(crate) gate: Gate,
-    /// Views that followers may fetch.
+    /// Raft snapshots that followers may fetch.
     pub(crate) pinned: Pinned,
     pub(crate) digests: Digests,
-    /// The way to other servers, where there is one.
+    /// Transport to other servers. Unset if the node has no server RPC port.
     pub(crate) link: OnceLock<Arc<dyn Link>>,
-    /// The same, for whoever needs more of the network.
+    /// The concrete network behind `transport`, for code that needs more than the trait offers. Unset in the
+    /// simulator.
     pub(crate) net: OnceLock<Arc<Net>>,
-    /// What is known of client agents.
+    /// Server-side state about client agents.
     pub(crate) agents: Agents,
-    /// The servers of other datacenters.
+    /// Known servers of other datacenters.
     pub(crate) wan: Wan,
-    /// The way to the servers, of a client agent.
+    /// Connection to the servers. Set only on a client agent.
     pub(crate) upstream: OnceLock<Arc<Upstream>>,
-    /// As configured here; what was set for all servers goes before it.
+    /// Locally configured autopilot settings. Replicated settings take precedence.
     pub(crate) autopilot: ArcSwap<Autopilot>,
-    /// The shortest TTL of a session as configured here; all servers go by that of the leader, which is in the state.
+    /// Locally configured minimum session TTL. The effective value is the leader's, which is replicated in
+    /// the state.
     session_ttl_min: Mutex<Duration>,
-    /// What other servers have broadcast.
+    /// Delivers broadcasts from other servers to local subscribers.
     pub(crate) heard: broadcast::Sender<Bytes>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Shared {
-    /// Tells the server what happened, unless it has ended.
+    /// Sends an event to the Raft thread. The event is dropped if that thread has stopped.
     pub(crate) fn tell(&self, event: impl Into<Event>) {
         let _ = self.raft.push(event.into());
     }
 
-    /// Sends a raft message; one that cannot be sent is reported to raft.
+    /// Sends a Raft message. If it cannot be sent, reports the peer to Raft as unreachable.
     pub(crate) fn send(&self, message: PeerMessage) {
         let to = message.to;
         let sent = self
@@ -121,7 +123,7 @@ impl Shared {
             .get()
             .map(|link| link.send_raft(to, message.urgent, message.bytes.into()));
         if let Some(Err(Dropped::TooLarge)) = sent {
-            // raft would try it for ever.
+            // Log an error, because Raft will retry this message forever.
             tracing::error!(
                 to = to.0,
                 "a raft message is larger than any may be, and was not sent"
@@ -132,7 +134,8 @@ impl Shared {
         }
     }
 
-    /// Carries out what goes on beside requests. Where there are no others these alone have such tasks.
+    /// Spawns a background task on the transport's runtime. Without a transport, only request handlers spawn
+    /// tasks, so the current runtime is used.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         match self.link.get() {
             Some(link) => link.spawn(Box::pin(task)),
@@ -140,7 +143,8 @@ impl Shared {
         }
     }
 
-    /// The state up to here is about to be shown, if it is shown at all yet.
+    /// Advances the read watermark before the state at this position is published. Does nothing while stale
+    /// reads are not yet allowed.
     pub(crate) fn note_shown(&self, (index, term): (LogIndex, Term)) {
         let shows = self.progress.shows_from().is_some_and(|from| from <= index);
         if let (true, Some(shown)) = (shows, self.shown.get()) {
@@ -148,7 +152,7 @@ impl Shared {
         }
     }
 
-    /// Publishes the members, and keeps connections to them.
+    /// Publishes a new membership and updates the peer connections to match it.
     pub(crate) fn set_roster(&self, roster: Arc<Roster>) {
         if let Some(net) = self.net.get() {
             net.follow(self, &roster);
@@ -157,7 +161,7 @@ impl Shared {
         self.tell(Event::Roster(roster));
     }
 
-    /// Whether there are other servers in the cluster.
+    /// Returns whether the cluster has any other server.
     pub(crate) fn has_others(&self) -> bool {
         self.roster
             .load()
@@ -166,7 +170,7 @@ impl Shared {
     }
 }
 
-/// The stages of a pipeline.
+/// The stages of the write pipeline, before they are assigned to threads.
 pub(crate) struct Pipeline<S: LogStore, C> {
     pub(crate) raft: RaftThread<S::Reader, S::Writer>,
     pub(crate) log: Arc<Stage<LogWork, LogWorker<S::Writer>>>,
@@ -174,36 +178,37 @@ pub(crate) struct Pipeline<S: LogStore, C> {
     pub(crate) copy: CheckpointThread<C>,
 }
 
-/// What a node is made of.
+/// Settings for creating a [`Node`].
 #[derive(Debug)]
 pub struct Options {
-    /// Who this server is.
+    /// Name, node ID and addresses of this server.
     pub identity: Identity,
-    /// Its id among the members; not 0.
+    /// Raft ID of this server. Must not be 0.
     pub raft_id: RaftId,
-    /// Blocking queries that may wait at a time.
+    /// Maximum number of concurrent blocking queries.
     pub limit_watches: usize,
-    /// The folder for archives that are saved or restored.
+    /// Directory in which snapshot files are staged for a restore.
     pub staging: PathBuf,
 }
 
-/// Where a node begins.
+/// The state from which a node starts.
 #[derive(Debug)]
 pub struct Begin {
-    /// Settings of consensus.
+    /// Raft settings.
     pub raft: lictor_raft::Config,
-    /// The state, of which the checkpoint is the durable copy.
+    /// The state machine, as loaded from the checkpoint.
     pub state: State,
-    /// The members as of the state.
+    /// Membership as of the last entry applied to `state`.
     pub roster: Roster,
-    /// Whether the state was installed whole (see [`StateMark::installed`]).
+    /// Whether `state` was installed as a whole, as from a snapshot, instead of being built from this
+    /// server's log.
     pub installed: bool,
-    /// Up to where the state was shown in an earlier life.
+    /// The highest log position served to readers before the restart.
     pub shown: Shown,
 }
 
 impl Begin {
-    /// The first moment of a cluster of these servers.
+    /// Returns the initial state of a new cluster with `servers` as its voters.
     pub fn founding(raft: lictor_raft::Config, servers: impl IntoIterator<Item = ServerRow>) -> Self {
         let mut state = State::default();
         state.apply_empty(LogPosition::FOUNDING.index, LogPosition::FOUNDING.term);
@@ -217,24 +222,25 @@ impl Begin {
     }
 }
 
-/// Why a node did not start.
+/// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// Log and state do not fit together, or the log cannot be used.
+    /// The Raft log cannot be opened or is inconsistent with the state.
     #[error(transparent)]
     Log(#[from] lictor_raft::OpenError),
-    /// The operating system refused a thread.
+    /// The operating system failed to spawn a thread.
     #[error("failed to spawn thread: {0}")]
     Thread(#[source] io::Error),
 }
 
 impl Node {
-    /// A server that belongs to no cluster yet: it knows no leader, and all that needs one waits. See
-    /// [`Self::begin`].
+    /// Creates a node that is not part of a cluster yet. Requests that need a leader wait until
+    /// [`Self::start`] has been called and a leader is known.
     ///
     /// # Errors
-    /// See [`StartError`].
+    ///
+    /// Returns [`StartError::Thread`] if the watch thread cannot be spawned.
     pub fn new(options: Options) -> Result<Self, StartError> {
         Self::with_clock(options, Clock::start())
     }
@@ -273,14 +279,15 @@ impl Node {
         })))
     }
 
-    /// Sets the shortest TTL that a session may have. While this server leads it becomes that of all servers, before the
-    /// next session is made.
+    /// Sets the minimum session TTL. While this server is the leader, it replicates the value to all servers
+    /// before it creates the next session.
     pub fn set_session_ttl_min(&self, least: Duration) {
         *self.0.session_ttl_min.lock() = least;
     }
 
-    /// Connects the node with other servers, before [`Self::begin`]: `peers` makes the transport with what is to be done
-    /// with what they send. From now on this server looks after the members while it leads.
+    /// Attaches the peer transport, which `peers` builds from the handler for incoming messages. Call it
+    /// before [`Self::start`]. Also enables autopilot, consistency checks, lock waiter reports and WAN
+    /// probes.
     pub fn connect(&self, forming: Arc<Forming>, peers: impl FnOnce(Arc<PeerHandler>) -> Peers) -> Peers {
         let handler = PeerHandler {
             shared: Arc::downgrade(&self.0),
@@ -288,7 +295,7 @@ impl Node {
         };
         let peers = peers(Arc::new(handler));
         let net = Arc::new(Net::new(peers.clone(), runtime::Handle::current()));
-        // A second transport is never used.
+        // Only the first transport is stored; a second call has no effect on it.
         let _ = self.0.link.set(Arc::<Net>::clone(&net));
         let _ = self.0.net.set(net);
         tokio::spawn(watch_over(Arc::downgrade(&self.0)));
@@ -297,23 +304,26 @@ impl Node {
         peers
     }
 
-    /// Tells all other servers and the client agents something, whoever listens there by [`Self::heard`]. Does not wait
-    /// for them.
+    /// Sends `body` to all other servers and client agents, which receive it through
+    /// [`Self::subscribe_broadcasts`]. Delivery is best effort, and the call does not wait.
     pub fn broadcast(&self, body: &Bytes) {
         self.0.agents.note_event(body.clone());
         self.tell_all(kind::BROADCAST, body);
     }
 
-    /// What other servers, or to a client agent any server, broadcast from now on.
+    /// Subscribes to future broadcasts from other servers. A client agent receives the broadcasts of all
+    /// servers.
     pub fn heard(&self) -> broadcast::Receiver<Bytes> {
         self.0.heard.subscribe()
     }
 
-    /// Starts the pipeline over an opened log and an opened state. A sole voter leads at once, without an
-    /// election timeout; [`Self::read`] tells when.
+    /// Starts the pipeline threads on an open log and checkpoint. A sole voter becomes leader immediately,
+    /// without an election timeout; use [`Self::read`] to wait for that.
     ///
     /// # Errors
-    /// See [`StartError`].
+    ///
+    /// Returns [`StartError::Log`] if the log is unusable or inconsistent with the state, and
+    /// [`StartError::Thread`] if a thread cannot be spawned.
     pub fn begin<S: LogStore, C: Checkpoint>(
         &self,
         begin: Begin,
@@ -342,7 +352,7 @@ impl Node {
         Ok(())
     }
 
-    /// The stages of the pipeline. Nobody works in them yet.
+    /// Builds the pipeline stages without spawning their threads.
     pub(crate) fn pipeline<S: LogStore, C: Checkpoint>(
         &self,
         begin: Begin,
@@ -370,7 +380,7 @@ impl Node {
         }
         let (core, writer) = lictor_raft::open(log, raft, &mark)?;
         shared.followed.set(core.log_reader());
-        // The pipeline begins once.
+        // The pipeline starts only once, so this cannot fail.
         let _ = shared.shown.set(shown);
         let roster = Arc::new(roster);
         shared.set_roster(Arc::clone(&roster));
@@ -405,7 +415,7 @@ impl Node {
             note_at: now(),
             actions: Vec::new(),
         };
-        // The pipeline begins once.
+        // The pipeline starts only once, so this cannot fail.
         let _ = shared.stages.set(Stages {
             log: log.backlog(),
             apply: apply.backlog(),
@@ -427,24 +437,28 @@ impl Node {
         &self.0
     }
 
-    /// The state as last published by apply: a consistent snapshot that later writes do not touch.
+    /// Returns the latest published state: a consistent, immutable view that later writes do not affect.
     pub fn view(&self) -> arc_swap::Guard<Arc<State>> {
         self.0.view.load()
     }
 
-    /// Proposes a command and waits until it is committed, durable and applied here, whoever leads. Leader-only checks
-    /// (lock-delays) happen on the way. The command stands even if the caller stops waiting.
+    /// Proposes a command, forwarding it to the leader if necessary, and waits until it is committed and
+    /// applied on this server. The leader first checks lock-delays. Cancelling the future does not cancel a
+    /// command that was already submitted.
     ///
     /// # Errors
-    /// See [`ProposeError`].
+    ///
+    /// Returns a [`ProposeError`] if the command was rejected or its outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.propose_telling(command, Telling::Whether).await
     }
 
-    /// As [`Self::propose`], by the right of the token with this secret, which servers ask of client agents alone.
+    /// Proposes a command like [`Self::propose`], authorized by the ACL token with this secret. The token is
+    /// used only on a client agent, whose upstream server checks it.
     ///
     /// # Errors
-    /// See [`ProposeError`].
+    ///
+    /// Returns the same errors as [`Self::propose`].
     pub async fn propose_as(&self, token: &str, command: Command) -> Result<Outcome, ProposeError> {
         match self.0.upstream.get() {
             Some(upstream) => upstream.propose(self, &command, token).await,
@@ -452,11 +466,12 @@ impl Node {
         }
     }
 
-    /// As [`Self::propose`]. Of a command on keys the outcome says what it did or why it did not
-    /// ([`Outcome::Explained`]), a lock-delay included.
+    /// Proposes a command like [`Self::propose`]. For a KV command, returns [`Outcome::Explained`] with the
+    /// command's effect or the reason why it failed, including a lock-delay.
     ///
     /// # Errors
-    /// See [`ProposeError`].
+    ///
+    /// Returns the same errors as [`Self::propose`].
     pub async fn propose_explained(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.propose_telling(command, Telling::Why).await
     }
@@ -473,7 +488,7 @@ impl Node {
             .await
     }
 
-    /// Proposes a command at one server, `None` for this one, as [`Self::at_leader`] names it.
+    /// Proposes a command on `leader`, or on this server if `None`, as passed by [`Self::retry_on_leader`].
     pub(crate) async fn propose_at(
         &self,
         leader: Option<RaftId>,
@@ -492,15 +507,16 @@ impl Node {
         self.forward(leader, entry.into(), telling, deadline).await
     }
 
-    /// Whether this server was a member and is none any more, as far as it knows. It hears of no leader then.
+    /// Returns whether this server has applied its own removal from the cluster. A removed server receives no
+    /// more messages from the leader.
     pub fn was_removed(&self) -> bool {
         let roster = self.0.roster.load();
         let members = roster.members();
-        // One that is only about to get the state knows no members yet.
+        // A joining server that has not received the state yet has no voters, and does not count as removed.
         members.voters().next().is_some() && !members.names(self.0.me)
     }
 
-    /// Proposes a command if this server leads.
+    /// Proposes a command if this server is the leader. Never forwards.
     pub(crate) async fn propose_here(
         &self,
         mut command: Command,
@@ -542,7 +558,9 @@ impl Node {
         .await
     }
 
-    /// Notes in a command up to where lock-delays were known (rule R15), or answers it if one of them refuses it.
+    /// Checks a command against the active lock-delays, and returns the rejection if one applies. Otherwise
+    /// stamps the command with the index up to which lock-delays were checked, so that apply can detect newer
+    /// ones.
     fn check_delays(&self, command: &mut Command, telling: Telling) -> Option<Answer> {
         let checked = self.0.timers.with(|timers| {
             let now = self.0.clock.now();
@@ -557,7 +575,7 @@ impl Node {
         checked.unwrap_or(Some(Err(ProposeError::NoLeader)))
     }
 
-    /// Refuses what some members could not read.
+    /// Rejects an operation that needs a cluster version which some members do not support.
     pub(crate) fn check_level(&self, needed: u32) -> Result<(), ProposeError> {
         if needed == 0 || needed <= self.0.roster.load().level() {
             return Ok(());
@@ -568,7 +586,7 @@ impl Node {
         )))
     }
 
-    /// Sees to it that the limit that this leader was configured with is the one in the state.
+    /// Replicates this leader's configured minimum session TTL if the state has a different one.
     async fn share_session_ttl_min(&self) -> Result<(), ProposeError> {
         let mine = *self.0.session_ttl_min.lock();
         if self.view().session_ttl_min() == mine {
@@ -579,7 +597,8 @@ impl Node {
         self.propose_in(self.0.progress.term(), set).await.map(|_| ())
     }
 
-    /// Proposes a command that follows from what this server knew as the leader of this term; in another it must not.
+    /// Proposes a command that this server derived as the leader of `term`. The command is rejected in any
+    /// other term.
     pub(crate) async fn propose_in(&self, term: Term, command: Command) -> Result<Outcome, ProposeError> {
         let shared = &self.0;
         shared.progress.check_disk()?;
@@ -590,7 +609,7 @@ impl Node {
         .await
     }
 
-    /// Waits for room for so many bytes, tells the server, and waits for what becomes of it.
+    /// Reserves queue capacity for `bytes`, sends the event to the Raft thread and waits for the result.
     pub(crate) async fn ask(
         &self,
         room: Room,
@@ -609,26 +628,31 @@ impl Node {
         answer
     }
 
-    /// Whether applying this lock now would refuse it. Asked only where the published view is linearizable: of a
-    /// hundred contenders for a lock that has just been taken, ninety-nine then cost no log entry and no sync.
+    /// Returns whether a different session holds the lock, so that applying `lock` would fail. Call it only
+    /// when the published state is linearizable. Under contention, this rejects the losing requests without a
+    /// log entry or an fsync.
     fn is_held_by_another(&self, lock: &KvLock) -> bool {
         let view = self.view();
         let holder = view.kv_get(&lock.key).and_then(KvRow::session);
         let lives = || SessionId::parse(&lock.session).is_some_and(|id| view.session(id).is_some());
-        // An unknown session is an error and not a refusal: apply says so.
+        // An unknown session must produce an error instead of a plain failure, so leave that case to the
+        // apply stage.
         holder.is_some_and(|holder| holder != lock.session) && lives()
     }
 
-    /// Where blocking queries wait.
+    /// Returns the registry in which blocking queries wait.
     pub fn watches(&self) -> &Registry {
         &self.0.watches
     }
 
-    /// Renews a session, whoever leads; `None` for an unknown one. Not logged.
+    /// Renews a session, forwarding to the leader if necessary. Returns `None` if the session does not exist.
+    /// Renewals are not written to the Raft log.
     ///
     /// # Errors
-    /// [`ProposeError::NoLeader`] when no leader can vouch for it; for a session whose end is under way
-    /// [`ProposeError::Storage`] when the disk is full, [`ProposeError::OutcomeUnknown`] when that takes too long.
+    ///
+    /// Returns [`ProposeError::NoLeader`] if no leader confirms the renewal. For a session that is already
+    /// expiring, returns [`ProposeError::Storage`] if the disk is full, and [`ProposeError::OutcomeUnknown`]
+    /// if the expiry is not applied before the timeout.
     pub async fn renew_session(&self, id: SessionId) -> Result<Option<Arc<SessionRow>>, ProposeError> {
         let renewed = self.at_leader(|leader, deadline| async move {
             match leader {
@@ -640,8 +664,10 @@ impl Node {
         Ok(self.view().session(id).filter(|_| renewed).cloned())
     }
 
-    /// Renews a session if this server leads and nobody else can (rule R16): under a lease, or after a round with the
-    /// voters. `false` for an unknown one.
+    /// Renews a session on the leader. Returns `false` if the session does not exist.
+    ///
+    /// Leadership is first verified by lease or ReadIndex, because a deposed leader must not acknowledge a
+    /// renewal that the new leader never sees.
     pub(crate) async fn renew_here(&self, id: SessionId) -> Result<bool, ProposeError> {
         if !self.0.progress.is_serving() {
             return Err(ProposeError::NoLeader);
@@ -659,7 +685,8 @@ impl Node {
                 Ok(true)
             }
             Renewal::Ending => {
-                // On a full disk the end cannot be recorded, and nobody knows how long that lasts.
+                // The expiry cannot be logged while the disk is full, which may last indefinitely, so fail
+                // now.
                 self.0.progress.check_disk()?;
                 match tokio::time::timeout(LEADER_WAIT, self.wait_for_end(id)).await {
                     Ok(ended) => ended.map(|()| false),
@@ -669,7 +696,7 @@ impl Node {
         }
     }
 
-    /// Waits until a session whose end is under way is gone.
+    /// Waits until an expiring session has been removed from the state.
     async fn wait_for_end(&self, id: SessionId) -> Result<(), ProposeError> {
         let topics = [Topic::Row(Area::Session, &id.0)];
         let registered = self.watches().register(&topics);
@@ -680,12 +707,13 @@ impl Node {
         Ok(())
     }
 
-    /// Changes the members, if this server leads, and waits until the change is applied here. `servers` says who is
-    /// new.
+    /// Proposes a membership change and waits until it is applied on this server, which must be the leader.
+    /// `servers` holds the records of new members.
     ///
     /// # Errors
-    /// [`ProposeError::ChangePending`] while another change is under way; else as [`Self::propose`], but
-    /// [`ProposeError::NoLeader`] whenever this server does not lead.
+    ///
+    /// Returns [`ProposeError::ChangePending`] if another change is in progress, [`ProposeError::NoLeader`]
+    /// if this server is not the leader, and otherwise the same errors as [`Self::propose`].
     pub async fn change_members(
         &self,
         changes: Vec<MemberChange>,
@@ -698,7 +726,8 @@ impl Node {
         self.change_members_with(changes, &context).await.map(|_| ())
     }
 
-    /// See [`Self::change_members`]. The outcome is whether all of the context took effect.
+    /// Proposes a membership change with an explicit context. The outcome is `false` if the check-and-set of
+    /// the autopilot settings failed.
     pub(crate) async fn change_members_with(
         &self,
         changes: Vec<MemberChange>,
@@ -714,27 +743,29 @@ impl Node {
         .await
     }
 
-    /// Hands the leadership over, if this server leads: to `to`, or to the most caught-up voter. Does not wait.
+    /// Starts a leadership transfer to `to`, or to the most up-to-date voter if `None`, without waiting for
+    /// it. Does nothing if this server is not the leader.
     pub fn transfer_leadership(&self, to: Option<RaftId>) {
         self.0.tell(Event::Transfer(to));
     }
 
-    /// What this server knows of the other members now; `None` while it belongs to no cluster.
+    /// Returns this server's current view of the other members, or `None` if the pipeline is not running.
     pub async fn survey(&self) -> Option<Survey> {
         self.0.stages.get()?;
         let (asked, answer) = oneshot::channel();
-        // Whoever asked may have gone.
+        // Sending fails only if the caller was cancelled.
         self.0
             .tell(Event::Survey(Asker(Box::new(|survey| drop(asked.send(survey))))));
         answer.await.ok()
     }
 
-    /// The members as of the last change that was applied here; empty while this server belongs to no cluster.
+    /// Returns the membership as of the last applied change. It is empty until this server is part of a
+    /// cluster.
     pub fn roster(&self) -> Arc<Roster> {
         self.0.roster.load_full()
     }
 
-    /// The leader, as far as this server knows.
+    /// Returns the current leader, if this server knows one.
     pub fn leader(&self) -> Option<RaftId> {
         match self.0.progress.role() {
             Role::Leads => Some(self.0.me),
@@ -743,29 +774,29 @@ impl Node {
         }
     }
 
-    /// Resolves when the leader or the role of this server may have changed.
+    /// Waits until [`Self::leader`] differs from `known`.
     pub async fn leader_changed(&self, known: Option<RaftId>) {
         let mut roles = self.0.progress.roles();
-        // Ends with an error only when the node is dropped.
+        // Fails only if the node has been dropped.
         let _ = roles.wait_for(|_| self.leader() != known).await;
     }
 
-    /// This server's id among the members.
+    /// Returns the Raft ID of this server.
     pub fn raft_id(&self) -> RaftId {
         self.0.me
     }
 
-    /// The way to the other servers, if there is one.
+    /// Returns the peer transport, if one is attached.
     pub fn peers(&self) -> Option<&Peers> {
         self.0.net.get().map(|net| &net.peers)
     }
 
-    /// Who this server is.
+    /// Returns the name, node ID and addresses of this server.
     pub fn identity(&self) -> &Identity {
         &self.0.identity
     }
 
-    /// Where consensus stands.
+    /// Returns the current Raft status of this server.
     pub fn status(&self) -> Status {
         let shared = &self.0;
         let roster = shared.roster.load();
@@ -781,8 +812,8 @@ impl Node {
         }
     }
 
-    /// Ends the pipeline: a leader hands over to another voter, what was proposed is carried through, the state is
-    /// flushed, all threads are joined. Blocks; proposals made from now on are refused.
+    /// Shuts the node down gracefully: transfers leadership, finishes in-flight proposals, flushes the
+    /// checkpoint and joins all pipeline threads. Blocks until done. New proposals are rejected.
     pub fn stop(&self) {
         let shared = &self.0;
         shared.progress.set_role(Role::Stopping);

@@ -1,13 +1,13 @@
-//! When recent entries went through the stages of the pipeline: kept so that a write that took long can be told where
-//! its time went.
+//! Records when recent log entries passed each pipeline stage, so that a slow write can be logged with a
+//! breakdown of its latency.
 //!
-//! The stages store a few numbers for each entry and nobody reads them unless something was slow. What a reader finds is
-//! whole for whoever waited for the entry, since the answer came after all that is stored for it.
+//! Each stage stores a few timestamps per entry in a ring buffer. Relaxed atomics suffice: the request that
+//! waited for an entry reads its timestamps only after the result, which is sent after they were stored.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Entries that are remembered. Of one that was overtaken by so many nothing is known.
+/// Number of entries in the ring buffer. Timings of older entries are overwritten.
 const KEPT: usize = 4096;
 
 #[derive(Debug)]
@@ -16,7 +16,7 @@ pub(crate) struct Passages {
     ring: Box<[Stamps]>,
 }
 
-/// Microseconds since the start, which wrap; 0 where something has not happened.
+/// Timestamps of one entry, in wrapping microseconds since startup. 0 means that the stage was not reached.
 #[derive(Debug, Default)]
 struct Stamps {
     index: AtomicU64,
@@ -27,18 +27,18 @@ struct Stamps {
     apply_to: AtomicU32,
 }
 
-/// Where a write spent its time on this server, in order. What is not known is nothing.
+/// Time that a write spent in each pipeline stage on this server. Unknown durations are zero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Passage {
-    /// From the raft thread's hands to the end of the whole.
+    /// Total time since the Raft thread appended the entry.
     pub since_taken: Duration,
-    /// Behind earlier batches of the log.
+    /// Time queued behind earlier log batches.
     pub log_wait: Duration,
-    /// Written and synced.
+    /// Time to write and fsync the log batch.
     pub log: Duration,
-    /// For other servers, and for the apply stage.
+    /// Time from the local fsync to the start of apply: waiting for a quorum and for the apply stage.
     pub commit: Duration,
-    /// Applied and published, with the entries beside it.
+    /// Time to apply and publish the batch that contains the entry.
     pub apply: Duration,
 }
 
@@ -50,7 +50,7 @@ impl Passages {
         }
     }
 
-    /// The raft thread has made entries `first..=last`.
+    /// Records that the Raft thread appended the entries `first..=last`.
     pub(crate) fn taken(&self, first: u64, last: u64, at: Instant) {
         let at = self.micros(at);
         for index in first..=last {
@@ -68,7 +68,7 @@ impl Passages {
         }
     }
 
-    /// They are in the log, and durable there.
+    /// Records when the entries `first..=last` were written and synced to the log.
     pub(crate) fn logged(&self, first: u64, last: u64, from: Instant, to: Instant) {
         let (from, to) = (self.micros(from), self.micros(to));
         for index in first..=last {
@@ -78,7 +78,7 @@ impl Passages {
         }
     }
 
-    /// They were applied with what came with them, and published.
+    /// Records when the entries `first..=last` were applied and published.
     pub(crate) fn applied(&self, first: u64, last: u64, from: Instant, to: Instant) {
         let (from, to) = (self.micros(from), self.micros(to));
         for index in first.max(last.saturating_sub(KEPT as u64))..=last {
@@ -88,7 +88,8 @@ impl Passages {
         }
     }
 
-    /// What is known of an entry whose answer came at `end`.
+    /// Returns the timings of the entry at `index`, whose request completed at `end`, or `None` if they were
+    /// overwritten.
     pub(crate) fn of(&self, index: u64, end: Instant) -> Option<Passage> {
         let stamps = self.stamps(index);
         if index == 0 || stamps.index.load(Ordering::Relaxed) != index {
@@ -128,7 +129,7 @@ fn loaded(from: &AtomicU32, to: &AtomicU32) -> (u32, u32) {
     (from.load(Ordering::Relaxed), to.load(Ordering::Relaxed))
 }
 
-/// Nothing between something that has not happened and anything else, or if the order is another.
+/// Returns the time from `from` to `to`, or zero if either is unset or `to` is earlier.
 fn between(from: u32, to: u32) -> Duration {
     let micros = to.wrapping_sub(from);
     if from == 0 || to == 0 || micros > u32::MAX / 2 {

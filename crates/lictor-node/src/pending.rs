@@ -1,4 +1,4 @@
-//! Proposals on their way through the pipeline, and the bound on them.
+//! Tracks in-flight proposals and limits their number and total size (backpressure).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,39 +15,41 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::ProposeError;
 
-/// Entries that may be in flight. Each takes at least [`UNIT_BYTES`] of the byte bound.
+/// Maximum number of in-flight client proposals. Each counts as at least [`UNIT_BYTES`] toward the byte
+/// limit.
 const LIMIT_ENTRIES: usize = 8192;
-/// Bytes that may be in flight.
+/// Maximum total size of in-flight client proposals.
 const LIMIT_BYTES: usize = 32 * 1024 * 1024;
-/// What one permit stands for, so that a single semaphore holds both bounds.
+/// Number of bytes per semaphore permit, chosen so that one semaphore enforces both limits.
 const UNIT_BYTES: usize = LIMIT_BYTES / LIMIT_ENTRIES;
-/// The same for [`Room::Leader`].
+/// Maximum number of permits for [`ProposalClass::Internal`].
 const OWN_ENTRIES: usize = 1024;
 
 pub(crate) type Answer = Result<Outcome, ProposeError>;
 
-/// An answer, and the index of the entry that it is about; 0 if there is none.
+/// The log index of a proposal's entry (0 if it has none), and its result.
 pub(crate) type Told = (LogIndex, Answer);
 
-/// What the answer to a proposal says.
+/// How much detail the result of a proposal contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Telling {
-    /// Whether it was done.
+    /// Only whether the command succeeded.
     Whether,
-    /// Also what it did, or why it did not.
+    /// Also the command's effect, or the reason why it failed.
     Why,
 }
 
-/// Whose proposals share a bound.
+/// Selects the capacity limit against which a proposal counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Room {
-    /// Those of clients, which wait or are refused when there are too many.
+    /// Client proposals. At the limit they wait briefly and are then rejected.
     Clients,
-    /// Those that keep the cluster going, such as changes of the members. Busy clients must not hold them up.
+    /// Proposals that maintain the cluster, such as membership changes. They have their own limit, so that
+    /// client load cannot block them.
     Leader,
 }
 
-/// A proposal's place in the table: where the answer goes, and its share of the bound until then.
+/// An in-flight proposal: the channel for its result, and the capacity that it holds until then.
 #[derive(Debug)]
 struct Slot {
     answer: oneshot::Sender<Told>,
@@ -55,13 +57,14 @@ struct Slot {
     _permit: OwnedSemaphorePermit,
 }
 
-/// All proposals that wait for their outcome.
+/// The table of proposals that are waiting for their result.
 #[derive(Debug)]
 pub(crate) struct Pending {
     slots: Mutex<Slab<Slot>>,
     bound: Arc<Semaphore>,
     own_bound: Arc<Semaphore>,
-    /// How many of them were entered to be told why since the start: while there are none apply need not look.
+    /// Number of proposals since startup that requested an explained result. While it is 0, the apply stage
+    /// skips the lookup.
     asked_why: AtomicU64,
     refused: Counter,
 }
@@ -77,17 +80,17 @@ impl Pending {
         }
     }
 
-    /// How much of the clients' bound is taken, and how much there is.
+    /// Returns the used and total capacity for client proposals, in permits.
     pub(crate) fn room(&self) -> (usize, usize) {
         (LIMIT_ENTRIES - self.bound.available_permits(), LIMIT_ENTRIES)
     }
 
-    /// How many found no room since the start.
+    /// Returns the number of proposals rejected for lack of capacity since startup.
     pub(crate) fn refused(&self) -> u64 {
         self.refused.get()
     }
 
-    /// Takes the share of a command of `bytes` out of a bound, waiting for room. Cancel safe.
+    /// Reserves capacity for a command of `bytes`, waiting briefly if the limit is reached. Cancel safe.
     pub(crate) async fn reserve(
         &self,
         room: Room,
@@ -122,7 +125,7 @@ impl Pending {
         }
     }
 
-    /// Enters a proposal and says where its answer will come.
+    /// Registers a proposal. Returns its ID and the receiver of its result.
     pub(crate) fn enter(
         &self,
         permit: OwnedSemaphorePermit,
@@ -140,8 +143,8 @@ impl Pending {
         (ProposalId(key as u64), receiver)
     }
 
-    /// What the answer to a proposal that waits is to say. The lock of the table, or the mailbox that brought the
-    /// proposal here, carries the count to whoever asks.
+    /// Returns the level of detail that a pending proposal requested. The relaxed load is safe, because the
+    /// table lock or the mailbox that delivered the proposal orders it after the increment.
     pub(crate) fn telling(&self, ProposalId(id): ProposalId) -> Telling {
         if self.asked_why.load(Ordering::Relaxed) == 0 {
             return Telling::Whether;
@@ -151,12 +154,12 @@ impl Pending {
         slot.map_or(Telling::Whether, |slot| slot.telling)
     }
 
-    /// Answers one proposal; its id is free from now on.
+    /// Completes one proposal and frees its ID.
     pub(crate) fn answer(&self, id: ProposalId, answer: Answer) {
         self.answer_all(std::iter::once((id, LogIndex(0), answer)));
     }
 
-    /// Answers a batch under one lock.
+    /// Completes a batch of proposals with one lock acquisition.
     pub(crate) fn answer_all(&self, answers: impl Iterator<Item = (ProposalId, LogIndex, Answer)>) {
         let mut slots = self.slots.lock();
         let take = |(ProposalId(id), index, answer)| {
@@ -165,19 +168,19 @@ impl Pending {
         };
         let answers: SmallVec<[(Slot, Told); 16]> = answers.filter_map(take).collect();
         drop(slots);
-        // The lock is free again before the first listener wakes and perhaps proposes its next command.
+        // The lock is released first, because a woken client may immediately propose its next command.
         for (slot, answer) in answers {
-            // Nobody listens any more when the client has gone away; the write stands all the same.
+            // Sending fails if the client has disconnected. The write still takes effect.
             let _ = slot.answer.send(answer);
         }
     }
 
-    /// Answers everything that is still waiting, when the pipeline has ended.
+    /// Fails all pending proposals with `error` and rejects new ones. Called after the pipeline has stopped.
     pub(crate) fn answer_rest(&self, error: &ProposeError) {
         self.bound.close();
         self.own_bound.close();
         for slot in self.slots.lock().drain() {
-            // As above: a listener that has gone needs no answer.
+            // Sending fails only if the client has disconnected.
             let _ = slot.answer.send((LogIndex(0), Err(error.clone())));
         }
     }
@@ -187,7 +190,7 @@ fn units(room: Room, bytes: usize) -> Result<u32, ProposeError> {
     let units = bytes.div_ceil(UNIT_BYTES).max(1);
     let units = match room {
         Room::Clients => units,
-        // A large one goes alone; it must not wait for room that never is.
+        // Cap the permits, so that an oversized command runs alone instead of waiting forever.
         Room::Leader => units.min(OWN_ENTRIES),
     };
     u32::try_from(units).map_err(|_| ProposeError::TooLarge(bytes))

@@ -1,5 +1,5 @@
-//! A server whose threads are played, step by step and in the time that a simulation makes: tokio's, which it pauses and
-//! moves on. All that decides is what servers run; here it is only said when.
+//! A node for the deterministic simulator, which steps each pipeline stage explicitly on tokio's paused clock
+//! instead of running threads. It runs the production code and controls only the scheduling.
 
 use std::fmt;
 use std::io;
@@ -21,13 +21,14 @@ use crate::node::Pipeline;
 use crate::pipeline::{ApplyWork, Clock, LogWork, Worker as _, now};
 use crate::{Begin, Checkpoint, Forming, Link, Node, Options, PeerHandler, Shown, StartError, VowStore};
 
-/// A server that is played.
+/// A server whose pipeline stages are stepped by the simulator.
 pub struct Played<S: LogStore, C> {
     node: Node,
     handler: PeerHandler,
     stages: Pipeline<S, C>,
     events: Vec<Event>,
-    /// What the log thread and the apply thread have begun with.
+    /// Work that the simulated log thread (`writing`) and apply thread (`applying`) have started but not
+    /// finished.
     writing: Vec<LogWork>,
     applying: Vec<ApplyWork>,
 }
@@ -38,7 +39,7 @@ impl<S: LogStore, C> fmt::Debug for Played<S, C> {
     }
 }
 
-/// Played servers are members from the start, or are made so by name.
+/// A bootstrap store that persists nothing. Simulated servers are initial members or are added explicitly.
 struct NoVow;
 
 impl VowStore for NoVow {
@@ -52,10 +53,11 @@ impl VowStore for NoVow {
 }
 
 impl<S: LogStore, C: Checkpoint> Played<S, C> {
-    /// Starts a server whose clock runs at this speed, in percent.
+    /// Starts a simulated server whose clock runs at `percent` of the simulated time (100 means no drift).
     ///
     /// # Errors
-    /// See [`StartError`].
+    ///
+    /// Returns a [`StartError`] if the log is unusable or inconsistent with the state.
     pub fn start(
         options: Options,
         link: Arc<dyn Link>,
@@ -67,7 +69,7 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         let node = Node::with_clock(options, Clock::Played(now(), percent))?;
         let shared = Arc::clone(node.shared());
         let forming = Forming::new(node.identity().server(node.raft_id()), 0, NoVow);
-        // Set once.
+        // The node is new, so this cannot fail.
         let _ = shared.link.set(link);
         shared.spawn(report(Arc::downgrade(&shared)));
         let mut stages = node.pipeline(begin, log, checkpoint)?;
@@ -85,23 +87,23 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         })
     }
 
-    /// The handle that requests use.
+    /// Returns the node handle that requests use.
     pub fn node(&self) -> &Node {
         &self.node
     }
 
-    /// Where consensus stands.
+    /// Returns the status of the Raft core.
     pub fn status(&self) -> Status {
         self.stages.raft.server.raft().status()
     }
 
-    /// Whether reads are served here without asking anybody.
+    /// Returns whether this server holds a valid leader lease.
     pub fn has_lease(&self) -> bool {
         let shared = self.node.shared();
         shared.progress.has_lease(|| shared.clock.now())
     }
 
-    /// Up to where the state was shown, for the next life.
+    /// Returns the read watermark that this server would load after a restart.
     pub fn shown(&self) -> Shown {
         self.node
             .shared()
@@ -111,7 +113,7 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
             .unwrap_or_default()
     }
 
-    /// When the raft thread has its next turn: at once if there is mail for it.
+    /// Returns when the Raft thread should step next, which is now if its mailbox is not empty.
     pub fn turns_at(&self) -> Option<Instant> {
         match self.node.shared().raft.depth().0 {
             0 => self.stages.raft.wakes_at(),
@@ -119,8 +121,8 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         }
     }
 
-    /// A turn of the raft thread. It applies what it may itself, unless apply `is_busy`, and writes to the log of a follower
-    /// whose disk `is_quick`.
+    /// Runs one step of the Raft thread. Entries are applied inline where possible, unless `is_apply_busy` is
+    /// set. A follower writes its log inline if `is_disk_fast` is set.
     pub fn turn(&mut self, is_busy: bool, is_quick: bool) {
         let mailbox = &self.node.shared().raft;
         if mailbox.depth().0 > 0 {
@@ -140,7 +142,8 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         }
     }
 
-    /// The log thread, if it has nothing to do, takes what waits for it. Answers whether there was anything.
+    /// Starts a batch on the log thread if it is idle and has queued work. Returns whether a batch was
+    /// started.
     pub fn begin_writing(&mut self) -> bool {
         let is_idle = self.writing.is_empty();
         if is_idle {
@@ -149,12 +152,13 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         is_idle && !self.writing.is_empty()
     }
 
-    /// It has written and synced it.
+    /// Finishes the log thread's batch: writes and syncs it.
     pub fn written(&mut self) {
         self.stages.log.work(&mut self.writing);
     }
 
-    /// The apply thread, if it has nothing to do, takes what waits for it. Answers whether there was anything.
+    /// Starts a batch on the apply thread if it is idle and has queued work. Returns whether a batch was
+    /// started.
     pub fn begin_applying(&mut self) -> bool {
         let is_idle = self.applying.is_empty();
         if is_idle {
@@ -163,23 +167,23 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         is_idle && !self.applying.is_empty()
     }
 
-    /// It applies it.
+    /// Finishes the apply thread's batch: applies and publishes it.
     pub fn applied(&mut self) {
         self.stages.apply.work(&mut self.applying);
     }
 
-    /// The durable copy of the state takes in what there is, and is flushed.
+    /// Processes all queued checkpoint work and flushes the checkpoint.
     pub fn checkpoint(&mut self) {
         self.stages.copy.step();
         self.stages.copy.flush();
     }
 
-    /// A raft message came.
+    /// Delivers a Raft message from `from`.
     pub fn hear(&self, from: RaftId, message: Bytes) {
         self.handler.raft(from, message);
     }
 
-    /// A call came: the answer.
+    /// Delivers an RPC from `from` and returns the response.
     pub fn answer(&self, from: RaftId, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
         let identity = PeerIdentity {
             node_id: Uuid::from_u128(from.0.into()),
@@ -199,16 +203,17 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         self.handler.call(&Arc::new(remote), kind, body)
     }
 
-    /// Another server asks this one, which leads, to be taken in.
+    /// Delivers a join request from `server` to this server, which should be the leader.
     pub fn take_in(&self, server: ServerRow) -> BoxFuture<'static, ()> {
         let node = self.node.clone();
         Box::pin(async move {
-            // It asks again.
+            // Errors are ignored, because the joining server retries.
             let _ = node.take_in_here(server, false).await;
         })
     }
 
-    /// The number and the rows of the view that is pinned for a server; `None` if there is none any more.
+    /// Returns the ID and the encoded contents of the Raft snapshot that `to` requests, or `None` if it is no
+    /// longer pinned.
     pub fn rows_for(&self, to: RaftId, head: &[u8]) -> Option<(u64, Vec<u8>)> {
         let (view, state, members) = snapshots::asked_for(self.node.shared(), to, head)?;
         let mut rows = Vec::new();
@@ -216,15 +221,16 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
         Some((view, rows))
     }
 
-    /// They were sent.
+    /// Reports that the Raft snapshot with this ID was sent successfully.
     pub fn sent_rows(&self, view: u64) {
         self.node.shared().tell(Event::Fetched(view, true));
     }
 
-    /// The process dies. What the log thread had begun with may be in the file, but was not synced.
+    /// Simulates a process crash. The log thread's current batch is written but not synced.
     ///
     /// # Errors
-    /// If the log cannot be written.
+    ///
+    /// Returns an error if the log cannot be written.
     pub fn die(mut self) -> Result<(), lictor_raft::LogError> {
         let log = Arc::clone(&self.stages.log);
         let Some(mut worker) = log.worker() else {
@@ -237,7 +243,7 @@ impl<S: LogStore, C: Checkpoint> Played<S, C> {
                     worker.writer.append(&[task])?;
                 }
                 LogWork::Compact(to) => worker.writer.compact(to)?,
-                // It syncs by itself: death comes before it.
+                // A reset syncs by itself, so the crash happens before it.
                 LogWork::Reset(_) => break,
             }
         }

@@ -1,4 +1,4 @@
-//! Where consensus stands, as the pipeline threads publish it for everybody else.
+//! The Raft status that the pipeline threads publish for request handlers: role, lease and log indexes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,41 +10,43 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use crate::{ProposeError, ReadError};
 
-/// A time that never comes, and an index that is never applied.
+/// Sentinel for a time or index that is never reached.
 const NEVER: u64 = u64::MAX;
-/// So many who wait for an index may have gone before anybody looks.
+/// Minimum number of index waiters at which cancelled ones are pruned.
 const GONE_MAX: usize = 1024;
 
-/// Published by the raft, log and apply threads; read by anyone without a lock.
+/// Raft status, written by the pipeline threads. Most fields are atomics that any thread can read without a
+/// lock.
 #[derive(Debug)]
 pub(crate) struct Progress {
     role: watch::Sender<Role>,
-    /// Whether the role is [`Role::Leads`], for the path of each request.
+    /// Whether the role is [`Role::Leader`]. Cached for the hot path of each request.
     is_serving: AtomicBool,
     disk_full: AtomicBool,
-    /// Nothing is served, since the state is wrong.
+    /// Whether reads are blocked because the state failed the consistency check.
     barred: AtomicBool,
     unbarred: Notify,
-    /// Milliseconds up to which reads need no round; 0 without a lease, [`NEVER`] for a sole voter.
+    /// End of the leader lease in milliseconds: 0 without a lease, and [`NEVER`] for a sole voter.
     lease_until: AtomicU64,
-    /// When this follower last heard from its leader, in milliseconds, plus 1; 0 if never.
+    /// Time of the last contact with a leader in milliseconds, plus 1; 0 if there was none.
     last_contact: AtomicU64,
     term: AtomicU64,
     commit: AtomicU64,
-    /// The last entry that another member may have been told to be committed, and so may show to its readers.
+    /// The highest commit index that may have been sent to another member, which may therefore serve it to
+    /// readers.
     shown: AtomicU64,
     applied: AtomicU64,
-    /// The state is shown to whoever takes an old one once this is applied: no sooner than it was in an earlier life.
-    /// [`NEVER`] where there was none, until the state has been as new as the leader's.
+    /// Index that must be applied before stale reads are served: the read watermark from before the restart.
+    /// Without a watermark, it is [`NEVER`] until the server has caught up with the leader once.
     shows_from: AtomicU64,
     last: AtomicU64,
     waits: Waits,
 }
 
-/// Those who wait until an index is applied.
+/// Tasks that are waiting for an index to be applied.
 #[derive(Debug)]
 struct Waits {
-    /// The lowest index that somebody waits for.
+    /// The lowest awaited index, or [`NEVER`] if no task is waiting.
     lowest: AtomicU64,
     waiting: Mutex<Waiting>,
 }
@@ -53,7 +55,7 @@ struct Waits {
 struct Waiting {
     by_index: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
     count: usize,
-    /// From so many on, those who have gone are looked for.
+    /// Number of waiters at which cancelled ones are next pruned.
     room: usize,
 }
 
@@ -73,7 +75,7 @@ impl Waiting {
         receiver
     }
 
-    /// Those who wait for an index up to this, and the lowest that somebody waits for then.
+    /// Removes and returns the waiters for indexes up to `applied`, and the lowest index still awaited.
     fn take(&mut self, applied: LogIndex) -> (Vec<oneshot::Sender<()>>, u64) {
         let later = self.by_index.split_off(&(applied.0 + 1));
         let due: Vec<_> = std::mem::replace(&mut self.by_index, later)
@@ -108,27 +110,27 @@ impl Progress {
         }
     }
 
-    /// Whether this server leads and has applied an entry of its term.
+    /// Returns whether this server is the leader and has applied an entry of its term.
     pub(crate) fn is_serving(&self) -> bool {
         self.is_serving.load(Ordering::Acquire)
     }
 
-    /// The role now.
+    /// Returns the current role.
     pub(crate) fn role(&self) -> Role {
         *self.role.borrow()
     }
 
-    /// To wait for another role with.
+    /// Returns a receiver that is notified of role changes.
     pub(crate) fn roles(&self) -> watch::Receiver<Role> {
         self.role.subscribe()
     }
 
-    /// Serves no reads from now on. Answers whether that is news.
+    /// Blocks all reads. Returns `false` if they were already blocked.
     pub(crate) fn bar(&self) -> bool {
         !self.barred.swap(true, Ordering::SeqCst)
     }
 
-    /// Serves reads again.
+    /// Allows reads again.
     pub(crate) fn unbar(&self) {
         self.barred.store(false, Ordering::SeqCst);
         self.unbarred.notify_waiters();
@@ -138,7 +140,7 @@ impl Progress {
         self.barred.load(Ordering::SeqCst)
     }
 
-    /// Waits while nothing is served. Cancel safe.
+    /// Waits until this server is not quarantined. Cancel safe.
     pub(crate) async fn unbarred(&self) {
         loop {
             let unbarred = self.unbarred.notified();
@@ -153,7 +155,7 @@ impl Progress {
         self.role() == Role::Stopping
     }
 
-    /// Told by the raft thread, and by whoever stops the node. Nothing comes after [`Role::Stopping`].
+    /// Publishes a new role. Called by the Raft thread and on shutdown. [`Role::Stopping`] is final.
     pub(crate) fn set_role(&self, next: Role) {
         if next == Role::Leads {
             self.show_from(LogIndex(0));
@@ -168,18 +170,19 @@ impl Progress {
         });
     }
 
-    /// Told by the raft thread, at once.
+    /// Publishes the end of the leader lease. The Raft thread calls it as soon as the lease changes.
     pub(crate) fn set_lease(&self, until: Option<MonoTime>) {
         self.lease_until
             .store(until.map_or(0, |until| until.0), Ordering::SeqCst);
     }
 
-    /// Whether nobody else can lead, now and as long as this server is the only voter.
+    /// Returns whether this server is the leader and the only voter, so that its lease never expires.
     pub(crate) fn votes_alone(&self) -> bool {
         self.lease_until.load(Ordering::SeqCst) == NEVER
     }
 
-    /// Whether nobody else can lead at this time. `now` must have been read before.
+    /// Returns whether the leader lease is valid at the time that `now` returns. `now` is called only for a
+    /// finite lease.
     pub(crate) fn has_lease(&self, now: impl FnOnce() -> MonoTime) -> bool {
         match self.lease_until.load(Ordering::SeqCst) {
             NEVER => true,
@@ -188,34 +191,36 @@ impl Progress {
         }
     }
 
-    /// What was committed when the raft thread last said so. It says so before it tells any other server (rule R1).
+    /// Returns the published commit index. The Raft thread publishes it before sending it to any peer, so a
+    /// lease read never misses a value that a follower has served.
     pub(crate) fn commit_index(&self) -> LogIndex {
         LogIndex(self.commit.load(Ordering::SeqCst))
     }
 
-    /// Whether all that another server may show shows here too. Where there is no other, nobody can know of an entry that is
-    /// committed before it is applied here.
+    /// Returns whether this server has applied every entry that another member may have served. This always
+    /// holds without peers, because no client learns of a commit before it is applied here.
     pub(crate) fn shows_all(&self) -> bool {
         self.applied_index().0 >= self.shown.load(Ordering::SeqCst)
     }
 
-    /// What is applied and published.
+    /// Returns the index of the last entry that is applied and published.
     pub(crate) fn applied_index(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::SeqCst))
     }
 
-    /// The state is shown, old as it may be, once this index is applied.
+    /// Allows stale reads once `index` is applied.
     pub(crate) fn show_from(&self, index: LogIndex) {
         self.shows_from.store(index.0, Ordering::SeqCst);
     }
 
-    /// From when on the state is shown, old as it may be; `None` for a server that knows nothing of its cluster yet.
+    /// Returns the index that must be applied before stale reads are served, or `None` if this server has
+    /// never caught up with its cluster.
     pub(crate) fn shows_from(&self) -> Option<LogIndex> {
         let index = self.shows_from.load(Ordering::SeqCst);
         (index != NEVER).then_some(LogIndex(index))
     }
 
-    /// Waits until an index is applied and published. Cancel safe.
+    /// Waits until `index` is applied and published. Cancel safe.
     pub(crate) async fn applied(&self, index: LogIndex) -> Result<(), ReadError> {
         if self.applied_index() >= index {
             return Ok(());
@@ -224,7 +229,7 @@ impl Progress {
             let mut waiting = self.waits.waiting.lock();
             let receiver = waiting.add(index);
             self.waits.lowest.fetch_min(index.0, Ordering::SeqCst);
-            // It may have been applied before apply could see that somebody waits.
+            // Check again: the index may have been applied before the apply stage could see this waiter.
             if self.applied_index() >= index {
                 return Ok(());
             }
@@ -233,7 +238,8 @@ impl Progress {
         done.await.map_err(|_| ReadError::Stopping)
     }
 
-    /// Told by the apply thread once the view is published.
+    /// Publishes the applied index and wakes its waiters. The apply stage calls it after publishing the
+    /// state.
     pub(crate) fn set_applied(&self, applied: LogIndex) {
         self.applied.store(applied.0, Ordering::SeqCst);
         if self.waits.lowest.load(Ordering::SeqCst) > applied.0 {
@@ -246,17 +252,18 @@ impl Progress {
             due
         };
         for done in due {
-            // Whoever waited may have gone.
+            // Sending fails only if the waiter was cancelled.
             let _ = done.send(());
         }
     }
 
-    /// Answers everybody who still waits, when nothing more will be applied.
+    /// Fails all index waiters. Called when no more entries will be applied.
     pub(crate) fn end_waits(&self) {
         *self.waits.waiting.lock() = Waiting::default();
     }
 
-    /// Milliseconds since this server heard from a leader, or led itself; 0 if neither ever was.
+    /// Returns the milliseconds since this server last heard from a leader or was the leader, or 0 if neither
+    /// has happened.
     pub(crate) fn silence_ms(&self, now: MonoTime) -> u64 {
         match self.last_contact.load(Ordering::Relaxed) {
             0 => 0,
@@ -264,7 +271,8 @@ impl Progress {
         }
     }
 
-    /// Refuses proposals while the disk is nearly full, before writes to it begin to fail.
+    /// Returns an error if the disk is nearly full, so that proposals are rejected before disk writes start
+    /// to fail.
     pub(crate) fn check_disk(&self) -> Result<(), ProposeError> {
         if self.is_disk_full() {
             return Err(ProposeError::disk_full());
@@ -276,13 +284,13 @@ impl Progress {
         self.disk_full.load(Ordering::Relaxed)
     }
 
-    /// Returns whether this is news.
+    /// Sets whether the disk is nearly full. Returns whether the value changed.
     pub(crate) fn set_disk_full(&self, full: bool) -> bool {
         self.disk_full.swap(full, Ordering::Relaxed) != full
     }
 
-    /// Told by the raft thread after each of its turns, before it carries out what the turn asks for. `alone`: there is no
-    /// other member, not even one without a vote.
+    /// Publishes the Raft status. The Raft thread calls it after each step, before executing the actions.
+    /// `alone` means that there is no other member, not even a learner.
     pub(crate) fn set_raft(&self, status: &lictor_raft::Status, alone: bool, now: MonoTime) {
         self.term.store(status.term.0, Ordering::Relaxed);
         self.last.store(status.last.0, Ordering::Relaxed);
@@ -291,7 +299,7 @@ impl Progress {
         } else {
             status.last_contact
         };
-        // While there is no leader, the time since the last one is what counts.
+        // While there is no leader, keep the time of the last contact with the previous one.
         if let Some(at) = contact {
             self.last_contact.store(at.0 + 1, Ordering::Relaxed);
         }

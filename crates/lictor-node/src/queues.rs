@@ -1,11 +1,13 @@
-//! Clients of this server that stand in line: who is there, who has left, and what the leader knows of it.
+//! Tracks this server's clients that are waiting in lock queues, and which of their departures the leader
+//! knows about.
 //!
-//! That somebody waits is known to the timers of the leader alone and is not logged. On the leader they look it up here
-//! when a wait is about to lapse; other servers report it (`cluster/waits.rs`). A place counts all requests that came to
-//! it; here those of this server are counted, for as long as the place is there. Once all of them left without the lock, the
-//! leader hears of it, and ends the place if that is so on all servers.
+//! The presence of a waiter is not written to the Raft log; only the leader's timers track it. Before a queue
+//! entry expires, the leader checks its own waiters here, and other servers report theirs (see
+//! `cluster::lock_waiter_report`). A queue entry counts all requests that joined it, and this module counts
+//! the local ones for as long as the entry exists. When all of those have left without the lock, the leader
+//! is notified. It removes the entry once that is true on every server.
 //!
-//! Lock order: the timers' manager, then the callers here.
+//! Lock order: the session manager in `Timers`, then [`LocalWaiters`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,54 +24,55 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::node::Shared;
 
-/// A wait is reported so many times before it would lapse.
+/// Number of times that a waiter is reported within its TTL.
 const REPORTS_PER_TTL: u64 = 3;
-/// Longest and shortest time between two reports.
+/// Upper and lower bounds of the interval between reports.
 const REPORT_EVERY_MAX_MS: u64 = 20_000;
 const REPORT_EVERY_MIN_MS: u64 = 300;
-/// More places than these are looked through for those that are gone.
+/// Minimum number of tracked queue entries at which removed ones are pruned.
 const KEPT_MAX: usize = 64;
 
-/// The clients of this server that stand in line.
+/// This server's clients that are waiting in lock queues.
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
     inner: Mutex<Inner>,
-    /// Tells the reporter that it has something new to say, or has to say it sooner.
+    /// Wakes the reporter task when there is a change to report, or the report interval has become shorter.
     changed: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The places that clients of this server came to, by their indexes, until they are gone.
+    /// The queue entries that local clients have joined, by index. Each is kept until it is removed from the
+    /// state.
     places: BTreeMap<u64, Place>,
-    /// From so many on, those that are gone are looked for.
+    /// Number of tracked entries at which removed ones are next pruned.
     room: usize,
-    /// When the reporter comes by itself.
+    /// The reporter's current interval; 0 if no periodic report is scheduled.
     report_every_ms: u64,
-    /// Requests for locks of keys that are under way, and what they were given.
+    /// In-flight KV lock requests by request ID, each with its grant once there is one.
     locks: BTreeMap<Bytes, Option<Explained>>,
 }
 
-/// What is known of a place that clients of this server came to.
+/// The local waiters of one lock queue entry.
 #[derive(Debug)]
 struct Place {
-    /// Of the fair lock, or the key.
+    /// Name of the fair lock, or the key.
     name: Bytes,
     ttl_ms: u64,
-    /// Those who are there now, and those who ever came.
+    /// Number of clients that are waiting now. `joined` counts all that ever did.
     standing: usize,
     came: u64,
-    /// Whether one was told that it has the lock, or may be: the place ends by its lease alone, whoever else comes to it and
-    /// leaves.
+    /// Whether a client has, or may have, been granted the lock. The entry then ends only when its lease
+    /// expires, even if other clients join and leave.
     is_answered: bool,
-    /// Whether the leader knows that all have left; the next will have to be told.
+    /// Whether the current leader knows that all local waiters have left. Reset when the leader changes.
     is_noted: bool,
-    /// To be told whether the place is taken out.
+    /// Notifies the last client that left whether the leader is removing the entry.
     told: Option<oneshot::Sender<bool>>,
 }
 
 impl Place {
-    /// Whether all who came are gone without the lock.
+    /// Returns whether all local clients have left without the lock.
     fn is_left(&self) -> bool {
         self.standing == 0 && !self.is_answered
     }
@@ -80,7 +83,7 @@ impl Place {
 }
 
 impl Callers {
-    /// Whether a client of this server stands at a place.
+    /// Returns whether a client of this server is waiting on the queue entry at `index`.
     pub(crate) fn is_waited_for(&self, index: u64) -> bool {
         let inner = self.inner.lock();
         inner.places.get(&index).is_some_and(|place| place.standing > 0)
@@ -90,7 +93,7 @@ impl Callers {
         Arc::clone(&self.changed)
     }
 
-    /// One client more at a place.
+    /// Adds a local waiter to the queue entry at `index`.
     pub(crate) fn add(&self, name: &Bytes, index: u64, ttl_ms: u64, state: &State) {
         let mut inner = self.inner.lock();
         if inner.places.len() >= inner.room {
@@ -114,14 +117,15 @@ impl Callers {
         let was_left = place.came > 0 && place.is_left();
         place.standing += 1;
         place.came += 1;
-        // Whoever left before is told that the place stays: somebody waits there again.
+        // Dropping the sender signals to a client that left earlier that the entry stays, because it has a
+        // waiter again.
         place.told = None;
         if was_left || is_sooner {
             self.changed.notify_one();
         }
     }
 
-    /// One client less, which was told that it has the lock, or may have it.
+    /// Removes a waiter that has, or may have, been granted the lock.
     pub(crate) fn answered(&self, index: u64) {
         if let Some(place) = self.inner.lock().places.get_mut(&index) {
             place.standing -= 1;
@@ -129,8 +133,8 @@ impl Callers {
         }
     }
 
-    /// One client less, without the lock. If it was the last, and none ever had it: how many have come. `told` hears whether
-    /// the place is taken out.
+    /// Removes a waiter that leaves without the lock. If that abandons the entry, returns the number of local
+    /// clients that ever joined it, and `on_removal` later receives whether the leader is removing the entry.
     fn left(&self, index: u64, told: oneshot::Sender<bool>) -> Option<u64> {
         let mut inner = self.inner.lock();
         let place = inner.places.get_mut(&index)?;
@@ -143,36 +147,38 @@ impl Callers {
         Some(place.came)
     }
 
-    /// The leader knows that `came` clients have left a place, and whether it is taken out therefore.
+    /// Records the leader's acknowledgement that `joined` clients have left an entry, and whether it is
+    /// removing the entry.
     fn noted(&self, index: u64, came: u64, is_going: bool) {
         let mut inner = self.inner.lock();
         let place = inner.places.get_mut(&index);
-        // Others may have come since.
+        // Ignore the acknowledgement if more clients have joined since the report.
         if let Some(place) = place.filter(|place| place.is_left() && place.came == came) {
             place.is_noted = true;
             if let Some(told) = place.told.take() {
-                // Whoever left may not care.
+                // Sending fails only if the client that left is not waiting for the result.
                 let _ = told.send(is_going);
             }
         }
     }
 
-    /// A request for the lock of a key is under way: what it is given will be known by [`Self::granted`].
+    /// Starts tracking a KV lock request, so that [`Self::granted`] can return its grant.
     pub(crate) fn expect(&self, request: Bytes) {
         self.inner.lock().locks.insert(request, None);
     }
 
-    /// Nobody wants to know any more.
+    /// Stops tracking a KV lock request.
     pub(crate) fn forget(&self, request: &Bytes) {
         self.inner.lock().locks.remove(request);
     }
 
-    /// What a request was given. Known before the state is published that shows it.
+    /// Returns the grant of a tracked request, if any. It is recorded before the state that reflects it is
+    /// published.
     pub(crate) fn granted(&self, request: &Bytes) -> Option<Explained> {
         self.inner.lock().locks.get(request)?.clone()
     }
 
-    /// Told by apply of what it did.
+    /// Records the lock grants among the effects of an applied batch. Called by the apply stage.
     pub(crate) fn note(&self, effects: &[Effect]) {
         for effect in effects {
             if let Effect::LockGranted { request, granted, .. } = effect
@@ -183,14 +189,15 @@ impl Callers {
         }
     }
 
-    /// Another server leads, or this one: it has to be told of all that was left.
+    /// Marks all abandoned entries as unreported, because a new leader does not know about them.
     pub(crate) fn leader_changed(&self) {
         for place in self.inner.lock().places.values_mut() {
             place.is_noted = false;
         }
     }
 
-    /// What the leader is to be told.
+    /// Builds the report for the leader: entries with waiters, and abandoned entries that it has not
+    /// acknowledged.
     pub(crate) fn report(&self, state: &State) -> QueueReport {
         let mut inner = self.inner.lock();
         inner.prune(state);
@@ -206,14 +213,14 @@ impl Callers {
         report
     }
 
-    /// The leader has taken a report in, and takes out the places that are `going`.
+    /// Records that the leader has accepted `report` and is removing the entries in `removing`.
     pub(crate) fn reported(&self, report: &QueueReport, going: &[u64]) {
         for (index, came) in report.left.iter().zip(&report.left_callers) {
             self.noted(*index, *came, going.contains(index));
         }
     }
 
-    /// How long until the next report; `None` while there is nothing to say.
+    /// Returns the delay until the next report, or `None` if there is nothing to report.
     pub(crate) fn next_report(&self) -> Option<Duration> {
         let mut inner = self.inner.lock();
         let standing = inner.places.values().filter(|place| place.standing > 0);
@@ -230,15 +237,15 @@ impl Callers {
 }
 
 impl Inner {
-    /// Forgets the places that nobody stands at and that are gone.
+    /// Drops the entries that have no local waiters and no longer exist in `state`.
     fn prune(&mut self, state: &State) {
         self.places
             .retain(|index, place| place.standing > 0 || is_place(state, &place.name, *index));
     }
 }
 
-/// Whether there is a place of that index in the line for a fair lock or a key. One that a state is too old to show may
-/// still come.
+/// Returns whether the queue of a fair lock or key has an entry at `index`. Also returns `true` if `state`
+/// has not reached that index, since the entry may still appear.
 pub(crate) fn is_place(state: &State, name: &[u8], index: u64) -> bool {
     state.queue_entry(name, index).is_some()
         || state.lock_wait(name, index).is_some()
@@ -252,8 +259,8 @@ fn report_every_ms(ttl_ms: u64) -> u64 {
 }
 
 impl Shared {
-    /// A client of this server leaves a place without the lock. The answer says whether the place ends with it; there is none
-    /// where others keep it.
+    /// Removes a local waiter that leaves without the lock. The receiver yields whether the leader is
+    /// removing the queue entry, or is closed if other local clients keep the entry.
     pub(crate) fn leave_line(&self, index: u64) -> oneshot::Receiver<bool> {
         let (tell, told) = oneshot::channel();
         if let Some(came) = self.callers.left(index, tell) {
@@ -265,7 +272,8 @@ impl Shared {
         told
     }
 
-    /// What another server says of its clients. `None` unless this server leads.
+    /// Processes a server's waiter report. Returns the indexes of the entries to be removed, or `None` if
+    /// this server is not the leader.
     pub(crate) fn take_queue_report(&self, from: RaftId, report: &QueueReport) -> Option<Vec<u64>> {
         let waiting = report.waiting.iter().copied();
         self.timers
@@ -277,7 +285,8 @@ impl Shared {
         Some(going)
     }
 
-    /// So many clients of a server came to a place, and all have left: whether that ends it. `None` unless this server leads.
+    /// Records that all `count` clients of `server` have left a queue entry. Returns whether the entry will
+    /// be removed, or `None` if this server is not the leader.
     fn left_line(&self, of: RaftId, index: u64, callers: u64) -> Option<bool> {
         let is_going = self
             .timers
@@ -307,7 +316,8 @@ mod tests {
         callers.add(&Bytes::from_static(b"n"), index, ttl_ms, &State::default());
     }
 
-    /// One client leaves; answers how many came if it was the last, and who hears what the leader says.
+    /// Removes one waiter. Returns the number of clients that joined if it was the last, and the receiver of
+    /// the leader's decision.
     fn leave(callers: &Callers, index: u64) -> (Option<u64>, oneshot::Receiver<bool>) {
         let (tell, told) = oneshot::channel();
         (callers.left(index, tell), told)

@@ -1,4 +1,4 @@
-//! The read gate: when the published view is fresh enough for a read.
+//! Read consistency: determines when the published state satisfies a read's consistency mode.
 
 use std::time::Instant;
 
@@ -11,18 +11,19 @@ use crate::node::{LEADER_WAIT, Node, RETRY_PAUSE};
 use crate::pipeline::now;
 use crate::{Consistency, ReadError, ReadMeta};
 
-/// What an answer says that is as fresh as can be.
+/// Metadata of a linearizable read.
 const FRESH: ReadMeta = ReadMeta {
     known_leader: true,
     last_contact_ms: 0,
 };
 
 impl Node {
-    /// Whether the published view is linearizable now.
+    /// Returns whether the published state is linearizable now, without a ReadIndex request.
     ///
-    /// It is on a leader with a lease that has applied all that other members may show: they learn of a commit only after it
-    /// is known here (rule R1). Learners are among them. A server without others need not wait: a write is acknowledged
-    /// only after the view that shows it was published.
+    /// That holds on a leader with a valid lease that has applied every entry that other members, including
+    /// learners, may have served. They learn of a commit only after the leader has published its commit
+    /// index. A server without peers need not wait for apply, because it acknowledges a write only after
+    /// publishing it.
     pub(crate) fn is_fresh(&self) -> bool {
         let progress = &self.shared().progress;
         progress.is_serving()
@@ -31,7 +32,8 @@ impl Node {
             && progress.shows_all()
     }
 
-    /// Answers at once where no waiting is needed, which is the usual case on a leader.
+    /// Returns the read metadata if the published state already satisfies `consistency`, which is the usual
+    /// case on a leader. Returns `None` if the caller must use [`Self::read`].
     pub fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
         let progress = &self.shared().progress;
         if progress.is_barred() {
@@ -48,7 +50,7 @@ impl Node {
         is_enough.then_some(FRESH)
     }
 
-    /// What this server knows of its leader, however old its view is.
+    /// Returns whether a leader is known and the time since the last contact with it, without waiting.
     pub fn contact(&self) -> ReadMeta {
         let progress = &self.shared().progress;
         let (known_leader, last_contact_ms) = match progress.role() {
@@ -62,10 +64,13 @@ impl Node {
         }
     }
 
-    /// Waits until a [`Self::view`] taken afterwards is fresh enough.
+    /// Waits until the published state satisfies `consistency`. Call [`Self::view`] afterwards to read it.
     ///
     /// # Errors
-    /// See [`ReadError`].
+    ///
+    /// Returns [`ReadError::NoLeader`] if that takes longer than the RPC hold timeout,
+    /// [`ReadError::Resyncing`] if the server is still quarantined by then, and [`ReadError::Stopping`]
+    /// during shutdown.
     pub async fn read(&self, consistency: Consistency) -> Result<ReadMeta, ReadError> {
         if let Some(meta) = self.try_read(consistency) {
             return Ok(meta);
@@ -76,7 +81,7 @@ impl Node {
         let fresh = async {
             progress.unbarred().await;
             if consistency == Consistency::Stale {
-                // Seldom, and large: other reads are not to carry it.
+                // Box this rarely used, large future to keep the future of other reads small.
                 Box::pin(self.come_to_show()).await?;
                 return Ok(self.contact());
             }
@@ -91,8 +96,8 @@ impl Node {
         }
     }
 
-    /// Waits until this server shows as much as it did in an earlier life, or, if there was none, until it has been as new
-    /// as its leader: else clients would see that nothing is there.
+    /// Waits until this server has applied its read watermark from before the restart or, without one, has
+    /// caught up with the leader. Otherwise stale reads would make existing data appear deleted.
     async fn come_to_show(&self) -> Result<(), ReadError> {
         let shared = self.shared();
         if let Some(index) = shared.progress.shows_from() {
@@ -101,8 +106,8 @@ impl Node {
         self.become_fresh(Consistency::Default).await
     }
 
-    /// Waits until this server is as new as its leader. From then on it shows its state to stale reads, whatever becomes of
-    /// the others.
+    /// Waits until this server has applied the leader's read index. After the first success, stale reads are
+    /// served even without a leader.
     async fn become_fresh(&self, consistency: Consistency) -> Result<(), ReadError> {
         let progress = &self.shared().progress;
         let mut roles = progress.roles();
@@ -116,7 +121,8 @@ impl Node {
                 Role::Stopping => return Err(ReadError::Stopping),
                 Role::NoLeader => {}
                 Role::Leads | Role::Follows(_) => {
-                    // Commit first, lease second: what is committed later is of no concern to this read.
+                    // Read the commit index before checking the lease. Entries committed later are concurrent
+                    // with this read.
                     let commit = progress.commit_index();
                     let has_lease = consistency == Consistency::Default
                         && progress.is_serving()
@@ -127,7 +133,7 @@ impl Node {
                     if let Some(index) = self.read_index(proof).await {
                         break index;
                     }
-                    // No leader, or no contact to a quorum: the caller's time bounds how often.
+                    // There is no leader or no quorum. Retry until the caller's timeout.
                     let _ = tokio::time::timeout(RETRY_PAUSE, roles.changed()).await;
                     continue;
                 }
@@ -144,7 +150,8 @@ impl Node {
         Ok(())
     }
 
-    /// Joins the next round with the voters; answers the index that a linearizable read must have applied.
+    /// Joins the next ReadIndex request. Returns the index that must be applied before a linearizable read,
+    /// or `None` if the request failed.
     async fn read_index(&self, proof: Proof) -> Option<LogIndex> {
         self.shared().metrics.reads_joined.one();
         let (answer, begins) = self.shared().gate.join(proof);
@@ -154,8 +161,8 @@ impl Node {
         answer.await.ok()?
     }
 
-    /// Waits until what a leader has done shows here too. `false` when that takes too long; a server that is none of the
-    /// members any more would wait for ever.
+    /// Waits until this server has applied `index`. Returns `false` at the deadline, which is needed because
+    /// a removed server would wait forever.
     pub(crate) async fn caught_up(&self, with: LogIndex, deadline: Instant) -> bool {
         let applied = self.shared().progress.applied(with);
         matches!(
@@ -164,8 +171,8 @@ impl Node {
         )
     }
 
-    /// As [`Self::caught_up`], with an entry that a leader has applied: it is committed, and this server need not wait
-    /// until raft tells it so.
+    /// Waits like [`Self::catch_up`] for an entry that the leader has applied. The entry is known to be
+    /// committed, so this reports the commit to Raft instead of waiting for the leader's next message.
     pub(crate) async fn caught_up_with(&self, entry: LogPosition, deadline: Instant) -> bool {
         if self.shared().progress.commit_index() < entry.index {
             self.shared().tell(Input::Committed(entry));

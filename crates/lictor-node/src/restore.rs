@@ -1,18 +1,19 @@
-//! Restoring an archive (rule R9).
+//! Saves and restores snapshots (`/v1/snapshot`).
 //!
 //! ```text
-//! upload ──> file in the staging folder ──check──> renamed to its digest, synced, its rows in memory ──> other servers
-//!                                                       │
-//!            Restore{digest} through the log ──> apply takes the staged rows ──> view, timers, all watchers
-//!                                                       └──> checkpoint thread: durable copy replaced, file removed
+//! upload ──> file in the staging directory ──verify──> renamed to its SHA-256, synced, loaded ──> other servers
+//!                                                          │
+//!            Restore{digest} is committed ──> apply installs the staged rows ──> state, timers, all watchers
+//!                                                          └──> checkpoint thread replaces the checkpoint, deletes the file
 //! ```
-//! Why a crash leaves the old or the new state and never a mix: before the entry is committed nothing was changed; from
-//! then on a restart applies it again, from the file, which stays until the durable copy was replaced whole
-//! (`a_restore_that_was_cut_short_is_done_after_the_restart`).
+//! A crash leaves either the old or the new state, never a mix. Nothing changes before the entry is
+//! committed. After that, a restart reapplies the entry from the file, which is kept until the whole
+//! checkpoint has been replaced. The test `interrupted_restore_completes_after_restart` checks this.
 //!
-//! Only `apply` may change the state, and it does no I/O on a network: where the archive is not, apply waits until a task
-//! has fetched it from another server (see `cluster::archives`). Where there are other servers the last two archives are
-//! kept for that; who comes later fetches the whole state.
+//! Only the apply stage changes the state, and it does no network I/O. If the file is missing, it blocks
+//! until a task has fetched it from another server (see `cluster::restore_transfer`). In a cluster, each
+//! server keeps the last two files for that purpose. A server that lags further fetches the whole state
+//! instead.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek as _, Write as _};
@@ -32,59 +33,62 @@ use crate::cluster::archives;
 use crate::pipeline::SPACE_MIN_BYTES;
 use crate::{Node, ProposeError};
 
-/// The SHA-256 of an archive.
+/// SHA-256 checksum of a snapshot file.
 pub(crate) type Digest = [u8; 32];
 
-/// The largest archive that is taken in.
+/// Maximum size of an uploaded snapshot file.
 const ARCHIVE_MAX_BYTES: u64 = 16 << 30;
-/// The free space is looked at each time this much came in.
+/// Number of bytes written between checks of the free disk space.
 const LOOK_EVERY_BYTES: u64 = 16 << 20;
-/// Archives that are on their way in at a time; each may be as large as the state.
+/// Maximum number of concurrent snapshot uploads. Each can be as large as the state.
 const SLOTS: usize = 8;
-/// What the names of files end with that are not whole yet.
+/// File extension of incomplete uploads.
 const HALF: &str = "new";
 
-/// Why an archive was not restored. But for [`RestoreError::Propose`] with an unknown outcome, nothing was changed.
+/// The reason why a snapshot restore failed. The state is unchanged, except after [`RestoreError::Propose`]
+/// with an unknown outcome.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// It is no archive, or a damaged one.
+    /// The file is not a snapshot or is corrupt.
     #[error(transparent)]
     Refused(#[from] ArchiveError),
-    /// It cannot be kept here.
+    /// The file could not be stored in the staging directory.
     #[error("failed to stage snapshot file: {0}")]
     Staging(#[from] io::Error),
-    /// The leader, or too many of the servers, did not take it.
+    /// The leader rejected the snapshot, or it could not be staged on a quorum.
     #[error("{0}")]
     Leader(String),
-    /// It could not be put into the log.
+    /// The restore entry could not be committed.
     #[error(transparent)]
     Propose(#[from] ProposeError),
 }
 
-/// An archive that is here, durably.
+/// A snapshot file that is durably stored in the staging directory.
 #[derive(Debug)]
 pub(crate) struct Staged {
     pub(crate) digest: Digest,
     pub(crate) path: PathBuf,
 }
 
-/// Archives that were taken in and wait to be applied.
+/// The staging directory for snapshot files that are waiting to be applied.
 #[derive(Debug)]
 pub(crate) struct Staging {
     folder: PathBuf,
-    /// For archives on their way in.
+    /// Limits the number of concurrent uploads.
     slots: Arc<Semaphore>,
-    /// One restore at a time.
+    /// Serializes restores.
     turn: tokio::sync::Mutex<()>,
-    /// Held while files are put into their places.
+    /// Held while files are renamed into or pruned from the directory.
     keeping: Mutex<()>,
-    /// The rows of the archive that is being restored, so that apply need not read it.
+    /// The decoded contents of the snapshot being restored, so that the apply stage need not read the file
+    /// again.
     loaded: Mutex<Option<(Digest, State)>>,
 }
 
 impl Staging {
-    /// The archives of `folder`, which is created when one comes. Removes files that a crash left half written.
+    /// Opens the staging directory `dir`, which is created on the first upload. Removes incomplete files left
+    /// by a crash.
     pub(crate) fn new(folder: PathBuf) -> Self {
         let is_half = |path: &PathBuf| path.extension().is_some_and(|end| end == HALF);
         let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
@@ -102,7 +106,8 @@ impl Staging {
         }
     }
 
-    /// The state of a staged archive, read from its file if a restart has come between.
+    /// Returns the contents of a staged snapshot. Reads the file if they are not cached, as on a follower or
+    /// after a restart.
     pub(crate) fn take(&self, digest: &Digest) -> Result<State, RestoreError> {
         if let Some((_, state)) = self.loaded.lock().take_if(|(loaded, _)| loaded == digest) {
             return Ok(state);
@@ -111,7 +116,7 @@ impl Staging {
         Ok(lictor_archive::read(file)?.state)
     }
 
-    /// Removes an archive that is part of the durable state now.
+    /// Deletes a staged snapshot file that is no longer needed.
     pub(crate) fn forget(&self, digest: &Digest) {
         let path = self.path(digest);
         if let Err(error) = fs::remove_file(&path)
@@ -121,12 +126,12 @@ impl Staging {
         }
     }
 
-    /// The file of an archive, if it is here.
+    /// Returns the path of the staged file with this checksum. The file may not exist.
     pub(crate) fn path(&self, digest: &Digest) -> PathBuf {
         self.folder.join(hex::encode(digest))
     }
 
-    /// Makes room for one more: the newest stays, since the restore before may not be durable everywhere.
+    /// Deletes all staged files except the newest, whose restore may not be durable on all servers yet.
     fn clear(&self) -> io::Result<()> {
         fs::create_dir_all(&self.folder)?;
         let mut staged = Vec::new();
@@ -144,8 +149,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Checks an archive, and keeps it until it is applied, durably. Also answers the cluster level that it takes. Needs
-    /// the turn.
+    /// Verifies an upload, persists it and caches its contents. Also returns the cluster version that the
+    /// contents require. The caller must hold `restore_lock`.
     fn stage(&self, mut upload: Upload) -> Result<(Staged, u32), RestoreError> {
         upload.scratch.seek(io::SeekFrom::Start(0))?;
         let contents = lictor_archive::read(&mut upload.scratch)?;
@@ -166,11 +171,11 @@ impl Staging {
         Ok((staged, level))
     }
 
-    /// Keeps an archive durably, under its digest.
+    /// Persists an upload under its checksum.
     pub(crate) fn keep(&self, upload: &Upload) -> io::Result<Staged> {
         let digest = upload.digest();
         let path = self.path(&digest);
-        // One archive at a time, whoever brings it.
+        // Serialize with uploads that arrive from other servers.
         let _keeping = self.keeping.lock();
         if !path.exists() {
             self.clear()?;
@@ -181,7 +186,7 @@ impl Staging {
         Ok(Staged { digest, path })
     }
 
-    /// A file for an archive on its way in.
+    /// Creates a temporary file for an upload.
     fn scratch(&self) -> io::Result<Scratch> {
         let slot = Arc::clone(&self.slots).try_acquire_owned();
         let slot = slot.map_err(|_| {
@@ -205,7 +210,7 @@ impl Staging {
         })
     }
 
-    /// Forgets the rows in memory; the file stays if a restart may need it.
+    /// Drops the cached contents. The file is kept, because a restart may need it.
     fn unload(&self) {
         *self.loaded.lock() = None;
     }
@@ -213,12 +218,12 @@ impl Staging {
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        // Goes if nothing is in it; it need not be there.
+        // This removes the directory only if it exists and is empty.
         let _ = fs::remove_dir(&self.folder);
     }
 }
 
-/// An archive on its way in. Dropped, it is gone.
+/// A snapshot file that is being uploaded. Dropping it deletes the file.
 #[derive(Debug)]
 pub struct Upload {
     scratch: Scratch,
@@ -227,21 +232,22 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// The digest of what has come in.
+    /// Returns the SHA-256 checksum of the bytes received so far.
     pub(crate) fn digest(&self) -> Digest {
         self.digest.clone().finalize()
     }
 
-    /// Where it is kept meanwhile.
+    /// Returns the path of the temporary file.
     pub(crate) fn path(&self) -> &Path {
         &self.scratch.path
     }
 
-    /// Takes the next bytes. Blocks.
+    /// Appends bytes to the upload. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Those of the disk, [`ErrorKind::StorageFull`] when it is nearly full among them;
-    /// [`ErrorKind::FileTooLarge`] for an archive beyond all bounds.
+    ///
+    /// Returns [`ErrorKind::StorageFull`] if the disk is nearly full, [`ErrorKind::FileTooLarge`] if the
+    /// upload exceeds 16 GiB, or any other I/O error.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len_bytes = self.len_bytes + bytes.len() as u64;
         if len_bytes > ARCHIVE_MAX_BYTES {
@@ -255,10 +261,12 @@ impl Upload {
 }
 
 impl Node {
-    /// Room for an archive that comes in.
+    /// Starts the upload of a snapshot file for [`Self::restore`].
     ///
     /// # Errors
-    /// Those of the disk; [`ErrorKind::ResourceBusy`] when too many archives come and go already.
+    ///
+    /// Returns [`ErrorKind::ResourceBusy`] if too many uploads are in progress, or any I/O error from
+    /// creating the file.
     pub fn upload(&self) -> io::Result<Upload> {
         Ok(Upload {
             scratch: self.shared().staging.scratch()?,
@@ -267,10 +275,13 @@ impl Node {
         })
     }
 
-    /// Restores an archive, whoever leads: all of it, or nothing. Carried through even if the caller stops waiting.
+    /// Restores a snapshot atomically on the whole cluster, forwarding it to the leader if necessary. The
+    /// restore continues even if the future is cancelled.
     ///
     /// # Errors
-    /// See [`RestoreError`].
+    ///
+    /// Returns a [`RestoreError`] if the snapshot is invalid, cannot be staged on a quorum, or cannot be
+    /// committed.
     pub async fn restore(&self, upload: Upload) -> Result<(), RestoreError> {
         let node = self.clone();
         let task = tokio::spawn(async move { node.restore_wherever(upload).await });
@@ -294,7 +305,7 @@ impl Node {
         }
     }
 
-    /// Restores an archive, if this server leads.
+    /// Restores a snapshot. Must be called on the leader.
     pub(crate) async fn restore_here(&self, upload: Upload) -> Result<(), RestoreError> {
         let shared = self.shared();
         let _turn = shared.staging.turn.lock().await;
@@ -330,10 +341,12 @@ impl Node {
         }
     }
 
-    /// An archive of the state as it is now; writes go on meanwhile. Blocks for as long as all rows take to be written.
+    /// Creates a snapshot of the current state without blocking writes. Blocks the calling thread for a pass
+    /// over all rows.
     ///
     /// # Errors
-    /// When they are more than an archive can have.
+    ///
+    /// Returns an error if the state is too large for the snapshot format.
     pub fn save(&self) -> io::Result<Saved> {
         let state = Arc::clone(&self.view());
         let identity = self.identity();
@@ -351,12 +364,12 @@ impl Node {
     }
 }
 
-/// A file in the data directory that is gone when this is dropped.
+/// A temporary file in the staging directory that is deleted when dropped.
 #[derive(Debug)]
 pub(crate) struct Scratch {
     file: File,
     path: PathBuf,
-    /// What may still be written before the free space is looked at.
+    /// Number of bytes that may be written before the next check of the free disk space.
     until_look_bytes: u64,
     _slot: OwnedSemaphorePermit,
 }
@@ -374,7 +387,8 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // Renamed when it was kept; else it is removed at the next restore at the latest.
+        // The path no longer exists if the file was persisted. If the removal fails, the next start cleans
+        // up.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -386,7 +400,8 @@ impl io::Read for Scratch {
 }
 
 impl io::Write for Scratch {
-    /// [`ErrorKind::StorageFull`] before the disk is full, since the Raft log needs room too.
+    /// Fails with [`ErrorKind::StorageFull`] before the disk is actually full, to leave space for the Raft
+    /// log.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.until_look_bytes == 0 {
             self.check_room()?;

@@ -1,4 +1,5 @@
-//! The one way to have something done by the leader, whoever that is.
+//! Runs a request on the leader: finds the current leader, forwards the request to it, and retries after
+//! leader changes.
 
 use std::time::{Duration, Instant};
 
@@ -14,16 +15,20 @@ use crate::node::{LEADER_WAIT, RETRY_PAUSE};
 use crate::pipeline::now;
 use crate::{Node, ProposeError};
 
-/// How long an answer of a leader may come after another has taken over, if nothing else is heard of it.
+/// How long to wait for the old leader's response after a leader change, if the old leader is unreachable.
 const LAST_WORDS: Duration = Duration::from_millis(200);
-/// The same if it lives: it learns from the new leader what became of its last entries, or gives up before this.
+/// How long to wait for the old leader's response if it is still reachable. Within this time, it either
+/// learns the outcome of its last entries from the new leader or gives up.
 const LAST_WORDS_ALIVE: Duration = Duration::from_secs(3);
-/// A server that was heard of within this time lives. Above the time between two signs of life.
+/// A server is considered reachable if its last contact is more recent than this. It exceeds the transport's
+/// heartbeat interval.
 const ALIVE_WITHIN: Duration = Duration::from_millis(700);
 
-/// An answer of the leader. Earlier releases fix how each says that it does not come from one.
+/// A response to an RPC that only the leader can handle. Each message type signals "not the leader"
+/// differently, as the wire format requires.
 pub(crate) trait Reply: prost::Message + Default {
-    /// Whether nothing was done, and whoever leads next is to be asked.
+    /// Returns whether the responder was not the leader, so that the request had no effect and can be
+    /// retried.
     fn is_not_leader(&self) -> bool;
 }
 
@@ -39,7 +44,7 @@ macro_rules! not_leader {
 }
 
 not_leader! {
-    // These two say it as one of their refusals.
+    // These two replies signal "not the leader" as a rejection, which their callers decode.
     ProposeReply: |_| false,
     RenewReply: |_| false,
     DoneReply: |reply| !reply.done,
@@ -56,17 +61,17 @@ fn of_leader<R: Reply>(reply: R) -> Result<R, ProposeError> {
         .ok_or(ProposeError::NoLeader)
 }
 
-/// What becomes of a question that was sent and not answered.
+/// How to handle a request that was sent but got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unanswered {
-    /// To do it twice does no harm.
+    /// The request is safe to repeat, so it is retried.
     AskAgain,
-    /// [`ProposeError::OutcomeUnknown`].
+    /// The request is not retried and fails with [`ProposeError::OutcomeUnknown`].
     GiveUp,
 }
 
 impl Node {
-    /// Asks whoever leads: another server by a call of this kind, this one by `here`.
+    /// Sends an RPC of the given `kind` to the leader, or calls `local` if this server is the leader.
     pub(crate) async fn ask_leader<R: Reply, Here: Future<Output = Result<R, ProposeError>>>(
         &self,
         kind: u16,
@@ -90,7 +95,8 @@ impl Node {
         .await
     }
 
-    /// Calls another server once. [`ProposeError::NoLeader`]: it was not reached, or does not lead.
+    /// Sends one RPC to `leader` without retrying. Returns [`ProposeError::NoLeader`] if the request was not
+    /// sent or that server is not the leader.
     pub(crate) async fn call_leader<R: Reply>(
         &self,
         leader: RaftId,
@@ -106,12 +112,12 @@ impl Node {
                 Err(CallError::NotSent(_)) => Err(ProposeError::NoLeader),
                 Err(CallError::OutcomeUnknown(_)) => Err(ProposeError::OutcomeUnknown),
             },
-            // A leader that was deposed, or stands still, may never answer; whoever asked is better told so now.
+            // A deposed or stalled leader may never respond, so fail now instead of waiting for the deadline.
             () = self.replaced(leader) => Err(ProposeError::OutcomeUnknown),
         }
     }
 
-    /// Resolves when `leader` leads no more, as far as this server knows, and has had the time to say what it did.
+    /// Waits until `leader` is no longer the leader and its grace period for responding has passed.
     async fn replaced(&self, leader: RaftId) {
         self.leader_changed(Some(leader)).await;
         let since = now();
@@ -125,8 +131,11 @@ impl Node {
         }
     }
 
-    /// Has the leader do something. `ask` is told which server that is, `None` for this one, and when it is given up. It answers
-    /// [`ProposeError::NoLeader`] where nothing was done and nothing will be: whoever leads next is asked then.
+    /// Runs `attempt` against the current leader, and retries until the RPC hold timeout.
+    ///
+    /// `attempt` receives the leader (`None` for this server) and the deadline. It must return
+    /// [`ProposeError::NoLeader`] only if the request had no effect and never will, because that error
+    /// triggers a retry.
     pub(crate) async fn at_leader<T, Asked>(
         &self,
         ask: impl Fn(Option<RaftId>, Instant) -> Asked,
@@ -134,7 +143,8 @@ impl Node {
     where
         Asked: Future<Output = Result<T, ProposeError>>,
     {
-        // What a server sends that was removed would stand, and it would never hear of it.
+        // A removed server fails immediately: its request could be committed, but it would never see the
+        // entry applied.
         let removed = self.was_removed();
         let wait = if removed { Duration::ZERO } else { LEADER_WAIT };
         let mut seeking = Seeking {
@@ -152,18 +162,18 @@ impl Node {
     }
 }
 
-/// The search for a leader that takes something.
+/// State of the retry loop that looks for a leader to accept a request.
 struct Seeking {
     roles: watch::Receiver<Role>,
-    /// When it is given up.
+    /// Time at which to stop retrying.
     deadline: Instant,
-    /// Whether the one that is known was asked just now.
+    /// Whether the current leader has just been tried.
     tried: bool,
 }
 
 impl Seeking {
-    /// Where to try next: at another server, or here (`None`). Waits if there is nobody to try, and before it names
-    /// the same once more.
+    /// Returns the leader to try next, or `None` for this server. Waits while there is no leader, and before
+    /// returning the same leader again.
     async fn next(&mut self) -> Result<Option<RaftId>, ProposeError> {
         loop {
             let leader = match *self.roles.borrow_and_update() {
@@ -181,13 +191,14 @@ impl Seeking {
             if from >= self.deadline {
                 return Err(ProposeError::NoLeader);
             }
-            // Where nobody leads only a change of the role helps. Else the leader may only have been out of reach.
+            // Without a leader, wait for a role change. A known leader may have been only briefly
+            // unreachable, so retry it soon.
             let pause = if leader.is_some() {
                 RETRY_PAUSE
             } else {
                 LEADER_WAIT
             };
-            // Neither outcome matters: it is looked at anew.
+            // After either a role change or the timeout, the loop checks again.
             let _ = tokio::time::timeout(pause.min(self.deadline - from), self.roles.changed()).await;
             journey::add(journey::Stage::Leader, from.elapsed());
             self.tried = false;

@@ -1,4 +1,5 @@
-//! The TTL that a session may have: the leader's configuration decides for all servers, by the replicated state.
+//! Validates session TTLs. The minimum TTL comes from the leader's configuration and is replicated to all
+//! servers.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use lictor_proto::v1::SessionRow;
 
 use crate::ProposeError;
 
-/// Refuses a TTL that is neither 0 nor between `least` and the greatest, in Consul's words.
+/// Rejects, with Consul's error text, a TTL that is neither 0 nor between `min_ttl` and 24 hours.
 pub(crate) fn check(row: &SessionRow, least: Duration) -> Result<(), ProposeError> {
     if row.ttl.is_empty() {
         return Ok(());

@@ -1,12 +1,14 @@
-//! Up to where this server has shown its state, over the death of its process.
+//! Records the highest log position served to readers, so that stale reads do not go backwards after a
+//! process crash.
 //!
-//! Raft makes a commit index durable with the next entries only. So a server that was killed would know less than it had
-//! shown before, until a leader tells it; and one that is new would show that there is nothing, until it has the state.
-//! Clients take both for deletes. Hence a server says up to where it shows before it does, in a file that needs no sync: it
-//! outlives the process, and after a power cut it is merely older.
+//! Raft persists the commit index only together with later entries. A restarted server could therefore serve
+//! an older state than before until it hears from a leader, and a new server could serve an empty state.
+//! Clients would see both as deletes. So the server writes each position to a file before it publishes the
+//! state. The file is not fsynced: it survives a process crash, but may be older after a power loss.
 //!
-//! Behind that the file says what the members have acknowledged, by which an old copy of a data directory is found out:
-//! [`Acknowledged::encode`], after its CRC-32C and its length in 2 bytes.
+//! After the position, the file stores the log positions that the members have acknowledged, which are used
+//! to detect a stale data directory (log reversion). That part consists of a CRC-32C, a 2-byte length and the
+//! encoded positions.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -17,27 +19,28 @@ use lictor_proto::{LogIndex, RaftId, Term};
 use lictor_raft::{Acknowledged, LogPosition};
 use parking_lot::Mutex;
 
-/// Index and term, 8 bytes each.
+/// Size of the encoded position: an 8-byte index and an 8-byte term.
 const BYTES: usize = 16;
-/// Room for over 300 members.
+/// Maximum number of bytes read from the file, enough for more than 300 members.
 const FILE_MAX_BYTES: u64 = 8192;
 
-/// The file, and what it said at the start.
+/// The highest log position that this server has served to readers, backed by a file.
 #[derive(Debug, Default)]
 pub struct Shown {
     file: Option<File>,
     before: Option<LogPosition>,
-    /// What the file says. Whoever reads first and whoever applies may both have something to say.
+    /// The position in the file. Both the apply stage and the first linearizable read may update it.
     said: Mutex<LogPosition>,
-    /// What the members have acknowledged, and whether the file has yet to be told.
+    /// The members' acknowledged log positions, and whether they have changed since they were last written.
     acknowledged: Mutex<(Acknowledged, bool)>,
 }
 
 impl Shown {
-    /// Opens the file, or makes it. `state` is where the durable state stands, if the server has one.
+    /// Opens or creates the watermark file. `state` is the position of the checkpoint, if the server has one.
     ///
     /// # Errors
-    /// Those of the disk.
+    ///
+    /// Returns any I/O error from opening, reading or writing the file.
     pub fn open(path: &Path, state: Option<LogPosition>) -> io::Result<Self> {
         let mut options = File::options();
         let mut file = options
@@ -49,7 +52,7 @@ impl Shown {
         let mut bytes = [0; BYTES];
         let said = match file.read_exact(&mut bytes) {
             Ok(()) => read(&bytes),
-            // A directory of an earlier release, which showed whatever there was.
+            // Older builds have no watermark file and served any state that they had.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => state,
             Err(error) => return Err(error),
         };
@@ -64,7 +67,8 @@ impl Shown {
         })
     }
 
-    /// What the file of a stopped server says that the members have acknowledged; nothing if it cannot be read.
+    /// Reads the members' acknowledged log positions from the file of a stopped server. Returns an empty set
+    /// if the file is unreadable or corrupt.
     pub fn acknowledged_in(path: &Path) -> Acknowledged {
         let mut bytes = Vec::new();
         let read = File::open(path).and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes));
@@ -73,10 +77,12 @@ impl Shown {
             .unwrap_or_default()
     }
 
-    /// Has the file of a stopped server forget that: it goes on with what it has.
+    /// Removes the acknowledged log positions from the file of a stopped server, so that it restarts with its
+    /// current log without being treated as stale.
     ///
     /// # Errors
-    /// Those of the disk.
+    ///
+    /// Returns any I/O error from truncating or syncing the file.
     pub fn forget_acknowledged(path: &Path) -> io::Result<()> {
         if Self::acknowledged_in(path) == Acknowledged::default() {
             return Ok(());
@@ -86,7 +92,7 @@ impl Shown {
         file.sync_all()
     }
 
-    /// What the next life of a server without a file would find: that of a simulation.
+    /// Returns the watermark that a restart would load, without using a file. Used by the simulator.
     #[must_use]
     pub fn recalled(&self) -> Self {
         let said = *self.said.lock();
@@ -98,12 +104,13 @@ impl Shown {
         }
     }
 
-    /// What the members are known to have acknowledged.
+    /// Returns the log positions that the members are known to have acknowledged.
     pub fn acknowledged(&self) -> Acknowledged {
         self.acknowledged.lock().0.clone()
     }
 
-    /// Takes note of it, and never waits for the disk. Answers whether `me` has just learnt that it is an old copy.
+    /// Updates the acknowledged positions in memory, without disk I/O. Returns whether server `me` has just
+    /// learned that its data directory is stale.
     pub(crate) fn note_acknowledged(&self, acknowledged: &Acknowledged, me: RaftId) -> bool {
         let mut known = self.acknowledged.lock();
         let has_learnt = acknowledged.names(me) && !known.0.names(me);
@@ -113,7 +120,7 @@ impl Shown {
         has_learnt
     }
 
-    /// Writes it to the file, if it has changed.
+    /// Writes the acknowledged positions to the file if they have changed.
     pub(crate) fn keep_acknowledged(&self) {
         let is_news = std::mem::take(&mut self.acknowledged.lock().1);
         if let (true, Some(file)) = (is_news, &self.file)
@@ -123,12 +130,12 @@ impl Shown {
         }
     }
 
-    /// Up to where it showed its state in an earlier life; `None` if it never did.
+    /// Returns the watermark from before the restart, or `None` if this server has never served reads.
     pub(crate) fn before(&self) -> Option<LogPosition> {
         self.before
     }
 
-    /// The state up to here is about to be shown.
+    /// Raises the watermark to `position`. Must be called before the state at that position is published.
     pub(crate) fn note(&self, position: LogPosition) {
         let mut said = self.said.lock();
         if position <= *said {

@@ -1,22 +1,24 @@
-//! What a node tells the layers above it, and the seam to its disk.
+//! Public types of the node API, and the [`Checkpoint`] trait for state storage.
 
 use lictor_proto::v1::{MetaRow, ServerRow};
 use lictor_proto::{LEVEL_MAX, LogIndex, RaftId, Term};
 use lictor_state::{State, Write};
 
-/// How fresh a read must be (Consul: consistency modes).
+/// The consistency mode of a read, as in Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// Local, of any age.
+    /// Reads the local state, which may be arbitrarily stale.
     Stale,
-    /// The leader under a lease, else a ReadIndex round.
+    /// Linearizable as long as clock drift is bounded. Uses the leader lease if it is valid, and otherwise a
+    /// ReadIndex request.
     #[default]
     Default,
-    /// Always linearizable, without a clock assumption.
+    /// Always linearizable, without relying on clocks.
     Consistent,
 }
 
-/// What a read may say about its freshness.
+/// Staleness information for a read, reported in the `X-Consul-KnownLeader` and `X-Consul-LastContact`
+/// headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadMeta {
     /// Whether a leader is known.
@@ -25,35 +27,35 @@ pub struct ReadMeta {
     pub last_contact_ms: u64,
 }
 
-/// Why a read cannot be served now.
+/// The reason why a read cannot be served.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// Nobody leads, and nobody did within the bounded wait.
+    /// No leader confirmed the read before the timeout.
     #[error("No cluster leader")]
     NoLeader,
-    /// The state of this server was not that of the others, and it has not been fetched anew yet.
+    /// The local state failed the consistency check, and the resync has not finished.
     #[error("this server is resyncing its state after a failed consistency check; retry on another server")]
     Rebuilding,
-    /// The node is stopping.
+    /// The server is shutting down.
     #[error("the server is shutting down")]
     Stopping,
 }
 
-/// Who this server is.
+/// The name, node ID and addresses of this server.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// Node name.
     pub node: String,
-    /// Node id, a uuid as text.
+    /// Node ID, a UUID in text form.
     pub node_id: String,
     /// Datacenter name.
     pub datacenter: String,
     /// Advertised IP address.
     pub address: String,
-    /// The server port that is shown in `/v1/status/leader`.
+    /// Server RPC port, as shown in `/v1/status/leader`.
     pub server_port: u16,
-    /// Where clients of the other servers are sent to for this one, `host:port`; empty where they are never sent.
+    /// HTTP address (`host:port`) to which other servers redirect clients. Empty if redirects are not used.
     pub http_address: String,
 }
 
@@ -72,7 +74,7 @@ impl Identity {
 }
 
 impl Identity {
-    /// This server as a member of a cluster.
+    /// Returns this server's membership record.
     pub fn server(&self, raft_id: RaftId) -> ServerRow {
         ServerRow {
             raft_id: raft_id.0,
@@ -88,12 +90,12 @@ impl Identity {
     }
 }
 
-/// Where consensus stands.
+/// A summary of this server's Raft status.
 #[derive(Debug, Clone)]
 pub struct Status {
-    /// `address:port` of the leader, "" when unknown.
+    /// `address:port` of the leader, or an empty string if none is known.
     pub leader: String,
-    /// Whether this server leads.
+    /// Whether this server is the leader and is serving requests.
     pub is_leader: bool,
     /// `address:port` of all voters.
     pub peers: Vec<String>,
@@ -107,53 +109,60 @@ pub struct Status {
     pub last: LogIndex,
 }
 
-/// One applied batch on its way to the durable copy of the state.
+/// The changes of one applied batch, to be written to the checkpoint.
 #[derive(Debug)]
 pub struct WriteSet {
-    /// Where the state stands after the batch; what the state does not know is left empty.
+    /// State metadata after the batch. Fields that the state machine does not track are empty.
     pub meta: MetaRow,
-    /// The encoded [`lictor_raft::Membership`], if it changed.
+    /// The encoded [`crate::ClusterMembership`], if it changed.
     pub members: Option<Vec<u8>>,
-    /// Rows, in order.
+    /// Row changes, in the order in which they were applied.
     pub writes: Vec<Write>,
 }
 
-/// Why the durable copy of the state could not take a batch.
+/// The reason why a checkpoint operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointError {
-    /// The disk is full. Nothing is lost, since the raft log has it all; the same call may be made again later.
+    /// The disk is full. No data is lost, because the Raft log still has the entries, and the call can be
+    /// retried.
     #[error("{0}")]
     Full(String),
-    /// The copy may not be trusted any more: the process must end and recover from the log.
+    /// The checkpoint may be corrupt. The process must exit and recover from the Raft log.
     #[error("{0}")]
     Failed(String),
 }
 
-/// The durable copy of the state. All writes of a set and its applied index become durable together.
+/// Durable storage for the state machine. The rows of a [`WriteSet`] and its applied index become durable
+/// atomically.
 pub trait Checkpoint: Send + 'static {
-    /// Takes a batch in; it need not be durable yet.
+    /// Writes a batch. It need not be durable until the next [`Self::flush`].
     ///
     /// # Errors
-    /// See [`CheckpointError`].
+    ///
+    /// Returns [`CheckpointError::Full`] if the disk is full, and [`CheckpointError::Failed`] on any other
+    /// failure.
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError>;
 
-    /// Replaces the whole copy by `state`, durably and all at once: a crash leaves the old copy or the new one. Without
-    /// `members` those of the old one stay. Answers as for [`Self::flush`].
+    /// Replaces the whole checkpoint with `state`, durably and atomically. Keeps the current membership if
+    /// `members` is `None`. Returns the durable applied index.
     ///
     /// # Errors
-    /// See [`CheckpointError`].
+    ///
+    /// Returns the same errors as [`Self::write`].
     fn install(&mut self, state: &State, members: Option<&[u8]>) -> Result<LogIndex, CheckpointError>;
 
-    /// Makes all that was taken in durable and answers the applied index that a restart will find at least.
+    /// Makes all written batches durable. Returns the applied index that is guaranteed to survive a restart.
     ///
     /// # Errors
-    /// See [`CheckpointError`].
+    ///
+    /// Returns the same errors as [`Self::write`].
     fn flush(&mut self) -> Result<LogIndex, CheckpointError>;
 
-    /// Free bytes on the file system of the data directory, and the bytes it has in all.
+    /// Returns the free and total bytes of the file system that holds the data directory.
     ///
     /// # Errors
-    /// The operating system's error, as text.
+    ///
+    /// Returns the operating system's error message.
     fn space(&self) -> Result<(u64, u64), String>;
 }

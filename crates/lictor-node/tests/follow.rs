@@ -1,4 +1,4 @@
-//! The log as a server gives it out.
+//! Tests for streaming the Raft log to a backup client.
 #![allow(
     clippy::unwrap_used,
     reason = "a panic on unwrap is the intended way to fail a test"
@@ -31,7 +31,7 @@ fn set(value: &str) -> Command {
     })
 }
 
-/// The next `count` records.
+/// Reads the next `count` records from the stream.
 async fn records(follower: &mut LogFollower, decoder: &mut Decoder, count: usize) -> Vec<Record> {
     let mut found = Vec::new();
     while found.len() < count {

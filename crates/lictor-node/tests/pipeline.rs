@@ -1,4 +1,4 @@
-//! The whole pipeline on a log in memory.
+//! Tests of the full write pipeline on an in-memory log.
 
 #![allow(
     clippy::unwrap_used,
@@ -30,9 +30,9 @@ fn node() -> Node {
     Node::in_memory(identity()).unwrap()
 }
 
-/// A durable copy on a disk without room.
+/// A checkpoint on a full disk.
 struct FullDisk {
-    /// Whether it still takes rows in, as one does that is only nearly full.
+    /// Whether writes still succeed, as on a disk that is only nearly full.
     takes: bool,
 }
 
@@ -271,8 +271,8 @@ async fn a_session_whose_end_a_full_disk_holds_up_is_not_waited_for() {
     ) {}
     let id = SessionId([1; 16]);
 
-    // A renewal would put the end off, so the question is asked once it has passed. After a stall of the machine it may
-    // come too early all the same.
+    // A renewal postpones the expiry, so renew only after the TTL has passed. If the machine stalls, the
+    // renewal may still succeed, so retry.
     let refused = loop {
         tokio::time::sleep(Duration::from_millis(2100)).await;
         match node.renew_session(id).await {

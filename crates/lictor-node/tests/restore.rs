@@ -1,4 +1,4 @@
-//! Restores through the whole pipeline (rule R9).
+//! Tests of snapshot restore through the full pipeline.
 
 #![allow(
     clippy::unwrap_used,
@@ -26,7 +26,7 @@ fn start(folder: &Path, disk: &SimDisk, checkpoint: impl Checkpoint) -> Node {
     start_at(LEVEL_MAX, folder, disk, checkpoint)
 }
 
-/// A cluster of this level.
+/// Starts a single-server cluster at the given cluster version.
 fn start_at(level: u32, folder: &Path, disk: &SimDisk, checkpoint: impl Checkpoint) -> Node {
     let me = RaftId(1);
     let options = Options {
@@ -229,7 +229,7 @@ async fn restored_sessions_can_be_renewed_and_restored_lock_delays_hold() {
     stop(node).await;
 }
 
-/// Whether the key was acquired; a lock-delay refuses it.
+/// Returns whether the session acquired the lock. A lock-delay makes it fail.
 async fn lock(node: &Node, id: SessionId) -> bool {
     let lock = KvLock {
         key: "held".into(),
@@ -239,7 +239,7 @@ async fn lock(node: &Node, id: SessionId) -> bool {
     matches!(node.propose(Command::KvLock(lock)).await, Ok(Outcome::Bool(true)))
 }
 
-/// A durable copy that is never done with an installation until it is let go.
+/// A checkpoint whose `install` blocks until the test releases it.
 struct Stuck {
     inner: MemCheckpoint,
     reached: mpsc::Sender<()>,
@@ -285,7 +285,8 @@ async fn a_restore_that_was_cut_short_is_done_after_the_restart() {
     let after = set(&node, "after", "1").await;
     let reached = tokio::task::spawn_blocking(move || has_reached.recv());
     reached.await.unwrap().unwrap();
-    // The disk as a crash would leave it now: the log with the entry, the archive, and no durable copy at all.
+    // Copy the disk as a crash would leave it now: the log has the restore entry, the snapshot file is
+    // staged, and no checkpoint exists.
     for entry in std::fs::read_dir(folder.path()).unwrap() {
         let path = entry.unwrap().path();
         std::fs::copy(&path, after_crash.path().join(path.file_name().unwrap())).unwrap();

@@ -1,5 +1,6 @@
-//! Measures the transport between two servers in one process over the loopback interface, open and with a cluster key:
-//! small raft messages a second one way, and calls a second with 64 in flight.
+//! Measures the throughput of the peer transport between two servers in one process, over loopback, both in
+//! plaintext and with a cluster key. Reports small Raft messages per second in one direction, and RPCs per
+//! second with 64 in flight.
 //!
 //! ```sh
 //! cargo run --release -p lictor-peer --example throughput
@@ -30,7 +31,7 @@ const CALLERS: usize = 64;
 const CALLS_EACH: usize = 2_000;
 const BODY: &[u8] = &[7; 128];
 
-/// Counts messages and echoes calls.
+/// Counts Raft messages and echoes RPCs.
 #[derive(Default)]
 struct Counter {
     messages: AtomicUsize,

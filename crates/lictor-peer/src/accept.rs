@@ -1,4 +1,5 @@
-//! The incoming side: connections are counted, made to say who they are, and handed to their lane.
+//! Accepts inbound connections: enforces connection limits, runs the handshake, and dispatches each
+//! connection by its stream kind.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -20,20 +21,20 @@ use crate::peers::Shared;
 use crate::stream::Stream;
 use crate::{bulk, raft, rpc};
 
-/// How long a connection for a single call may live.
+/// Maximum lifetime of a connection that carries a one-shot RPC.
 const ASK_MAX: Duration = Duration::from_secs(60);
-/// The same complaint about the same address is logged again after this long.
+/// Minimum interval between identical warnings about the same IP address.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
-/// How many complaints are remembered for that.
+/// Maximum number of recent warnings remembered for deduplication.
 const REMEMBERED_MAX: usize = 64;
-/// How long to wait when the system gives no connection, for want of file descriptors most likely.
+/// Delay before retrying a failed `accept`. The most likely cause is file descriptor exhaustion.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What is known of the accepted connections.
+/// Bookkeeping for inbound connections, shared by all connection tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Incoming {
     counts: Mutex<Counts>,
-    /// The connection of each lane of each server; a newer one takes its place.
+    /// The current connection for each peer and stream kind. A newer connection cancels and replaces it.
     lanes: Mutex<HashMap<(RaftId, Lane), (u64, CancellationToken)>>,
     complaints: Mutex<VecDeque<(IpAddr, String, Instant)>>,
 }
@@ -44,11 +45,11 @@ struct Counts {
     strangers: usize,
     strangers_of: HashMap<IpAddr, usize>,
     bulk_of: HashMap<RaftId, usize>,
-    /// How many connections ever got a lane.
+    /// Total number of peer streams registered so far. Used to assign each a unique ID.
     lanes_ever: u64,
 }
 
-/// A place among the connections, given back when it is dropped.
+/// One unit of a connection limit, released on drop.
 struct Place<'a> {
     incoming: &'a Incoming,
     kind: Kind,
@@ -62,7 +63,7 @@ enum Kind {
 }
 
 impl Incoming {
-    /// A place, unless all of its kind are taken.
+    /// Acquires a permit, or returns `None` if the limit for `kind` is reached.
     fn place(&self, kind: Kind, limits: &Limits) -> Option<Place<'_>> {
         let mut counts = self.counts.lock();
         match kind {
@@ -83,7 +84,7 @@ impl Incoming {
         Some(Place { incoming: self, kind })
     }
 
-    /// Whether this has not been said lately.
+    /// Records a rejection. Returns `true` unless the same reason was recently logged for this address.
     fn is_news(&self, from: IpAddr, text: &str) -> bool {
         let mut said = self.complaints.lock();
         let now = Instant::now();
@@ -128,7 +129,7 @@ impl Drop for Place<'_> {
     }
 }
 
-/// Accepts until the transport is stopped.
+/// Accepts connections until the transport stops.
 pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
     loop {
         match listener.accept().await {
@@ -136,7 +137,7 @@ pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
                 let take = take(Arc::clone(&shared), socket, from);
                 shared.spawn(take);
             }
-            // The connection was gone before it was taken.
+            // The remote side aborted the connection before it was accepted.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 warn!("cannot accept connections of other servers: {error}");
@@ -166,7 +167,7 @@ async fn take(shared: Arc<Shared>, socket: TcpStream, from: SocketAddr) {
                 debug!("cut a connection from {from}: its cluster key was removed");
             }
         }
-        // A server that looks for others finds itself too.
+        // During discovery a server also dials its own address, so this is not worth logging.
         Err(HandshakeError::Itself) => {}
         Err(error) => refused(incoming, from, &error.to_string()),
     }
@@ -199,7 +200,7 @@ async fn serve(shared: &Shared, stream: Stream, lane: Lane, remote: Arc<Remote>)
         }
         return;
     }
-    // One of another cluster is no sign of life of a peer.
+    // A connection from another cluster does not count as contact with a local peer.
     let peer = shared.peer(from).filter(|_| lane != Lane::Abroad);
     if let Some(peer) = &peer {
         peer.retry_now();
@@ -212,7 +213,7 @@ async fn serve(shared: &Shared, stream: Stream, lane: Lane, remote: Arc<Remote>)
     let handler = &*local.handler;
     let _answering = matches!(lane, Lane::Ask | Lane::Abroad | Lane::Rpc).then(|| shared.answering.token());
     if matches!(lane, Lane::Ask | Lane::Abroad) {
-        // The caller knows of the bound only by the end of the connection.
+        // The caller is not notified of this timeout; it only sees the connection close.
         let _ = timeout(
             ASK_MAX,
             rpc::serve(stream, handler, &remote, &local.limits, heard, &shared.closing),
@@ -240,7 +241,8 @@ async fn serve(shared: &Shared, stream: Stream, lane: Lane, remote: Arc<Remote>)
     debug!(raft_id = from.0, ?lane, "the connection of {remote} ended: {why}");
 }
 
-/// Holds the one place that a server has on a lane, and gives it back unless somebody else has it by then.
+/// Registers a connection as the only one for its peer and stream kind. Unregisters it on drop, unless a
+/// newer connection has replaced it.
 struct LanePlace<'a> {
     incoming: &'a Incoming,
     key: (RaftId, Lane),

@@ -1,5 +1,7 @@
-//! TLS to servers that are not to be verified: only where an operator said so, for a check or with
-//! `CONSUL_HTTP_SSL_VERIFY=false`. Servers of a cluster never do.
+//! A TLS verifier that skips server certificate verification.
+//!
+//! It is used only on an operator's request: for a health check, or with `CONSUL_HTTP_SSL_VERIFY=false`.
+//! Connections between the servers of a cluster never use it.
 
 use std::sync::Arc;
 
@@ -8,8 +10,8 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
 
-/// Takes any certificate of a server. Signatures are still checked, so that the session is with whoever holds the
-/// certificate's key.
+/// Accepts any server certificate. Handshake signatures are still verified, so the server must hold the
+/// certificate's private key.
 #[derive(Debug)]
 pub struct AnyCertificate(pub Arc<CryptoProvider>);
 

@@ -1,5 +1,6 @@
-//! Bulk streams: many bytes between two servers on a connection of their own. Writing waits while the reader is slow,
-//! so a stream costs one chunk of memory on each side.
+//! Bulk streams: large transfers between two servers over a dedicated connection.
+//!
+//! A slow reader applies backpressure to the writer, so a stream uses one chunk of memory on each side.
 
 use std::io;
 use std::pin::Pin;
@@ -11,21 +12,21 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use crate::stream::Stream;
 use crate::wire::{WriteBuf, length_prefix, read_frame};
 
-/// Largest chunk that is written as one; larger ones are cut.
+/// Maximum size of a chunk. Larger writes are split into several chunks.
 pub const BULK_CHUNK_MAX_BYTES: usize = 1024 * 1024;
-/// Largest head of a stream.
+/// Maximum size of the header that opens a bulk stream.
 pub const BULK_HEAD_MAX_BYTES: usize = 64 * 1024;
 
-/// Both ends that a server has of a bulk stream. Dropping it closes the connection.
+/// The read and write halves of a bulk stream. Dropping both closes the connection.
 #[derive(Debug)]
 pub struct BulkStream {
-    /// What the other side writes.
+    /// Reads chunks from the peer.
     pub reader: BulkReader,
-    /// What the other side reads.
+    /// Writes chunks to the peer.
     pub writer: BulkWriter,
 }
 
-/// Reads chunks until the other side has finished.
+/// The read half of a [`BulkStream`].
 #[derive(Debug)]
 pub struct BulkReader {
     stream: ReadHalf<Stream>,
@@ -33,14 +34,14 @@ pub struct BulkReader {
     finished: bool,
 }
 
-/// Writes chunks.
+/// The write half of a [`BulkStream`].
 #[derive(Debug)]
 pub struct BulkWriter {
     stream: WriteHalf<Stream>,
 }
 
 impl BulkStream {
-    /// `buf` is what was already read of the chunks.
+    /// Wraps `stream`. `buf` holds chunk data that has already been read from it.
     pub(crate) fn new(stream: Stream, buf: BytesMut) -> Self {
         let (reader, writer) = tokio::io::split(stream);
         Self {
@@ -55,7 +56,8 @@ impl BulkStream {
 }
 
 impl BulkStream {
-    /// The connection beneath it, for a protocol of its own instead of chunks; both sides must do so from the start.
+    /// Returns the underlying connection, for a protocol that does its own framing. Both sides must call this
+    /// before exchanging any chunk.
     pub fn into_raw(self) -> RawStream {
         RawStream {
             stream: self.reader.stream.unsplit(self.writer.stream),
@@ -64,19 +66,21 @@ impl BulkStream {
     }
 }
 
-/// A bulk stream without chunks: bytes both ways.
+/// A bidirectional byte stream to a peer, without chunk framing.
 #[derive(Debug)]
 pub struct RawStream {
     stream: Stream,
-    /// What was already read of the connection.
+    /// Bytes read from the connection but not yet returned to the caller.
     read: BytesMut,
 }
 
 impl RawStream {
-    /// Waits until the other side has said something, which stays to be read: then it has taken the stream.
+    /// Waits until the peer has sent at least one byte, which shows that it accepted the stream. The byte is
+    /// not consumed.
     ///
     /// # Errors
-    /// The connection's; `UnexpectedEof` when the other side has closed it.
+    ///
+    /// Returns the connection's I/O error, or `UnexpectedEof` if the peer closed the connection.
     pub async fn heard(&mut self) -> io::Result<()> {
         if self.read.is_empty() && self.stream.read_buf(&mut self.read).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -127,10 +131,12 @@ impl AsyncWrite for RawStream {
 }
 
 impl BulkReader {
-    /// The next chunk, or none once the other side has finished. Cancel safe.
+    /// Returns the next chunk, or `None` once the peer has finished the stream. Cancel safe.
     ///
     /// # Errors
-    /// The connection's; `UnexpectedEof` when it ended before the other side had finished.
+    ///
+    /// Returns the connection's I/O error, or `UnexpectedEof` if the connection closed before the peer
+    /// finished the stream.
     pub async fn read(&mut self) -> io::Result<Option<Bytes>> {
         if self.finished {
             return Ok(None);
@@ -142,11 +148,13 @@ impl BulkReader {
 }
 
 impl BulkWriter {
-    /// Writes `bytes` as one chunk, or several if they are more than [`BULK_CHUNK_MAX_BYTES`]. Not cancel safe: a
-    /// stream whose write was dropped is of no use any more.
+    /// Writes `bytes`, split into chunks of at most [`BULK_CHUNK_MAX_BYTES`].
+    ///
+    /// Not cancel safe: the stream is unusable after a write is cancelled.
     ///
     /// # Errors
-    /// The connection's.
+    ///
+    /// Returns the connection's I/O error.
     pub async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         for chunk in bytes.chunks(BULK_CHUNK_MAX_BYTES) {
             self.write_chunk(chunk).await?;
@@ -154,10 +162,11 @@ impl BulkWriter {
         Ok(())
     }
 
-    /// Tells the other side that this was all; without it the other side takes the stream for broken.
+    /// Sends the end-of-stream marker. Without the marker, the peer treats the stream as truncated.
     ///
     /// # Errors
-    /// The connection's.
+    ///
+    /// Returns the connection's I/O error.
     pub async fn finish(&mut self) -> io::Result<()> {
         self.write_chunk(&[]).await
     }
@@ -169,7 +178,7 @@ impl BulkWriter {
     }
 }
 
-/// Begins a stream on the dialing side.
+/// Starts a bulk stream on the dialing side by sending its kind and header.
 pub(crate) async fn open(mut stream: Stream, kind: u16, head: &[u8]) -> io::Result<BulkStream> {
     let mut out = WriteBuf::default();
     out.put_frame(&kind.to_le_bytes(), Bytes::copy_from_slice(head));
@@ -178,7 +187,7 @@ pub(crate) async fn open(mut stream: Stream, kind: u16, head: &[u8]) -> io::Resu
     Ok(BulkStream::new(stream, BytesMut::new()))
 }
 
-/// Takes the beginning of a stream: kind and head.
+/// Reads the kind and header of an inbound bulk stream.
 pub(crate) async fn accept(mut stream: Stream) -> io::Result<(u16, Bytes, BulkStream)> {
     let mut buf = BytesMut::new();
     let mut head = read_frame(&mut stream, &mut buf, size_of::<u16>() + BULK_HEAD_MAX_BYTES).await?;

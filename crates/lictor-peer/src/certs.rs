@@ -1,4 +1,4 @@
-//! An authority for the certificates of servers, and the certificates that it issues, as PEM.
+//! Creates a certificate authority (CA) and issues certificates from it, in PEM format.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 use uuid::Uuid;
 
-/// Why a certificate was not made.
+/// An error from creating a CA or issuing a certificate.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct CertificateError(#[from] rcgen::Error);
@@ -23,43 +23,44 @@ pub struct Pair {
     pub key: String,
 }
 
-/// What a new authority is to be.
+/// Parameters for [`create_ca`].
 #[derive(Debug, Clone)]
 pub struct Authority<'a> {
-    /// The common name; a number is appended, so that no two authorities have one name.
+    /// The common name. The random serial number is appended, so that every CA has a unique name.
     pub common_name: &'a str,
-    /// How long it is valid.
+    /// Validity period, in days.
     pub days: u32,
-    /// The domains below which it can issue names; any if there is none.
+    /// The DNS name constraints of the CA. If empty, the CA can issue certificates for any name.
     pub permitted_domains: &'a [String],
 }
 
-/// What a certificate is for.
+/// The intended use of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Use {
-    /// To be connected to and to connect.
+    /// For a server, which both accepts and opens connections.
     Server,
-    /// To connect, or to be connected to by other than servers.
+    /// For a client, which opens connections to servers and may accept connections from other clients.
     Client,
 }
 
-/// What a new certificate is to be.
+/// Parameters for [`issue`].
 #[derive(Debug, Clone)]
 pub struct Request<'a> {
-    /// What it is for.
+    /// The intended use of the certificate.
     pub purpose: Use,
-    /// The names it stands for, the common name first.
+    /// DNS subject alternative names. The first is also the common name.
     pub names: &'a [String],
-    /// The addresses it stands for.
+    /// IP subject alternative names.
     pub addresses: &'a [IpAddr],
-    /// How long it is valid.
+    /// Validity period, in days.
     pub days: u32,
 }
 
-/// Makes an authority.
+/// Creates a self-signed CA certificate and its private key.
 ///
 /// # Errors
-/// A domain that is no name.
+///
+/// Returns an error if a permitted domain is invalid, or if key generation or signing fails.
 pub fn create_authority(authority: &Authority<'_>) -> Result<Pair, CertificateError> {
     let key = KeyPair::generate()?;
     let (serial, mut params) = params(authority.days);
@@ -87,10 +88,11 @@ pub fn create_authority(authority: &Authority<'_>) -> Result<Pair, CertificateEr
     })
 }
 
-/// Issues a certificate of the authority whose certificate and key are given as PEM.
+/// Issues a certificate signed by `ca`.
 ///
 /// # Errors
-/// A certificate or key that cannot be read, or a name that is none.
+///
+/// Returns an error if the CA's certificate or key cannot be parsed, or if a requested DNS name is invalid.
 pub fn issue(authority: &Pair, request: &Request<'_>) -> Result<Pair, CertificateError> {
     let authority_key = KeyPair::from_pem(&authority.key)?;
     let issuer = Issuer::from_ca_cert_pem(&authority.certificate, authority_key)?;
@@ -129,13 +131,14 @@ pub fn issue(authority: &Pair, request: &Request<'_>) -> Result<Pair, Certificat
     })
 }
 
-/// When a certificate (DER) ends to be valid, in seconds since 1970; none if it cannot be read.
+/// Returns the expiry time of a DER certificate in Unix seconds, or `None` if it cannot be parsed.
 pub fn expires_at(certificate: &[u8]) -> Option<i64> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     Some(certificate.validity().not_after.timestamp())
 }
 
-/// What all certificates have: a serial number of their own, and a time. Valid a little before now, since clocks differ.
+/// Returns a random serial number and the parameters common to all certificates. Validity starts one minute
+/// in the past, to tolerate clock skew.
 fn params(days: u32) -> (Uuid, CertificateParams) {
     let serial = Uuid::new_v4();
     let now = OffsetDateTime::now_utc();

@@ -1,4 +1,4 @@
-//! Who a server is, and the bounds of its transport.
+//! Configuration of the peer transport: server identity and resource limits.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use crate::security::Security;
 
-/// The identity of a cluster, drawn when it begins. Servers of different clusters talk by
-/// [`Peers::call_abroad`](crate::Peers::call_abroad) alone.
+/// The ID of a cluster, generated at bootstrap. Servers of different clusters can communicate only through
+/// [`Peers::call_wan`](crate::Peers::call_wan).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClusterId(pub Uuid);
 
@@ -20,45 +20,47 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// What a server says of itself.
+/// The identity that a server presents in the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The node id that clients see.
+    /// The node ID shown in the API.
     pub node_id: Uuid,
-    /// The member id inside the cluster; not zero.
+    /// The server's Raft ID. Must not be zero.
     pub raft_id: RaftId,
-    /// The node's name, at most 256 bytes.
+    /// The node name, at most 256 bytes.
     pub name: String,
-    /// Where other servers reach it, as `host:port`.
+    /// The advertised address of the server RPC port, as `host:port`.
     pub address: String,
-    /// Its datacenter. Servers of different datacenters talk by [`Peers::call_abroad`](crate::Peers::call_abroad) alone.
+    /// The server's datacenter. Servers of different datacenters can communicate only through
+    /// [`Peers::call_wan`](crate::Peers::call_wan).
     pub datacenter: String,
-    /// Its release, for people; nothing is decided by it.
+    /// The server's build version. Informational only.
     pub version: String,
 }
 
-/// The server at the other end of a connection, as it said itself. With certificates or a cluster key only servers
-/// that hold one can say anything.
+/// The remote end of a connection, as it described itself in the handshake.
+///
+/// With certificates or a cluster key, only an authenticated peer gets far enough to send this description.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
-    /// Who it is.
+    /// The identity that the peer presented.
     pub identity: Identity,
-    /// Its cluster; none while it has not joined one.
+    /// The peer's cluster, or `None` if it has not joined one.
     pub cluster: Option<ClusterId>,
-    /// What it may do. Only certificates tell agents from servers.
+    /// The peer's authenticated role. Without certificates, every peer has the server role.
     pub role: Role,
-    /// The highest cluster level that it can read.
+    /// The highest cluster version that the peer supports.
     pub level: u32,
-    /// Where the connection comes from or goes to.
+    /// The remote socket address of the connection.
     pub socket: SocketAddr,
 }
 
-/// What somebody has proved to be.
+/// The role that a peer authenticated as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// A server, which may ask anything.
+    /// A server, which may open any kind of stream.
     Server,
-    /// A client agent, which takes no part in raft.
+    /// A client agent, which does not take part in Raft.
     Agent,
 }
 
@@ -68,54 +70,58 @@ impl fmt::Display for Remote {
     }
 }
 
-/// Everything that [`Peers::new`](crate::Peers::new) wants to know.
+/// Configuration for [`Peers::new`](crate::Peers::new).
 #[derive(Debug)]
 pub struct Config {
-    /// This server.
+    /// The identity of this server.
     pub identity: Identity,
-    /// Its cluster; none while it has not joined one, see [`Peers::set_cluster`](crate::Peers::set_cluster).
+    /// This server's cluster, or `None` if it has not joined one. See
+    /// [`Peers::set_cluster`](crate::Peers::set_cluster).
     pub cluster: Option<ClusterId>,
-    /// How connections are protected.
+    /// How connections are authenticated and encrypted.
     pub security: Security,
-    /// The bounds.
+    /// Size limits and timeouts.
     pub limits: Limits,
 }
 
-/// The bounds of the transport. Every queue has one.
+/// Size limits and timeouts of the transport. Every queue is bounded.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Largest raft message. Must hold the largest log entry.
+    /// Maximum size of a Raft message. Must fit the largest log entry.
     pub raft_message_max_bytes: usize,
-    /// Most raft messages that wait for one peer, for each of the two lanes.
+    /// Maximum number of queued Raft messages per peer, for each of the two Raft streams.
     pub raft_queue_max_len: usize,
-    /// Most bytes of raft messages that wait for one peer, for each of the two lanes.
+    /// Maximum total size of queued Raft messages per peer, for each of the two Raft streams.
     pub raft_queue_max_bytes: usize,
-    /// Largest body of a call and of its answer.
+    /// Maximum body size of an RPC request or response.
     pub call_max_bytes: usize,
-    /// Most calls to one peer that wait for an answer; as many again may wait to be sent. Also the most calls of one
-    /// peer that are handled at a time.
+    /// Maximum number of in-flight RPCs to one peer. The same number may be queued in addition. Also limits
+    /// how many RPCs from one peer are handled concurrently.
     pub calls_max: usize,
-    /// Most bytes of calls that wait to be sent to one peer.
+    /// Maximum total size of the RPC requests queued for one peer.
     pub call_queue_max_bytes: usize,
-    /// Most bulk streams from one peer at a time. A client agent keeps one for each few thousand requests under way.
+    /// Maximum number of concurrent bulk streams from one peer. A client agent uses one per few thousand
+    /// in-flight requests.
     pub bulk_streams_max: usize,
-    /// Most connections that have not yet said who they are.
+    /// Maximum number of inbound connections that have not completed the handshake.
     pub strangers_max: usize,
-    /// The same, from one IP address.
+    /// Maximum number of inbound connections from one IP address that have not completed the handshake.
     pub strangers_max_per_address: usize,
-    /// Most accepted connections in all.
+    /// Maximum total number of inbound connections.
     pub connections_max: usize,
-    /// How long a connection may take to be made.
+    /// Timeout for establishing a TCP connection, including name resolution.
     pub connect_timeout: Duration,
-    /// How long the two sides may take to accept each other, on a connection that is made.
+    /// Timeout for the handshake, counted from when the TCP connection is established.
     pub handshake_timeout: Duration,
-    /// How often each peer is asked for a sign of life.
+    /// Interval between pings to each peer.
     pub ping_interval: Duration,
-    /// How long a connected peer may be silent before its connections are cut and made anew.
+    /// How long a connected peer may leave pings unacknowledged before its connections are closed and
+    /// redialed.
     pub silence_max: Duration,
-    /// How long a stop waits for calls that other servers have made, so that they get their answers.
+    /// How long a graceful shutdown waits for inbound RPCs to complete.
     pub drain_max: Duration,
-    /// The first and the longest pause between two attempts to connect. Pauses double, and are jittered downwards.
+    /// Initial and maximum delay between connection attempts. The delay doubles after each attempt, and
+    /// jitter shortens it by up to half.
     pub backoff: (Duration, Duration),
 }
 

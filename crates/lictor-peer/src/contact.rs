@@ -1,20 +1,21 @@
-//! When a peer was last heard of, and how far away it is.
+//! Tracks the connection state, last contact and round-trip time of a peer.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// What is known of a peer's life.
+/// A point-in-time view of the connection to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerHealth {
-    /// Whether calls and raft messages have a connection.
+    /// Whether the RPC connection to the peer is established.
     pub connected: bool,
-    /// How long ago anything came from it; none if nothing ever did.
+    /// Time since data was last received from the peer, or `None` if none ever was.
     pub last_heard: Option<Duration>,
-    /// How long the last sign of life took there and back; none before the first.
+    /// Round-trip time of the latest ping, or `None` before the first pong.
     pub round_trip: Option<Duration>,
 }
 
-/// Times are microseconds since `base`; 0 means never.
+/// Lock-free health data of one peer, updated by its connection tasks. Times are in microseconds, timestamps
+/// count from `base`, and 0 means unset.
 #[derive(Debug)]
 pub(crate) struct Contact {
     base: Instant,
@@ -33,19 +34,19 @@ impl Contact {
         }
     }
 
-    /// Now, as a number that can travel. Not 0.
+    /// Returns the current timestamp, as carried by ping frames. Never 0.
     pub(crate) fn stamp(&self) -> u64 {
         u64::try_from(self.base.elapsed().as_micros())
             .unwrap_or(u64::MAX)
             .max(1)
     }
 
-    /// Something came from the peer.
+    /// Records that data was just received from the peer.
     pub(crate) fn heard(&self) {
         self.heard.store(self.stamp(), Relaxed);
     }
 
-    /// A ping came back.
+    /// Records the round-trip time of the ping that was sent at `sent_at`.
     pub(crate) fn pong(&self, stamp: u64) {
         let round_trip = self.stamp().saturating_sub(stamp).max(1);
         self.round_trip.store(round_trip, Relaxed);

@@ -1,120 +1,121 @@
-//! What can go wrong, sorted by what the caller may do about it.
+//! Error types of the transport, grouped by whether the caller may retry.
 
 use std::io;
 
-/// Why a raft message was not taken. Raft sends again; the caller reports the peer unreachable.
+/// The reason why a Raft message was dropped instead of queued. The caller reports the peer as unreachable,
+/// and Raft retransmits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Dropped {
-    /// No such peer.
+    /// No address is registered for the peer.
     #[error("no address is known for the peer")]
     UnknownPeer,
-    /// There is no connection now.
+    /// The peer is currently disconnected.
     #[error("the peer is not connected")]
     Unreachable,
-    /// The queue is at its bound.
+    /// The send queue has reached its limit.
     #[error("the send queue for the peer is full")]
     Full,
-    /// Larger than a message may be.
+    /// The message exceeds [`Limits::raft_message_max_bytes`](crate::Limits::raft_message_max_bytes).
     #[error("the Raft message exceeds the size limit")]
     TooLarge,
 }
 
-/// Why a call has no answer.
+/// The reason why an RPC returned no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The other side has not seen, and never will see, the whole call: it may be made again, there or elsewhere.
+    /// The peer did not process the request and never will. It is safe to retry, on the same peer or another.
     #[error("RPC not sent: {0}")]
     NotSent(#[from] NotSent),
-    /// The call may or may not have had its effect. What is not idempotent must not be made again.
+    /// The peer may have processed the request. Retry only if the request is idempotent.
     #[error("RPC outcome unknown: {0}")]
     OutcomeUnknown(#[from] Lost),
 }
 
-/// Why a call or a bulk stream did not begin.
+/// The reason why an RPC or a bulk stream could not be started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotSent {
-    /// No such peer, or it was removed before the call left.
+    /// No address is registered for the peer, or the peer was removed before the request was sent.
     #[error("no address is known for the peer")]
     UnknownPeer,
-    /// There is no connection, for this reason.
+    /// There is no connection to the peer. Contains the reason.
     #[error("{0}")]
     Unreachable(String),
-    /// The two servers do not accept each other, for this reason.
+    /// One side rejected the handshake. Contains the reason.
     #[error("{0}")]
     Refused(String),
-    /// The address is this server's own.
+    /// The address belongs to this server.
     #[error("the address belongs to this server")]
     Itself,
-    /// Too many calls wait, here or there.
+    /// The local queue is full, or the peer has reached its limit of concurrent RPCs.
     #[error("too many pending RPCs")]
     Busy,
-    /// The body is larger than it may be.
+    /// The request body or stream header exceeds the size limit.
     #[error("request size of {len_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     TooLarge {
-        /// The size of the body.
+        /// The actual size.
         len_bytes: usize,
-        /// The limit.
+        /// The maximum allowed size.
         max_bytes: usize,
     },
-    /// The deadline passed before the call could leave.
+    /// The deadline expired before the request was sent.
     #[error("timeout before the request could be sent")]
     Deadline,
 }
 
-/// How the answer of a call that had left was lost.
+/// The reason why a request that was sent got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Lost {
-    /// The connection ended, for this reason.
+    /// The connection closed. Contains the reason.
     #[error("connection lost: {0}")]
     Connection(String),
-    /// The deadline passed.
+    /// The deadline expired while waiting for the response.
     #[error("timeout while waiting for the response")]
     Deadline,
-    /// The answer was larger than it may be.
+    /// The peer processed the request, but its response exceeds the size limit.
     #[error("the RPC response exceeds the size limit")]
     AnswerTooLarge,
 }
 
-/// A key, or a set of certificates, that cannot be used.
+/// An invalid cluster key, keyring or certificate.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecurityError {
-    /// The cluster key has too few bytes to be kept secret.
+    /// The cluster key is too short to resist guessing.
     #[error("cluster key must be at least {min_bytes} bytes long, but has {len_bytes} bytes")]
     ShortKey {
-        /// The size of the key.
+        /// The actual key length.
         len_bytes: usize,
-        /// The smallest size.
+        /// The minimum key length.
         min_bytes: usize,
     },
-    /// A keyring without a key, or with too many.
+    /// The keyring is empty or has too many keys.
     #[error("the keyring must contain between 1 and {max} keys")]
     KeyCount {
-        /// Most keys.
+        /// The maximum number of keys.
         max: usize,
     },
-    /// The changed keys could not be kept, and were not changed.
+    /// The modified keyring could not be persisted. The keys in use are unchanged.
     #[error("failed to persist the keyring: {0}")]
     NotKept(#[source] io::Error),
-    /// A PEM text has not in it what it should have.
+    /// A PEM input lacks a required item.
     #[error("no PEM {wanted} found in {place}")]
     Pem {
-        /// What is missing.
+        /// The missing item, such as "certificate".
         wanted: &'static str,
-        /// Which of the texts.
+        /// A description of the input, such as "the key file".
         place: &'static str,
     },
-    /// The certificate is not made for this use.
+    /// The certificate is not valid for this node's role, datacenter or domain.
     #[error("the certificate is not valid for a server of this cluster: {0}")]
     Certificate(String),
-    /// TLS does not take them.
+    /// The TLS library rejected the keys or certificates.
     #[error("invalid TLS configuration: {0}")]
     Tls(#[from] rustls::Error),
 }
 
-/// Why a connection was not opened or not accepted: one line for the log of each side.
+/// The reason why a connection could not be established, worded for the logs of both sides.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error("{0}")]
@@ -125,10 +126,10 @@ pub(crate) enum HandshakeError {
     NotAPeer,
     #[error("{0}")]
     Tls(String),
-    /// What this side has against the other.
+    /// This server rejected the peer.
     #[error("{0}")]
     Refusing(String),
-    /// What the other side has against this one.
+    /// The peer rejected this server.
     #[error("rejected by peer: {0}")]
     Refused(String),
     #[error("the address belongs to this server")]

@@ -1,4 +1,4 @@
-//! What the owner of the transport does with what arrives.
+//! Callbacks through which the transport delivers inbound traffic and connection events.
 
 use std::sync::Arc;
 
@@ -9,29 +9,36 @@ use lictor_proto::RaftId;
 use crate::bulk::BulkStream;
 use crate::config::Remote;
 
-/// Takes what other servers send. Its methods run on the tasks of the connections: none may block, and work that
-/// takes more than some microseconds of CPU belongs on a task of its own.
+/// Handles traffic from other servers.
+///
+/// The methods run on the connection tasks and must not block. Spawn a task for work that takes more than a
+/// few microseconds of CPU time.
 pub trait Handler: Send + Sync + 'static {
-    /// Whether to accept a server whose key, version, datacenter and cluster fit. Asked for each connection.
+    /// Decides whether to accept a peer whose credentials, protocol version, datacenter and cluster have been
+    /// verified. Called for each inbound connection, except one from
+    /// [`Peers::call_wan`](crate::Peers::call_wan).
     ///
     /// # Errors
-    /// Why not, in one line that both sides log: a name that another member has, say.
+    ///
+    /// Returns a one-line reason that both sides log, for example that another member has the same node name.
     fn admit(&self, remote: &Remote) -> Result<(), String>;
 
-    /// A raft message. Messages of one lane arrive in order; urgent ones overtake others. When the receiver is full the
-    /// message is to be dropped.
+    /// Handles a Raft message. Messages on one stream arrive in order, but urgent messages can overtake
+    /// others. The implementation must drop the message if its queue is full.
     fn raft(&self, from: RaftId, message: Bytes);
 
-    /// A call. The future is dropped, wherever it waits, when the caller has given up or is gone.
+    /// Handles an RPC and returns the response body. The future is dropped at any await point if the caller
+    /// cancels, times out or disconnects.
     fn call(&self, from: &Arc<Remote>, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes>;
 
-    /// A bulk stream, opened by `from` with `head`. It ends when the future does.
+    /// Handles a bulk stream that `from` opened with `header`. The stream counts against the peer's limit
+    /// until the future completes.
     fn bulk(&self, from: &Arc<Remote>, kind: u16, head: Bytes, stream: BulkStream) -> BoxFuture<'static, ()>;
 
-    /// A raft lane to the peer has been opened, again or for the first time.
+    /// Called whenever a Raft stream to `peer` connects or reconnects.
     fn connected(&self, peer: RaftId);
 
-    /// Raft messages that had been taken were lost with the connection. A message that is not taken is reported by
-    /// [`Peers::send_raft`](crate::Peers::send_raft) alone.
+    /// Called when queued Raft messages for `peer` are discarded because the connection closed. A message
+    /// that was never queued is reported only by the result of [`Peers::send_raft`](crate::Peers::send_raft).
     fn unreachable(&self, peer: RaftId);
 }

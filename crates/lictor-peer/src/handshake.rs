@@ -1,13 +1,16 @@
-//! How two servers accept each other, before anything else is said.
+//! The handshake that starts every peer connection.
 //!
-//! 1. The dialing side sends a preamble of 8 bytes: `LICT`, the lowest and the highest version it speaks, the
-//!    [lane](Lane), the way of [protection](crate::Security). The other answers 8 bytes: `LICT`, 0 or what does not
-//!    fit (1 version, 2 protection, 3 lane), its own lowest and highest version, its own protection.
-//! 2. TLS, where there is protection.
-//! 3. The dialing side sends a `PeerHello` as a frame, which repeats the preamble, and the other a `PeerAnswer`
-//!    (`proto/lictor/v1/handshake.proto`), each of at most [`HELLO_MAX_BYTES`].
+//! 1. The dialing side sends an 8-byte preamble: `LICT`, its minimum and maximum protocol version, the
+//!    [stream kind](StreamKind) and the [security mode](crate::Security). The accepting side replies with 8
+//!    bytes: `LICT`, a status (0 accepted, 1 version mismatch, 2 security mode mismatch, 3 unknown stream
+//!    kind), its own minimum and maximum version, and its own security mode.
+//! 2. Both sides run the TLS handshake, unless the mode is plaintext.
+//! 3. The dialing side sends a framed `PeerHello`, which repeats the preamble. The accepting side responds
+//!    with its own hello or a rejection (see `handshake.proto`). Each message is at most [`HELLO_MAX_BYTES`]
+//!    long.
 //!
-//! All reads are of a known small size, so whoever connects costs the same memory whatever it sends.
+//! Every read has a small, known size, so an unauthenticated connection uses constant memory regardless of
+//! its input.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,31 +31,31 @@ use crate::stream::{Stream, tune};
 use crate::wire::length_prefix;
 
 const MAGIC: [u8; 4] = *b"LICT";
-/// The versions of the protocol that this release speaks.
+/// The minimum and maximum protocol version that this build supports.
 const VERSIONS: (u8, u8) = (1, 1);
-/// Largest hello and answer.
+/// Maximum size of the hello message and of its response.
 const HELLO_MAX_BYTES: usize = 4096;
-/// Longest name, address, datacenter and version.
+/// Maximum length of the name, address, datacenter and version in a hello message.
 const TEXT_MAX_BYTES: usize = 512;
-/// Longest refusal.
+/// Maximum length of a rejection reason.
 const REFUSAL_MAX_CHARS: usize = 512;
-/// Most addresses of one host name that are tried.
+/// Maximum number of resolved addresses to try for one host name.
 const ADDRESSES_MAX: usize = 4;
 
-/// What a connection is for.
+/// The kind of traffic that a connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
-    /// Raft messages that must not wait: heartbeats, votes, answers.
+    /// Latency-sensitive Raft messages: heartbeats, votes and responses.
     Urgent = 1,
-    /// All other raft messages.
+    /// All other Raft messages, such as appends.
     Append = 2,
-    /// Calls to a peer.
+    /// Multiplexed RPCs to a known peer.
     Rpc = 3,
-    /// One stream of bytes each way.
+    /// One bidirectional bulk stream.
     Bulk = 4,
-    /// A single call, also between servers that share no cluster yet.
+    /// A single RPC. Also allowed if either side has not joined a cluster yet.
     Ask = 5,
-    /// A single call between servers of whatever datacenters and clusters.
+    /// A single RPC between servers of any datacenter and cluster.
     Abroad = 6,
 }
 
@@ -70,7 +73,7 @@ impl Lane {
     }
 }
 
-/// What both sides of a handshake need to know of this server.
+/// The state of this server that the handshake needs, whether dialing or accepting.
 pub(crate) struct Local {
     pub(crate) identity: Identity,
     pub(crate) cluster: RwLock<Option<ClusterId>>,
@@ -87,7 +90,8 @@ impl std::fmt::Debug for Local {
     }
 }
 
-/// Connects to `address` for `lane`, and to nobody but `expected` if that is given.
+/// Connects to `address` and runs the handshake. If `expected` is set, rejects a server with any other Raft
+/// ID.
 pub(crate) async fn dial(
     local: &Local,
     address: &str,
@@ -156,7 +160,8 @@ async fn introduce(
     let mut stream = local.security.connect(socket).await?;
     let hello = hello_of(local, &preamble).encode_to_vec();
     write_message(&mut stream, &hello).await?;
-    // A refused certificate is told here: in TLS 1.3 the dialing side is done before the other has seen it.
+    // A rejected client certificate surfaces here, because in TLS 1.3 the client finishes its handshake
+    // before the server has verified the certificate.
     let answer: v1::PeerAnswer = read_message(&mut stream).await.map_err(|error| match error {
         HandshakeError::Io(error) => local.security.explain(error),
         error => error,
@@ -182,7 +187,7 @@ async fn introduce(
     Ok((stream, remote))
 }
 
-/// Takes a connection. Bounded in time by the caller.
+/// Runs the accepting side of the handshake. The caller must apply a timeout.
 pub(crate) async fn accept(
     local: &Local,
     mut socket: TcpStream,
@@ -238,7 +243,8 @@ pub(crate) async fn accept(
     verdict.map(|()| (stream, lane, remote))
 }
 
-/// Whether two servers may talk. The words hold on both sides, since each shows them.
+/// Checks whether `remote` may open this kind of stream. Both sides log the error, so it refers to servers by
+/// node name.
 fn judge(local: &Local, remote: &Remote, lane: Lane) -> Result<(), String> {
     let (here, there) = (&local.identity, &remote.identity);
     let is_for_servers = matches!(lane, Lane::Urgent | Lane::Append | Lane::Abroad);
@@ -249,7 +255,8 @@ fn judge(local: &Local, remote: &Remote, lane: Lane) -> Result<(), String> {
         ));
     }
     if lane == Lane::Abroad {
-        // Whoever has the key may ask; what a server of another cluster may ask for is the handler's to know.
+        // Any authenticated server may connect over the WAN. The handler decides which RPCs another cluster
+        // may make.
         return Ok(());
     }
     if here.datacenter != there.datacenter {
@@ -288,7 +295,7 @@ fn mode_differs(ours: Mode, theirs: u8) -> String {
     format!("security mode mismatch: this server uses {ours}, the peer uses {theirs}")
 }
 
-/// Who closes before it has said anything of ours is not one of us.
+/// Converts a handshake read error. An early EOF means that the remote endpoint does not speak this protocol.
 fn no_peer(error: std::io::Error) -> HandshakeError {
     match error.kind() {
         std::io::ErrorKind::UnexpectedEof => HandshakeError::NotAPeer,
@@ -325,7 +332,7 @@ fn hello_of(local: &Local, preamble: &[u8]) -> v1::PeerHello {
     }
 }
 
-/// None for what no server of ours says.
+/// Validates a hello message and converts it. Returns `None` if a field is malformed.
 fn remote_of(hello: v1::PeerHello, role: Role, socket: SocketAddr) -> Option<Remote> {
     let cluster = match &hello.cluster_id[..] {
         [] => None,

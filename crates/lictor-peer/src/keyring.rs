@@ -1,13 +1,13 @@
-//! The keys that the servers of a cluster share, so that one can be changed for another while they run.
+//! The keyring of shared cluster keys, which supports key rotation without downtime.
 //!
-//! A server shows the public half of its **primary** key to all, and accepts whoever shows that of any key in its ring.
-//! So a cluster gets another key without a stop: it is installed on all servers, then made the primary of all, and only
-//! then the old one is removed. What was connected with the old primary connects anew in good order when the primary
-//! changes, and what still uses a removed key is cut.
+//! A server presents the public key derived from its **primary** key, and accepts a peer that presents any
+//! key in its keyring. To rotate, an operator installs the new key on all servers, makes it the primary on
+//! all, and then removes the old key. When the primary changes, connections made with the old primary
+//! reconnect gracefully. Connections that still use a removed key are closed.
 //!
-//! Why it is correct: after a removal nobody is accepted who shows the removed key, since what is accepted is decided by
-//! the ring of the moment; and each connection that was accepted before holds a token of the key that it was accepted
-//! by, which the removal cancels.
+//! A removed key cannot stay in use: new connections are verified against the current keyring, and each
+//! established connection holds a cancellation token of the key that authenticated it, which the removal
+//! cancels.
 
 use std::fmt;
 use std::io;
@@ -32,32 +32,32 @@ use tokio_util::sync::CancellationToken;
 use crate::error::SecurityError;
 use crate::security::{Tls, provider, server_name};
 
-/// Fewest bytes of a cluster key, Consul's shortest for `encrypt`.
+/// Minimum length of a cluster key. Matches the shortest key that Consul accepts for `encrypt`.
 pub const CLUSTER_KEY_MIN_BYTES: usize = 16;
-/// Most keys of a ring: while one is changed for another there are two.
+/// Maximum number of keys in a keyring. A rotation needs two.
 pub const KEYS_MAX: usize = 16;
-/// Names the use of the derived key, so that it serves no other.
+/// Domain separation label for deriving the Ed25519 seed from a cluster key.
 const DERIVATION: &[u8] = b"lictor peer transport, ed25519 seed, 1";
-/// What comes before the seed in the PKCS #8 form of an Ed25519 key (RFC 8410).
+/// The bytes that precede the seed in the PKCS #8 encoding of an Ed25519 key (RFC 8410).
 const PKCS8_ED25519: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 type Save = dyn Fn(&[Vec<u8>]) -> io::Result<()> + Send + Sync;
 
-/// The keys of now, and where they are kept.
+/// The current cluster keys, and the callback that persists them.
 pub(crate) struct Keyring {
     ring: RwLock<Arc<Ring>>,
     save: Box<Save>,
-    /// Held while the ring is changed.
+    /// Serializes updates of the keyring.
     changing: Mutex<()>,
-    /// Counts the primary keys there were.
+    /// Incremented each time the primary key changes.
     era: AtomicU64,
 }
 
-/// The keys at one moment, the primary first.
+/// An immutable version of the keyring, with the primary key first.
 pub(crate) struct Ring {
     keys: Vec<Key>,
     pub(crate) tls: Tls,
-    /// Cancelled when another key has become the primary.
+    /// Cancelled when another key becomes the primary.
     pub(crate) retired: CancellationToken,
 }
 
@@ -86,7 +86,7 @@ impl Keyring {
         })
     }
 
-    /// What is in force now.
+    /// Returns the keys that are currently in effect.
     pub(crate) fn now(&self) -> Arc<Ring> {
         Arc::clone(&self.ring.read())
     }
@@ -95,7 +95,8 @@ impl Keyring {
         self.era.load(Ordering::Acquire)
     }
 
-    /// Changes the keys as `change` says, unless that fails: first where they are kept, then in force.
+    /// Applies `update` to the keys, persists the result, and then puts it into effect. Changes nothing on
+    /// error.
     pub(crate) fn change<E: From<SecurityError>>(
         &self,
         change: impl FnOnce(&mut Vec<Vec<u8>>) -> Result<(), E>,
@@ -146,7 +147,7 @@ impl Ring {
             .with_protocol_versions(&[&version::TLS13])?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(pair))));
-        // TLS wants a name to ask for; nobody looks at it.
+        // TLS requires a server name, but the verifier ignores it.
         let name = server_name("cluster.lictor")?;
         Ok(Self {
             keys,
@@ -155,12 +156,12 @@ impl Ring {
         })
     }
 
-    /// The keys themselves, the primary first.
+    /// Returns the secret keys, primary first.
     pub(crate) fn secrets(&self) -> Vec<Vec<u8>> {
         self.keys.iter().map(|key| key.secret.clone()).collect()
     }
 
-    /// Of all keys in their order.
+    /// Returns the SHA-256 hash of all public keys, in order.
     pub(crate) fn digest(&self) -> Vec<u8> {
         let mut digest = Sha256::default();
         for key in &self.keys {
@@ -169,14 +170,15 @@ impl Ring {
         digest.finalize().to_vec()
     }
 
-    /// Cancelled when the key whose public half was shown is removed; none for a key that is not here.
+    /// Returns the token that is cancelled when the `presented` public key is removed, or `None` if the key
+    /// is not in this set.
     pub(crate) fn removal_of(&self, shown: &[u8]) -> Option<CancellationToken> {
         let key = self.keys.iter().find(|key| key.public.as_ref() == shown)?;
         Some(key.removed.clone())
     }
 }
 
-/// The keys of these secrets; those of `known` stay what they are.
+/// Derives a key from each secret. Keys in `known` are reused, so they keep their cancellation tokens.
 fn keys(secrets: &[Vec<u8>], known: &[Key]) -> Result<Vec<Key>, SecurityError> {
     if secrets.is_empty() || secrets.len() > KEYS_MAX {
         return Err(SecurityError::KeyCount { max: KEYS_MAX });
@@ -215,7 +217,7 @@ impl Key {
     }
 }
 
-/// Accepts the public halves of the keys of a ring, and nothing else.
+/// A TLS verifier that accepts only the public keys of a keyring.
 #[derive(Debug)]
 struct AnyOf {
     publics: Vec<SubjectPublicKeyInfoDer<'static>>,
@@ -224,7 +226,7 @@ struct AnyOf {
 
 impl AnyOf {
     fn check(&self, presented: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        // All are public, so the time this takes tells nothing.
+        // The keys are public, so the comparison need not run in constant time.
         if self
             .publics
             .iter()

@@ -1,7 +1,8 @@
-//! The outgoing side: for each peer one task a lane, which keeps a connection.
+//! Outbound connections. Each stream to each peer has one task that keeps it connected.
 //!
-//! A queue is open while there is a connection, and before the first attempt to make one has failed: what comes in
-//! between a loss and the next connection is refused at once, so that nothing old is sent late.
+//! A send queue is open while its stream is connected, and also until the first connection attempt fails.
+//! After a disconnect, sends fail immediately until the stream reconnects, so that stale messages are not
+//! delivered late.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -23,10 +24,10 @@ use crate::outbox::Outbox;
 use crate::stream::{Ended, Stream};
 use crate::{raft, rpc};
 
-/// The lanes that are kept connected.
+/// The streams that are kept connected to each peer.
 pub(crate) const KEPT: [Lane; 3] = [Lane::Urgent, Lane::Append, Lane::Rpc];
 
-/// A server that this one talks to.
+/// The send queues and connection state for one remote server.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) raft_id: RaftId,
@@ -36,13 +37,13 @@ pub(crate) struct Peer {
     pub(crate) caller: rpc::Caller,
     pub(crate) contact: Arc<Contact>,
     pub(crate) sent: Sent,
-    /// Ends the pause before the next attempt; one for each of [`KEPT`].
+    /// Interrupts the reconnect backoff. Has one entry for each of [`PERSISTENT_STREAMS`].
     retry: [Notify; KEPT.len()],
-    /// Why there is no connection.
+    /// The latest connection error. Cleared when the RPC stream connects.
     problem: Mutex<Option<NotSent>>,
 }
 
-/// What became of the raft messages to a peer since the start.
+/// Counts the Raft messages submitted for a peer, by outcome.
 #[derive(Debug, Default)]
 pub(crate) struct Sent {
     pub(crate) taken: AtomicU64,
@@ -50,11 +51,11 @@ pub(crate) struct Sent {
     pub(crate) unreachable: AtomicU64,
 }
 
-/// Where the connections of a peer go. Each change ends those there are.
+/// The address that a peer's streams connect to. Any change of this value closes the existing connections.
 #[derive(Debug, Clone)]
 struct Aim {
     address: Arc<str>,
-    /// Counts the times that the connections were found to be dead.
+    /// Incremented when the RPC connection is lost, to make the other streams reconnect too.
     cuts: u64,
     removed: bool,
 }
@@ -84,7 +85,7 @@ impl Peer {
         Arc::clone(&self.aim.borrow().address)
     }
 
-    /// The connections move to `address` if it is another.
+    /// Reconnects all streams to `address`, if it differs from the current address.
     pub(crate) fn set_address(&self, address: &str) {
         self.aim.send_if_modified(|aim| {
             let moves = *aim.address != *address;
@@ -95,17 +96,17 @@ impl Peer {
         });
     }
 
-    /// Ends all lanes.
+    /// Stops all streams to this peer.
     pub(crate) fn remove(&self) {
         self.aim.send_modify(|aim| aim.removed = true);
     }
 
-    /// The peer is there: no need to wait for the next attempt.
+    /// Skips the reconnect backoff, for example because the peer has just connected to this server.
     pub(crate) fn retry_now(&self) {
         self.retry.iter().for_each(Notify::notify_one);
     }
 
-    /// Why a call cannot leave.
+    /// Returns the reason why RPCs cannot currently be sent.
     pub(crate) fn problem(&self) -> NotSent {
         if self.aim.borrow().removed {
             return NotSent::UnknownPeer;
@@ -123,7 +124,7 @@ impl Peer {
     }
 }
 
-/// Keeps one lane of a peer connected until the peer is removed.
+/// Keeps one stream to a peer connected until the peer is removed.
 pub(crate) async fn keep(local: Arc<Local>, peer: Arc<Peer>, lane: Lane) {
     let mut aim = peer.aim.subscribe();
     let mut backoff = Backoff::new(local.limits.backoff);
@@ -145,11 +146,11 @@ pub(crate) async fn keep(local: Arc<Local>, peer: Arc<Peer>, lane: Lane) {
         tokio::select! {
             ended = connect_once(&local, &peer, lane, &address, &mut backoff) => {
                 if ended == Some(Ended::Outdated) {
-                    // What comes meanwhile waits for the next connection.
+                    // Leave the queue open, so that new messages wait for the next connection.
                     continue;
                 }
             }
-            // The owner of the sender is held above, so this is a change.
+            // `peer` keeps the watch sender alive, so this resolves only on a real change.
             _ = aim.changed() => {}
         }
         close(&local, &peer, lane);
@@ -164,7 +165,8 @@ pub(crate) async fn keep(local: Arc<Local>, peer: Arc<Peer>, lane: Lane) {
     }
 }
 
-/// One attempt, and the connection that comes of it until it ends. Says how that ended, if there was one.
+/// Dials once and drives the connection until it closes. Returns the close reason, or `None` if dialing
+/// failed.
 async fn connect_once(
     local: &Local,
     peer: &Peer,
@@ -177,7 +179,8 @@ async fn connect_once(
             peer.open(lane);
             let began = Instant::now();
             let ended = run(local, peer, lane, stream, &remote).await;
-            // Not one that is closed as soon as it is made, again and again.
+            // Reset the backoff only after a stable connection, so that a flapping peer is not redialed in a
+            // tight loop.
             if began.elapsed() > backoff.longest {
                 backoff.reset();
             }
@@ -186,7 +189,7 @@ async fn connect_once(
         Err(error) => {
             let text = error.to_string();
             let problem = NotSent::from(error);
-            // Once for all lanes and attempts.
+            // Log each distinct error once, not once per stream and attempt.
             let known = peer.problem.lock().replace(problem.clone());
             if known != Some(problem) {
                 warn!(
@@ -199,7 +202,7 @@ async fn connect_once(
     }
 }
 
-/// Dials, and meanwhile ends the calls that cannot wait so long.
+/// Dials the peer. For the RPC stream, also times out queued RPCs while the dial is in progress.
 async fn dial_for(
     local: &Local,
     peer: &Peer,
@@ -231,7 +234,8 @@ async fn run(local: &Local, peer: &Peer, lane: Lane, stream: Stream, remote: &Re
         peer.contact.set_connected(false);
         warn!(raft_id = peer.raft_id.0, "lost the connection to {remote}: {why}");
         *peer.problem.lock() = Some(NotSent::Unreachable(why.clone()));
-        // A peer that is gone for calls is gone for raft too, though its other sockets may not have noticed.
+        // If the RPC connection is dead, the Raft connections are too, even if their sockets have not
+        // reported it yet.
         peer.aim.send_modify(|aim| aim.cuts += 1);
         return ended;
     }
@@ -251,7 +255,7 @@ async fn run(local: &Local, peer: &Peer, lane: Lane, stream: Stream, remote: &Re
     ended
 }
 
-/// Refuses all that waits, and what comes until there is a connection again.
+/// Closes a stream's send queue: fails all queued items, and rejects new ones until the stream reconnects.
 fn close(local: &Local, peer: &Peer, lane: Lane) {
     if lane == Lane::Rpc {
         peer.contact.set_connected(false);
@@ -271,7 +275,8 @@ fn close(local: &Local, peer: &Peer, lane: Lane) {
     }
 }
 
-/// Pauses that double up to a bound, each shortened by up to a half, so that servers do not retry in step.
+/// Capped exponential backoff. Jitter shortens each delay by up to half, so that servers do not retry in
+/// lockstep.
 #[derive(Debug)]
 struct Backoff {
     first: Duration,

@@ -1,23 +1,24 @@
-//! The transport between the servers of a cluster: bytes and small typed frames over TCP. It knows neither raft nor the
-//! state, and retries nothing.
+//! The transport between the servers of a cluster: opaque bytes in small typed frames over TCP. It does not
+//! interpret Raft messages or application state, and it never retries a message.
 //!
 //! ```text
-//!             ┌ urgent ─┐                                  ┌─ Handler::raft
+//!             ┌ urgent ─┐                                  ┌─ Handler::on_raft_message
 //! send_raft ──┤         ├─> [bounded queue] ═ connection ══╡
 //!             └ append ─┘                                  │
-//! call ─────────────────────> [bounded queue] ═ connection ╪═ Handler::call ─> answer
-//! call_address ──────────────────────────────── connection ╪═ Handler::call ─> answer
-//! bulk ──────────────────────────────────────── connection ╧═ Handler::bulk
+//! call ─────────────────────> [bounded queue] ═ connection ╪═ Handler::on_rpc ─> response
+//! call_address ──────────────────────────────── connection ╪═ Handler::on_rpc ─> response
+//! open_bulk_stream ──────────────────────────── connection ╧═ Handler::on_bulk_stream
 //! ```
 //!
-//! To each peer three connections are kept, for urgent and for other raft messages and for calls, so that a heartbeat
-//! never waits behind a large append; they are made again, with pauses, when they end. Each is run by one task, which
-//! writes all that waits at once. Nobody who sends ever waits: a full queue refuses.
+//! The transport keeps three connections to each peer: for urgent Raft messages, for other Raft messages, and
+//! for RPCs. A heartbeat therefore never waits behind a large append. One task drives each connection,
+//! batches its writes, and reconnects with backoff. Senders never block: a full queue rejects the message.
 //!
-//! * [`Peers`]: all of it. [`Config`], [`Limits`]: what it is told.
-//! * [`Handler`]: what is done with what arrives.
-//! * [`CallError`]: whether a call may be made again.
-//! * [`Security`]: certificates, cluster keys, or nothing. [`certs`]: an authority for the certificates.
+//! * [`Peers`] is the entry point, configured by [`Config`] and [`Limits`].
+//! * [`Handler`] receives inbound traffic.
+//! * [`RpcError`] indicates whether an RPC is safe to retry.
+//! * [`Security`] selects certificates, cluster keys or plaintext. [`certs`] creates a CA and issues
+//!   certificates.
 //!
 //! ```no_run
 //! # use std::{sync::Arc, time::{Duration, Instant}};
@@ -31,7 +32,7 @@
 //! peers.set_address(other, "10.0.0.2:8300");
 //! peers.send_raft(other, true, Bytes::from_static(b"heartbeat"))?;
 //! let deadline = Instant::now() + Duration::from_secs(1);
-//! let answer = peers.call(other, 1, Bytes::from_static(b"who leads?"), deadline).await?;
+//! let response = peers.call(other, 1, Bytes::from_static(b"request"), deadline).await?;
 //! # Ok(()) }
 //! ```
 

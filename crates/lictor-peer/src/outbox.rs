@@ -1,9 +1,9 @@
-//! A bounded queue from many senders, none of which ever waits, to the one task of a connection, which takes all that
-//! is there at a time.
+//! A bounded, non-blocking queue from many senders to the task that drives a connection. The task drains it
+//! in batches.
 //!
-//! Waking that task costs more than writing a small message. So while it has nothing to write it may lend the connection
-//! to the senders ([`Outbox::lend`]): they write there themselves as much as it takes at once, and give it back with the
-//! rest.
+//! Waking the task costs more than writing a small message. An idle task may therefore lend its socket to the
+//! senders ([`SendQueue::lend`]). A sender then writes directly to the socket. If the write is partial, the
+//! sender returns the socket to the task together with the unwritten bytes.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -16,10 +16,11 @@ use tokio::sync::Notify;
 
 use crate::wire::{LENGTH_BYTES, length_prefix};
 
-/// A sender writes no more than this itself: copying it takes some microseconds.
+/// Maximum size of a message that a sender writes directly to the socket. Copying this much takes a few
+/// microseconds.
 const WRITE_HERE_MAX_BYTES: usize = 64 * 1024;
 
-/// Something with a size in bytes.
+/// An item whose size counts against the byte limit of a queue.
 pub(crate) trait Weigh {
     fn weight_bytes(&self) -> usize;
 }
@@ -43,13 +44,14 @@ struct Queue<T> {
     items: VecDeque<T>,
     bytes: usize,
     open: bool,
-    /// Where senders may write, while the queue is empty and the connection's task has nothing to write.
+    /// The socket for direct writes. Set only while the queue is empty and the connection task has nothing to
+    /// write.
     lent: Option<Arc<TcpStream>>,
-    /// The rest of a message that a sender has begun to write; goes before all others.
+    /// The unwritten remainder of a partial direct write. It must be sent before any queued item.
     begun: Bytes,
 }
 
-/// Why something was not taken.
+/// The reason why an item was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NotTaken {
     Closed,
@@ -57,7 +59,7 @@ pub(crate) enum NotTaken {
 }
 
 impl<T: Weigh> Outbox<T> {
-    /// An open, empty queue.
+    /// Creates an open, empty queue.
     pub(crate) fn new(max_len: usize, max_bytes: usize) -> Self {
         let queue = Queue {
             items: VecDeque::new(),
@@ -80,7 +82,7 @@ impl<T: Weigh> Outbox<T> {
 
     fn push_into(&self, mut queue: MutexGuard<'_, Queue<T>>, item: T) -> Result<(), NotTaken> {
         let weight = item.weight_bytes();
-        // Nothing may overtake it.
+        // Disable direct writes, which would overtake this item.
         queue.lent = None;
         if !queue.open {
             return Err(NotTaken::Closed);
@@ -92,26 +94,26 @@ impl<T: Weigh> Outbox<T> {
         queue.items.push_back(item);
         let first = queue.items.len() == 1;
         drop(queue);
-        // The reader looks again before it sleeps, so only the first of many has to wake it.
+        // The consumer rechecks the queue before it sleeps, so only the first item needs to wake it.
         if first {
             self.filled.notify_one();
         }
         Ok(())
     }
 
-    /// How many are there, and how many there may be.
+    /// Returns the current and the maximum number of items.
     pub(crate) fn depth(&self) -> (usize, usize) {
         (self.queue.lock().items.len(), self.max_len)
     }
 
-    /// Waits until something is there. Cancel safe. For one waiter.
+    /// Waits until the queue is not empty. Cancel safe. Supports only one waiter.
     pub(crate) async fn filled(&self) {
         while self.queue.lock().is_empty() {
             self.filled.notified().await;
         }
     }
 
-    /// Hands what is there to `take`, until that answers that it has enough.
+    /// Passes items to `consume` in order, until it returns `false` or the queue is empty.
     pub(crate) fn drain(&self, mut take: impl FnMut(T) -> bool) {
         let mut queue = self.queue.lock();
         while let Some(item) = queue.items.pop_front() {
@@ -122,7 +124,7 @@ impl<T: Weigh> Outbox<T> {
         }
     }
 
-    /// Takes out what `unwanted` says.
+    /// Removes and returns the items that match `predicate`.
     pub(crate) fn remove_if(&self, unwanted: impl Fn(&T) -> bool) -> Vec<T> {
         let mut queue = self.queue.lock();
         let mut out = Vec::new();
@@ -137,7 +139,7 @@ impl<T: Weigh> Outbox<T> {
         out
     }
 
-    /// Takes nothing more, and gives back what is there.
+    /// Closes the queue and returns the items that were still in it.
     pub(crate) fn close(&self) -> VecDeque<T> {
         let mut queue = self.queue.lock();
         queue.open = false;
@@ -159,7 +161,8 @@ impl<T> Queue<T> {
 }
 
 impl Outbox<Bytes> {
-    /// As [`Self::push`]; writes the message, framed, if the connection is lent and takes it.
+    /// Writes the framed message directly if the socket is lent and writable. Otherwise queues it, like
+    /// [`Self::push`].
     pub(crate) fn send(&self, message: Bytes) -> Result<(), NotTaken> {
         let mut queue = self.queue.lock();
         let socket = queue.lent.take_if(|_| message.len() <= WRITE_HERE_MAX_BYTES);
@@ -167,7 +170,8 @@ impl Outbox<Bytes> {
             return self.push_into(queue, message);
         };
         let head = length_prefix(message.len());
-        // The task finds out what is wrong with a connection, and ends it.
+        // On a write error, queue the message. The connection task detects the failure and closes the
+        // connection.
         let written = socket.try_write_vectored(&[IoSlice::new(&head), IoSlice::new(&message)]);
         match written.unwrap_or(0) {
             0 => return self.push_into(queue, message),
@@ -186,7 +190,7 @@ impl Outbox<Bytes> {
         Ok(())
     }
 
-    /// Lets senders write, unless there is something to write already.
+    /// Lends the socket to senders for direct writes, if the queue is open and empty.
     pub(crate) fn lend(&self, socket: &Arc<TcpStream>) {
         let mut queue = self.queue.lock();
         if queue.open && queue.is_empty() {
@@ -194,7 +198,8 @@ impl Outbox<Bytes> {
         }
     }
 
-    /// What is to be written before anything that [`Self::drain`] gives, as it is.
+    /// Takes the remainder of a partial direct write. The caller must write it verbatim, before any item from
+    /// [`Self::drain`].
     pub(crate) fn take_begun(&self) -> Bytes {
         std::mem::take(&mut self.queue.lock().begun)
     }

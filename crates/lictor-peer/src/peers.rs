@@ -1,4 +1,4 @@
-//! The transport as its owner sees it.
+//! [`Peers`], the public handle of the transport.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,24 +26,24 @@ use crate::outbox::NotTaken;
 use crate::rpc;
 use crate::security::{Mode, Security};
 
-/// What goes to a peer. Queues have their length and the most that it may be.
+/// Outbound traffic statistics for one peer. Each queue is reported as `(length, maximum length)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerTraffic {
-    /// Raft messages that were taken since the start. Some of them may have been lost on the way.
+    /// Total number of Raft messages accepted for sending. Some may have been lost in transit.
     pub sent: u64,
-    /// Raft messages that found their queue full.
+    /// Total number of Raft messages dropped because the send queue was full.
     pub dropped_full: u64,
-    /// Raft messages that found no connection.
+    /// Total number of Raft messages dropped because the peer was disconnected.
     pub dropped_unreachable: u64,
-    /// Small raft messages that wait.
+    /// The queue of urgent Raft messages.
     pub urgent: (usize, usize),
-    /// Other raft messages that wait.
+    /// The queue of all other Raft messages.
     pub append: (usize, usize),
-    /// Calls that wait to be sent.
+    /// The queue of unsent RPC requests.
     pub calls: (usize, usize),
 }
 
-/// The connections to and from the other servers. A clone is the same transport.
+/// Manages the connections to and from other servers. Clones share the same transport.
 #[derive(Debug, Clone)]
 pub struct Peers(Arc<Shared>);
 
@@ -53,9 +53,9 @@ pub(crate) struct Shared {
     pub(crate) incoming: Incoming,
     peers: RwLock<HashMap<RaftId, Arc<Peer>>>,
     tasks: TaskTracker,
-    /// The connections on which calls are answered.
+    /// Tracks the inbound RPC connections, so that shutdown can wait for them.
     pub(crate) answering: TaskTracker,
-    /// Cancelled when no more calls are taken.
+    /// Cancelled when shutdown begins. No new connections or RPCs are accepted after that.
     pub(crate) closing: CancellationToken,
     stop: CancellationToken,
 }
@@ -65,18 +65,18 @@ impl Shared {
         self.peers.read().get(&id).cloned()
     }
 
-    /// Runs `work` until it is done or the transport stops.
+    /// Spawns a task that runs `work` until it completes or the transport stops.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            // Nothing is left to do when it was stopped.
+            // Cancellation needs no cleanup.
             let _ = stop.run_until_cancelled_owned(work).await;
         });
     }
 }
 
 impl Peers {
-    /// A transport without connections. Everything after this runs on the tokio runtime that it is called from.
+    /// Creates a transport with no connections. Methods that spawn tasks use the caller's Tokio runtime.
     pub fn new(config: Config, handler: Arc<dyn Handler>) -> Self {
         let Config {
             identity,
@@ -108,49 +108,55 @@ impl Peers {
         }))
     }
 
-    /// Accepts connections of other servers, until [`stop`](Self::stop). May be called for several sockets.
+    /// Accepts connections on `listener` until [`stop`](Self::stop) is called. May be called for several
+    /// listeners.
     pub fn serve(&self, listener: TcpListener) {
         let listen = listen(Arc::clone(&self.0), listener);
         let closing = self.0.closing.clone();
         self.0.spawn(async move {
-            // The end of the transport is all that ends it.
+            // The accept loop ends only when the transport shuts down.
             let _ = closing.run_until_cancelled_owned(listen).await;
         });
     }
 
-    /// This server.
+    /// Returns the identity of this server.
     pub fn identity(&self) -> &Identity {
         &self.0.local.identity
     }
 
-    /// This server's cluster.
+    /// Returns this server's cluster ID, or `None` if it has not joined a cluster.
     pub fn cluster(&self) -> Option<ClusterId> {
         *self.0.local.cluster.read()
     }
 
-    /// The keys that the servers share, the primary first; none where they are protected otherwise, or not at all.
+    /// Returns the cluster keys, primary first, or `None` if the transport uses certificates or plaintext.
     pub fn keys(&self) -> Option<Vec<Vec<u8>>> {
         let keyring = self.0.local.security.keys()?;
         Some(keyring.now().secrets())
     }
 
-    /// Tells apart what keys there are: their digest, empty where there are none.
+    /// Returns a hash of the keyring, for comparing keyrings between servers. Empty if there is no keyring.
     pub fn keys_digest(&self) -> Vec<u8> {
         let keyring = self.0.local.security.keys();
         keyring.map_or_else(Vec::new, |keyring| keyring.now().digest())
     }
 
-    /// Counts the primary keys there were: what was connected in another era shows another key.
+    /// Returns a counter that increases each time the primary key changes. A connection opened in an earlier
+    /// epoch may have presented a different key.
     pub fn key_era(&self) -> u64 {
         self.0.local.security.keys().map_or(0, Keyring::era)
     }
 
-    /// Changes the keys that the servers share as `change` says, which gets them with the primary first. Connections are
-    /// made anew, in good order, when the primary changes; those are cut whose other side has shown a key that is
-    /// removed. Does nothing where there are no keys.
+    /// Modifies the cluster keys through `update`, which receives them with the primary first. Does nothing
+    /// if there is no keyring.
+    ///
+    /// If the primary key changes, connections reconnect gracefully. Connections whose peer authenticated
+    /// with a removed key are closed.
     ///
     /// # Errors
-    /// That of `change`; a ring that cannot be, or not be kept. The keys are then what they were.
+    ///
+    /// Returns the error of `update`, or a [`SecurityError`] if the new keyring is invalid or cannot be
+    /// persisted. The keys are unchanged in either case.
     pub fn change_keys<E: From<SecurityError>>(
         &self,
         change: impl FnOnce(&mut Vec<Vec<u8>>) -> Result<(), E>,
@@ -161,19 +167,21 @@ impl Peers {
         }
     }
 
-    /// Whether others have to prove that they belong to the cluster.
+    /// Returns `true` if peers must authenticate with a certificate or a cluster key.
     pub fn is_protected(&self) -> bool {
         self.0.local.security.mode() != Mode::Open
     }
 
-    /// Shows the certificate of `newer` from now on, and trusts its authorities. Connections that exist go on. Answers whether
-    /// both have certificates; else nothing changes.
+    /// Uses the certificate and CAs of `newer` for new connections. Existing connections are unaffected.
+    ///
+    /// Returns `false` and changes nothing unless both the current and the new configuration use
+    /// certificates.
     pub fn renew_certificates(&self, newer: &Security) -> bool {
         self.0.local.security.renew(newer)
     }
 
-    /// Names the cluster that this server has joined. Until then it can only ask, and be asked, single questions
-    /// ([`call_address`](Self::call_address)). Connections that exist are not asked again.
+    /// Sets the cluster that this server has joined. Until then, the server can send and receive only
+    /// one-shot RPCs ([`call_address`](Self::call_address)). Existing connections are not checked again.
     pub fn set_cluster(&self, cluster: ClusterId) {
         *self.0.local.cluster.write() = Some(cluster);
         for peer in self.0.peers.read().values() {
@@ -181,12 +189,14 @@ impl Peers {
         }
     }
 
-    /// Keeps connections to a peer at `address` (`host:port`) from now on; moves them if it had another address.
+    /// Keeps Raft and RPC connections open to `peer` at `address` (`host:port`). Reconnects if the peer had a
+    /// different address.
     pub fn set_address(&self, peer: RaftId, address: &str) {
         self.keep(peer, address, &KEPT);
     }
 
-    /// The same for a server that is only called, and sent no raft messages.
+    /// Like [`set_address`](Self::set_address), but keeps only an RPC connection. Use it for a peer that
+    /// receives no Raft messages from this node.
     pub fn set_called(&self, peer: RaftId, address: &str) {
         self.keep(peer, address, &[Lane::Rpc]);
     }
@@ -205,14 +215,14 @@ impl Peers {
         peers.insert(peer, new);
     }
 
-    /// Closes the connections to a peer and forgets it. Those that it made to this server stay.
+    /// Forgets `peer` and closes the outbound connections to it. Inbound connections from the peer stay open.
     pub fn remove(&self, peer: RaftId) {
         if let Some(peer) = self.0.peers.write().remove(&peer) {
             peer.remove();
         }
     }
 
-    /// The peers, and what is known of their life.
+    /// Returns the connection health of every peer.
     pub fn health(&self) -> Vec<(RaftId, PeerHealth)> {
         let peers = self.0.peers.read();
         peers
@@ -221,12 +231,12 @@ impl Peers {
             .collect()
     }
 
-    /// What is known of the life of one peer.
+    /// Returns the connection health of `peer`, or `None` if the peer is unknown.
     pub fn health_of(&self, peer: RaftId) -> Option<PeerHealth> {
         self.0.peer(peer).map(|peer| peer.contact.health())
     }
 
-    /// How much goes to each peer.
+    /// Returns the outbound traffic statistics of every peer.
     pub fn traffic(&self) -> Vec<(RaftId, PeerTraffic)> {
         let peers = self.0.peers.read();
         let of = |peer: &Peer| PeerTraffic {
@@ -240,11 +250,14 @@ impl Peers {
         peers.iter().map(|(id, peer)| (*id, of(peer))).collect()
     }
 
-    /// Queues a raft message; never waits. Messages of one kind stay in order; `urgent` ones, which should be small,
-    /// have a connection of their own and so overtake the others.
+    /// Queues a Raft message without blocking.
+    ///
+    /// `urgent` messages, which should be small, use a separate connection and can overtake the others.
+    /// Messages on the same connection stay in order.
     ///
     /// # Errors
-    /// The message was not taken, and never will be sent. One that was taken may still get lost.
+    ///
+    /// Returns [`RaftSendError`] if the message was dropped. A queued message may still be lost later.
     pub fn send_raft(&self, to: RaftId, urgent: bool, message: Bytes) -> Result<(), Dropped> {
         if message.len() > self.0.local.limits.raft_message_max_bytes {
             return Err(Dropped::TooLarge);
@@ -261,12 +274,16 @@ impl Peers {
         outcome
     }
 
-    /// Asks a peer. `kind` and `body` mean what the two [`Handler`]s say. The other side is told when the future is
-    /// dropped, and by when nobody waits any more. Deadlines are kept to some 25 ms.
+    /// Sends an RPC to a peer and returns the response. The [`Handler`]s on both sides define the meaning of
+    /// `kind` and `body`.
+    ///
+    /// The peer receives the deadline with the request, and a cancellation if the future is dropped.
+    /// Deadlines are accurate to about 25 ms.
     ///
     /// # Errors
-    /// [`CallError::NotSent`] if it had no effect and never will, so that it may be made again elsewhere;
-    /// [`CallError::OutcomeUnknown`] otherwise. While the peer cannot be reached it fails at once.
+    ///
+    /// Returns [`RpcError::NotSent`] if the request had no effect and is safe to retry, and
+    /// [`RpcError::OutcomeUnknown`] otherwise. Fails immediately while the peer is unreachable.
     pub async fn call(
         &self,
         to: RaftId,
@@ -280,11 +297,13 @@ impl Peers {
             .await
     }
 
-    /// Asks whatever server is at `address` (`host:port`), over a connection of its own; also before either belongs to
-    /// a cluster. Says who answered.
+    /// Sends a one-shot RPC to the server at `address` (`host:port`) over a new connection, and returns that
+    /// server's identity and response. Works even if either side has not joined a cluster.
     ///
     /// # Errors
-    /// As [`call`](Self::call); [`NotSent::Itself`] if this server is there.
+    ///
+    /// Fails like [`call`](Self::call). Returns [`NotSentReason::SelfConnection`] if the address belongs to
+    /// this server.
     pub async fn call_address(
         &self,
         address: &str,
@@ -295,11 +314,12 @@ impl Peers {
         self.ask(Lane::Ask, address, kind, body, deadline).await
     }
 
-    /// The same for a server of whatever datacenter and cluster. What it may ask for is the [`Handler`]'s to decide,
-    /// which sees where it is from.
+    /// Like [`call_address`](Self::call_address), but for a server of any datacenter and cluster. The remote
+    /// [`Handler`] sees the caller's origin and decides which RPCs to allow.
     ///
     /// # Errors
-    /// As [`call_address`](Self::call_address).
+    ///
+    /// Fails like [`call_address`](Self::call_address).
     pub async fn call_abroad(
         &self,
         address: &str,
@@ -338,7 +358,8 @@ impl Peers {
             tokio::select! {
                 answer = &mut call => answer,
                 _ = &mut drive => {
-                    // It has answered what it took; if it took nothing, nothing was sent.
+                    // The driver has completed every RPC that it dequeued. An RPC that is still queued was
+                    // never sent.
                     let lost = NotSent::Unreachable("the connection was closed".to_owned());
                     for order in caller.outbox.close() {
                         order.fail(lost.clone());
@@ -350,11 +371,13 @@ impl Peers {
         answer.map(|answer| (remote, answer))
     }
 
-    /// Opens a stream of bytes to a peer, over a connection of its own. `kind` and `head` go to the other
-    /// [`Handler::bulk`].
+    /// Opens a bulk stream to a peer over a dedicated connection. The peer's [`Handler::on_bulk_stream`]
+    /// receives `kind` and `header`.
     ///
     /// # Errors
-    /// The stream could not be opened.
+    ///
+    /// Returns an error if the peer is unknown or unreachable, the handshake is rejected, or `header` is too
+    /// large.
     pub async fn bulk(&self, to: RaftId, kind: u16, head: &[u8]) -> Result<BulkStream, NotSent> {
         let peer = self.0.peer(to).ok_or(NotSent::UnknownPeer)?;
         if head.len() > BULK_HEAD_MAX_BYTES {
@@ -368,13 +391,15 @@ impl Peers {
         opened.map_err(|error| HandshakeError::from(error).into())
     }
 
-    /// Closes everything, and waits until it is closed. Calls of other servers are answered first, as far as their
-    /// handlers end within [`Limits::drain_max`](crate::Limits::drain_max); those that come too late are not taken, and
-    /// their callers know it. Calls of this server that wait are answered with an error.
+    /// Shuts the transport down gracefully and waits until all connections are closed.
+    ///
+    /// Inbound RPCs in progress get up to [`Limits::drain_timeout`](crate::Limits::drain_timeout) to
+    /// complete. Later RPCs are not processed, and their callers are notified of that. Pending outbound RPCs
+    /// fail with an error.
     pub async fn stop(&self) {
         self.0.closing.cancel();
         self.0.answering.close();
-        // What is not answered by then is cut.
+        // RPCs that are still running after the timeout are aborted.
         let _ = tokio::time::timeout(self.0.local.limits.drain_max, self.0.answering.wait()).await;
         self.0.stop.cancel();
         for (_, peer) in self.0.peers.write().drain() {

@@ -1,5 +1,5 @@
-//! The raft lanes: messages one way, from the dialing side. Nothing is answered; whoever wants an answer waits for one
-//! over its own lane.
+//! Raft streams. Messages flow in one direction, from the dialing side. The peer sends Raft responses over
+//! its own outbound stream.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -14,13 +14,14 @@ use crate::outbox::Outbox;
 use crate::stream::{Ended, Stream, split};
 use crate::wire::{WriteBuf, read_more, split_frame};
 
-/// Nothing more is taken to be written while this much waits, so that the bound of the queue is the bound.
+/// The task stops dequeuing while this many bytes await writing, so that the queue's limit bounds total
+/// memory.
 const WRITE_HIGH_BYTES: usize = 256 * 1024;
-/// Pieces that are written with one call.
+/// Maximum number of buffers in one vectored write.
 const CHUNKS_MAX: usize = 64;
 
-/// Writes what the queue has, many messages at a time, until the connection ends. A bare connection is lent to the
-/// senders while there is nothing to write.
+/// Writes queued messages in batches until the connection closes. A plaintext socket is lent to the senders
+/// while there is nothing to write.
 pub(crate) async fn drive(stream: Stream, outbox: &Outbox<Bytes>) -> Ended {
     let ended = match stream {
         Stream::Plain(socket) => write_and_lend(Arc::new(socket), outbox)
@@ -73,7 +74,8 @@ fn take(outbox: &Outbox<Bytes>, out: &mut WriteBuf) {
     });
 }
 
-/// The other side says nothing here, but this is how its end is noticed.
+/// Returns the error for a completed read of `count` bytes. The peer never writes on a Raft stream, so
+/// reading serves only to detect a closed connection.
 fn not_to_be_read(count: usize) -> io::Error {
     let (kind, text) = match count {
         0 => (io::ErrorKind::UnexpectedEof, "connection closed by peer"),
@@ -85,7 +87,8 @@ fn not_to_be_read(count: usize) -> io::Error {
     io::Error::new(kind, text)
 }
 
-/// Returns in good order, all that was taken being written, when the connection is to be made anew.
+/// Writes queued messages to a TLS stream. Returns `Ok` if a key change requires a reconnect, once all
+/// dequeued messages are written.
 async fn write_all(stream: Stream, outbox: &Outbox<Bytes>) -> io::Result<()> {
     let hold = stream.hold();
     let outdated = hold.outdated();
@@ -109,7 +112,7 @@ async fn write_all(stream: Stream, outbox: &Outbox<Bytes>) -> io::Result<()> {
     }
 }
 
-/// Hands each message that comes to `take` until the connection ends, which is always an error.
+/// Passes each inbound message to `on_message` until the connection closes. Returns the error that closed it.
 pub(crate) async fn receive(mut stream: Stream, limits: &Limits, take: impl Fn(Bytes)) -> io::Error {
     let mut incoming = BytesMut::new();
     loop {

@@ -1,13 +1,14 @@
-//! How connections are protected: by certificates, by a key that the cluster shares, or not at all.
+//! Authentication and encryption of peer connections: certificates, a shared cluster key, or plaintext.
 //!
-//! Both ways of protection are mutual TLS 1.3. With a **cluster key** each side derives the same Ed25519 key pair from
-//! it, presents the public half (RFC 7250, no certificate around it), and accepts nothing but that half.
+//! Both secure modes use mutual TLS 1.3. With a **cluster key**, each side derives the same Ed25519 key pair
+//! from the key, presents the raw public key (RFC 7250), and accepts only that public key.
 //!
-//! Why it is correct: TLS proves to each side that the other holds the private half, which only who knows the cluster
-//! key can derive. The proof covers the nonces of both sides and its role (RFC 8446, 4.4.3), so it cannot be replayed
-//! or reflected; the traffic keys come from an ephemeral exchange inside the same transcript. Identities are told only
-//! after that, inside. What an outsider can do is guess keys, against the public half that a server shows to who
-//! connects; so keys must be random, and have at least 16 bytes.
+//! TLS proves to each side that its peer holds the private key, which can be derived only from the cluster
+//! key. The proof covers both nonces and the signer's role (RFC 8446, section 4.4.3), so it cannot be
+//! replayed or reflected. The traffic keys come from an ephemeral key exchange in the same transcript, and
+//! identities are exchanged only inside the encrypted session. An attacker can still guess keys offline,
+//! because a server presents its public key to any client. Cluster keys must therefore be random and at least
+//! 16 bytes long.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,7 +28,8 @@ use crate::error::{HandshakeError, SecurityError};
 use crate::keyring::{Keyring, Ring};
 use crate::stream::{Hold, Stream};
 
-/// How the connections between servers are protected. All servers of a cluster are protected in one way.
+/// The authentication and encryption settings for peer connections. All servers of a cluster must use the
+/// same mode.
 #[derive(Clone)]
 pub struct Security(Arc<Protection>);
 
@@ -37,13 +39,13 @@ enum Protection {
     Certificates(RwLock<Arc<Certified>>),
 }
 
-/// The certificates of one moment.
+/// The TLS configuration built from one set of certificates. Replaced as a whole on reload.
 struct Certified {
     tls: Tls,
     names: Names,
 }
 
-/// The names that certificates have.
+/// The DNS names that identify server certificates and client agent certificates.
 #[derive(Debug, Clone)]
 struct Names {
     server: ServerName<'static>,
@@ -59,7 +61,7 @@ impl Names {
         })
     }
 
-    /// What a certificate makes of who holds it.
+    /// Returns the role that the DNS names of `certificate` grant.
     fn role(&self, certificate: &CertificateDer<'_>) -> Result<Role, rustls::Error> {
         match names(certificate, &self.server) {
             Ok(()) => Ok(Role::Server),
@@ -76,7 +78,7 @@ pub(crate) struct Tls {
     name: ServerName<'static>,
 }
 
-/// The way of protection, as it is told in the preamble.
+/// The security mode, as encoded in the handshake preamble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Open = 0,
@@ -109,25 +111,31 @@ impl fmt::Debug for Security {
 }
 
 impl Security {
-    /// None: whoever reaches the port can take part. [`Peers::new`](crate::Peers::new) says so in the log.
+    /// Disables authentication and encryption, so any host that can reach the port can join the cluster.
+    /// [`Peers::new`](crate::Peers::new) logs a warning in this mode.
     pub fn open() -> Self {
         Self(Arc::new(Protection::Open))
     }
 
-    /// A key that all servers share, of random bytes.
+    /// Secures connections with a single random key that all servers share.
     ///
     /// # Errors
-    /// A key of less than [`CLUSTER_KEY_MIN_BYTES`](crate::CLUSTER_KEY_MIN_BYTES).
+    ///
+    /// Returns [`SecurityError::ShortKey`] if the key is shorter than
+    /// [`CLUSTER_KEY_MIN_BYTES`](crate::CLUSTER_KEY_MIN_BYTES).
     pub fn cluster_key(key: &[u8]) -> Result<Self, SecurityError> {
         Self::keyring(&[key.to_vec()], |_| Ok(()))
     }
 
-    /// Keys that all servers share, the primary first; see [`Peers::change_keys`](crate::Peers::change_keys) for how they change.
-    /// `save` keeps what they become, and is called before they are in force.
+    /// Secures connections with a keyring that all servers share, with the primary key first.
+    ///
+    /// [`Peers::update_keys`](crate::Peers::update_keys) calls `persist` with the new keys before they take
+    /// effect.
     ///
     /// # Errors
-    /// A key of less than [`CLUSTER_KEY_MIN_BYTES`](crate::CLUSTER_KEY_MIN_BYTES); none, or more than
-    /// [`KEYS_MAX`](crate::KEYS_MAX).
+    ///
+    /// Returns an error if a key is shorter than [`CLUSTER_KEY_MIN_BYTES`](crate::CLUSTER_KEY_MIN_BYTES), or
+    /// if `keys` is empty or has more than [`KEYS_MAX`](crate::KEYS_MAX) keys.
     pub fn keyring(
         keys: &[Vec<u8>],
         save: impl Fn(&[Vec<u8>]) -> std::io::Result<()> + Send + Sync + 'static,
@@ -136,11 +144,15 @@ impl Security {
         Ok(Self(Arc::new(Protection::Keys(keyring))))
     }
 
-    /// Certificates, as PEM: those of the authorities, this server's own with what leads up to the authority, and its
-    /// key. Each side must hold one for the name `server.<datacenter>.<domain>`.
+    /// Secures a server's connections with certificates.
+    ///
+    /// The PEM arguments are the CA certificates, this server's certificate chain, and its private key. Every
+    /// server needs a certificate for the name `server.<datacenter>.<domain>`.
     ///
     /// # Errors
-    /// A text without what it should hold, and a certificate that would be refused by the other servers for its name.
+    ///
+    /// Returns an error if a PEM input lacks its certificate or key, or if the certificate is not valid for
+    /// the server name.
     pub fn certificates(
         authorities: &[u8],
         certificate: &[u8],
@@ -157,10 +169,12 @@ impl Security {
         )
     }
 
-    /// The same for a client agent, which only connects to servers: the name `client.<datacenter>.<domain>` will do.
+    /// Secures a client agent's connections with certificates. A client agent only dials servers, so a
+    /// certificate for `client.<datacenter>.<domain>` is sufficient.
     ///
     /// # Errors
-    /// As for [`certificates`](Self::certificates).
+    ///
+    /// Fails like [`certificates`](Self::certificates).
     pub fn agent_certificates(
         authorities: &[u8],
         certificate: &[u8],
@@ -218,8 +232,8 @@ impl Security {
         Ok(Self(Arc::new(Protection::Certificates(certified))))
     }
 
-    /// Shows the certificate of `newer` from now on, and trusts its authorities. Answers whether both have certificates; else
-    /// nothing changes.
+    /// Uses the certificate and CAs of `newer` for new connections. Returns `false` and changes nothing
+    /// unless both configurations use certificates.
     pub(crate) fn renew(&self, newer: &Self) -> bool {
         let (Protection::Certificates(own), Protection::Certificates(newer)) = (&*self.0, &*newer.0) else {
             return false;
@@ -237,7 +251,7 @@ impl Security {
         }
     }
 
-    /// The keys that are shared, where there are any.
+    /// Returns the keyring, or `None` if the mode is certificates or plaintext.
     pub(crate) fn keys(&self) -> Option<&Keyring> {
         match &*self.0 {
             Protection::Keys(keyring) => Some(keyring),
@@ -266,7 +280,8 @@ impl Security {
         }
     }
 
-    /// A connection of somebody else, and what that one has proved to be.
+    /// Runs the server side of the TLS handshake, if any. Returns the stream and the peer's authenticated
+    /// role.
     pub(crate) async fn accept(&self, socket: TcpStream) -> Result<(Stream, Role), HandshakeError> {
         let accept = async |tls: &Tls, socket| {
             let accepted = tls.acceptor.accept(socket).await;
@@ -297,8 +312,10 @@ impl Security {
         }
     }
 
-    /// An error of TLS in words that name the cause. Also for errors that come with the first bytes after the handshake,
-    /// since a client is told only then that its certificate is refused.
+    /// Converts a TLS error into a message that names the likely cause.
+    ///
+    /// Also applies to the first read after the TLS handshake, because only then does a client learn that its
+    /// certificate was rejected.
     pub(crate) fn explain(&self, error: std::io::Error) -> HandshakeError {
         let Some(inner) = error
             .get_ref()
@@ -334,7 +351,8 @@ impl Security {
 }
 
 impl Tls {
-    /// Without resumption: connections live long, and each is to prove anew what it is.
+    /// Builds the connector and acceptor with session resumption disabled. Connections are long-lived, and
+    /// each must authenticate in full.
     pub(crate) fn new(mut client: ClientConfig, mut server: ServerConfig, name: ServerName<'static>) -> Self {
         client.resumption = Resumption::disabled();
         server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -347,14 +365,14 @@ impl Tls {
     }
 }
 
-/// What a connection rests on that was made with these keys.
+/// Returns the tokens that notify a connection when the key of either side changes.
 fn hold(
     keyring: &Keyring,
     ring: &Ring,
     shown: Option<&[CertificateDer<'_>]>,
 ) -> Result<Hold, HandshakeError> {
     let shown = shown.and_then(<[_]>::first);
-    // The keys may have changed meanwhile.
+    // Look the key up in the current keyring, which may have changed during the handshake.
     let removed = shown.and_then(|shown| keyring.now().removal_of(shown));
     let removed = removed.ok_or_else(|| {
         HandshakeError::Tls("the peer's cluster key was removed from the keyring".to_owned())

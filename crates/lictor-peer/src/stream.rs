@@ -1,4 +1,4 @@
-//! A connection: TCP, bare or inside TLS.
+//! A peer connection over plain TCP or TLS.
 
 use std::io;
 use std::pin::Pin;
@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::wire::WriteBuf;
 
-/// After this long without a sign of life the kernel begins to ask for one.
+/// Idle time after which the kernel starts sending TCP keepalive probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long sent bytes may stay unacknowledged before the kernel gives the connection up.
+/// How long sent data may remain unacknowledged before the kernel closes the connection (`TCP_USER_TIMEOUT`).
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
@@ -26,26 +26,27 @@ pub(crate) enum Stream {
     Tls(Box<TlsStream<TcpStream>>, Hold),
 }
 
-/// What the keys say that a connection was made with. Without keys nothing ever happens to them.
+/// Notifies a connection of keyring changes that affect it. Without a keyring, the tokens are never
+/// cancelled.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Hold {
-    /// Cancelled when this side shows another key by now.
+    /// Cancelled when this server's primary key changes.
     pub(crate) retired: CancellationToken,
-    /// Cancelled when the key is removed that the other side has shown.
+    /// Cancelled when the key that the peer presented is removed.
     pub(crate) removed: CancellationToken,
 }
 
-/// How a connection that this side made came to its end.
+/// The reason why an outbound connection closed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// It was closed in good order, to be made anew with other keys.
+    /// The connection was closed gracefully, to reconnect with the current keys.
     Outdated,
-    /// It was lost, for this reason.
+    /// The connection failed. Contains the error message.
     Lost(String),
 }
 
 impl Hold {
-    /// Resolves when the connection should be made anew.
+    /// Resolves when a key change requires the connection to be reestablished.
     pub(crate) async fn outdated(&self) {
         tokio::select! {
             () = self.retired.cancelled() => {}
@@ -63,16 +64,16 @@ impl Stream {
     }
 }
 
-/// The writing half of a connection.
+/// The write half of a connection.
 #[derive(Debug)]
 pub(crate) struct Writer {
     half: WriteHalf<Stream>,
-    /// Whether what is written may stay in the stream until it is flushed.
+    /// Whether the stream buffers writes until it is flushed, as TLS does.
     buffers: bool,
     unflushed: bool,
 }
 
-/// Both halves of a connection.
+/// Splits a connection into its read and write halves.
 pub(crate) fn split(stream: Stream) -> (ReadHalf<Stream>, Writer) {
     let buffers = matches!(stream, Stream::Tls(..));
     let (reader, half) = tokio::io::split(stream);
@@ -85,13 +86,13 @@ pub(crate) fn split(stream: Stream) -> (ReadHalf<Stream>, Writer) {
 }
 
 impl Writer {
-    /// Whether there is anything to do for [`step`](Self::step).
+    /// Returns `true` if [`step`](Self::step) has data to write or flush.
     pub(crate) fn has_work(&self, out: &WriteBuf) -> bool {
         out.has_remaining() || self.unflushed
     }
 
-    /// Writes as much of `out` as the connection takes at once, or flushes when all is written. Answers how many bytes
-    /// were taken. Cancel safe.
+    /// Performs one write from `out`, or flushes the stream if `out` is empty. Returns the number of bytes
+    /// written. Cancel safe.
     pub(crate) async fn step(&mut self, out: &mut WriteBuf) -> io::Result<usize> {
         if out.has_remaining() {
             let count = self.half.write_buf(out).await?;
@@ -107,7 +108,8 @@ impl Writer {
     }
 }
 
-/// Small messages leave at once, and the kernel notices a peer that vanished without a word.
+/// Disables Nagle's algorithm, so that small messages are sent immediately, and enables TCP keepalive to
+/// detect dead peers.
 pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let socket = SockRef::from(socket);

@@ -1,21 +1,21 @@
-//! Frames, the same on every lane: a length of 4 bytes, little endian, and that many bytes.
+//! The wire format. Every stream carries frames that consist of a 4-byte little-endian length and a payload.
 //!
-//! | lane | the bytes |
+//! | stream | payload |
 //! | --- | --- |
-//! | raft | one message |
-//! | rpc, ask | one [`Frame`] |
-//! | bulk | the first: kind (2 bytes, little endian) and head; then a chunk each; an empty one is the end |
+//! | Raft | one Raft message |
+//! | RPC, one-shot RPC | one [`Frame`] |
+//! | bulk | first frame: kind (2 bytes, little endian) and header; then one chunk per frame; an empty frame ends the stream |
 //!
-//! A [`Frame`] begins with a byte that says what it is; numbers are little endian:
+//! A [`Frame`] starts with a type byte. Integers are little endian, and sizes are in bytes:
 //!
-//! | first byte | then |
+//! | type | fields |
 //! | --- | --- |
-//! | 1 call | id (8), milliseconds until the deadline (4), kind (2), body |
-//! | 2 answer | id (8), body |
-//! | 3 not done | id (8), reason (1): 1 too many calls, 2 answer too large |
-//! | 4 cancel | id (8) |
-//! | 5 ping, 6 pong | any number (8), which comes back |
-//! | 7 closing | how many bytes of calls were taken (8): those that begin behind them had no effect, and never will |
+//! | 1 request | ID (8), milliseconds until the deadline (4), kind (2), body |
+//! | 2 response | ID (8), body |
+//! | 3 failure | ID (8), reason (1): 1 too many RPCs, 2 response too large |
+//! | 4 cancel | ID (8) |
+//! | 5 ping, 6 pong | an arbitrary number (8), which the pong echoes |
+//! | 7 closing | number of bytes consumed (8); requests that start at or after this offset were not and will not be processed |
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -23,14 +23,15 @@ use std::io::{self, IoSlice};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-/// The bytes before each frame.
+/// Size of a frame's length prefix.
 pub(crate) const LENGTH_BYTES: usize = 4;
-/// How much is asked of a socket at a time.
+/// Minimum number of bytes by which the read buffer grows.
 const READ_BYTES: usize = 64 * 1024;
-/// Bodies up to this size are copied together; larger ones are written from where they are.
+/// Bodies up to this size are copied into a contiguous write buffer. Larger bodies are written without
+/// copying.
 const COPY_MAX_BYTES: usize = 8 * 1024;
 
-/// What comes before a frame of `len_bytes`.
+/// Returns the length prefix for a payload of `len_bytes`.
 #[expect(clippy::expect_used, reason = "all frame size limits are far below 4 GiB")]
 pub(crate) fn length_prefix(len_bytes: usize) -> [u8; LENGTH_BYTES] {
     u32::try_from(len_bytes)
@@ -38,10 +39,11 @@ pub(crate) fn length_prefix(len_bytes: usize) -> [u8; LENGTH_BYTES] {
         .to_le_bytes()
 }
 
-/// Takes the first frame off `buf`, if it is there whole.
+/// Removes and returns the payload of the first frame in `buf`, or returns `None` if the frame is incomplete.
 ///
 /// # Errors
-/// The frame says that it is longer than `max_bytes`.
+///
+/// Returns `InvalidData` if the length prefix exceeds `max_bytes`.
 pub(crate) fn split_frame(buf: &mut BytesMut, max_bytes: usize) -> io::Result<Option<Bytes>> {
     let Some((length, _)) = buf.split_first_chunk::<LENGTH_BYTES>() else {
         return Ok(None);
@@ -58,11 +60,12 @@ pub(crate) fn split_frame(buf: &mut BytesMut, max_bytes: usize) -> io::Result<Op
     Ok(Some(buf.split_to(length).freeze()))
 }
 
-/// Reads what there is, at least a byte. The buffer grows with what has come, never with what was announced.
-/// Cancel safe.
+/// Reads at least one byte into `buf`. The buffer grows with the data actually received, never with a
+/// declared frame length. Cancel safe.
 ///
 /// # Errors
-/// The stream's, and its end.
+///
+/// Returns the stream's I/O error, or `UnexpectedEof` at the end of the stream.
 pub(crate) async fn read_more(stream: &mut (impl AsyncRead + Unpin), buf: &mut BytesMut) -> io::Result<()> {
     if buf.capacity() - buf.len() < READ_BYTES / 4 {
         buf.reserve(buf.len().max(READ_BYTES));
@@ -76,7 +79,8 @@ pub(crate) async fn read_more(stream: &mut (impl AsyncRead + Unpin), buf: &mut B
     Ok(())
 }
 
-/// Reads one frame. Not cancel safe for the stream's other users, of which there are none: what was read stays in `buf`.
+/// Reads one frame. If the future is cancelled, partial data stays in `buf`, so the next read must use the
+/// same buffer.
 pub(crate) async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),
     buf: &mut BytesMut,
@@ -90,7 +94,7 @@ pub(crate) async fn read_frame(
     }
 }
 
-/// What waits to be written: small frames copied together, large bodies by reference.
+/// An outbound buffer that coalesces small frames and holds large bodies by reference.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuf {
     sealed: VecDeque<Bytes>,
@@ -99,12 +103,12 @@ pub(crate) struct WriteBuf {
 }
 
 impl WriteBuf {
-    /// Appends bytes as they are.
+    /// Appends bytes without framing them.
     pub(crate) fn put_raw(&mut self, bytes: &[u8]) {
         self.tail.put_slice(bytes);
     }
 
-    /// Appends a frame of `head` and `body`.
+    /// Appends one frame whose payload is `header` followed by `body`.
     pub(crate) fn put_frame(&mut self, head: &[u8], body: Bytes) {
         self.tail.put_slice(&length_prefix(head.len() + body.len()));
         self.tail.put_slice(head);
@@ -153,7 +157,7 @@ impl Buf for WriteBuf {
     }
 }
 
-/// One frame of the rpc lane.
+/// A frame on an RPC connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Frame {
     Call {
@@ -184,20 +188,20 @@ pub(crate) enum Frame {
     },
 }
 
-/// Why a call has no answer.
+/// The reason why the server sends no response body for an RPC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NotDone {
-    /// It was not begun.
+    /// The handler was not started because too many RPCs are running.
     Busy,
-    /// It was done, but its answer cannot be sent.
+    /// The handler completed, but its response exceeds the size limit.
     AnswerTooLarge,
 }
 
-/// The most that a frame is longer than its body.
+/// Maximum size of the fields that precede the body of a [`Frame`].
 pub(crate) const FRAME_HEAD_MAX_BYTES: usize = 15;
 
 impl Frame {
-    /// Appends the frame to `out`.
+    /// Encodes the frame and appends it to `out`.
     pub(crate) fn put(self, out: &mut WriteBuf) {
         let mut head = [0; FRAME_HEAD_MAX_BYTES];
         let mut rest = &mut head[..];
@@ -246,7 +250,7 @@ impl Frame {
         out.put_frame(&head[..FRAME_HEAD_MAX_BYTES - unused], body);
     }
 
-    /// Reads a frame; none if it is not one of the above.
+    /// Decodes a frame. Returns `None` if it is malformed or has an unknown type.
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
         let tag = bytes.try_get_u8().ok()?;
         let number = bytes.try_get_u64_le().ok()?;

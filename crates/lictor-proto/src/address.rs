@@ -1,29 +1,31 @@
-//! Addresses as people write them.
+//! Parsing and formatting of `HOST:PORT` addresses.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Longest name of a host, as DNS has it.
+/// Maximum length of a host name in DNS.
 const HOST_MAX_BYTES: usize = 255;
 
-/// `HOST:PORT`. The host is a name, an IP address (IPv6 in brackets), or empty for every address of this machine.
+/// An address of the form `HOST:PORT`. The host is a name, an IP address (IPv6 in brackets), or empty for all
+/// local addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPort {
-    /// Without brackets.
+    /// The host name or IP address, without brackets.
     pub host: String,
-    /// Not 0.
+    /// The port, which is never 0.
     pub port: u16,
 }
 
-/// A text that is no [`HostPort`].
+/// The error returned when a string is not a valid [`HostPort`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not of the form HOST:PORT")]
 pub struct NoHostPort;
 
 impl HostPort {
-    /// Whether it stands for all addresses of a machine, so that nobody else can be sent there.
+    /// Returns whether the host is a wildcard address. A server can bind to such an address but cannot
+    /// advertise it.
     pub fn is_wildcard(&self) -> bool {
-        // `0.0.0.0`, `::` and all other ways to write them.
+        // Matches `0.0.0.0`, `::` and their alternative spellings.
         self.host.chars().all(|c| "0.:".contains(c))
     }
 }

@@ -1,4 +1,4 @@
-//! The command of one raft log entry, and its envelope.
+//! Encoding and decoding of the command in a Raft log entry.
 
 use bytes::Bytes;
 use prost::Message;
@@ -7,53 +7,56 @@ use crate::limits::ENTRY_MAX_BYTES;
 pub use crate::v1::entry::Command;
 use crate::v1::{Author, KvLockEnter, KvSetTtl, ServiceRow, ServiceTxnOp, txn_op};
 
-/// The highest cluster level that this build can read. Members of a cluster agree on a level, which none may be unable to
-/// read, and write nothing above it. Releases before the first that knew of levels read level 0.
+/// The highest cluster version that this build supports.
 ///
-/// | level | what came with it |
+/// The members of a cluster agree on a version that all of them support, and never write a command that needs
+/// a higher one. Older builds without cluster versions support version 0.
+///
+/// | version | adds |
 /// |---|---|
-/// | 1 | ports of services below 0 |
-/// | 2 | access control, `AI` of services, who wrote a key, what is taken over from another store |
+/// | 1 | negative service ports |
+/// | 2 | ACLs, the `AI` field of services, author tracking for keys, migration from another cluster |
 pub const LEVEL_MAX: u32 = 2;
-/// The level from which on a cluster has tokens.
+/// The lowest cluster version that supports ACLs.
 pub const ACCESS_LEVEL: u32 = 2;
-/// The level from which on commands may say who wrote.
+/// The lowest cluster version in which commands may record their author.
 pub const AUTHOR_LEVEL: u32 = 2;
-/// What entries of level 0 say.
+/// An entry stores its required cluster version plus this offset.
 const ENTRY_LEVEL_0: u32 = 1;
 
-/// What an entry begins with: its kind is the first field, and below 128.
+/// The first byte of an encoded entry: the protobuf tag of `kind`. The kind is below 128, so it fills the
+/// second byte.
 const KIND: u8 = 1 << 3;
 
-/// Tag and name of every kind of command, as in `command.proto`.
+/// The field number and name of every command in `command.proto`.
 const KINDS: &[(u32, &str)] = include!("generated/kinds.rs");
 
-/// Why the bytes of a log entry are not a command that this build can apply.
+/// The error returned when a log entry does not contain a command that this build can apply.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// The bytes are no message at all: the log is damaged or was written by something else.
+    /// The entry is not a valid protobuf message: the log is corrupt or was not written by Lictor.
     #[error("failed to decode the command in a Raft log entry: {0}")]
     Malformed(#[from] prost::DecodeError),
-    /// Of a later release, and not to be skipped.
+    /// The command was written by a newer build and must not be skipped.
     #[error(
         "Raft log entry of kind {kind} requires cluster version {level}, but this build supports up \
          to version {LEVEL_MAX}; upgrade this server"
     )]
     Unknown {
-        /// The tag of the command.
+        /// The field number of the command.
         kind: u32,
-        /// The level that it takes to read it.
+        /// The cluster version that the command requires.
         level: u32,
     },
 }
 
 impl Command {
-    /// The bytes of the log entry that carries this command.
+    /// Encodes this command as the payload of a log entry.
     pub fn to_entry_bytes(self) -> Vec<u8> {
         let entry = crate::v1::Entry {
             kind: self.kind(),
-            // What changes no row may be passed over by a release that does not know it.
+            // A build that does not know a command may skip it if it changes no rows.
             skippable: matches!(self, Self::CompareStates(_)),
             level: ENTRY_LEVEL_0 + self.level(),
             command: Some(self),
@@ -61,16 +64,18 @@ impl Command {
         entry.encode_to_vec()
     }
 
-    /// Reads the bytes of a log entry. `None` stands for a kind that this build does not know and may skip.
+    /// Decodes the payload of a log entry. Returns `None` for a command that this build does not support and
+    /// may skip.
     ///
     /// # Errors
-    /// [`DecodeError::Malformed`] for bytes that are no entry, [`DecodeError::Unknown`] for a kind that this
-    /// build does not know and must not skip.
+    ///
+    /// Returns [`DecodeError::Malformed`] if `data` is not a valid entry, and [`DecodeError::Unknown`] if
+    /// this build does not support the command and must not skip it.
     pub fn from_entry_bytes(data: Bytes) -> Result<Option<Self>, DecodeError> {
         let entry = crate::v1::Entry::decode(data)?;
         let level = entry.level.saturating_sub(ENTRY_LEVEL_0);
         match entry.command {
-            // A command that is known may have parts that are not.
+            // Even a known command may contain fields that this build does not support.
             Some(command) if level <= LEVEL_MAX => Ok(Some(command)),
             _ if entry.skippable => Ok(None),
             _ => Err(DecodeError::Unknown {
@@ -80,7 +85,7 @@ impl Command {
         }
     }
 
-    /// The cluster level from which on all members can read this command.
+    /// Returns the lowest cluster version that supports this command.
     pub fn level(&self) -> u32 {
         let author = self.author().map_or(0, |_| AUTHOR_LEVEL);
         author.max(self.level_of_kind())
@@ -101,7 +106,7 @@ impl Command {
         }
     }
 
-    /// Who wrote, if it says so.
+    /// Returns the author of the command, if one is recorded.
     pub fn author(&self) -> Option<&Author> {
         match self {
             Self::KvSet(set) | Self::KvSetTtl(KvSetTtl { set: Some(set), .. }) => set.author.as_ref(),
@@ -115,7 +120,7 @@ impl Command {
         }
     }
 
-    /// Has it say who wrote, if it may change keys that stay.
+    /// Records the author of the command. Has no effect on commands that cannot create or update keys.
     pub fn set_author(&mut self, author: Author) {
         let place = match self {
             Self::KvSet(set) | Self::KvSetTtl(KvSetTtl { set: Some(set), .. }) => &mut set.author,
@@ -128,29 +133,29 @@ impl Command {
         *place = Some(author);
     }
 
-    /// Whether the encoded command stays within [`ENTRY_MAX_BYTES`].
+    /// Returns whether an encoded command of this size is within [`ENTRY_MAX_BYTES`].
     pub fn fits(encoded_bytes: usize) -> bool {
         encoded_bytes <= ENTRY_MAX_BYTES
     }
 
-    /// All kinds of commands: the tag in the entry, below 128, and the name.
+    /// Returns the kind (the field number, below 128) and the name of every command.
     pub fn kinds() -> impl Iterator<Item = (u32, &'static str)> {
         KINDS.iter().copied()
     }
 
-    /// Whether these are the bytes of an entry that changes one key and no more, so that applying it takes
-    /// microseconds whatever the state holds.
+    /// Returns whether the encoded entry changes at most one key. Applying such an entry takes microseconds,
+    /// regardless of the size of the state.
     pub fn is_of_one_key(entry: &[u8]) -> bool {
         matches!(entry, [KIND, 16 | 17 | 19 | 20, ..])
     }
 
-    /// Whether these are the bytes of an entry behind which indexes go on from elsewhere: of one that puts an archive in the
-    /// place of the state, or takes over from another store.
+    /// Returns whether the encoded entry may change the index offset, as a snapshot restore or a migration
+    /// does.
     pub fn is_leap(entry: &[u8]) -> bool {
         matches!(entry, [KIND, 28 | 90, ..])
     }
 
-    /// The tag of the command in the entry.
+    /// Returns the kind of this command, which is its field number in the entry.
     pub fn kind(&self) -> u32 {
         match self {
             Self::KvSet(_) => 16,
@@ -187,7 +192,7 @@ impl Command {
 }
 
 impl ServiceRow {
-    /// The cluster level from which on all members can read this service.
+    /// Returns the lowest cluster version that supports this service definition.
     pub fn level(&self) -> u32 {
         if !self.ai_json.is_empty() {
             return 2;
@@ -256,7 +261,7 @@ mod tests {
 
         command.set_author(Author::default());
 
-        // Kind, level, and a TTL around an empty write.
+        // The entry holds only the kind, the required version, and a TTL around an empty write.
         assert_eq!((level, bytes.len()), (0, 11));
         assert_eq!(command.level(), AUTHOR_LEVEL);
         let back = Command::from_entry_bytes(command.to_entry_bytes().into()).unwrap();

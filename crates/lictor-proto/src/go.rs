@@ -1,6 +1,7 @@
-//! What Go's standard library says about numbers, durations and quoted text. Clients see these words.
+//! Parses and formats numbers, durations and quoted strings as Go's standard library does. Clients see the
+//! error messages, so they match Go's exactly.
 
-/// Nanoseconds in one unit of a Go duration.
+/// The units of a Go duration, with their length in nanoseconds.
 const UNITS: [(&str, u64); 8] = [
     ("ns", 1),
     ("us", 1_000),
@@ -12,10 +13,11 @@ const UNITS: [(&str, u64); 8] = [
     ("h", 3_600_000_000_000),
 ];
 
-/// An unsigned number in base 10 as `strconv.ParseUint` reads it: digits only.
+/// Parses an unsigned decimal number like Go's `strconv.ParseUint`, which accepts only digits.
 ///
 /// # Errors
-/// The text of Go's error.
+///
+/// Returns Go's error message if the syntax is invalid or the value is out of range.
 pub fn parse_uint(text: &[u8]) -> Result<u64, String> {
     if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
         return Err(format!(
@@ -39,10 +41,11 @@ pub fn parse_uint(text: &[u8]) -> Result<u64, String> {
     Ok(value)
 }
 
-/// A duration such as `1h30m`, `1.5s` or `-10ms` in nanoseconds.
+/// Parses a Go duration such as `1h30m`, `1.5s` or `-10ms` into nanoseconds.
 ///
 /// # Errors
-/// The text of Go's error.
+///
+/// Returns the error message of Go's `time.ParseDuration` if the duration is invalid.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {}", quote(text.as_bytes()));
     let (negative, mut rest) = match text.as_bytes().first() {
@@ -71,7 +74,7 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     i64::try_from(total).map_err(|_| invalid())
 }
 
-/// A duration as Go prints it: `1h0m0s`, `1.5s`, `250ms`, `0s`.
+/// Formats a duration as Go does, for example `1h0m0s`, `1.5s`, `250ms` or `0s`.
 pub fn format_duration(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     let nanos = nanos.unsigned_abs();
@@ -100,7 +103,7 @@ pub fn format_duration(nanos: i64) -> String {
     }
 }
 
-/// One number with its unit; answers its nanoseconds and what follows.
+/// Parses one number and its unit. Returns the value in nanoseconds and the remaining input.
 fn one_part<'a>(text: &str, part: &'a str, invalid: &dyn Fn() -> String) -> Result<(u64, &'a str), String> {
     let digits = |s: &str| s.bytes().take_while(u8::is_ascii_digit).count();
     let whole_len = digits(part);
@@ -146,7 +149,8 @@ fn one_part<'a>(text: &str, part: &'a str, invalid: &dyn Fn() -> String) -> Resu
     Ok((nanos, &rest[unit_len..]))
 }
 
-/// The nanoseconds of a decimal fraction of a unit, cut off below one; digits beyond 18 cannot matter.
+/// Converts a decimal fraction of a unit to nanoseconds, rounding down. Digits after the 18th cannot affect
+/// the result.
 fn fraction_nanos(fraction: &str, scale: u64) -> u64 {
     let mut value = 0u128;
     let mut power = 1u128;
@@ -157,7 +161,7 @@ fn fraction_nanos(fraction: &str, scale: u64) -> u64 {
     u64::try_from(value * u128::from(scale) / power).unwrap_or(u64::MAX)
 }
 
-/// Text between double quotes, escaped as Go's `%q` does.
+/// Returns `text` in double quotes, escaped like Go's `%q` format verb.
 pub fn quote(text: &[u8]) -> String {
     use std::fmt::Write as _;
 
@@ -165,7 +169,7 @@ pub fn quote(text: &[u8]) -> String {
     out.push('"');
     for chunk in text.utf8_chunks() {
         for c in chunk.valid().chars() {
-            // Writing to a String cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = match c {
                 '"' | '\\' => write!(out, "\\{c}"),
                 '\u{7}' => out.write_str("\\a"),
@@ -189,24 +193,27 @@ pub fn quote(text: &[u8]) -> String {
     out
 }
 
-/// Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space.
+/// Returns whether `c` is printable according to Go's `unicode.IsPrint`: a letter, mark, number, punctuation
+/// character, symbol or the ASCII space.
 pub fn is_print(c: char) -> bool {
     if c.is_ascii() {
         return (' '..='~').contains(&c);
     }
-    // The standard library keeps its table of printable characters behind `escape_debug`, which leaves exactly
-    // these as they are. A combining mark is only escaped at the start of a text, hence the letter before it.
+    // The standard library exposes its table of printable characters only through `escape_debug`, which
+    // leaves exactly those characters unescaped. It escapes a combining mark at the start of a string, so
+    // prepend a letter.
     let mut text = String::with_capacity(8);
     text.push('x');
     text.push(c);
     text.escape_debug().nth(1) == Some(c)
 }
 
-/// Base64 as Go decodes it, which overlooks line breaks, and bits of the last digit that stand for nothing. `decode` does
-/// not, and is asked again without them when it fails.
+/// Decodes Base64 as leniently as Go, which ignores line breaks and the unused bits of the last digit. If the
+/// strict decoder `decode` fails, it is retried on the normalized input.
 ///
 /// # Errors
-/// The first of `decode`, when there are none; else the second.
+///
+/// Returns the error of the retry, or the original error if normalization did not change the input.
 pub fn decode_base64<E>(text: &str, decode: impl Fn(&[u8]) -> Result<Vec<u8>, E>) -> Result<Vec<u8>, E> {
     decode(text.as_bytes()).or_else(|error| {
         let mut plain: Vec<u8> = text
@@ -221,7 +228,7 @@ pub fn decode_base64<E>(text: &str, decode: impl Fn(&[u8]) -> Result<Vec<u8>, E>
     })
 }
 
-/// Makes `MR==` the `MQ==` that it means.
+/// Clears the unused bits of the last Base64 digit, turning `MR==` into the equivalent `MQ==`.
 fn clear_spare_bits(text: &mut [u8]) {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let (last, spare) = match text {

@@ -1,4 +1,4 @@
-//! Newtypes for numbers and identifiers that must not mix.
+//! Newtypes that keep indexes, terms, IDs and timestamps from being mixed up.
 
 use std::fmt;
 
@@ -17,15 +17,16 @@ macro_rules! number {
 }
 
 number! {
-    /// A position in the raft log; the first entry is 1.
+    /// The index of a Raft log entry. The first entry has index 1.
     LogIndex
 }
 number! {
-    /// A raft term.
+    /// A Raft term.
     Term
 }
 number! {
-    /// The identity of a raft member: random, non-zero, drawn with a data directory and never reused.
+    /// The ID of a Raft member. It is random and non-zero, is generated when the data directory is created,
+    /// and is never reused.
     RaftId
 }
 number! {
@@ -33,39 +34,39 @@ number! {
     ConsulIndex
 }
 number! {
-    /// The number of a raft `Ready`, used to report it persisted.
+    /// The sequence number of a Raft `Ready`, used to report that the `Ready` has been persisted.
     ReadyNo
 }
 
 number! {
-    /// Milliseconds on a clock that never goes back; its zero means nothing.
+    /// A reading of a monotonic clock, in milliseconds since an arbitrary origin.
     MonoTime
 }
 
 impl MonoTime {
-    /// The whole milliseconds of a time since the clock's zero.
+    /// Converts the time elapsed since the clock's origin, rounding down to milliseconds.
     pub fn of(elapsed: std::time::Duration) -> Self {
         Self(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// The time `ms` milliseconds later.
+    /// Returns the time `ms` milliseconds later, saturating on overflow.
     #[must_use]
     pub fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 
-    /// The milliseconds since `earlier`; 0 if that is later.
+    /// Returns the milliseconds elapsed since `earlier`, or 0 if `earlier` is later than `self`.
     pub fn ms_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// A session's uuid. Its text form is lower case, 8-4-4-4-12.
+/// The UUID of a session. It is displayed in lowercase 8-4-4-4-12 format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SessionId(pub [u8; 16]);
 
 impl SessionId {
-    /// Reads the 8-4-4-4-12 form in any letter case. Nothing else is a session id.
+    /// Parses a UUID in 8-4-4-4-12 format, ignoring case. Returns `None` for any other format.
     pub fn parse(text: &str) -> Option<Self> {
         let text = text.as_bytes();
         if text.len() != 36 {
@@ -87,12 +88,12 @@ impl SessionId {
         Some(Self(id))
     }
 
-    /// Reads the 16 bytes of a row or command.
+    /// Converts the binary form used in rows and commands. Returns `None` unless `bytes` is 16 bytes long.
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
-    /// The 36 characters of the text form, without an allocation.
+    /// Returns the 36-character string form without allocating.
     pub fn to_text(self) -> [u8; 36] {
         const HEX: &[u8; 16] = b"0123456789abcdef";
         let mut text = [b'-'; 36];

@@ -1,8 +1,8 @@
-//! The shared vocabulary of Lictor: identifiers, indexes, limits, and the commands of the raft log with their
-//! checked conversions. It does no I/O and knows no clock.
+//! Types shared by all Lictor crates: IDs, indexes, limits, and the commands of the Raft log with their
+//! encoding. This crate performs no I/O and never reads a clock.
 //!
 //! ```text
-//! HTTP request ──> Command ──encode──> raft Entry.data ──decode──> Command ──> lictor_state::State::apply
+//! HTTP request ──> Command ──encode──> Raft Entry.data ──decode──> Command ──> lictor_state::State::apply
 //! ```
 
 mod address;
@@ -13,7 +13,7 @@ pub mod limits;
 mod objects;
 mod sha256;
 
-/// Messages generated from `proto/lictor/v1/`, documented there, by `make proto`.
+/// Protobuf messages that `make proto` generates from `proto/lictor/v1/`, where they are documented.
 #[allow(
     missing_docs,
     clippy::all,

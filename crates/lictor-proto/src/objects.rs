@@ -1,11 +1,12 @@
-//! Long JSON arrays, an object at a time.
+//! Incremental splitting of a large JSON array into its objects.
 
 use bytes::{Bytes, BytesMut};
 
-/// Cuts a JSON array of objects into its objects, as the bytes come. What is within them is left to a parser.
+/// Splits a streamed JSON array into its objects. The contents of each object are not validated; that is left
+/// to a JSON parser.
 #[derive(Debug)]
 pub struct Objects {
-    /// Of the object that is being read.
+    /// The bytes of the current object that have been read so far.
     read: BytesMut,
     max_bytes: usize,
     at: At,
@@ -13,21 +14,21 @@ pub struct Objects {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum At {
-    /// Before the array.
+    /// Before the opening bracket of the array.
     Start,
-    /// Behind its bracket.
+    /// After the opening bracket, before the first object.
     First,
-    /// Behind an object.
+    /// After an object.
     Behind,
-    /// Behind a comma.
+    /// After a comma.
     Comma,
-    /// Within so many brackets of an object.
+    /// Inside an object, at the given nesting depth.
     Within { depth: u32, text: Text },
-    /// Behind the array.
+    /// After the closing bracket of the array.
     End,
 }
 
-/// Whether a byte is part of a string.
+/// Whether the scanner is inside a JSON string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Text {
     No,
@@ -36,7 +37,7 @@ enum Text {
 }
 
 impl Objects {
-    /// `max_bytes` is the most that one object may have.
+    /// Creates a splitter that rejects objects larger than `max_bytes`.
     pub fn new(max_bytes: usize) -> Self {
         Self {
             read: BytesMut::new(),
@@ -45,10 +46,11 @@ impl Objects {
         }
     }
 
-    /// The next object that ends within `rest`, which goes on behind it; `None` when `rest` is used up.
+    /// Returns the next complete object and advances `rest` past it. Returns `None` once `rest` is exhausted.
     ///
     /// # Errors
-    /// A line that says why this is no such array, or that an object is too long.
+    ///
+    /// Returns a one-line message if the input is not an array of objects, or if an object is too large.
     pub fn next(&mut self, rest: &mut &[u8]) -> Result<Option<Bytes>, String> {
         let bytes = *rest;
         let (mut begin, mut at) = (0, 0);
@@ -66,7 +68,7 @@ impl Objects {
             }
             at += 1;
             if let At::Within { text: Text::Yes, .. } = self.at {
-                // Most bytes are within strings, where only these two matter.
+                // Most bytes are inside strings, where only quotes and backslashes change the state.
                 at = memchr::memchr2(b'"', b'\\', &bytes[at..]).map_or(bytes.len(), |next| at + next);
             }
         }
@@ -88,10 +90,11 @@ impl Objects {
         Ok(())
     }
 
-    /// Whether the array was whole.
+    /// Checks that the input contained a complete array.
     ///
     /// # Errors
-    /// A line that says that it is not.
+    ///
+    /// Returns a one-line message if the array is truncated.
     pub fn end(&self) -> Result<(), String> {
         match self.at {
             At::End => Ok(()),

@@ -1,9 +1,9 @@
-//! SHA-256. By the processor's own instructions where it has them, and several times as fast as plain code where not: states
-//! and archives of many gigabytes are digested.
+//! SHA-256, backed by `ring`. It uses the CPU's SHA instructions if available, and is several times faster
+//! than portable code otherwise. Speed matters because states and snapshots can be many gigabytes.
 
 use ring::digest::{Context, SHA256};
 
-/// A digest under way.
+/// An incremental SHA-256 hasher.
 #[derive(Clone)]
 pub struct Sha256(Context);
 
@@ -20,19 +20,19 @@ impl std::fmt::Debug for Sha256 {
 }
 
 impl Sha256 {
-    /// The digest of some bytes.
+    /// Returns the SHA-256 digest of `bytes`.
     pub fn digest(bytes: impl AsRef<[u8]>) -> [u8; 32] {
         let mut digest = Self::default();
         digest.update(bytes);
         digest.finalize()
     }
 
-    /// Takes in the next bytes.
+    /// Adds `bytes` to the hashed data.
     pub fn update(&mut self, bytes: impl AsRef<[u8]>) {
         self.0.update(bytes.as_ref());
     }
 
-    /// The digest of all that was taken in.
+    /// Returns the digest of all data added so far.
     pub fn finalize(self) -> [u8; 32] {
         let mut digest = [0; 32];
         digest.copy_from_slice(self.0.finish().as_ref());
@@ -44,7 +44,7 @@ impl Sha256 {
 mod tests {
     use super::*;
 
-    /// The example of FIPS 180-2, as a whole and in parts.
+    /// Hashes the test vector from FIPS 180-2, both in one call and incrementally.
     #[test]
     fn it_is_the_digest_of_the_standard() {
         let mut parts = Sha256::default();

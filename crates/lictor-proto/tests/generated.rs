@@ -1,5 +1,5 @@
-//! `src/generated` is what `proto/` says. It is committed, so that building a server needs no compiler of protocol buffers.
-//! After a change to `proto/`, `make proto` writes it anew.
+//! Checks that `src/generated` matches `proto/`. The generated code is committed so that building the server
+//! does not require a protobuf compiler. Run `make proto` after changing `proto/`.
 
 use std::error::Error;
 use std::fs;
@@ -27,7 +27,7 @@ fn the_generated_code_is_that_of_the_proto_files() {
     }
 }
 
-/// Writes `lictor.v1.rs`, the messages, and `kinds.rs`, the number and name of each kind of entry.
+/// Generates `lictor.v1.rs` (the messages) and `kinds.rs` (the field number and name of each command).
 fn generate(proto: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
     let files = ["command", "handshake", "peer"].map(|name| format!("lictor/v1/{name}.proto"));
     let descriptors = protox::compile(files, [proto])?;

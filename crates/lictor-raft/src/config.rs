@@ -1,4 +1,4 @@
-//! Settings of the core.
+//! Configuration of the Raft core.
 
 use std::ops::Range;
 
@@ -6,74 +6,79 @@ use lictor_proto::RaftId;
 
 use crate::{Acknowledged, LogPosition};
 
-/// Settings; [`Config::new`] gives those Lictor runs with.
+/// Configuration of a [`Core`](crate::Core). [`Config::new`] returns the production defaults.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// This member; not 0.
+    /// This member's Raft ID. Must not be 0.
     pub id: RaftId,
-    /// Differs at each start of the process, so that a read round of an earlier life is not mistaken for one
-    /// of this.
+    /// A number that differs at each process start, so that a ReadIndex request from before a restart is not
+    /// mistaken for a current one.
     pub incarnation: u64,
-    /// An entry that this member has applied in an earlier life, as far as it knows: so it is committed, whatever the log
-    /// says of that.
+    /// An entry that this member is known to have applied before it restarted. The entry is committed even if
+    /// the persisted commit index is lower.
     pub was_applied: LogPosition,
-    /// What [`crate::Core::acknowledged`] said at some time of an earlier life. The later that was, the more old copies are
-    /// found out.
+    /// A value of [`crate::Core::acked_positions`] saved before the restart. The more recent the value, the
+    /// more log reversions are detected.
     pub acknowledged: Acknowledged,
-    /// Length of a tick in milliseconds.
+    /// Tick interval, in milliseconds.
     pub tick_ms: u64,
-    /// Ticks between heartbeats.
+    /// Heartbeat interval, in ticks.
     pub heartbeat_ticks: usize,
-    /// An election timeout is drawn from this range, in ticks.
+    /// The range from which the randomized election timeout is drawn, in ticks.
     pub election_ticks: Range<usize>,
-    /// Not drawn but this, if it is set; within the range. For simulations: raft-rs draws from the thread's
-    /// generator, which no seed reaches.
+    /// A fixed election timeout that replaces the random one. Must lie within `election_ticks`. Simulations
+    /// need it because raft-rs uses the thread-local random generator, which cannot be seeded.
     pub election_ticks_fixed: Option<usize>,
-    /// Bytes of entries in one append message.
+    /// Maximum total size of the entries in one append message.
     pub max_append_bytes: u64,
-    /// Append messages under way to one follower.
+    /// Maximum number of in-flight append messages per follower.
     pub max_inflight_messages: usize,
-    /// Bytes of entries that are not committed yet; a proposal above is rejected.
+    /// Maximum total size of uncommitted entries. Proposals beyond this limit are rejected.
     pub max_uncommitted_bytes: u64,
-    /// Bytes of entries in one [`crate::Output::Apply`].
+    /// Maximum total size of the entries in one [`crate::Output::Apply`].
     pub max_apply_bytes: u64,
-    /// Entries committed and not yet applied; a proposal above is rejected.
+    /// Maximum number of committed but unapplied entries. Above this limit, client proposals are rejected and
+    /// a follower does not campaign.
     pub max_unapplied_entries: u64,
-    /// Entries given to apply and not reported applied; above, nothing more is given.
+    /// Maximum number of entries dispatched to the apply thread and not yet applied. Dispatch pauses at this
+    /// limit.
     pub max_applying_entries: u64,
-    /// Bytes given to apply and not reported applied; above, nothing more is given.
+    /// Maximum total size of the entries dispatched to the apply thread and not yet applied. Dispatch pauses
+    /// at this limit.
     pub max_applying_bytes: u64,
-    /// Proposals under way.
+    /// Maximum number of in-flight proposals. Client proposals beyond this limit are rejected.
     pub max_pending_proposals: usize,
-    /// A proposal whose leader is none any more, and that no word of a commit came for, is given up after this time.
+    /// How long a deposed leader waits to learn the outcome of its proposals before it reports the outcome as
+    /// unknown.
     pub orphan_ms: u64,
-    /// Read rounds under way.
+    /// Maximum number of in-flight ReadIndex requests.
     pub max_pending_reads: usize,
-    /// A read round without an answer is asked for again after this time.
+    /// Interval at which a ReadIndex request without a response is resent.
     pub read_retry_ms: u64,
-    /// A read round without an answer fails after this time.
+    /// Timeout for a ReadIndex request, including retries.
     pub read_timeout_ms: u64,
-    /// Memory for persisted entries that followers may still want; a sole voter keeps none.
+    /// Size of the cache of persisted entries that followers may still need. A sole voter caches none.
     pub cache_bytes: usize,
-    /// A leader whose disk has not answered for this time hands over.
+    /// How long a log write may stall before the leader tries to transfer leadership.
     pub max_sync_ms: u64,
-    /// Entries kept below the flushed index in any case, for members that restart; a sole voter keeps none.
+    /// Number of entries retained below the flushed index, so that a restarted member can catch up from the
+    /// log. A sole voter without learners retains none.
     pub trailing_entries: u64,
-    /// Entries kept at most below the flushed index for a live follower that lags.
+    /// Maximum number of entries retained below the flushed index for a live follower that lags.
     pub keep_entries: u64,
-    /// Bytes of entries kept at most, as far as they were counted since the start.
+    /// Maximum total size of retained entries. Only entries appended since the process started are counted.
     pub keep_bytes: u64,
-    /// A follower that was silent for this time is not kept for.
+    /// The leader stops retaining entries for a follower after this long without contact.
     pub follower_silent_ms: u64,
-    /// The word that a snapshot is there is sent again after this time, until [`crate::Input::SnapshotSent`].
+    /// Interval at which the leader resends `MsgSnapshot` until it receives [`crate::Input::SnapshotSent`].
     pub snapshot_retry_ms: u64,
 }
 
-/// The shortest tick of any member of a cluster.
+/// The default tick interval, which is also the shortest that any member may use.
 const TICK_MS: u64 = 20;
 
 impl Config {
-    /// Lictor's settings for member `id`. `incarnation` differs at each start.
+    /// Returns the production defaults for member `id`. `incarnation` must differ at each process start.
     pub fn new(id: RaftId, incarnation: u64) -> Self {
         Self {
             id,
@@ -99,7 +104,8 @@ impl Config {
             cache_bytes: 16 << 20,
             max_sync_ms: 400,
             trailing_entries: 100_000,
-            // What is written while a large state is fetched and installed must still be there after it.
+            // Entries written while a follower fetches and installs a large snapshot must still be in the log
+            // afterwards.
             keep_entries: 20_000_000,
             keep_bytes: 8 << 30,
             follower_silent_ms: 60_000,
@@ -107,7 +113,8 @@ impl Config {
         }
     }
 
-    /// With ticks that are longer by a factor, and beats that stay about as frequent as they can.
+    /// Multiplies the tick interval, and thus the election timeout, by `factor`. The heartbeat interval stays
+    /// as close to its old value as whole ticks allow.
     #[must_use]
     pub fn stretched(self, factor: u32) -> Self {
         Self {
@@ -117,17 +124,19 @@ impl Config {
         }
     }
 
-    /// How long a lease lasts, counted from when its round was sent: the shortest time for which a voter that
-    /// answered it helps nobody else, less one tick (the voter's first tick may come at once; tikv #9728), less a
-    /// tenth for clocks that do not run alike. Counted in the shortest ticks that any voter may have: whoever answers
-    /// counts in its own.
+    /// Returns the duration of a leader lease, counted from when its heartbeat round was sent.
+    ///
+    /// A voter that acknowledged the round grants no other vote for the minimum election timeout. The lease
+    /// is that timeout minus one tick, because the voter's first tick may come immediately (tikv #9728), and
+    /// minus 10% for clock drift. Each voter counts its own ticks, so the calculation uses the shortest
+    /// possible tick.
     pub(crate) fn lease_ms(&self) -> u64 {
         let tick = self.tick_ms.min(TICK_MS);
         let timeout = self.election_ticks.start as u64 * tick;
         timeout.saturating_sub(tick).saturating_sub(timeout / 10)
     }
 
-    /// For raft-rs.
+    /// Converts this configuration to that of raft-rs.
     pub(crate) fn to_raft(&self, applied: u64) -> raft::Config {
         let range = &self.election_ticks;
         let fixed = self.election_ticks_fixed.map(|ticks| ticks..ticks + 1);
@@ -135,22 +144,25 @@ impl Config {
         raft::Config {
             id: self.id.0,
             election_tick: range.start,
-            // Explicit, since a lease is computed from it.
+            // Set explicitly, because the lease duration depends on it.
             min_election_tick: drawn.start,
             max_election_tick: drawn.end,
-            // The core beats itself, with rounds that renew the lease; raft-rs insists on a beat of its own.
+            // The core sends its own heartbeats, which renew the lease. The heartbeats of raft-rs cannot be
+            // disabled, so make them as rare as possible.
             heartbeat_tick: range.start.saturating_sub(1).max(1),
             applied,
-            // The default, 0, means one entry a message.
+            // The default of 0 would send one entry per message.
             max_size_per_msg: self.max_append_bytes,
             max_inflight_msgs: self.max_inflight_messages,
             check_quorum: true,
             pre_vote: true,
-            // LeaseBased answers stale reads after a partition.
+            // `LeaseBased` serves stale reads after a network partition.
             read_only_option: raft::ReadOnlyOption::Safe,
-            // Followers are told of a commit with the next entries, or in the next lull: see `commits`.
+            // Followers learn the commit index with the next append, or when the leader is idle. See
+            // `commit_notify`.
             skip_bcast_commit: true,
-            // Would merge all that is in flight to a follower that lags into one message, however large that is.
+            // Batching would merge all pending appends to a lagging follower into one message of unbounded
+            // size.
             batch_append: false,
             priority: 0,
             max_uncommitted_size: self.max_uncommitted_bytes,

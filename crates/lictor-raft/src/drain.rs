@@ -1,10 +1,10 @@
-//! raft-rs logs through slog; this passes it on to `tracing`, target `raft`.
+//! Forwards the `slog` output of raft-rs to `tracing`, with the target `raft`.
 
 use std::fmt::{self, Write as _};
 
 use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
-/// A logger for raft-rs.
+/// Returns the logger to pass to raft-rs.
 pub(crate) fn logger() -> Logger {
     Logger::root(ToTracing, slog::o!())
 }
@@ -16,7 +16,7 @@ impl Drain for ToTracing {
     type Err = Never;
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
-        // raft-rs formats each message it sends at debug level: ask before formatting.
+        // raft-rs logs every outgoing message at debug level, so check the level before formatting.
         if !self.is_enabled(record.level()) {
             return Ok(());
         }
@@ -29,7 +29,7 @@ impl Drain for ToTracing {
         match record.level() {
             Level::Critical | Level::Error => tracing::error!(target: "raft", "{text}"),
             Level::Warning => tracing::warn!(target: "raft", "{text}"),
-            // Elections in detail; the node reports role changes itself.
+            // Demote the election details to debug, because the node logs role changes itself.
             Level::Info => tracing::debug!(target: "raft", "{text}"),
             Level::Debug | Level::Trace => tracing::trace!(target: "raft", "{text}"),
         }
@@ -46,7 +46,8 @@ impl Drain for ToTracing {
     }
 }
 
-/// Fields with whole entries in them: what clients wrote is nobody's who reads the log, and may be megabytes.
+/// Fields that are omitted because they contain whole entries. Client data must not leak into the log, and
+/// can be megabytes in size.
 const WITH_ENTRIES: [&str; 2] = ["msg", "ents"];
 
 struct Text(String);
@@ -69,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps what is logged at warn and above.
+    /// A subscriber that collects events at level WARN and above.
     #[derive(Clone, Default)]
     struct Kept(Arc<Mutex<Vec<String>>>);
 

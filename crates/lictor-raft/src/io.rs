@@ -1,4 +1,4 @@
-//! What goes into the core and what comes out of it.
+//! The inputs and outputs of the Raft core.
 
 use bytes::Bytes;
 pub use lictor_proto::MonoTime;
@@ -6,300 +6,314 @@ use lictor_proto::{LogIndex, RaftId, ReadyNo, Term};
 
 use crate::{LogPosition, LogTask, MemberChange, Membership, PeerMessage};
 
-/// The caller's name for one proposal; unique while the process runs.
+/// A caller-chosen ID for a proposal. Must be unique within the process's lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId(pub u64);
 
-/// The caller's name for one ReadIndex round; unique while the process runs. Thousands of reads may wait for
-/// one round: the caller batches.
+/// A caller-chosen ID for a ReadIndex request. Must be unique within the process's lifetime. The caller
+/// batches reads, so thousands may share one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId(pub u64);
 
-/// A command on its way into the log.
+/// A command to append to the log.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// Comes back in [`Committed::proposal`] or [`Output::Rejected`], exactly once.
+    /// Returned exactly once, in [`CommittedEntry::proposal`] or [`Output::Rejected`].
     pub id: ProposalId,
-    /// The entry's bytes; never empty, since an empty entry is the leader's no-op.
+    /// The entry's payload. Must not be empty, because an empty entry is a leader's no-op.
     pub data: Vec<u8>,
 }
 
-/// What happened. The core never asks.
+/// An event for [`crate::Core::handle`]. The core never polls, so the runtime must report every event.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Input {
-    /// The first input. A sole voter campaigns at once.
+    /// The first input. A sole voter starts an election immediately.
     Start,
-    /// One tick interval ([`crate::Config::tick_ms`]) is over. Ticks missed in a stall are not made up for.
+    /// One tick interval ([`crate::Config::tick_ms`]) has elapsed. Ticks missed during a stall must not be
+    /// replayed.
     Tick,
-    /// A message of another member.
+    /// A message from another member.
     Peer(PeerMessage),
-    /// The transport could not deliver to this member.
+    /// The transport failed to deliver a message to this member.
     Unreachable(RaftId),
-    /// Commands to append, all in one raft message.
+    /// Client commands to append as one batch.
     Propose(Vec<Proposal>),
-    /// The same for what the leader decided itself, such as the end of a session: not refused for what clients have under
-    /// way. The caller bounds it.
+    /// Commands that the leader generates itself, such as a session expiry. They are exempt from the
+    /// backpressure on client proposals, so the caller must limit their number.
     ProposeOwn(Vec<Proposal>),
-    /// A change of the members; one at a time.
+    /// Proposes a membership change. Only one may be in progress at a time.
     ChangeMembers {
-        /// Comes back as for [`Proposal::id`].
+        /// Returned exactly once, like [`Proposal::id`].
         id: ProposalId,
-        /// At least one; several make a joint step that is left by itself.
+        /// The changes, at least one. Several changes use joint consensus, which is left automatically.
         changes: Vec<MemberChange>,
-        /// Opaque to raft; handed to apply with the entry.
+        /// Opaque data that is passed to the apply thread with the entry.
         context: Vec<u8>,
     },
-    /// Asks for an index that a linearizable read must wait for.
+    /// Requests the index that a linearizable read must wait for.
     ReadIndex {
-        /// Comes back with the answer.
+        /// Returned in [`Output::ReadReady`] or [`Output::ReadFailed`].
         id: ReadId,
-        /// Whether a leader that has a lease may answer by itself; else it asks the others whether it still leads.
+        /// Whether a leader with a valid lease may respond directly. Otherwise it confirms its leadership
+        /// with a quorum.
         leased: bool,
     },
-    /// A member has applied an entry, which therefore is committed. Tells what the leader's next message would.
+    /// A commit hint: another member has applied this entry, so it is committed. Lets a follower commit
+    /// without waiting for the leader's next message.
     Committed(LogPosition),
-    /// Nothing came for a moment. To be told while [`crate::Core::owes_commit`].
+    /// No input has arrived for a short time. The runtime sends this while [`crate::Core::has_unsent_commit`]
+    /// returns `true`.
     Lull,
-    /// All tasks up to this one are written, and synced if they asked for it; their messages are sent.
+    /// All log tasks up to this one are written, and synced if required. The log thread sends their messages.
     Persisted(ReadyNo),
-    /// Apply has reached an index.
+    /// The apply thread has reached an index.
     Applied {
-        /// All entries up to this one are in the state; with `conf` all entries *before* this one.
+        /// All entries up to and including this index are applied. If `conf` is set, only the entries
+        /// *before* it are.
         index: LogIndex,
-        /// Apply has reached the conf-change entry at `index` and waits for [`Output::Members`].
+        /// Set if the apply thread has stopped at the membership change at `index` and waits for
+        /// [`Output::Members`].
         conf: Option<ConfEcho>,
     },
-    /// The state is durable up to here, so a restart needs no entry at or below it.
+    /// The state is durable up to this index, so a restart needs no entry at or below it.
     Flushed(LogIndex),
-    /// As [`Input::Flushed`], and the entry there put another state in the place of the whole state: those before it are
-    /// kept for live followers alone.
+    /// Like [`Input::Flushed`], for an entry that restored a snapshot and replaced the whole state. Earlier
+    /// entries are retained only for live followers.
     Restored(LogIndex),
-    /// Hand the leadership to this member. Given up after an election timeout.
+    /// Transfers leadership to this member. The transfer is aborted after an election timeout.
     Transfer(RaftId),
-    /// Answers [`Output::WantSnapshot`]: a view of the state is pinned.
+    /// Responds to [`Output::WantSnapshot`]: the runtime has pinned a view of the state.
     SnapshotReady {
-        /// Who shall get it.
+        /// The follower that receives the snapshot.
         to: RaftId,
-        /// The last entry in the view; at or after the begin of the log.
+        /// The last entry included in the snapshot. Must not precede the log's compaction point.
         position: LogPosition,
-        /// The members as of `position`; must name `to`.
+        /// The membership as of `position`. Must include `to`.
         members: Membership,
-        /// Opaque to raft, a few hundred bytes: how and where `to` fetches the rows.
+        /// Describes how the follower fetches the snapshot data. Opaque to Raft, and a few hundred bytes
+        /// long.
         descriptor: Vec<u8>,
     },
-    /// The sender is done with a snapshot: all its rows were fetched, or it failed, or its view was dropped.
-    /// Must follow each [`Output::WantSnapshot`] sooner or later, while this member leads.
+    /// A snapshot transfer has ended: the follower fetched all data, the transfer failed, or the view was
+    /// dropped. Must eventually follow each [`Output::WantSnapshot`] while this member is the leader.
     SnapshotSent {
-        /// Who should get it.
+        /// The follower that the snapshot was meant for.
         to: RaftId,
-        /// Whether all was fetched.
+        /// Whether the follower fetched all data.
         ok: bool,
     },
-    /// Answers [`Output::Install`].
+    /// Responds to [`Output::Install`].
     Installed {
-        /// Of the snapshot.
+        /// The position of the snapshot.
         position: LogPosition,
-        /// Whether the state durably *is* the snapshot now; if not, it is what it was before.
+        /// Whether the snapshot has durably replaced the state. If `false`, the state is unchanged.
         ok: bool,
     },
 }
 
-/// Apply's answer to [`Output::ApplyConf`]: it has stopped at the entry.
+/// The apply thread's response to [`Output::ApplyConf`], sent when it has stopped at the entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfEcho {
-    /// The state takes the change; raft does now.
+    /// The state machine accepts the membership change, so Raft applies it.
     Accept,
-    /// The state refuses the change (a deterministic decision); raft forgets it.
+    /// The state machine rejects the membership change, so Raft discards it. The decision must be
+    /// deterministic.
     Refuse,
 }
 
-/// What must be done now, in order.
+/// An action for the runtime. Outputs must be executed in order.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Output {
-    /// Send now; does not wait for the log.
+    /// Send this message immediately, without waiting for the log.
     ///
-    /// After each [`crate::Core::handle`] the runtime publishes [`Status::commit`] to its readers *before* it
-    /// carries out the outputs: a message may tell a follower of a commit, and a lease read that is asked for
-    /// later must not see less than a read there (R1).
+    /// After each [`crate::Core::handle`], the runtime must publish [`Status::commit`] to readers *before* it
+    /// executes the outputs. A message may carry the commit index, and a follower could otherwise serve a
+    /// value that a later lease read on the leader does not see. See `docs/internals/invariants.md`.
     Send(PeerMessage),
-    /// Queue for the log thread.
+    /// Queue this write for the log thread.
     Append(LogTask),
-    /// Queue for the log thread: entries up to here are not needed any more.
+    /// Queue a compaction for the log thread. Entries up to this position are no longer needed.
     Compact(LogPosition),
-    /// Queue for the log thread: [`crate::LogWriter::reset`] to this position, an installed snapshot's.
+    /// Queue a [`crate::LogWriter::reset`] to the position of an installed snapshot for the log thread.
     ResetLog(LogPosition),
-    /// Queue for the apply thread. Never holds a conf-change entry.
+    /// Queue these entries for the apply thread. The batch never contains a membership change.
     Apply(Vec<Committed>),
-    /// Queue for the apply thread, which stops there and answers [`Input::Applied`] with a [`ConfEcho`].
-    /// Nothing more to apply is given out until that entry is reported applied.
+    /// Queue this membership change for the apply thread, which stops at it and responds with
+    /// [`Input::Applied`] and a [`ConfChangeAck`]. No further entries are dispatched until this entry is
+    /// reported as applied.
     ApplyConf(Committed),
-    /// The members after the conf-change entry at `index`: apply writes them together with the applied index
-    /// and goes on.
+    /// The membership after the change at `index`. The apply thread stores it together with the applied index
+    /// and then resumes.
     Members {
-        /// The conf-change entry.
+        /// The index of the membership change.
         index: LogIndex,
-        /// To be stored; [`Membership::encode`] gives the bytes.
+        /// The membership to store, using [`Membership::encode`].
         members: Membership,
     },
     /// A linearizable read may be served once `index` is applied.
     ReadReady {
-        /// Whose round it was.
+        /// The ID of the ReadIndex request.
         id: ReadId,
-        /// The index to wait for.
+        /// The read index.
         index: LogIndex,
     },
-    /// No round could be had in time: no leader, or no contact to a quorum.
+    /// The ReadIndex request failed: it timed out without a leader or a quorum, or too many requests are
+    /// pending.
     ReadFailed(ReadId),
-    /// Leader, term or own role changed. Who leads no more forgets all snapshots it was sending.
+    /// The leader, the term or this member's role changed. A member that lost leadership must drop its
+    /// outgoing snapshots.
     Role(RoleChange),
-    /// The lease changed: until when (exclusive) reads may be served here without asking anybody, once what
-    /// [`Status::commit`] is at that time is applied. `u64::MAX` for a sole voter. To be published at once, in
-    /// its place among the outputs.
+    /// The leader lease changed. Until the deadline, a read may be served locally once the current
+    /// [`Status::commit`] is applied. The runtime must publish the lease immediately, in order with the other
+    /// outputs.
     Lease {
-        /// `None` if there is no lease.
+        /// The exclusive deadline, or `None` if there is no lease. `u64::MAX` for a sole voter.
         until: Option<MonoTime>,
     },
-    /// This follower needs entries that are gone: pin a view of the state and answer
-    /// [`Input::SnapshotReady`], or [`Input::SnapshotSent`] with `ok: false`. Not asked again before that.
+    /// A follower needs entries that were compacted. Pin a view of the state and respond with
+    /// [`Input::SnapshotReady`], or with [`Input::SnapshotSent`] and `ok: false`. The request is not repeated
+    /// before that.
     WantSnapshot {
-        /// The follower.
+        /// The follower that needs the snapshot.
         to: RaftId,
     },
-    /// Queue for the apply thread: after all it was given before, fetch the rows, check them, put them
-    /// durably in place of the state, and answer [`Input::Installed`]. Until then nothing is given to apply
-    /// and nothing is appended.
+    /// Queue a snapshot installation for the apply thread, after all earlier work. The thread fetches and
+    /// verifies the data, durably replaces the state, and responds with [`Input::Installed`]. No entries are
+    /// applied or appended until then.
     Install {
-        /// Who has the rows.
+        /// The member to fetch the snapshot data from.
         from: RaftId,
-        /// The last entry in them.
+        /// The last entry included in the snapshot.
         position: LogPosition,
-        /// The members as of `position`.
+        /// The membership as of `position`.
         members: Membership,
-        /// From [`Input::SnapshotReady`].
+        /// The descriptor from the sender's [`Input::SnapshotReady`].
         descriptor: Vec<u8>,
     },
-    /// The proposal will not come back as committed.
+    /// The proposal failed or has an unknown outcome. It will not be reported as committed.
     Rejected(ProposalId, Why),
 }
 
 /// A committed entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// Its place.
+    /// The entry's log index.
     pub index: LogIndex,
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
-    /// The command; empty for a leader's no-op. For a conf change the proposer's context.
+    /// The command, which is empty for a leader's no-op. For a membership change, the proposer's context.
     pub data: Bytes,
-    /// Set when this process proposed it and still waits.
+    /// The proposal ID, if this process proposed the entry and still awaits the outcome.
     pub proposal: Option<ProposalId>,
 }
 
-/// Who leads.
+/// The leadership state after a change of leader, term or role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoleChange {
     /// The leader, if one is known.
     pub leader: Option<RaftId>,
     /// The current term.
     pub term: Term,
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub is_leader: bool,
-    /// For a leader the index of its no-op: what was committed before its election is known to be applied
-    /// once that index is. 0 otherwise.
+    /// The index of the leader's no-op, or 0 if this member is not the leader. Once it is applied, so are all
+    /// entries committed before the election.
     pub no_op: LogIndex,
 }
 
-/// Why a proposal is not in the log, or is not known to be.
+/// The reason why a proposal failed or has an unknown outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Why {
-    /// This member does not lead; nothing was proposed. The caller may forward.
+    /// This member is not the leader. Nothing was appended, so the caller may forward the proposal.
     #[error("this server is not the leader")]
     NotLeader {
         /// The leader, if one is known.
         leader: Option<RaftId>,
     },
-    /// A bound is reached; nothing was proposed.
+    /// A limit on in-flight, uncommitted or unapplied entries is reached. Nothing was appended.
     #[error("too many proposals in flight")]
     Overloaded,
-    /// The leader is handing over; nothing was proposed.
+    /// The leader is transferring leadership. Nothing was appended.
     #[error("leadership is being transferred")]
     Transferring,
-    /// A change of members is not finished; nothing was proposed.
+    /// An earlier membership change has not completed. Nothing was appended.
     #[error("another membership change is in progress")]
     ChangePending,
-    /// The proposal is empty or not well-formed; nothing was proposed.
+    /// The proposal is empty or malformed. Nothing was appended.
     #[error("invalid proposal")]
     Invalid,
-    /// Another leader's entry was committed in the place of this one, which therefore never will be: it had no effect,
-    /// and may be proposed again.
+    /// Another leader's entry was committed at this proposal's index. The proposal had no effect and is safe
+    /// to retry.
     #[error("the proposal was replaced by another leader's entry and had no effect")]
     Replaced,
-    /// The entry may or may not become committed.
+    /// The entry may or may not be committed.
     #[error("outcome unknown: leadership changed at term {term}")]
     OutcomeUnknown {
-        /// The term it was proposed in.
+        /// The term in which the entry was proposed.
         term: Term,
     },
 }
 
-/// Where consensus stands.
+/// The current Raft state of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Status {
     /// The current term.
     pub term: Term,
     /// The leader, if one is known.
     pub leader: Option<RaftId>,
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub is_leader: bool,
-    /// Whether this member stands for election.
+    /// Whether this member is a candidate or pre-candidate.
     pub is_candidate: bool,
-    /// The last committed entry known here.
+    /// The highest index that this member knows to be committed.
     pub commit: LogIndex,
-    /// The last entry reported applied.
+    /// The highest index reported as applied.
     pub applied: LogIndex,
-    /// The first entry still in the log.
+    /// The index of the first entry that has not been compacted.
     pub first: LogIndex,
-    /// The last entry of the log, persisted or not.
+    /// The index of the last entry in the log, whether persisted or not.
     pub last: LogIndex,
-    /// The last entry that is durable here.
+    /// The highest index that is durable on this member.
     pub persisted: LogIndex,
-    /// When a follower last heard from the leader of this term; `None` for a leader, or if never.
+    /// When this follower last received a message from the current term's leader. `None` on the leader, or
+    /// before the first message.
     pub last_contact: Option<MonoTime>,
 }
 
-/// What a leader knows of another member.
+/// The leader's view of another member's replication progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerProgress {
-    /// Who.
+    /// The member's Raft ID.
     pub id: RaftId,
-    /// Whether it has no vote.
+    /// Whether the member is a non-voting learner.
     pub is_learner: bool,
-    /// The last entry it is known to have.
+    /// The highest index known to be replicated on the member.
     pub matched: LogIndex,
-    /// The next entry to send.
+    /// The index of the next entry to send.
     pub next: LogIndex,
-    /// How entries are sent to it.
+    /// The member's replication state.
     pub stage: PeerStage,
-    /// Whether it was heard of within the last election timeout or two.
+    /// Whether the member has responded within the last one or two election timeouts.
     pub recent_active: bool,
-    /// Entries of the log it is not known to have.
+    /// The number of entries between `matched` and the end of the leader's log.
     pub lag_entries: u64,
-    /// When it was last heard of in this term; `None` if never.
+    /// When the leader last received a message from the member in this term, if ever.
     pub last_contact: Option<MonoTime>,
-    /// Whether it votes although its log lacked entries that it had acknowledged.
+    /// Whether the member is a voter that reported a log reversion: its log lacked entries that it had
+    /// acknowledged.
     pub is_old_copy: bool,
 }
 
-/// How a leader sends entries to a member.
+/// How the leader replicates entries to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerStage {
-    /// One message at a time, to find out what it has.
+    /// The leader sends one append at a time, to find where the logs match.
     Probing,
-    /// In a stream.
+    /// The leader pipelines appends.
     Replicating,
-    /// Not at all: it is getting a snapshot.
+    /// The leader sends no entries, because the member is receiving a snapshot.
     Snapshotting,
 }

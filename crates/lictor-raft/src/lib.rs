@@ -1,14 +1,14 @@
 //! # lictor-raft
 //!
-//! Consensus without IO: a driver around raft-rs' `RawNode` that is told what happened and answers what must
-//! be done. It owns no thread, reads no clock and touches no socket or file; the runtime (or a simulator) does.
-//! It is the only crate that names raft-rs: none of its types leave.
+//! Sans-I/O consensus: a driver around the `RawNode` of raft-rs that takes events as inputs and returns
+//! actions as outputs. It owns no thread, clock, socket or file; the runtime or the simulator provides those.
+//! This is the only crate that depends on raft-rs, and no raft-rs type appears in its API.
 //!
 //! ```text
 //!               Input                                   Output
 //! clock ──Tick──────────┐                        ┌─Send──────> peers
-//! peers ──Peer──────────┤                        ├─Append ───> log thread: LogWriter, one sync a batch,
-//! callers ─Propose──────┼─> Core::handle(input) ─┤             then its messages, then Input::Persisted
+//! peers ──Peer──────────┤                        ├─Append ───> log thread: LogWriter, one sync per batch,
+//! callers ─Propose──────┼─> Core::handle(input) ─┤             then Input::Persisted and its messages
 //!         ─ReadIndex────┤        │               ├─Apply ────> apply thread, then Input::Applied
 //! log ────Persisted─────┤        └ LogReader     ├─Compact ──> log thread
 //! apply ──Applied───────┤                        ├─Install ──> apply thread, then Input::Installed
@@ -16,16 +16,16 @@
 //!                                                └─Role, ReadReady, Rejected, ... ──> callers
 //! ```
 //!
-//! Start with [`open`], which checks the log against the state and answers a [`Core`] for the raft thread and
-//! a [`LogWriter`] for the log thread. The first input is [`Input::Start`].
+//! Start with [`open`], which validates the log against the state and returns a [`Core`] for the Raft thread
+//! and a [`LogWriter`] for the log thread. The first input must be [`Input::Start`].
 //!
 //! ```
-//! use lictor_raft::{Config, Input, LogWriter, MemLog, Membership, MonoTime, Output, StateMark, open};
+//! use lictor_raft::{Config, Input, LogWriter, MemLog, Membership, MonoTime, Output, StateMetadata, open};
 //! use lictor_proto::RaftId;
 //!
-//! let me = RaftId(7);
-//! let state = StateMark::fresh(Membership::of_voters([me]));
-//! let (mut core, mut writer) = open(MemLog::default(), Config::new(me, 1), &state)?;
+//! let id = RaftId(7);
+//! let state = StateMetadata::bootstrap(Membership::from_voters([id]));
+//! let (mut core, mut writer) = open(MemLog::default(), Config::new(id, 1), &state)?;
 //! let mut out = Vec::new();
 //! core.handle(Input::Start, MonoTime(0), &mut out);
 //! for output in std::mem::take(&mut out) {

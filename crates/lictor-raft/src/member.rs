@@ -1,4 +1,4 @@
-//! Who takes part.
+//! Raft membership: the voters and learners of a cluster, and changes to them.
 
 use lictor_proto::RaftId;
 use prost_011::Message as _;
@@ -6,25 +6,25 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, Conf
 
 use crate::{EntryKind, LogEntry};
 
-/// The members as of some entry.
+/// The voters and learners as of some log entry.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Membership {
     conf: ConfState,
 }
 
-/// One step of a change of the members.
+/// A change to one member's role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Becomes a voter.
+    /// Adds the member as a voter, or promotes it.
     AddVoter(RaftId),
-    /// Receives the log without a vote.
+    /// Adds the member as a learner, or demotes it. A learner receives the log but does not vote.
     AddLearner(RaftId),
-    /// Leaves.
+    /// Removes the member.
     Remove(RaftId),
 }
 
 impl Membership {
-    /// The founding members of a cluster.
+    /// Creates a membership of only these voters, as for the initial members of a cluster.
     pub fn of_voters(voters: impl IntoIterator<Item = RaftId>) -> Self {
         let mut voters: Vec<u64> = voters.into_iter().map(|id| id.0).collect();
         voters.sort_unstable();
@@ -37,13 +37,13 @@ impl Membership {
         }
     }
 
-    /// Reads what [`Self::encode`] wrote; `None` for anything else.
+    /// Decodes the output of [`Self::encode`]. Returns `None` if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         ConfState::decode(bytes).ok().map(|conf| Self { conf })
     }
 
-    /// The members once an entry of the log has taken its whole effect, and the entry's context. `None` for an entry that is no
-    /// change of the members.
+    /// Returns the membership after `entry` has taken full effect, including leaving joint consensus,
+    /// together with the entry's context. Returns `None` if the entry is not a membership change.
     pub fn after(&self, entry: &LogEntry) -> Option<(Self, Vec<u8>)> {
         let change = (entry.kind == EntryKind::ConfV2).then(|| ConfChangeV2::decode(&*entry.data).ok())??;
         let mut conf = ConfState {
@@ -63,22 +63,22 @@ impl Membership {
         Some((Self { conf }, change.context))
     }
 
-    /// The bytes to store.
+    /// Encodes the membership for storage.
     pub fn encode(&self) -> Vec<u8> {
         self.conf.encode_to_vec()
     }
 
-    /// Those who vote; during a joint step those who will.
+    /// Returns the voters. During joint consensus, returns the voters of the new configuration.
     pub fn voters(&self) -> impl Iterator<Item = RaftId> + '_ {
         self.conf.voters.iter().map(|&id| RaftId(id))
     }
 
-    /// Those who only receive the log.
+    /// Returns the learners.
     pub fn learners(&self) -> impl Iterator<Item = RaftId> + '_ {
         self.conf.learners.iter().map(|&id| RaftId(id))
     }
 
-    /// Whether `id` receives the log, with a vote or without.
+    /// Returns `true` if `id` is a voter, an outgoing voter or a learner.
     pub fn names(&self, id: RaftId) -> bool {
         let conf = &self.conf;
         [&conf.voters, &conf.learners, &conf.voters_outgoing]
@@ -86,18 +86,18 @@ impl Membership {
             .any(|list| list.contains(&id.0))
     }
 
-    /// Whether a joint step is under way.
+    /// Returns `true` during joint consensus.
     pub fn is_joint(&self) -> bool {
         !self.conf.voters_outgoing.is_empty()
     }
 
-    /// Whether `id` is the one and only voter and nobody receives the log beside it.
+    /// Returns `true` if `id` is the only voter and joint consensus is not in progress. Learners are ignored.
     pub fn is_sole_voter(&self, id: RaftId) -> bool {
         self.conf.voters == [id.0] && !self.is_joint()
     }
 
     pub(crate) fn from_raft(mut conf: ConfState) -> Self {
-        // raft-rs keeps them in hash sets; what is stored must be the same on all members.
+        // raft-rs stores the IDs in hash sets. Sort them, so that the encoding is identical on all members.
         let lists = [
             &mut conf.voters,
             &mut conf.learners,
@@ -115,7 +115,7 @@ impl Membership {
     }
 }
 
-/// Whether raft-rs can restore it; it panics over others.
+/// Returns `true` if `conf` is consistent. raft-rs panics when it restores an inconsistent configuration.
 pub(crate) fn is_sound(conf: &ConfState) -> bool {
     let unique = |list: &[u64]| {
         let set: std::collections::BTreeSet<_> = list.iter().collect();
@@ -138,7 +138,8 @@ pub(crate) fn is_sound(conf: &ConfState) -> bool {
         && (!conf.voters_outgoing.is_empty() || !conf.auto_leave)
 }
 
-/// Several changes make a joint step; raft-rs leaves it by itself once it is applied.
+/// Builds a raft-rs conf change. Several changes enter joint consensus, which raft-rs leaves automatically
+/// once the entry is applied.
 pub(crate) fn to_conf_change(changes: &[MemberChange], context: Vec<u8>) -> ConfChangeV2 {
     let changes = changes.iter().map(|change| {
         let (kind, id) = match *change {

@@ -1,4 +1,4 @@
-//! Messages between members: encoding, and what may come in.
+//! Encodes Raft messages between members and validates inbound ones.
 
 use lictor_proto::RaftId;
 use prost_011::Message as _;
@@ -6,16 +6,17 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::member::is_sound;
 
-/// A message between members. Its bytes are raft-rs' own encoding and mean nothing outside this crate.
+/// An encoded Raft message. The payload uses the encoding of raft-rs and is opaque outside this crate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerMessage {
-    /// Who sends it.
+    /// The sender's Raft ID.
     pub from: RaftId,
-    /// Who shall get it.
+    /// The recipient's Raft ID.
     pub to: RaftId,
-    /// Whether it is short and keeps elections away (heartbeats, votes), so must never wait behind others.
+    /// Whether this is a small, latency-sensitive message, such as a heartbeat or vote, that must not queue
+    /// behind appends.
     pub urgent: bool,
-    /// The message.
+    /// The encoded message.
     pub bytes: Vec<u8>,
 }
 
@@ -40,8 +41,8 @@ impl PeerMessage {
     }
 }
 
-/// Decodes what a peer sent, and lets nothing through that raft-rs would panic over or that must not come from
-/// outside. Answers why not.
+/// Decodes and validates a peer's message. Returns the reason if it would make raft-rs panic or is not
+/// allowed from a peer.
 pub(crate) fn decode(message: &PeerMessage, me: RaftId) -> Result<Message, &'static str> {
     let decoded = Message::decode(message.bytes.as_slice()).map_err(|_| "malformed protobuf encoding")?;
     if decoded.from != message.from.0 || decoded.from == 0 || decoded.from == me.0 {
@@ -54,7 +55,7 @@ pub(crate) fn decode(message: &PeerMessage, me: RaftId) -> Result<Message, &'sta
         return Err("unknown message type");
     }
     match decoded.get_msg_type() {
-        // Proposals are forwarded above raft, where their outcome can be answered.
+        // Proposals are forwarded by a layer above Raft, which can report their outcome.
         MessageType::MsgPropose => Err("MsgPropose is not accepted from peers"),
         MessageType::MsgHup
         | MessageType::MsgBeat

@@ -1,4 +1,4 @@
-//! Opening: the log and the state, each durable on its own, are brought together.
+//! Startup recovery: reconciles the Raft log with the state machine, which are persisted independently.
 
 use lictor_proto::LogIndex;
 
@@ -6,22 +6,23 @@ use crate::{
     Config, Core, LogError, LogPosition, LogReader, LogStore, LogWriter as _, Membership, Recovered,
 };
 
-/// Where the durable state stands.
+/// The applied position and membership of the durable state.
 #[derive(Debug, Clone)]
 pub struct StateMark {
-    /// The last entry that is in the durable (flushed) state.
+    /// The last entry included in the durable (flushed) state.
     pub applied: LogPosition,
-    /// Whether the state was installed whole at exactly `applied` (a snapshot, a bootstrap) rather than
-    /// reached by applying entries. The log may then know nothing of it yet.
+    /// Whether the state was installed as a whole at `applied`, by a snapshot or bootstrap, instead of by
+    /// applying entries. If so, the log may not have reached `applied` yet.
     pub installed: bool,
-    /// The members as of `applied`.
+    /// The membership as of `applied`.
     pub members: Membership,
 }
 
 impl StateMark {
-    /// An empty state whose founding members are known. Members that join such a cluster later must receive a
-    /// snapshot first, since no entry names the founders; so it begins at position (1, 1), which leaves a gap
-    /// that only a snapshot can close.
+    /// Returns the metadata of a new cluster's empty state, with the given initial members.
+    ///
+    /// No log entry records the initial members, so a member that joins later must receive a snapshot first.
+    /// The state therefore starts at index 1, term 1, which leaves a gap that only a snapshot can fill.
     pub fn fresh(members: Membership) -> Self {
         Self {
             applied: LogPosition::FOUNDING,
@@ -31,7 +32,7 @@ impl StateMark {
     }
 }
 
-/// Why a log cannot be used.
+/// The reason why [`open`] failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -44,42 +45,43 @@ pub enum OpenError {
          it had reached index {proven}"
     )]
     LogLost {
-        /// Where it ends.
+        /// The log's current last index.
         last: LogIndex,
-        /// Where it once ended at least.
+        /// An index that the log is known to have reached.
         proven: LogIndex,
-        /// What says so.
+        /// A description of the evidence for `proven`.
         proof: &'static str,
     },
     /// The log and the state disagree about an applied entry.
     #[error("the state does not match the Raft log: the state last applied {state}, but the log has {log}")]
     Diverged {
-        /// The state's last entry.
+        /// The last entry applied to the state.
         state: LogPosition,
-        /// The log's entry at that index.
+        /// The log's entry at the same index.
         log: LogPosition,
     },
-    /// The log begins after the state ends.
+    /// The log was compacted beyond the state's applied index.
     #[error(
         "the Raft log is compacted up to index {first}, but the state has only applied index {state}: \
      the entries in between are lost"
     )]
     Gap {
-        /// The last entry cut from the log.
+        /// The index of the last compacted entry.
         first: LogIndex,
-        /// The state's last entry.
+        /// The state's applied index.
         state: LogIndex,
     },
-    /// raft-rs refuses the settings or the members.
+    /// raft-rs rejected the configuration or the membership.
     #[error("failed to start Raft: {0}")]
     Raft(String),
 }
 
-/// Brings log and state together; answers the core for the raft thread and the writer for the log thread.
+/// Reconciles the log with the state. Returns the core for the Raft thread and the writer for the log thread.
 ///
 /// # Errors
-/// See [`OpenError`]. All but [`OpenError::Log`] with an IO cause and [`OpenError::Raft`] mean damage that no
-/// restart heals.
+///
+/// Returns an [`OpenError`]. Except for [`OpenError::Raft`] and an I/O failure in [`OpenError::Log`], an
+/// error indicates corruption that a restart cannot fix.
 pub fn open<S: LogStore>(
     store: S,
     config: Config,
@@ -97,10 +99,12 @@ pub fn open<S: LogStore>(
             state: state.applied.index,
         });
     }
-    // Commit indexes are not synced for their own sake, and the state may have been flushed since (R5).
+    // A commit index change alone is not synced, so the flushed state may be ahead of the persisted commit
+    // index.
     log.hard_state.commit = log.hard_state.commit.max(state.applied.index);
     let was_applied = config.was_applied;
-    // Logs that have the same entry in one place have the same ones before it. Another log was put here since.
+    // If the terms match, the log agrees on all earlier entries too (Log Matching Property). Otherwise the
+    // log has since been replaced.
     if was_applied.index > log.hard_state.commit
         && was_applied.index <= log.last.index
         && reader.term(was_applied.index)? == was_applied.term
@@ -112,7 +116,7 @@ pub fn open<S: LogStore>(
     Ok((core, writer))
 }
 
-/// What the log itself proves about its end.
+/// Checks that the log is at least as long as its own sync mark and commit index prove it once was.
 fn check_proofs(log: &Recovered) -> Result<(), OpenError> {
     let proofs = [
         (log.synced_through, "its sync mark"),
@@ -130,9 +134,11 @@ fn check_proofs(log: &Recovered) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Whether the log holds, or once held, the state's last entry. Where it does not, an installed state rules
-/// (R6): the crash came between the installation and its record in the log. Any other state was reached by
-/// applying entries that were durable, so their absence is a loss.
+/// Returns `true` if the log contains, or has compacted, the state's last entry.
+///
+/// Returns `false` if it does not and the state was installed: the process crashed between the installation
+/// and the log reset, so the state takes precedence. Any other state was built from durable entries, so a
+/// missing or different entry is an error.
 fn covers<R: LogReader>(log: &Recovered, reader: &R, state: &StateMark) -> Result<bool, OpenError> {
     let index = state.applied.index;
     if index > log.last.index {

@@ -1,4 +1,4 @@
-//! Things that are to be looked at, each at a time of its own: sessions, places in line, keys.
+//! A keyed queue ordered by deadline, used for the timers of sessions, lock waiters and keys.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeSet, HashMap};
@@ -6,9 +6,9 @@ use std::hash::Hash;
 
 use lictor_proto::MonoTime;
 
-/// What is put down for this time is never looked at.
+/// A deadline that never expires.
 pub(crate) const NEVER: MonoTime = MonoTime(u64::MAX);
-/// Things looked at in one turn, so that a million renewed sessions cannot hold the caller up.
+/// Maximum number of items visited per call, so that a million renewed sessions cannot block the caller.
 const STEPS_PER_TURN_MAX: usize = 4_096;
 
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(crate) struct Agenda<K, V> {
 impl<K: Clone + Ord + Hash, V> Agenda<K, V> {
     pub(crate) fn of(things: impl IntoIterator<Item = (K, (MonoTime, V))>) -> Self {
         let by_key: HashMap<_, _> = things.into_iter().collect();
-        // Collected at once, which sorts and builds in bulk.
+        // Collecting sorts once and builds the set in bulk, which is faster than inserting items one by one.
         let due = by_key.iter().map(|(key, (at, _))| (*at, key.clone())).collect();
         Self { by_key, due }
     }
@@ -36,7 +36,7 @@ impl<K: Clone + Ord + Hash, V> Agenda<K, V> {
         self.by_key.get_mut(key).map(|(_, value)| value)
     }
 
-    /// Takes the place of what had this key.
+    /// Inserts an item that is due at `at`, replacing any item with the same key.
     pub(crate) fn put(&mut self, key: K, at: MonoTime, value: V) {
         if let Some((was_at, _)) = self.by_key.insert(key.clone(), (at, value)) {
             self.due.remove(&(was_at, key.clone()));
@@ -50,7 +50,8 @@ impl<K: Clone + Ord + Hash, V> Agenda<K, V> {
         Some(value)
     }
 
-    /// Looks at what is due, the earliest first. `look` answers when to look at it again, or `None` to stop before it.
+    /// Visits the items that are due at `now`, earliest first. `visit` returns the item's next deadline, or
+    /// `None` to leave the item unchanged and stop.
     pub(crate) fn go_through(&mut self, now: MonoTime, mut look: impl FnMut(&K, &mut V) -> Option<MonoTime>) {
         let mut step = || {
             let (_, key) = self.due.first().filter(|(at, _)| *at <= now)?;

@@ -1,11 +1,11 @@
-//! When things of an index and before have lasted their time: in bins, since each end is a log entry.
+//! Groups expiry times into buckets, so that one log entry can reap everything up to an index.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lictor_proto::{ConsulIndex, MonoTime};
 
-/// The highest index of each bin, by the time at which the bin is due.
+/// The highest index in each bucket, keyed by the bucket's expiry time.
 #[derive(Debug)]
 pub(crate) struct Bins {
     ttl_ms: u64,
@@ -14,7 +14,7 @@ pub(crate) struct Bins {
 }
 
 impl Bins {
-    /// For what lasts `ttl`, and ends together with all else of the same `bin`.
+    /// Creates buckets of width `granularity` for items that expire after `ttl`.
     pub(crate) fn new(ttl: Duration, bin: Duration) -> Self {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         Self {

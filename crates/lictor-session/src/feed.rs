@@ -1,4 +1,5 @@
-//! What the manager is fed with: the state that a new leader finds, what apply reports, commands on their way.
+//! Connects the session manager to the state machine: loads a new leader's timers from the state, processes
+//! the effects of applied entries, and checks lock commands before they are proposed.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use lictor_state::{Effect, QueueLease, State};
 use crate::{Armed, SessionManager, Ttl};
 
 impl Armed {
-    /// All that a state holds.
+    /// Collects all items in `state` that need a timer.
     pub fn of(state: &State) -> Self {
         let indexes = state.table_indexes();
         let unreaped = indexes.tombstones > indexes.tombstone_horizon;
@@ -37,7 +38,8 @@ impl Armed {
 }
 
 impl SessionManager {
-    /// Takes in what apply did, in log order, up to the visible index `through`.
+    /// Updates the timers from the effects of applied entries. The effects must be in log order and complete
+    /// up to the visible index `through`.
     pub fn take_in(&mut self, effects: &[Effect], through: ConsulIndex, now: MonoTime) {
         for effect in effects {
             match effect {
@@ -63,7 +65,7 @@ impl SessionManager {
                 }
                 Effect::QueueLease(lease) => self.queue_lease(lease, now),
                 Effect::QueueGone { index } => self.queue_gone(*index),
-                // The end of its place says all that matters here.
+                // The waiter's removal is reported as a separate effect, so a grant needs no handling here.
                 Effect::LockGranted { .. } => {}
                 Effect::QueueFree { index } => self.queue_free(ConsulIndex(*index), now),
                 Effect::KvTtl {
@@ -78,10 +80,13 @@ impl SessionManager {
         self.folded(through);
     }
 
-    /// Notes in a command's lock verbs up to where delays were known (rule R15).
+    /// Checks a command's lock operations against the active lock-delays, and sets `checked_at` to the index
+    /// up to which delays are known. The state machine rejects the lock if a delay was set after that index.
     ///
     /// # Errors
-    /// The positions of the lock verbs whose keys may not be locked now; 0 for a command that is one.
+    ///
+    /// Returns the positions of the operations whose keys are in a lock-delay. A single lock command has
+    /// position 0.
     pub fn check_command(&self, command: &mut Command, now: MonoTime) -> Result<(), Vec<usize>> {
         match command {
             Command::KvLock(lock) => {
@@ -89,7 +94,8 @@ impl SessionManager {
                 lock.checked_at = checked.ok_or_else(|| vec![0])?.0;
                 Ok(())
             }
-            // While a delay runs it stands in line.
+            // During a lock-delay a queued lock is not rejected. It gets `checked_at` 0 and waits in the lock
+            // queue.
             Command::KvLockEnter(v1::KvLockEnter { lock: Some(lock), .. }) => {
                 lock.checked_at = self.check_lock(&lock.key, now).unwrap_or_default().0;
                 Ok(())

@@ -1,4 +1,4 @@
-//! What ends on a key after a time that nobody renews: its lock-delay, or its TTL.
+//! Per-key timers that cannot be renewed: lock-delays and key TTLs.
 
 use bytes::Bytes;
 use lictor_proto::{ConsulIndex, MonoTime};
@@ -6,12 +6,14 @@ use lictor_proto::{ConsulIndex, MonoTime};
 use crate::agenda::Agenda;
 use crate::{NAMES_MAX_BYTES, PROPOSE_AGAIN_MS, slot};
 
-/// For each key the write that set the time, and its end. It stays after the end until its row is gone.
+/// Maps each key to the index of the write that set its timer, and to the deadline. An expired timer stays
+/// until its row is deleted.
 #[derive(Debug)]
 pub(crate) struct Keys(Agenda<Bytes, (ConsulIndex, MonoTime)>);
 
 impl Keys {
-    /// Rows of key, index and milliseconds, with their full length: when they began is not known here.
+    /// Creates timers from `(key, set_index, duration_ms)` rows. Each runs for its full duration, because its
+    /// start time is unknown.
     pub(crate) fn armed(now: MonoTime, rows: impl Iterator<Item = (Bytes, u64, u64)>) -> Self {
         Self(Agenda::of(rows.map(|(key, set_index, ms)| {
             let end = now.plus_ms(ms);
@@ -23,19 +25,19 @@ impl Keys {
         self.0.put(key, slot(end), (set_index, end));
     }
 
-    /// Nothing, if a later write has set another time.
+    /// Removes the key's timer, unless a write after `set_index` has replaced it.
     pub(crate) fn gone(&mut self, key: &Bytes, set_index: ConsulIndex) {
         if self.0.get(key).is_some_and(|(set, _)| *set <= set_index) {
             self.0.remove(key);
         }
     }
 
-    /// For how many milliseconds the time of a key still runs; 0 if none does.
+    /// Returns the milliseconds until the key's timer expires, or 0 if no timer is running.
     pub(crate) fn left_ms(&self, key: &[u8], now: MonoTime) -> u64 {
         self.0.get(key).map_or(0, |(_, end)| end.ms_since(now))
     }
 
-    /// At most `max` whose time is over, each as `name` makes it of key and index.
+    /// Returns up to `max` expired timers, each converted by `make_ref` from its key and index.
     pub(crate) fn over<T>(&mut self, now: MonoTime, max: usize, name: fn(Bytes, u64) -> T) -> Vec<T> {
         let (mut over, mut names_bytes) = (Vec::new(), 0);
         self.0.go_through(now, |key, (set_index, _)| {

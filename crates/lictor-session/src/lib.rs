@@ -1,54 +1,57 @@
-//! The leader's session manager: when sessions expire, when lock-delays end, when tombstones may be reaped, when the
-//! leases of fair queues lapse.
+//! The leader's session manager. It decides when sessions, lock-delays, key TTLs and fair lock leases expire,
+//! and when tombstones may be reaped.
 //!
-//! It reads no clock (time is a parameter), owns no thread, proposes nothing and holds no row: it turns what
-//! apply reports into deadlines and answers what is due. A follower has none.
+//! The manager reads no clock (time is a parameter), owns no thread, makes no proposals and stores no rows.
+//! It turns the effects of applied entries into deadlines and returns the items that are due. Followers have
+//! no session manager.
 //!
 //! ```text
-//! apply ──session created/gone, delay set/gone, tombstone> ┌────────────────┐ ──expired───> SessionDestroy
-//! clients ──renew────────────────────────────────────────> │ SessionManager │ ──delays_over─> LockDelayOver
-//! lock verbs ──check_lock──> checked_at or "wait"  <────── │                │ ──reap_due──> ReapTombstones
-//! who looks on ──times_left──> milliseconds       <────── │                │
-//! servers ──who waits in fair queues, who left───────────> └────────────────┘ ──queues_expired─> QueueDrop
-//!                                                  next_deadline: when to ask again
+//! apply thread ──effects────────────────> ┌────────────────┐ ──expired_sessions──────> SessionDestroy
+//! clients ──renew───────────────────────> │ SessionManager │ ──expired_lock_delays───> LockDelayExpire
+//! lock commands <──check_lock───────────> │                │ ──expired_keys──────────> KvExpire
+//! readers <──remaining_ttls────────────── │                │ ──expired_tombstones────> ReapTombstones
+//! servers ──active and departed waiters─> └────────────────┘ ──expired_queue_entries─> EvictQueueEntries
+//!                                  next_deadline: when to poll again
 //! ```
 //!
 //! ```
 //! use lictor_proto::{ConsulIndex, MonoTime, SessionId};
-//! use lictor_session::{Armed, Renewal, SessionManager};
+//! use lictor_session::{InitialTimers, RenewOutcome, SessionManager};
 //!
-//! let (mut manager, id) = (SessionManager::new(MonoTime(0), Armed::default()), SessionId([7; 16]));
-//! manager.session_created(id, 10_000, MonoTime(1_000));
-//! assert_eq!(manager.renew(id, MonoTime(9_000)), Renewal::Renewed);
+//! let mut manager = SessionManager::new(MonoTime(0), InitialTimers::default());
+//! let id = SessionId([7; 16]);
+//! manager.on_session_created(id, 10_000, MonoTime(1_000));
+//! assert_eq!(manager.renew(id, MonoTime(9_000)), RenewOutcome::Renewed);
 //! assert_eq!(manager.next_deadline(), Some(MonoTime(21_000)));
-//! assert!(manager.expired(MonoTime(21_000), 256).is_empty(), "the renewal moved it");
-//! assert_eq!(manager.expired(MonoTime(29_000), 256), [id]);
+//! // The renewal extended the deadline.
+//! assert!(manager.expired_sessions(MonoTime(21_000), 256).is_empty());
+//! assert_eq!(manager.expired_sessions(MonoTime(29_000), 256), [id]);
 //! ```
 //!
 //! # Deadlines
 //!
-//! An ordered set holds them, rounded up to 100 ms, so that what ends together is woken once. A renewal only
-//! writes the new deadline into the session; the set is put right when the old one comes up. So a renewal
-//! costs one look-up at a million sessions, nothing is done while nothing is due, and everything is done in
-//! an order that does not depend on the machine.
+//! Deadlines are kept in an ordered set and rounded up to 100 ms, so that nearby expiries share one wake-up.
+//! A renewal only updates the deadline stored in the session, and the set is corrected lazily when the old
+//! deadline comes due. A renewal therefore costs one lookup even with a million sessions, an idle manager
+//! does no work, and the processing order is deterministic.
 //!
-//! # Why it is correct
+//! # Correctness
 //!
-//! * A session is reported no earlier than its deadline, which lies two TTLs behind its last renewal, or one
-//!   where that was asked for, and as much behind the election of a leader that cannot know about the last renewal
-//!   (`sessions_expire_in_time_and_never_early`).
-//! * Renewals come before expiries: the caller hands in all it has before it asks for
-//!   [`SessionManager::expired`]. Those that stand in sockets after the process or machine stood still get a
-//!   moment to arrive as well (`r16_after_a_stall_renewals_come_before_expiries`).
-//! * What was proposed and got lost is reported again, until apply reports it gone; to end a thing twice is
-//!   harmless.
-//! * A lock is let through only with the index up to which all delays are known here. Apply refuses it if one
-//!   was set later, so no lock in flight slips past a delay
-//!   (`r15_a_lock_carries_the_index_up_to_which_delays_are_known`).
-//! * An entry of a fair queue goes at once when all requests that ever came to it are known to have left without the
-//!   lock. The log counts those that came, each server those of its own that left: so a request that is still on its
-//!   way, and one that was answered by a server of which nobody hears, keep the entry, whoever leads
-//!   (`an_entry_goes_when_all_who_came_are_known_to_have_left`).
+//! * A session never expires before its deadline, which is two TTLs after its last renewal, or one for an
+//!   exact TTL. A new leader does not know the last renewal, so it counts from its election. Test:
+//!   `sessions_expire_on_time_and_never_early`.
+//! * Renewals take precedence over expiries: the caller submits all queued renewals before it calls
+//!   [`SessionManager::expired_sessions`]. After a stall of the process or machine, a grace period lets
+//!   renewals in socket buffers arrive too. Test: `renewals_take_precedence_after_a_stall`.
+//! * An expired item is returned repeatedly until its removal is applied, in case the proposal was lost.
+//!   Expiring an item twice is harmless.
+//! * A lock command carries the index up to which the manager knows all lock-delays. The state machine
+//!   rejects the command if a delay was set later, so an in-flight lock cannot bypass a delay. Test:
+//!   `lock_check_returns_the_index_of_known_delays`.
+//! * A queue entry is evicted immediately once every request that joined it is known to have left without the
+//!   lock. The log counts the requests that joined, and each server counts its own that left. An in-flight
+//!   request, or one served by an unreachable server, therefore keeps the entry alive, even across a leader
+//!   change. Test: `entry_is_evicted_once_all_callers_have_left`.
 
 mod agenda;
 mod bins;
@@ -66,11 +69,12 @@ pub use sessions::{Renewal, Ttl};
 
 use lictor_proto::MonoTime;
 
-/// Deadlines are rounded up to this, in milliseconds.
+/// Deadlines are rounded up to a multiple of this many milliseconds.
 const SLOT_MS: u64 = 100;
-/// What was proposed is reported again after this time, unless apply reported it done.
+/// An expired item is returned again after this many milliseconds, unless its removal has been applied.
 const PROPOSE_AGAIN_MS: u64 = 2_000;
-/// Bytes of keys or names in one command, if it has more than one: it must stay small enough to be sent to followers.
+/// Limit on the total size of the keys or names in one expiry command, so that the command stays small enough
+/// to replicate. A command always takes at least one item.
 const NAMES_MAX_BYTES: usize = 1 << 20;
 
 fn slot(at: MonoTime) -> MonoTime {

@@ -1,4 +1,4 @@
-//! The manager: all timers of a leader.
+//! [`SessionManager`], which holds all expiry timers of the leader.
 
 use bytes::Bytes;
 use lictor_proto::limits::{QUEUE_NAME_BIN, QUEUE_NAME_TTL, TOMBSTONE_BIN, TOMBSTONE_TTL};
@@ -12,29 +12,29 @@ use crate::queues::Queues;
 use crate::sessions::Sessions;
 use crate::{Renewal, Ttl};
 
-/// What a new leader finds in the state, all of it at one applied index.
+/// The items for which a new leader must start timers, all read from the state at one applied index.
 #[derive(Debug, Clone, Default)]
 pub struct Armed {
-    /// Every session.
+    /// All sessions, with their TTLs.
     pub sessions: Vec<(SessionId, Ttl)>,
-    /// Every lock-delay row.
+    /// All lock-delay rows.
     pub delays: Vec<LockDelayRow>,
-    /// Every TTL of a key.
+    /// All key TTL rows.
     pub ttls: Vec<KvTtlRow>,
-    /// The highest tombstone, if there is any.
+    /// The highest index of any unreaped tombstone.
     pub tombstone: Option<ConsulIndex>,
-    /// Every entry of a fair queue.
+    /// The leases of all fair lock entries and lock waiters.
     pub queues: Vec<QueueLease>,
-    /// The highest index since which the name of a fair lock is free.
+    /// The highest index at which the queue of a fair lock became empty.
     pub free_queue: Option<ConsulIndex>,
-    /// The visible index of the state.
+    /// The client-visible (Consul) index at which the state was read.
     pub index: ConsulIndex,
 }
 
-/// Decides on the leader when things end.
+/// Tracks expiry deadlines on the leader.
 ///
-/// The caller feeds it, in log order, what apply reports behind the index that [`Self::new`] was
-/// given.
+/// The caller must pass in, in log order, the effects of all entries applied after the index given to
+/// [`Self::new`].
 #[derive(Debug)]
 pub struct SessionManager {
     sessions: Sessions,
@@ -46,7 +46,7 @@ pub struct SessionManager {
     folded_through: ConsulIndex,
 }
 
-/// How long what a leader watches over still lasts, as of one moment.
+/// A view of the remaining lifetimes of sessions, lock-delays and fair locks at one point in time.
 #[derive(Debug, Clone, Copy)]
 pub struct TimesLeft<'a> {
     manager: &'a SessionManager,
@@ -54,28 +54,28 @@ pub struct TimesLeft<'a> {
 }
 
 impl TimesLeft<'_> {
-    /// For how many milliseconds a session lives if it is not renewed; 0 if its end is due. `None` for one that does not
-    /// end by the clock, or is not there.
+    /// Returns the milliseconds until the session expires unless it is renewed, or 0 if it is overdue.
+    /// Returns `None` if the session has no TTL or does not exist.
     pub fn session_ms(&self, id: SessionId) -> Option<u64> {
         self.manager.sessions.left_ms(id, self.now)
     }
 
-    /// For how many milliseconds the lock-delay of a key runs. `None` where none does.
+    /// Returns the milliseconds until the key's lock-delay expires, or `None` if no delay is active.
     pub fn lock_delay_ms(&self, key: &[u8]) -> Option<u64> {
         let left_ms = self.manager.delays.left_ms(key, self.now);
         (left_ms > 0).then_some(left_ms)
     }
 
-    /// For how many milliseconds the entry of a fair queue that holds its lock has it if it does not renew it; 0 if its end
-    /// is due. `None` for one that holds it without an end, that waits, or is not there.
+    /// Returns the milliseconds until a fair lock holder's lease expires unless it is renewed, or 0 if it is
+    /// overdue. Returns `None` if the entry has no TTL, is still waiting, or does not exist.
     pub fn fair_lock_ms(&self, index: u64) -> Option<u64> {
         self.manager.queues.held_for_ms(index, self.now)
     }
 }
 
 impl SessionManager {
-    /// Arms all that the state holds: sessions, lock-delays and leases in fair queues with their full
-    /// length, since when they began is not known here (rules R15, R16).
+    /// Creates a manager with a timer for every item in `initial`. Each timer runs for its full duration from
+    /// `now`, because the previous leader's deadlines are not replicated.
     pub fn new(now: MonoTime, found: Armed) -> Self {
         let delays = found
             .delays
@@ -105,119 +105,128 @@ impl SessionManager {
         }
     }
 
-    /// Apply created a session.
+    /// Starts the TTL timer of a new session. Does nothing for a TTL of 0.
     pub fn session_created(&mut self, id: SessionId, ttl: impl Into<Ttl>, now: MonoTime) {
         self.sessions.created(id, ttl.into(), now);
     }
 
-    /// Apply ended a session, for whatever reason.
+    /// Stops the timer of a session that was destroyed, expired or invalidated.
     pub fn session_gone(&mut self, id: SessionId) {
         self.sessions.gone(id);
     }
 
-    /// Apply set a lock-delay. The later of two ends on one key counts (rule R15).
+    /// Starts a lock-delay. If the key already has one, the later deadline wins.
     pub fn lock_delay_set(&mut self, key: Bytes, set_index: ConsulIndex, delay_ms: u64, now: MonoTime) {
         let delay_ms = delay_ms.max(self.delays.left_ms(&key, now));
         self.delays.set(key, set_index, now.plus_ms(delay_ms));
     }
 
-    /// Apply removed the lock-delay that was set at `set_index`.
+    /// Removes the lock-delay that was set at `set_index`.
     pub fn lock_delay_gone(&mut self, key: &Bytes, set_index: ConsulIndex) {
         self.delays.gone(key, set_index);
     }
 
-    /// Apply set the TTL of a key.
+    /// Starts the TTL timer of a key, replacing any earlier one.
     pub fn kv_ttl_set(&mut self, key: Bytes, set_index: ConsulIndex, ttl_ms: u64, now: MonoTime) {
         self.ttls.set(key, set_index, now.plus_ms(ttl_ms));
     }
 
-    /// Apply ended the TTL of a key that was set at `set_index`.
+    /// Removes the key TTL that was set at `set_index`.
     pub fn kv_ttl_gone(&mut self, key: &Bytes, set_index: ConsulIndex) {
         self.ttls.gone(key, set_index);
     }
 
-    /// Apply wrote a tombstone. Also called again for the answer of [`Self::reap_due`] when its proposal
-    /// failed.
+    /// Schedules a tombstone for reaping. The caller also uses this to reschedule the result of
+    /// [`Self::expired_tombstones`] after a failed proposal.
     pub fn tombstone(&mut self, index: ConsulIndex, now: MonoTime) {
         self.tombstones.add(index, now);
     }
 
-    /// Apply began the lease of an entry of a fair queue.
+    /// Starts or restarts the lease of a fair lock entry or lock waiter.
     pub fn queue_lease(&mut self, lease: &QueueLease, now: MonoTime) {
         self.queues.lease(lease, now);
     }
 
-    /// Apply took an entry of a fair queue out.
+    /// Stops the timer of a queue entry that was removed.
     pub fn queue_gone(&mut self, index: u64) {
         self.queues.gone(index);
     }
 
-    /// Nobody stands in line for some fair lock since this index. Also called again for the answer of
-    /// [`Self::free_queues_due`] when its proposal failed.
+    /// Schedules the cleanup of a fair lock whose queue became empty at `index`. The caller also uses this to
+    /// reschedule the result of [`Self::expired_empty_queues`] after a failed proposal.
     pub fn queue_free(&mut self, index: ConsulIndex, now: MonoTime) {
         self.free_queues.add(index, now);
     }
 
-    /// Clients of some server wait for these entries of fair queues.
+    /// Extends the leases of waiting queue entries for which a server has reported active clients.
     pub fn queue_waited_for(&mut self, indexes: impl IntoIterator<Item = u64>, now: MonoTime) {
         self.queues.waited_for(indexes, now);
     }
 
-    /// All clients of a server that came to an entry of a fair queue, `callers` of them since it was there, have left it,
-    /// and none of them was told that it has the lock. Answers whether [`Self::queues_expired`] takes it out therefore.
+    /// Records that all requests that joined a queue entry through `server`, `callers` in total, have left
+    /// without acquiring the lock.
+    ///
+    /// Returns `true` if the entry is now abandoned, so that [`Self::expired_queue_entries`] returns it.
     pub fn queue_left(&mut self, server: RaftId, index: u64, callers: u64, now: MonoTime) -> bool {
         self.queues.left(server, index, callers, now)
     }
 
-    /// All that apply reported up to this visible index was handed in.
+    /// Records that all effects up to the visible index `through` have been passed in.
     pub fn folded(&mut self, through: ConsulIndex) {
         self.folded_through = self.folded_through.max(through);
     }
 
-    /// Renews a session for two TTLs, or for one if that is exact. All renewals at hand come before [`Self::expired`].
+    /// Extends a session's deadline to two TTLs from `now`, as in Consul, or to one TTL if it is exact.
+    /// Submit all queued renewals before calling [`Self::expired_sessions`].
     pub fn renew(&mut self, id: SessionId, now: MonoTime) -> Renewal {
         self.sessions.renew(id, now)
     }
 
-    /// Whether a lock on the key may be proposed, and the `checked_at` that the command must carry then.
-    /// `None` while a delay runs (rule R15).
+    /// Returns the `checked_at` index that a lock command on `key` must carry, or `None` while the key is in
+    /// a lock-delay.
     pub fn check_lock(&self, key: &[u8], now: MonoTime) -> Option<ConsulIndex> {
         (self.delays.left_ms(key, now) == 0).then_some(self.folded_through)
     }
 
-    /// For how many milliseconds the lock-delay of a key still runs; 0 where none does.
+    /// Returns the milliseconds until the key's lock-delay expires, or 0 if no delay is active.
     pub fn lock_delay_left_ms(&self, key: &[u8], now: MonoTime) -> u64 {
         self.delays.left_ms(key, now)
     }
 
-    /// How long things still last.
+    /// Returns a view of the remaining lifetimes at `now`.
     pub fn times_left(&self, now: MonoTime) -> TimesLeft<'_> {
         TimesLeft { manager: self, now }
     }
 
-    /// Notes that the caller runs, though it cannot ask yet what is due: else it seems to have stood still when it does.
+    /// Records that the caller is running although it cannot poll for expiries yet, so that the gap is not
+    /// mistaken for a stall.
     pub fn awake(&mut self, now: MonoTime) {
         self.sessions.awake(now);
         self.queues.awake(now);
     }
 
-    /// At most `max` sessions that ran out; their ends are to be proposed. They cannot be renewed any more,
-    /// and are answered again after 2 s unless [`Self::session_gone`] was called.
+    /// Returns up to `max` expired sessions, which the caller must propose to destroy.
+    ///
+    /// These sessions can no longer be renewed. They are returned again after 2 s unless
+    /// [`Self::on_session_removed`] is called.
     pub fn expired(&mut self, now: MonoTime, max: usize) -> Vec<SessionId> {
         self.sessions.expired(now, max)
     }
 
-    /// At most `max` lock-delays that ended; a `LockDelayOver` is to be proposed, so that the next leader
-    /// does not impose them again. They are answered again after 2 s unless [`Self::lock_delay_gone`] was
-    /// called.
+    /// Returns up to `max` expired lock-delays. The caller must propose a `LockDelayExpire`, so that the next
+    /// leader does not impose them again.
+    ///
+    /// They are returned again after 2 s unless [`Self::on_lock_delay_removed`] is called.
     pub fn delays_over(&mut self, now: MonoTime, max: usize) -> Vec<LockDelayRef> {
         self.delays
             .over(now, max, |key, set_index| LockDelayRef { key, set_index })
     }
 
-    /// At most `max` entries of fair queues that lapsed or that nobody waits for; a `QueueDrop` is to be proposed.
-    /// `is_waited_for` says whether a client of this server waits for an entry. They are answered again after 2 s
-    /// unless [`Self::queue_gone`] was called.
+    /// Returns up to `max` queue entries that have expired or are abandoned. The caller must propose an
+    /// `EvictQueueEntries`.
+    ///
+    /// `has_local_waiter` reports whether a client of this server is waiting on an entry. The entries are
+    /// returned again after 2 s unless [`Self::on_queue_entry_removed`] is called.
     pub fn queues_expired(
         &mut self,
         now: MonoTime,
@@ -227,25 +236,27 @@ impl SessionManager {
         self.queues.expired(now, max, is_waited_for)
     }
 
-    /// The index up to which names of fair locks that are free are to be forgotten now, answered once.
+    /// Returns the index up to which fair locks with empty queues should now be deleted. Each index is
+    /// returned only once.
     pub fn free_queues_due(&mut self, now: MonoTime) -> Option<ConsulIndex> {
         self.free_queues.due(now)
     }
 
-    /// At most `max` keys whose TTL ran out; a `KvTtlOver` is to be proposed. They are answered again after 2 s unless
-    /// [`Self::kv_ttl_gone`] was called.
+    /// Returns up to `max` keys whose TTL has expired. The caller must propose a `KvExpire`.
+    ///
+    /// They are returned again after 2 s unless [`Self::on_kv_ttl_removed`] is called.
     pub fn kv_ttls_over(&mut self, now: MonoTime, max: usize) -> Vec<KvTtlRef> {
         self.ttls
             .over(now, max, |key, set_index| KvTtlRef { key, set_index })
     }
 
-    /// The index through which tombstones are to be reaped now, answered once.
+    /// Returns the index up to which tombstones should now be reaped. Each index is returned only once.
     pub fn reap_due(&mut self, now: MonoTime) -> Option<ConsulIndex> {
         self.tombstones.due(now)
     }
 
-    /// When [`Self::expired`] or another of the questions for what is due may have something to answer next; nothing
-    /// needs to be called before. In the past if one call did not answer all.
+    /// Returns the earliest time at which any `expired_*` method may return an item. The time is in the past
+    /// if an earlier call left due items unprocessed.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         let deadlines = [
             self.sessions.next_deadline(),
@@ -258,7 +269,7 @@ impl SessionManager {
         deadlines.into_iter().flatten().min()
     }
 
-    /// The number of sessions that have a timer.
+    /// Returns the number of sessions that have a TTL timer.
     pub fn timed_sessions(&self) -> usize {
         self.sessions.len()
     }

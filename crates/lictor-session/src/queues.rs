@@ -1,10 +1,11 @@
-//! Leases of entries in fair queues, and of places in line for the locks of keys: how long a lock is held, and who waits
-//! for it.
+//! Leases of queue entries: the holders and waiters of fair locks, and the waiters in a key's lock queue.
 //!
-//! An entry that waits lives while some server says that a client of it waits there; one that holds the lock lives
-//! for its TTL, whoever is there. An entry counts the requests that came to it, and each server says how many of its own
-//! left without having been told that they have the lock. Once those are all, nobody can be there or believe to hold the
-//! lock, and the entry ends at once, whoever leads by then.
+//! A waiting entry stays alive while some server reports a client waiting on it. An entry that holds the lock
+//! lives for its TTL, whether or not a client is connected.
+//!
+//! Each entry counts the requests that joined it, and each server reports how many of its own left without
+//! acquiring the lock. Once all have left, no client can be waiting or believe that it holds the lock, so the
+//! entry is evicted immediately, even after a leader change.
 
 use lictor_proto::limits::QUEUE_WAIT_TTL;
 use lictor_proto::v1::QueueDropRef;
@@ -15,10 +16,10 @@ use crate::agenda::{Agenda, NEVER};
 use crate::stall::Stall;
 use crate::{NAMES_MAX_BYTES, PROPOSE_AGAIN_MS, slot};
 
-/// All entries of fair queues.
+/// The lease timers of all queue entries.
 #[derive(Debug)]
 pub(crate) struct Queues {
-    /// Each is looked at by its deadline at the latest.
+    /// The entries by index. Each is scheduled no later than its rounded deadline.
     entries: Agenda<u64, Entry>,
     stall: Stall,
 }
@@ -26,9 +27,10 @@ pub(crate) struct Queues {
 #[derive(Debug)]
 struct Entry {
     lease: QueueLease,
-    /// How many of a server's clients came for it and left without the lock, if all of them did.
+    /// Per server, the number of its requests that left without the lock, as reported when the last of them
+    /// left.
     left: Vec<(RaftId, u64)>,
-    /// When it lapses.
+    /// When the lease expires.
     deadline: MonoTime,
 }
 
@@ -44,7 +46,7 @@ impl Entry {
         }
     }
 
-    /// Whether all who came for it have left, and it is to go.
+    /// Returns `true` if every request that joined this entry has left.
     fn is_abandoned(&self) -> bool {
         let left: u64 = self.left.iter().map(|(_, callers)| *callers).sum();
         left >= self.lease.callers
@@ -55,7 +57,8 @@ impl Entry {
         QueueDropRef {
             name: self.lease.name.clone(),
             index: self.lease.index,
-            // A grant that comes first is no reason to keep what nobody waits for; one more caller is.
+            // An abandoned entry is evicted even if it is granted the lock first, but not if another caller
+            // joins first.
             lease: (!is_abandoned).then_some(self.lease.lease),
             callers: is_abandoned.then_some(self.lease.callers),
         }
@@ -63,7 +66,8 @@ impl Entry {
 }
 
 impl Queues {
-    /// Entries whose leases began at times unknown here begin them anew.
+    /// Creates timers for existing leases. Each runs for its full duration, because its start time is
+    /// unknown.
     pub(crate) fn armed(now: MonoTime, leases: impl IntoIterator<Item = QueueLease>) -> Self {
         let mut queues = Self {
             entries: Agenda::of([]),
@@ -75,7 +79,7 @@ impl Queues {
         queues
     }
 
-    /// Apply began a lease.
+    /// Starts or restarts a lease, unless the entry is abandoned.
     pub(crate) fn lease(&mut self, lease: &QueueLease, now: MonoTime) {
         let known = self.entries.remove(&lease.index);
         let (left, deadline) = known.map_or((Vec::new(), NEVER), |entry| (entry.left, entry.deadline));
@@ -91,29 +95,29 @@ impl Queues {
         self.arm(entry);
     }
 
-    /// Apply took an entry out.
+    /// Stops the timer of a removed entry.
     pub(crate) fn gone(&mut self, index: u64) {
         self.entries.remove(&index);
     }
 
-    /// Somebody's clients wait for these entries.
+    /// Extends the leases of the given entries that are still waiting, because clients are waiting on them.
     pub(crate) fn waited_for(&mut self, indexes: impl IntoIterator<Item = u64>, now: MonoTime) {
         for index in indexes {
             let found = self.entries.get_mut(&index);
             if let Some(entry) = found.filter(|entry| !entry.lease.holds && !entry.is_abandoned()) {
-                // Its place in the agenda is put right when it comes up.
+                // The deadline queue is corrected lazily, when the old deadline comes due.
                 entry.deadline = entry.full(now);
             }
         }
     }
 
-    /// The clients of a server that came for an entry have all left, `callers` of them until now, and none of them was told
-    /// that it has the lock. Answers whether that ends it.
+    /// Records that all requests that joined the entry through `server`, `callers` in total, have left
+    /// without the lock. Returns `true` if the entry is now abandoned.
     pub(crate) fn left(&mut self, server: RaftId, index: u64, callers: u64, now: MonoTime) -> bool {
         let Some(mut entry) = self.entries.remove(&index) else {
             return false;
         };
-        // What a server said before may come late, and then says less.
+        // An older report with a lower count may arrive late, so keep the maximum.
         match entry.left.iter_mut().find(|(other, _)| *other == server) {
             Some((_, known)) => *known = callers.max(*known),
             None => entry.left.push((server, callers)),
@@ -130,8 +134,8 @@ impl Queues {
         self.stall.notice(self.entries.first(), now);
     }
 
-    /// At most `max` entries that lapsed, which are to be taken out. `is_waited_for` says whether a client of this
-    /// server waits for an entry.
+    /// Returns up to `max` entries to evict. `has_local_waiter` reports whether a client of this server is
+    /// waiting on an entry.
     pub(crate) fn expired(
         &mut self,
         now: MonoTime,
@@ -157,8 +161,8 @@ impl Queues {
         expired
     }
 
-    /// For how many milliseconds the lock that an entry holds is still its own, 0 if it lapses now; `None` where it is held
-    /// without an end or not at all.
+    /// Returns the milliseconds until a lock holder's lease expires, or 0 if it is overdue. Returns `None` if
+    /// the entry does not hold the lock or has no TTL.
     pub(crate) fn held_for_ms(&self, index: u64, now: MonoTime) -> Option<u64> {
         let entry = self.entries.get(&index)?;
         (entry.lease.holds && entry.deadline != NEVER).then(|| entry.deadline.ms_since(now))
@@ -168,7 +172,8 @@ impl Queues {
         self.entries.first().map(|at| at.max(self.stall.held_until()))
     }
 
-    /// Puts an entry where it is due. One that is to go at once does not wait for the others of its slot.
+    /// Inserts an entry into the deadline queue. An abandoned entry's deadline is not rounded up, so it is
+    /// evicted immediately.
     fn arm(&mut self, entry: Entry) {
         let at = if entry.is_abandoned() {
             entry.deadline

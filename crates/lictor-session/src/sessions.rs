@@ -1,4 +1,4 @@
-//! TTLs and renewals.
+//! Session TTL timers and renewals.
 
 use lictor_proto::limits::SESSION_TTL_MULTIPLIER;
 use lictor_proto::{MonoTime, SessionId};
@@ -7,45 +7,47 @@ use crate::agenda::Agenda;
 use crate::stall::Stall;
 use crate::{PROPOSE_AGAIN_MS, slot};
 
-/// The answer to a renewal.
+/// The result of renewing a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
-    /// It lives for two more TTLs, or one if that is exact.
+    /// The session now expires after two more TTLs, or one if its TTL is exact.
     Renewed,
-    /// It has no timer here: it has no TTL, or does not exist. The state knows which.
+    /// The session has no timer, because it has no TTL or does not exist. The caller can check the state to
+    /// find out which.
     Untimed,
-    /// It ran out and its end is being proposed: wait for that, then answer as for one that does not exist.
+    /// The session has expired and its destruction is being proposed. The caller should wait for that, and
+    /// then respond as for a missing session.
     Ending,
 }
 
 /// The TTL of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ttl {
-    /// In milliseconds; 0 for a session that does not expire.
+    /// The TTL in milliseconds, or 0 if the session never expires.
     pub ms: u64,
-    /// Whether the session ends one TTL after its last renewal, and not two as Consul's do.
+    /// Whether the session expires one TTL after its last renewal, instead of two as in Consul.
     pub is_exact: bool,
 }
 
 impl From<u64> for Ttl {
-    /// As Consul's.
+    /// Creates a TTL with Consul's semantics: the session expires after `2 * ms`.
     fn from(ms: u64) -> Self {
         Self { ms, is_exact: false }
     }
 }
 
 impl Ttl {
-    /// The deadline of a session that was renewed just now (Consul: sessions expire after two TTLs).
+    /// Returns the deadline of a session that is renewed at `now`. Consul expires a session after two TTLs.
     fn full(self, now: MonoTime) -> MonoTime {
         let ttls = if self.is_exact { 1 } else { SESSION_TTL_MULTIPLIER };
         now.plus_ms(self.ms.saturating_mul(u64::from(ttls)))
     }
 }
 
-/// The sessions that have a TTL.
+/// The timers of all sessions that have a TTL.
 #[derive(Debug)]
 pub(crate) struct Sessions {
-    /// Each is looked at by its deadline at the latest.
+    /// The sessions by ID. Each is scheduled no later than its rounded deadline.
     by_id: Agenda<SessionId, Session>,
     stall: Stall,
 }
@@ -53,14 +55,15 @@ pub(crate) struct Sessions {
 #[derive(Debug)]
 struct Session {
     ttl: Ttl,
-    /// When it ends unless it is renewed.
+    /// When the session expires unless it is renewed.
     deadline: MonoTime,
     ending: bool,
 }
 
 impl Sessions {
-    /// Arms sessions whose last renewal is not known as if they had been renewed just now. Clients that count on two TTLs
-    /// may be silent for longer than one: Patroni is, with its defaults.
+    /// Creates timers as if every session had just been renewed, because the last renewal is unknown. One TTL
+    /// would be too short: clients that rely on two, such as Patroni with its defaults, may go longer than
+    /// one without renewing.
     pub(crate) fn armed(now: MonoTime, sessions: impl IntoIterator<Item = (SessionId, Ttl)>) -> Self {
         let timed = sessions.into_iter().filter(|(_, ttl)| ttl.ms > 0);
         Self {
@@ -115,7 +118,7 @@ impl Sessions {
         self.by_id.first().map(|at| at.max(self.stall.held_until()))
     }
 
-    /// For how many milliseconds a session still lives, 0 if its end is due; `None` for one without a timer.
+    /// Returns the milliseconds until the session expires, 0 if it is overdue, or `None` if it has no timer.
     pub(crate) fn left_ms(&self, id: SessionId, now: MonoTime) -> Option<u64> {
         self.by_id.get(&id).map(|session| session.deadline.ms_since(now))
     }

@@ -1,22 +1,23 @@
-//! A process or machine that stood still owes its clients a moment before it ends things of theirs.
+//! Detects stalls of the process or machine, and delays expiries afterwards so that clients can renew first.
 
 use lictor_proto::MonoTime;
 
-/// A question for what is due that comes this late means that the process stood still.
+/// A poll that is later than this indicates that the process stalled.
 const LATE_MS: u64 = 500;
-/// After a stall nothing is reported for this time, so that renewals that waited in sockets come first.
+/// How long expiries are suspended after a stall, so that renewals waiting in socket buffers are processed
+/// first.
 const GRACE_MS: u64 = 500;
-/// So often in a row, and beyond that for a stall far longer than those. Whoever is late every time is slow, and would
-/// never end anything.
+/// Maximum number of consecutive grace periods, except for a stall more than twice as long as the earlier
+/// ones. Without this limit, a server that is always slow would never expire anything.
 const GRACES_MAX: u32 = 2;
 
-/// Notices stalls by the times at which the caller asks.
+/// Detects stalls from how late the caller polls for expiries.
 #[derive(Debug)]
 pub(crate) struct Stall {
-    /// When the caller last asked what is due.
+    /// When the caller last polled.
     asked: MonoTime,
     held_until: MonoTime,
-    /// Those in a row, and the longest stall among them.
+    /// The number of consecutive grace periods. `longest_ms` is the longest stall among them.
     graces: u32,
     longest_ms: u64,
 }
@@ -31,8 +32,10 @@ impl Stall {
         }
     }
 
-    /// The caller asks when something is due, or at once again when more is due than one turn reports. If it
-    /// comes late by more than that explains, clients could not be heard for a while.
+    /// Records a poll, and starts a grace period if it is late.
+    ///
+    /// The caller polls when a deadline is due, or immediately if the previous poll left items. A longer
+    /// delay means that clients could not reach the server either.
     pub(crate) fn notice(&mut self, first_due: Option<MonoTime>, now: MonoTime) {
         let late_ms = first_due.map_or(0, |due| now.ms_since(self.asked.max(due)));
         if late_ms > LATE_MS && (self.graces < GRACES_MAX || late_ms > 2 * self.longest_ms) {
@@ -45,7 +48,7 @@ impl Stall {
         self.asked = now;
     }
 
-    /// Before this time nothing is to be reported.
+    /// Returns the end of the grace period. No item may expire before then.
     pub(crate) fn held_until(&self) -> MonoTime {
         self.held_until
     }

@@ -24,8 +24,8 @@ fn leader() -> SessionManager {
     SessionManager::new(at(0), Armed::default())
 }
 
-/// Asks for what expired at each 100 ms of `from..=to`, as the caller's loop does, and answers when each
-/// session was reported.
+/// Polls for expired sessions every 100 ms in `from..=to`, as the real caller does. Returns each session with
+/// its expiry time.
 fn run(manager: &mut SessionManager, from: u64, to: u64) -> Vec<(SessionId, u64)> {
     let mut seen = Vec::new();
     for now in (from..=to).step_by(100) {
@@ -233,7 +233,7 @@ fn a_mass_expiry_comes_in_batches_and_is_no_stall() {
         },
     );
 
-    // A turn takes 50 ms: all together lasts longer than what counts as a stall.
+    // Each poll takes 50 ms, so the total time exceeds the stall threshold.
     let batches: Vec<_> = (0..40)
         .map(|turn| manager.expired(at(2 * TTL + turn * 50), BATCH).len())
         .collect();
@@ -412,7 +412,7 @@ fn r15_ended_delays_are_reported_until_their_rows_are_gone() {
     assert_eq!(manager.next_deadline(), None);
 }
 
-/// What cannot be sent to followers would stop all that comes behind it.
+/// A command that is too large to replicate would block all later entries.
 #[test]
 fn what_is_over_is_reported_in_commands_of_a_bounded_size() {
     const KEYS: u8 = 40;
@@ -492,7 +492,7 @@ fn steps() -> impl Strategy<Value = Vec<(u64, Step)>> {
     prop::collection::vec((0..12_000_u64, step), 1..60)
 }
 
-/// What is known about a session: its TTL and when it may and must end.
+/// The model of one session: its TTL and its expected deadline.
 #[derive(Debug, Clone, Copy)]
 struct Expected {
     ttl: Ttl,
@@ -500,7 +500,7 @@ struct Expected {
 }
 
 impl Expected {
-    /// When a session ends that is known to live now.
+    /// Returns the deadline of a session that is renewed at `now`.
     fn full(ttl: Ttl, now: u64) -> u64 {
         now + if ttl.is_exact { ttl.ms } else { 2 * ttl.ms }
     }

@@ -1,4 +1,5 @@
-//! Clients, each with one request at a time: registers and counters, transfers in transactions, locks, fair locks, watches.
+//! Simulated clients, each with one request in flight. The workloads are registers and counters, bank
+//! transfers, locks, fair locks and blocking queries.
 
 mod bank;
 mod locks;
@@ -17,22 +18,22 @@ use std::collections::BTreeMap;
 pub(crate) use bank::{Bank, check_total};
 pub(crate) use registers::{Registers, parse};
 
-/// What all clients write down.
+/// The operation histories that all clients record.
 #[derive(Debug, Default)]
 pub(crate) struct Histories {
-    /// By key.
+    /// The operations on each key.
     pub(crate) keys: BTreeMap<Bytes, Vec<Operation>>,
-    /// Of each counter: increments that were acknowledged, and those that may have happened.
+    /// For each counter, the number of acknowledged increments and the number that may have been applied.
     pub(crate) counters: BTreeMap<Bytes, (u64, u64)>,
-    /// Numbers given to writes.
+    /// The last unique value assigned to a write.
     pub(crate) last_value: u64,
 }
 
-/// What a client may use.
+/// The simulation state that a client can access.
 pub(crate) struct Surroundings<'a> {
-    /// Milliseconds of true time.
+    /// True simulation time in milliseconds.
     pub(crate) now_ms: u64,
-    /// Orders calls and answers.
+    /// Logical time, which orders invocations and responses.
     pub(crate) moment: u64,
     pub(crate) random: &'a mut SplitMix,
     pub(crate) histories: &'a mut Histories,
@@ -40,7 +41,7 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) queues: &'a mut Queues,
 }
 
-/// A client's mind.
+/// The state machine of one simulated client.
 pub(crate) enum Client {
     Registers(Registers),
     Bank(Bank),
@@ -50,7 +51,7 @@ pub(crate) enum Client {
 }
 
 impl Client {
-    /// The `number`th client of a run.
+    /// Creates client number `number`. The number determines the workload.
     pub(crate) fn new(number: usize) -> Self {
         match number % 6 {
             0 | 1 => Self::Registers(Registers::default()),
@@ -61,7 +62,7 @@ impl Client {
         }
     }
 
-    /// What it asks for next.
+    /// Returns the client's next request, or `None` if it is idle.
     pub(crate) fn ask(&mut self, around: &mut Surroundings<'_>) -> Option<Request> {
         match self {
             Self::Registers(client) => Some(client.ask(around)),
@@ -72,10 +73,11 @@ impl Client {
         }
     }
 
-    /// What it makes of the answer.
+    /// Processes the reply to the client's last request.
     ///
     /// # Errors
-    /// If the answer breaks a promise.
+    ///
+    /// Returns a violation if the reply breaks an invariant.
     pub(crate) fn hear(&mut self, reply: &Reply, around: &mut Surroundings<'_>) -> Checked {
         match self {
             Self::Registers(client) => client.hear(reply, around),

@@ -1,7 +1,7 @@
-//! Fresh servers look for each other, while calls are slow or lost and processes die.
+//! Simulates cluster bootstrap while RPCs are delayed or lost and processes crash.
 //!
-//! Once that ends there has to be one cluster, and every server that it counts on has to begin as its founder. One that does
-//! not is a voter that never votes.
+//! After the faults end, exactly one cluster must exist, and each of its initial members must have started as
+//! one. Otherwise the cluster would have a voter that never votes.
 
 use std::io;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use tokio::time::{sleep, sleep_until, timeout};
 use crate::check::{Breach, Checked, ensure};
 use crate::server::member;
 
-/// How long things go wrong, and how long the servers have after that.
+/// Duration of the fault phase. The servers then have `RECOVERY_TIMEOUT` to bootstrap.
 const FAULTS: Duration = Duration::from_secs(8);
 const HEALING: Duration = Duration::from_secs(20);
 
-/// What outlives a process.
+/// The bootstrap record, which survives a process crash.
 #[derive(Clone, Default)]
 struct Disk(Arc<Mutex<Option<Vow>>>);
 
@@ -53,11 +53,11 @@ struct Site {
     heals_at: tokio::time::Instant,
 }
 
-/// Has the servers of a seed form a cluster. Needs tokio's clock to be paused.
+/// Runs the bootstrap simulation for a seed. Requires tokio's clock to be paused.
 pub(crate) async fn found(seed: u64) -> Checked {
     let mut random = SplitMix(seed);
     let expect = if random.below(4) == 0 { 5 } else { 3 };
-    // Twice as many as are expected may form two clusters.
+    // Stay below twice the expected number of servers, which could legitimately form two clusters.
     let count = u64::from(expect) + random.below(3);
     let machine = |id| {
         let server = ServerRow {
@@ -95,7 +95,7 @@ impl Site {
         tokio::time::Instant::now() < self.heals_at && self.random.lock().below(one_in) == 0
     }
 
-    /// The lives of one server, until it is a member.
+    /// Runs one server, restarting it after each crash, until it is a member.
     async fn run(&self, machine: &Machine) {
         let others = self
             .machines
@@ -124,7 +124,7 @@ impl Site {
         }
     }
 
-    /// A call or its answer is on its way.
+    /// Simulates the delay or loss of one RPC request or response.
     async fn travel(&self, deadline: Instant) -> Result<(), CallError> {
         if self.goes_wrong(30) {
             sleep_until(deadline.into()).await;

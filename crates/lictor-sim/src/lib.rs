@@ -1,30 +1,37 @@
 //! # lictor-sim
 //!
-//! A cluster of Lictor servers in one thread, under faults, with all time virtual: a seed decides everything, so that
-//! whatever goes wrong can be replayed.
+//! A deterministic simulation of a Lictor cluster under faults, in one thread and in virtual time. A seed
+//! determines the whole run, so every failure can be replayed.
 //!
 //! ```text
-//! seed ─> scheduler ─┬─ servers: lictor-core in lictor-node, whose threads are played, over a simulated disk
-//!                    ├─ network: delay, loss, doubles, reordering, partitions (one-way too)
-//!                    ├─ faults: power cuts, kills, pauses, slow disks, clocks that drift, lost machines
-//!                    ├─ clients: registers, counters, transfers, locks, fair locks, keys with a TTL, blocking queries
+//! seed ─> scheduler ─┬─ servers: lictor-core in lictor-node, with simulated threads and a simulated disk
+//!                    ├─ network: delay, loss, duplication, reordering, partitions (also one-way)
+//!                    ├─ faults: power loss, kills, pauses, slow disks, clock drift, lost machines
+//!                    ├─ clients: registers, counters, transfers, locks, fair locks, key TTLs, blocking queries
 //!                    └─ checkers: after every step, and over all histories at the end
 //! ```
-//! It drives the code that servers run: what a thread does is a step here, sockets and RocksDB are played by events, and the
-//! clock is tokio's, paused. What
-//! is held after each step: one leader a term, logs that match, equal states at equal indexes, no lease beside a later
-//! leader, indexes that only grow, one live holder a lock, no lock inside its delay, no session that ends early, lines in
-//! the order of the log that nobody gets past, no lease and no key that ends before its time, a
-//! constant total over accounts, no query that sleeps on after a change of what it waits for. Once the faults end the
-//! cluster has to come back, end all sessions, and show a linearizable history for every key. After that, fresh servers of the
-//! same seed have to form one cluster under faults.
+//!
+//! The simulator runs the production code. Each unit of a thread's work is one step, events replace sockets
+//! and RocksDB, and the clock is tokio's paused clock. These invariants are checked after each step:
+//!
+//! * Each term has at most one leader, logs match, and no lease overlaps with a later leader.
+//! * States are equal at equal indexes, and indexes never decrease.
+//! * A lock has at most one live holder and is not acquired during its lock-delay.
+//! * Lock queues are served in log order and cannot be bypassed.
+//! * No session, lease or key expires early.
+//! * The total of the bank accounts is constant.
+//! * A blocking query is woken when its result changes.
+//!
+//! After the faults end, the cluster must recover, expire all sessions and have a linearizable history for
+//! every key. Finally, new servers must bootstrap exactly one cluster under faults, using the same seed.
 //!
 //! ```
-//! let report = lictor_sim::run(7, false).expect("no promise is broken");
-//! assert_eq!(lictor_sim::run(7, false), Ok(report), "a seed replays");
+//! let report = lictor_sim::run(7, false).expect("no invariant should be violated");
+//! assert_eq!(lictor_sim::run(7, false), Ok(report), "a seed should replay exactly");
 //! ```
 //!
-//! `make sim SEEDS=1000` runs many; a failing seed is printed. Those that found bugs are kept in [`seeds`].
+//! `make sim SEEDS=1000` runs many seeds and prints those that fail. Seeds that found bugs are kept in
+//! [`seeds`].
 
 pub mod check;
 mod client;

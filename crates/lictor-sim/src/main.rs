@@ -1,4 +1,5 @@
-//! Runs seeds: `lictor-sim [--from FIRST] [--seeds COUNT]`, or one seed in detail: `lictor-sim --seed SEED`.
+//! Runs a range of seeds (`lictor-sim [--from FIRST] [--seeds COUNT]`), or one seed with a trace
+//! (`lictor-sim --seed SEED`).
 
 #![expect(clippy::print_stdout, reason = "this binary reports its results on stdout")]
 
@@ -83,7 +84,7 @@ fn wanted(mut arguments: impl Iterator<Item = String>) -> Option<Wanted> {
     Some(wanted)
 }
 
-/// A panic of the code under test is a failure like others.
+/// Runs one seed. A panic in the code under test counts as a failure.
 fn try_one(seed: u64, verbose: bool) -> Result<Report, String> {
     match catch_unwind(AssertUnwindSafe(|| run(seed, verbose))) {
         Ok(Ok(report)) => Ok(report),

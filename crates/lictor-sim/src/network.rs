@@ -1,4 +1,5 @@
-//! The network between servers: it delays, loses, doubles, reorders and cuts.
+//! The simulated network between servers, which delays, drops, duplicates and reorders packets and can be
+//! partitioned.
 
 use std::collections::BTreeSet;
 
@@ -7,15 +8,15 @@ use lictor_raft::SplitMix;
 use crate::request::Body;
 use crate::server::Micros;
 
-/// What it does to packets.
+/// The current network faults.
 #[derive(Debug, Default)]
 pub(crate) struct Network {
-    /// From whom to whom nothing gets through.
+    /// The (sender, receiver) pairs between which all packets are dropped.
     cut: BTreeSet<(u64, u64)>,
-    /// Packets lost, and doubled, in a thousand.
+    /// Packets dropped per thousand. `duplicated_permille` is in the same unit.
     pub(crate) lost: u64,
     pub(crate) doubled: u64,
-    /// Packets that are late by up to `late_by`, in a thousand.
+    /// Packets per thousand that are delayed by up to `max_delay`.
     pub(crate) late: u64,
     pub(crate) late_by: Micros,
 }
@@ -37,8 +38,8 @@ impl Network {
         self.cut.contains(&(from, to))
     }
 
-    /// After what times a packet arrives. Calls travel on connections that never double them, and a server sends none
-    /// twice: what was carried out twice would be answered wrongly.
+    /// Returns the delay of each delivered copy of a packet. RPCs are never duplicated: real connections
+    /// deliver them at most once, and executing one twice would give a wrong response.
     pub(crate) fn arrivals(&self, body: &Body, random: &mut SplitMix) -> Vec<Micros> {
         let mut times = Vec::new();
         let twice = random.below(1000) < self.doubled && matches!(body, Body::Raft(_));

@@ -1,10 +1,10 @@
-//! What clients ask of servers, and servers of each other.
+//! The requests and replies between simulated clients and servers, and the messages between servers.
 
 use bytes::Bytes;
 use lictor_proto::{Command, SessionId};
 use lictor_state::Outcome;
 
-/// How fresh a read must be.
+/// The consistency mode of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Stale,
@@ -12,29 +12,29 @@ pub(crate) enum Mode {
     Consistent,
 }
 
-/// What a read asks for.
+/// The target of a read.
 #[derive(Debug, Clone)]
 pub(crate) enum Query {
     Key(Bytes),
     Below(Bytes),
-    /// The policy of access control with this name.
+    /// The ACL policy with this name.
     Policy(Bytes),
 }
 
-/// What a query found: keys and their ModifyIndex.
+/// The version of a query result: its keys and their ModifyIndex values.
 pub(crate) type Version = Vec<(Bytes, u64)>;
 
-/// What a client asks for.
+/// A client request.
 #[derive(Debug, Clone)]
 pub(crate) enum Request {
     Read(Query, Mode),
-    /// To be answered when it finds something else than this, or after a while.
+    /// A blocking query, which returns when its result differs from this version or when it times out.
     Watch(Query, Version),
     Write(Box<Command>),
     Renew(SessionId),
 }
 
-/// A row as a client sees it.
+/// A KV row as returned to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Row {
     pub(crate) key: Bytes,
@@ -42,21 +42,21 @@ pub(crate) struct Row {
     pub(crate) modify_index: u64,
 }
 
-/// What a client is told.
+/// The reply to a client request.
 #[derive(Debug, Clone)]
 pub(crate) enum Reply {
     Rows(Vec<Row>),
-    /// The rows a query waited for, and what they are in short.
+    /// The result of a blocking query, with its version.
     Changed(Vec<Row>, Version),
     Done(Box<Outcome>),
     Renewed(bool),
-    /// Nothing was done, and nothing will be.
+    /// The request was rejected and will never take effect.
     Refused,
-    /// It may have been done, or may be yet.
+    /// The outcome is unknown: the request may have taken effect or may still do so.
     Unknown,
 }
 
-/// What travels between servers.
+/// A message between servers.
 #[derive(Debug, Clone)]
 pub(crate) enum Body {
     Raft(Bytes),
@@ -65,12 +65,12 @@ pub(crate) enum Body {
         kind: u16,
         body: Bytes,
     },
-    /// Asks for the rows of a snapshot.
+    /// Requests the rows of a Raft snapshot.
     Fetch {
         call: u64,
         head: Bytes,
     },
-    /// The answer to either; `None` if there is none, and the call had no effect.
+    /// The response to `Rpc` or `Fetch`. `None` means that the request failed without any effect.
     Answer {
         call: u64,
         answer: Option<Bytes>,

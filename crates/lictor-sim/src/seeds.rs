@@ -1,7 +1,7 @@
-//! Seeds that found bugs, run again in each test of the crate.
+//! Regression seeds: seeds that found bugs, which this crate's tests run again.
 
-/// A seed, and what it found. A later change to the simulation may give a seed another run: what it found then has a
-/// test of its own beside the code.
+/// Each seed with the bug that it found. A change to the simulator can give a seed a different run, so each
+/// bug also has its own test next to the fixed code.
 pub const FOUND: &[(u64, &str)] = &[
     (
         8,

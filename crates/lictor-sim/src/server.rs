@@ -1,10 +1,11 @@
-//! A machine: a disk, a clock, and a server of Lictor while its process runs. What the threads of a server do is done
-//! here one by one, after times that the run draws.
+//! A simulated machine: a disk, a clock and, while its process runs, a Lictor server. The work of the
+//! server's threads runs here one step at a time, after random delays.
 //!
 //! ```text
-//! requests, calls ─> tasks ─Poll─> node ─> raft ─Turn─┬─ log ─Written─> SimDisk
-//! packets ────────────────────────────────────────────┤
-//!                                                     └─ apply ─Applied─> view, answers, watchers; now and then Checkpoint
+//! requests, RPCs ─> tasks ─PollTasks─> node ─> raft ─RaftStep─┬─ log ─LogWritten─> SimDisk
+//! packets ────────────────────────────────────────────────────┤
+//!                                                             └─ apply ─Applied─> state, replies, watchers;
+//!                                                                                 periodically Checkpoint
 //! ```
 
 mod disk;
@@ -29,41 +30,42 @@ use disk::{Copy, Note, Noted, Notes};
 use tasks::Tasks;
 use wire::Wire;
 
-/// Microseconds of true time.
+/// True simulation time in microseconds.
 pub(crate) type Micros = u64;
 
-/// A time that never comes.
+/// A deadline that is never reached.
 const NEVER: Micros = u64::MAX;
-/// Blocking queries on one server. So few that whoever changes something wakes them itself: nothing is left to the
-/// registry's own thread, which no seed reaches.
+/// Maximum number of blocking queries per server. It is so low that the apply stage always wakes them itself.
+/// The watch registry's own thread, which the seed does not control, is never used.
 const SLEEPERS_MAX: usize = 16;
-/// How long a new server is healthy before it votes.
+/// Autopilot's stabilization time: how long a new server must be healthy before it is promoted.
 const STABLE: Duration = Duration::from_secs(1);
 
-/// What happens inside a server.
+/// An event within one server.
 #[derive(Debug, Clone)]
 pub(crate) enum Inner {
-    /// The raft thread has its turn.
+    /// The Raft thread runs one step.
     Turn,
-    /// The log thread has written.
+    /// The log thread has finished a write.
     Written,
-    /// The apply thread has applied.
+    /// The apply thread has finished a batch.
     Applied,
-    /// The checkpoint thread flushes.
+    /// The checkpoint thread flushes the state.
     Checkpoint,
-    /// Requests go on.
+    /// Woken tasks are polled.
     Poll,
-    /// The rows of the snapshot of this number have left.
+    /// The rows of the Raft snapshot with this ID have been sent.
     Sent(u64),
     Packet {
         from: u64,
-        /// The cluster level that the sender reads; none if the network itself says that nobody is there.
+        /// The highest cluster version that the sender supports, or `None` if the network generated this
+        /// packet to report an unreachable peer.
         reads: Option<u32>,
         body: Body,
     },
 }
 
-/// What a server makes happen outside.
+/// An action that a server requests from the simulator.
 #[derive(Debug)]
 pub(crate) enum Act {
     Send { to: u64, body: Body },
@@ -71,47 +73,47 @@ pub(crate) enum Act {
     Answer { client: usize, call: u64, reply: Reply },
 }
 
-/// What is counted, to see that a run was worth it.
+/// Counters of the events in a run, used to verify that the run exercised the system.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Times somebody began to lead.
+    /// Number of terms in which a leader was elected.
     pub reigns: u64,
-    /// Snapshots sent.
+    /// Number of Raft snapshots sent.
     pub snapshots: u64,
-    /// Reads served at once.
+    /// Number of reads served immediately under a leader lease.
     pub lease_reads: u64,
-    /// Reads that had to wait, for a round or a leader.
+    /// Number of reads that waited for a ReadIndex request or for a leader.
     pub round_reads: u64,
-    /// Sessions that ran out.
+    /// Number of sessions that expired.
     pub expired: u64,
-    /// Locks taken.
+    /// Number of locks acquired without waiting.
     pub locked: u64,
-    /// Entries applied first.
+    /// Number of distinct log entries applied.
     pub entries: u64,
-    /// Requests answered.
+    /// Number of client requests that completed with a definite result.
     pub answered: u64,
-    /// Processes that died.
+    /// Number of process crashes.
     pub crashes: u64,
-    /// Servers replaced.
+    /// Number of servers that were lost and replaced.
     pub replaced: u64,
-    /// Servers that got an old copy of their disks.
+    /// Number of servers restored from a stale disk image.
     pub restored: u64,
-    /// Servers that got another release.
+    /// Number of server upgrades and downgrades.
     pub releases: u64,
-    /// Entries that older releases cannot read.
+    /// Number of log entries that require a cluster version above 0.
     pub levelled: u64,
-    /// Queries that a change ended.
+    /// Number of blocking queries that returned.
     pub woken: u64,
-    /// Fair locks granted to those who waited.
+    /// Number of fair locks granted to waiters.
     pub fair: u64,
-    /// Locks of keys granted to those who stood in line.
+    /// Number of key locks granted to queued waiters.
     pub in_line: u64,
-    /// Keys that went because their TTL was over.
+    /// Number of keys deleted by TTL expiry.
     pub ttls_over: u64,
 }
 
 impl Counts {
-    /// Adds those of another run.
+    /// Adds the counters of another run.
     pub fn add(&mut self, other: &Self) {
         self.reigns += other.reigns;
         self.snapshots += other.snapshots;
@@ -133,10 +135,10 @@ impl Counts {
     }
 }
 
-/// What a server needs while it works.
+/// The simulation state that a server can access while it handles an event.
 pub(crate) struct Context<'a> {
     pub(crate) now: Micros,
-    /// When the run began.
+    /// The start of the run on tokio's clock.
     pub(crate) epoch: Instant,
     pub(crate) random: &'a mut SplitMix,
     pub(crate) raft: &'a mut Raft,
@@ -158,57 +160,57 @@ impl Context<'_> {
     }
 }
 
-/// A machine.
+/// A simulated machine.
 pub(crate) struct Server {
     pub(crate) id: u64,
-    /// Counts the starts of its process.
+    /// Number of times that the process has started.
     pub(crate) life: u64,
-    /// How fast its clock runs, in percent.
+    /// Clock rate in percent; 100 means no drift.
     percent: u32,
-    /// The highest cluster level that its release reads.
+    /// The highest cluster version that the installed build supports.
     pub(crate) reads: u32,
-    /// Who founds the cluster with it, or is in the one that it joins.
+    /// The initial members of the cluster, or the members of the cluster that this server joins.
     others: Vec<ServerRow>,
     founds: bool,
     disk: SimDisk,
     copy: Copy,
     shown: Shown,
-    /// An image of the machine, as it once was.
+    /// An earlier disk image of this machine.
     backup: Option<Backup>,
-    /// What its log holds, as far as that is known.
+    /// The recent entries of this server's log, as far as they were observed.
     entries: BTreeMap<LogIndex, LogEntry>,
     pub(crate) process: Option<Process>,
-    /// While set, events wait in `stash` (SIGSTOP).
+    /// Whether the process is stopped, as by SIGSTOP. Its events then wait in `deferred`.
     pub(crate) paused: bool,
     pub(crate) stash: Vec<Inner>,
-    /// Until when its disk takes `slow_sync` for a sync.
+    /// Until this time, each disk sync takes `slow_sync`.
     pub(crate) slow_until: Micros,
     pub(crate) slow_sync: Micros,
 }
 
 struct Backup {
-    /// Its log ends here or before.
+    /// An upper bound of the last log position in the image.
     last: LogPosition,
     disk: SimDisk,
     copy: Copy,
     entries: BTreeMap<LogIndex, LogEntry>,
 }
 
-/// A process that runs.
+/// A running server process.
 pub(crate) struct Process {
     played: Played<Noted<MemLog>, Copy>,
     tasks: Tasks,
     wire: Arc<Wire>,
     notes: Notes,
-    /// When the raft thread has its next turn.
+    /// The scheduled time of the next Raft step.
     turn_at: Micros,
     polls: bool,
     applied: LogIndex,
-    /// Indexes that clients saw here.
+    /// The highest indexes that clients could observe on this server.
     seen: [u64; 3],
 }
 
-/// A server as a member, whose release reads up to this cluster level.
+/// Returns the membership row of server `id`, which supports cluster versions up to `max_version`.
 pub(crate) fn member(id: u64, reads: u32) -> ServerRow {
     ServerRow {
         level: reads,
@@ -228,7 +230,8 @@ fn identity(id: u64) -> Identity {
 }
 
 impl Server {
-    /// A machine on which a server starts that founds a cluster with `others`, itself among them, or joins theirs.
+    /// Creates a machine. An initial member bootstraps a cluster with `peers`, which includes itself; any
+    /// other server joins the cluster of `peers`.
     pub(crate) fn new(id: u64, percent: u32, reads: u32, others: Vec<ServerRow>, founds: bool) -> Self {
         Self {
             id,
@@ -316,13 +319,13 @@ impl Server {
         self.settle(context)
     }
 
-    /// Something happens in here.
+    /// Handles one event in this server.
     pub(crate) fn handle(&mut self, inner: Inner, context: &mut Context<'_>) -> Checked {
         let Some(process) = &mut self.process else {
             return Ok(());
         };
         match inner {
-            // Another turn came before, and said when the next one is.
+            // An earlier step has rescheduled the next one, so this event is obsolete.
             Inner::Turn if context.now < process.turn_at => return Ok(()),
             Inner::Turn => {
                 process.turn_at = NEVER;
@@ -355,7 +358,7 @@ impl Server {
         self.settle(context)
     }
 
-    /// A client asks.
+    /// Starts serving a client request.
     pub(crate) fn request(
         &mut self,
         client: usize,
@@ -370,14 +373,15 @@ impl Server {
         self.settle(context)
     }
 
-    /// A client has given up.
+    /// Cancels a request whose client has disconnected.
     pub(crate) fn hang_up(&mut self, client: usize, call: u64) {
         if let Some(process) = &mut self.process {
             process.tasks.hang_up(client, call);
         }
     }
 
-    /// After every step: what it led to is checked, goes out, or is to be done soon.
+    /// Runs after every step: checks the invariants, emits outgoing messages and replies, and schedules
+    /// follow-up work.
     pub(crate) fn settle(&mut self, context: &mut Context<'_>) -> Checked {
         self.note_log(context)?;
         self.note_state(context)?;
@@ -410,7 +414,7 @@ impl Server {
         Ok(())
     }
 
-    /// What was written to the log.
+    /// Checks the entries that were appended to the log since the last step.
     fn note_log(&mut self, context: &mut Context<'_>) -> Checked {
         let Some(process) = &self.process else {
             return Ok(());
@@ -449,7 +453,7 @@ impl Server {
         Ok(())
     }
 
-    /// What was applied and published.
+    /// Checks the published state if the applied index has changed.
     fn note_state(&mut self, context: &mut Context<'_>) -> Checked {
         let Some(process) = &mut self.process else {
             return Ok(());
@@ -465,7 +469,7 @@ impl Server {
         Ok(())
     }
 
-    /// Takes an image of the machine, if it has none. Answers the last entry in the image.
+    /// Takes a disk image if the machine has none yet. Returns the last log position in the image.
     pub(crate) fn back_up(&mut self) -> Option<LogPosition> {
         if let (None, Some(status)) = (&self.backup, self.status()) {
             self.backup = Some(Backup {
@@ -481,7 +485,7 @@ impl Server {
         self.backup.as_ref().map(|backup| backup.last)
     }
 
-    /// Puts the image in the place of all that the machine holds.
+    /// Replaces the machine's disk contents with its image.
     pub(crate) fn restore(&mut self) {
         if let Some(backup) = self.backup.take() {
             Backup {
@@ -494,34 +498,35 @@ impl Server {
         }
     }
 
-    /// Whether its disk says that a member has acknowledged more than this.
+    /// Returns whether this server has persisted that `member` acknowledged a log position beyond `than`.
     pub(crate) fn knows_of_more(&self, member: u64, than: LogPosition) -> bool {
         self.shown.acknowledged().is_beyond(RaftId(member), than)
     }
 
-    /// Where consensus stands here, while the process runs.
+    /// Returns the Raft status, or `None` if the process is not running.
     pub(crate) fn status(&self) -> Option<Status> {
         self.process.as_ref().map(|process| process.played.status())
     }
 
-    /// The state that it shows.
+    /// Returns the published state, or `None` if the process is not running.
     pub(crate) fn state(&self) -> Option<Arc<State>> {
         let process = self.process.as_ref()?;
         Some(Arc::clone(&process.node().view()))
     }
 
-    /// Whether a read would be served by the lease now.
+    /// Returns whether this server could serve a lease read now.
     pub(crate) fn has_lease(&self) -> bool {
         self.process
             .as_ref()
             .is_some_and(|process| process.played.has_lease())
     }
 
-    /// The process dies. With `power`, what its disk had not synced suffers too. Answers whose requests it leaves without an
-    /// answer.
+    /// Kills the process. With `power_loss`, unsynced disk writes can be lost too. Returns the (client,
+    /// request ID) pairs of the requests in flight.
     ///
     /// # Errors
-    /// If the log cannot be written.
+    ///
+    /// Returns a violation if the log cannot be written.
     pub(crate) fn die(
         &mut self,
         power: bool,
@@ -557,13 +562,13 @@ impl Process {
         self.played.node()
     }
 
-    /// A server asks this one, which leads, to be taken in. If it is not, it asks again.
+    /// Submits a join request for `server` to this leader. If it fails, the operator retries later.
     pub(crate) fn take_in(&mut self, server: ServerRow) {
         let joined = self.played.take_in(server);
         self.tasks.add(joined);
     }
 
-    /// An operator has a server removed. If it is not, he tries again.
+    /// Removes a server as an operator would. If this fails, the operator retries later.
     pub(crate) fn take_out(&mut self, id: u64) {
         let node = self.played.node().clone();
         self.tasks.add(Box::pin(async move {
@@ -571,7 +576,7 @@ impl Process {
         }));
     }
 
-    /// Somebody writes what older releases cannot read.
+    /// Registers a service with a negative port, which cluster version 0 cannot decode.
     pub(crate) fn register_below_0(&mut self) {
         let node = self.played.node().clone();
         let register = Command::Register(Register {
@@ -590,7 +595,7 @@ impl Process {
             ..Register::default()
         });
         self.tasks.add(Box::pin(async move {
-            // Refused until all can read it.
+            // The proposal is rejected until all servers support the required cluster version.
             let _ = node.propose(register).await;
         }));
     }
@@ -620,7 +625,7 @@ impl Process {
         }
     }
 
-    /// Sees to it that its threads and tasks go on when they have to.
+    /// Schedules the next task poll and the next Raft step, if either is due.
     fn wake(&mut self, context: &mut Context<'_>) {
         if !self.polls && self.tasks.are_woken() {
             self.polls = true;
@@ -633,14 +638,14 @@ impl Process {
             _ => context.random.below(300),
         };
         let at = context.micros(at).max(context.now);
-        // What is planned is kept, unless it is much too late.
+        // Keep the scheduled step unless it is more than 300 microseconds too late.
         if self.turn_at == NEVER || at + 300 < self.turn_at {
             self.turn_at = at + late;
             context.later(Inner::Turn, self.turn_at - context.now);
         }
     }
 
-    /// What clients see of a server never goes back while it lives.
+    /// Checks that the indexes visible to clients never decrease while the process runs.
     fn indexes_only_grow(&mut self, id: u64, state: &State) -> Checked {
         let now = [
             state.applied().0.0,

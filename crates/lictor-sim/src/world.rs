@@ -1,4 +1,4 @@
-//! One run: a seed decides everything, and all time is virtual.
+//! The event loop of one simulation run. The seed determines every event, and all time is virtual.
 
 mod end;
 mod faults;
@@ -23,28 +23,28 @@ use crate::server::{Act, Context, Counts, Inner, Micros, Server, member};
 use faults::Operator;
 
 const SECOND: Micros = 1_000_000;
-/// How long a client waits for an answer.
+/// Time after which a client gives up on a request.
 const PATIENCE: Micros = 2 * SECOND;
 
-/// A promise was broken.
+/// A run that violated an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// The run it happened in.
+    /// The seed of the run.
     pub seed: u64,
-    /// Microseconds into the run.
+    /// The time of the violation, in microseconds since the start of the run.
     pub at: u64,
-    /// What was broken.
+    /// The violated invariant.
     pub breach: Breach,
 }
 
-/// What happened in a run without a breach.
+/// The summary of a run without violations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Report {
-    /// What was counted.
+    /// The event counters of the run.
     pub counts: Counts,
-    /// Keys whose history was too tangled to decide.
+    /// Number of keys whose history was too complex for the linearizability checker to decide.
     pub undecided: u64,
-    /// A digest of all that happened: equal for runs of one seed.
+    /// A checksum of the event schedule. It is identical for all runs of one seed.
     pub digest: u32,
 }
 
@@ -71,12 +71,12 @@ enum Event {
         call: u64,
     },
     Fault,
-    /// A follower is cut off from the leader.
+    /// Partitions a follower from the leader.
     CutOff {
         leader: u64,
         tempted: u64,
     },
-    /// A voter that still hears from the leader is restarted, and cut off from it.
+    /// Restarts a voter that is still in contact with the leader, and partitions it from the leader.
     RestartApart {
         leader: u64,
         voter: u64,
@@ -86,20 +86,20 @@ enum Event {
     Look,
 }
 
-/// Everything.
+/// The complete state of a simulation run.
 pub(crate) struct World {
     now: Micros,
     epoch: Instant,
-    /// Orders events of one time, and all that clients do.
+    /// Logical clock that orders simultaneous events and all client operations.
     moment: u64,
-    /// When each of the events happens, the moment at which it was planned, and its place.
+    /// The scheduled events as (due time, sequence number, key in `events`).
     queue: BinaryHeap<Reverse<(Micros, u64, usize)>>,
     events: Slab<Event>,
     random: SplitMix,
     servers: BTreeMap<u64, Server>,
     network: Network,
     clients: Vec<Client>,
-    /// The call that each client waits for.
+    /// The ID of each client's in-flight request.
     calls: Vec<Option<u64>>,
     histories: Histories,
     raft: Raft,
@@ -108,9 +108,9 @@ pub(crate) struct World {
     queues: Queues,
     counts: Counts,
     operator: Operator,
-    /// Clients ask nothing before this time.
+    /// Clients send no requests before this time.
     quiet_until: Micros,
-    /// Faults end at this time.
+    /// The time at which all faults end.
     heals_at: Micros,
     healed: bool,
     done: bool,
@@ -118,10 +118,11 @@ pub(crate) struct World {
     verbose: bool,
 }
 
-/// Runs one seed.
+/// Runs the simulation for one seed. With `verbose`, prints a trace to stderr.
 ///
 /// # Errors
-/// [`Failure`] with the breach that was found first.
+///
+/// Returns a [`Failure`] with the first invariant violation.
 pub fn run(seed: u64, verbose: bool) -> Result<Report, Failure> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();
@@ -151,7 +152,7 @@ impl World {
     fn new(seed: u64, verbose: bool) -> Self {
         let mut random = SplitMix(seed);
         let size = [3, 3, 3, 5][usize::try_from(random.below(4)).unwrap_or(0)];
-        // Some clusters begin with the release before, and are upgraded.
+        // Some clusters start at cluster version 0 and are upgraded during the run.
         let reads = if random.below(3) == 0 { 0 } else { LEVEL_MAX };
         let members: Vec<_> = (1..=size).map(|id| member(id, reads)).collect();
         let found = |id| Server::new(id, clock(&mut random), reads, members.clone(), true);
@@ -197,7 +198,8 @@ impl World {
         world
     }
 
-    /// Answers the number of histories that could not be decided.
+    /// Processes events until the run ends, then runs the final checks. Returns the number of undecided
+    /// histories.
     fn live(&mut self, runtime: &Runtime) -> Result<u64, Breach> {
         while !self.done {
             let Some(Reverse((at, moment, place))) = self.queue.pop() else {
@@ -214,15 +216,15 @@ impl World {
         self.final_checks()
     }
 
-    /// Lets time pass.
+    /// Advances virtual time to `to`.
     fn move_on(&mut self, to: Micros, runtime: &Runtime) {
         let from = std::mem::replace(&mut self.now, to);
         if to > from {
-            // The clock moves as soon as this is polled; what it waits for then is of no interest.
+            // The first poll advances the clock, so the future does not have to complete.
             let moves = pin!(tokio::time::advance(Duration::from_micros(to - from)));
             let _ = moves.poll(&mut Task::from_waker(Waker::noop()));
         }
-        // Timers have no finer resolution.
+        // Let tokio fire its timers, whose resolution is one millisecond.
         if to / 1000 > from / 1000 {
             runtime.block_on(tokio::task::yield_now());
         }
@@ -293,11 +295,11 @@ impl World {
             server.handle(inner, context)?;
             Ok(is_turn && server.status().is_some_and(|status| status.is_leader))
         })?;
-        // Who leads, and under what lease, changes in a turn of the leader alone.
+        // Leadership and leases are gained only in a Raft step of the leader, so check them only then.
         if leads { self.check_leases() } else { Ok(()) }
     }
 
-    /// Whoever calls a server that cannot be reached learns it.
+    /// Fails an RPC to an unreachable server, so that the caller gets an error.
     fn unreachable(&mut self, from: u64, to: u64, body: &Body) -> Checked {
         let (Body::Call { call, .. } | Body::Fetch { call, .. }) = *body else {
             return Ok(());
@@ -308,7 +310,7 @@ impl World {
         self.in_server(server, life, Inner::Packet { from, reads, body })
     }
 
-    /// Lets a server work, and sees to what it makes happen.
+    /// Runs `work` on a server and carries out the actions that it requests.
     fn with<T>(
         &mut self,
         id: u64,
@@ -358,7 +360,7 @@ impl World {
         self.with(id, Server::start)
     }
 
-    /// What waited for a paused process comes over it all at once.
+    /// Resumes a paused process and delivers all its deferred events at once.
     fn resume(&mut self, id: u64, life: u64) -> Checked {
         let Some(server) = self.servers.get_mut(&id).filter(|server| server.life == life) else {
             return Ok(());
@@ -375,7 +377,7 @@ impl World {
         Ok(())
     }
 
-    /// A process dies; its clients' connections break.
+    /// Kills a process. Its in-flight client requests end with an unknown outcome.
     fn kill(&mut self, id: u64, power: bool) -> Checked {
         for (client, call) in self.with(id, |server, context| server.die(power, context))? {
             self.answer(client, call, &Reply::Unknown)?;
@@ -419,7 +421,7 @@ impl World {
             return self.answer(client, call, &Reply::Refused);
         }
         if paused {
-            // It is accepted by nobody, and times out.
+            // A paused server does not accept the request, so the client times out.
             return Ok(());
         }
         self.with(id, |server, context| {
@@ -465,7 +467,7 @@ impl World {
     }
 }
 
-/// How fast a server's clock runs, in percent.
+/// Returns a random clock rate between 95 and 105 percent.
 fn clock(random: &mut SplitMix) -> u32 {
     95 + u32::try_from(random.below(11)).unwrap_or(0)
 }

@@ -1,8 +1,8 @@
-//! A few runs in each test; many more with `make sim SEEDS=1000`.
+//! Runs a few simulation seeds as part of the test suite. Use `make sim SEEDS=1000` to run more.
 
 use lictor_sim::{Counts, run, seeds};
 
-/// Each takes a second in a build without optimisation.
+/// Number of seeds to run. Each takes about a second in an unoptimized build.
 const RUNS: u64 = 30;
 
 fn survive(seeds: impl Iterator<Item = u64>) -> Counts {

@@ -1,4 +1,4 @@
-//! Prints what the state machine costs at a million keys: `cargo bench -p lictor-state [-- KEYS]`.
+//! Benchmarks the state machine with one million keys. Run it with `cargo bench -p lictor-state [-- KEYS]`.
 
 #![expect(
     clippy::expect_used,
@@ -226,7 +226,7 @@ fn txn(numbers: impl Iterator<Item = u64>) -> Command {
     })
 }
 
-/// A number below `keys`, all over the place.
+/// Maps `round` to a pseudo-random number below `keys`.
 fn scatter(round: u64, keys: u64) -> u64 {
     (round.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 17) % keys
 }
@@ -247,7 +247,7 @@ fn time(what: &str, count: u64, work: impl FnOnce()) {
     );
 }
 
-/// Time on the processor, so that other work on the machine does not count.
+/// Returns the CPU time used so far, so that other load on the machine does not affect the results.
 fn cpu_ns() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/schedstat").unwrap_or_default();
     stat.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0)

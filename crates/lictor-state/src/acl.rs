@@ -1,4 +1,5 @@
-//! Who may do what: tokens, and what they are given it by. Ids, secrets and times are the proposer's.
+//! The ACL tables and their read methods: tokens, policies, roles, auth methods and binding rules. IDs,
+//! secrets and timestamps are chosen by the proposer of a command, not by the state machine.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::key::Key;
 use crate::rows::Rows;
 use crate::table::{ACL_BY_NAME, BINDINGS_BY_METHOD, TOKENS_BY_END, TOKENS_BY_METHOD, TOKENS_BY_SECRET};
 
-/// The tables of access control.
+/// The ACL tables.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AclTables {
     pub(crate) tokens: Rows<AclTokenRow>,
@@ -20,7 +21,8 @@ pub(crate) struct AclTables {
     pub(crate) bindings: Rows<AclBindingRuleRow>,
 }
 
-/// Secrets are found by their digests: how long a search takes then says nothing of how much of a guess is right.
+/// Returns the lookup key for a secret ID. The key is a hash, so the lookup time does not reveal how much of
+/// a guessed secret is correct.
 pub(crate) fn secret_key(secret: &str) -> Key {
     Key::bytes(&Sha256::digest(secret))
 }
@@ -50,17 +52,19 @@ impl AclTables {
 }
 
 impl State {
-    /// Whether there is anything of access control, which releases of cluster levels below 2 do not know.
+    /// Returns whether any ACL object exists. Builds that only support cluster versions below 2 cannot read
+    /// ACL objects.
     pub fn has_acl(&self) -> bool {
         !self.acl.is_empty()
     }
 
-    /// A token, by the 16 bytes of its accessor.
+    /// Returns the token with the given 16-byte accessor ID.
     pub fn acl_token(&self, accessor: &[u8]) -> Option<&Arc<AclTokenRow>> {
         self.acl.tokens.get(accessor)
     }
 
-    /// A token with what its roles give it as its own.
+    /// Returns a copy of `token` in which the roles are replaced by the policies, identities and templates
+    /// that they grant.
     pub fn acl_whole(&self, token: &AclTokenRow) -> AclTokenRow {
         let mut whole = token.clone();
         for role in std::mem::take(&mut whole.roles) {
@@ -77,72 +81,72 @@ impl State {
         whole
     }
 
-    /// The token of this secret.
+    /// Returns the token with the given secret ID.
     pub fn acl_token_of(&self, secret: &str) -> Option<&Arc<AclTokenRow>> {
         self.acl.tokens.linked(TOKENS_BY_SECRET, &secret_key(secret))
     }
 
-    /// All tokens, by accessor.
+    /// Returns all tokens, ordered by accessor ID.
     pub fn acl_tokens(&self) -> Box<dyn Iterator<Item = &Arc<AclTokenRow>> + Send + '_> {
         Box::new(self.acl.tokens.iter())
     }
 
-    /// The tokens that expire, the next first.
+    /// Returns the tokens that have an expiration time, earliest first.
     pub fn acl_tokens_by_end(&self) -> Box<dyn Iterator<Item = &Arc<AclTokenRow>> + Send + '_> {
         Box::new(self.acl.tokens.linked_below(TOKENS_BY_END, Key::default()))
     }
 
-    /// A policy, by its id.
+    /// Returns the policy with the given ID.
     pub fn acl_policy(&self, id: &[u8]) -> Option<&Arc<AclPolicyRow>> {
         self.acl.policies.get(id)
     }
 
-    /// A policy, by its name, whose case does not matter.
+    /// Returns the policy with the given name, ignoring case.
     pub fn acl_policy_named(&self, name: &str) -> Option<&Arc<AclPolicyRow>> {
         self.acl.policies.linked(ACL_BY_NAME, &Key::name(name))
     }
 
-    /// All policies, by name.
+    /// Returns all policies, ordered by name.
     pub fn acl_policies(&self) -> Box<dyn Iterator<Item = &Arc<AclPolicyRow>> + Send + '_> {
         Box::new(self.acl.policies.linked_below(ACL_BY_NAME, Key::default()))
     }
 
-    /// A role, by its id.
+    /// Returns the role with the given ID.
     pub fn acl_role(&self, id: &[u8]) -> Option<&Arc<AclRoleRow>> {
         self.acl.roles.get(id)
     }
 
-    /// A role, by its name, whose case does not matter.
+    /// Returns the role with the given name, ignoring case.
     pub fn acl_role_named(&self, name: &str) -> Option<&Arc<AclRoleRow>> {
         self.acl.roles.linked(ACL_BY_NAME, &Key::name(name))
     }
 
-    /// All roles, by name.
+    /// Returns all roles, ordered by name.
     pub fn acl_roles(&self) -> Box<dyn Iterator<Item = &Arc<AclRoleRow>> + Send + '_> {
         Box::new(self.acl.roles.linked_below(ACL_BY_NAME, Key::default()))
     }
 
-    /// An auth method, by its name.
+    /// Returns the auth method with the given name, ignoring case.
     pub fn acl_auth_method(&self, name: &str) -> Option<&Arc<AclAuthMethodRow>> {
         self.acl.methods.get(&Key::name(name))
     }
 
-    /// All auth methods, by name.
+    /// Returns all auth methods, ordered by name.
     pub fn acl_auth_methods(&self) -> Box<dyn Iterator<Item = &Arc<AclAuthMethodRow>> + Send + '_> {
         Box::new(self.acl.methods.iter())
     }
 
-    /// A binding rule, by its id.
+    /// Returns the binding rule with the given ID.
     pub fn acl_binding_rule(&self, id: &[u8]) -> Option<&Arc<AclBindingRuleRow>> {
         self.acl.bindings.get(id)
     }
 
-    /// All binding rules, by id.
+    /// Returns all binding rules, ordered by ID.
     pub fn acl_binding_rules(&self) -> Box<dyn Iterator<Item = &Arc<AclBindingRuleRow>> + Send + '_> {
         Box::new(self.acl.bindings.iter())
     }
 
-    /// The binding rules of an auth method.
+    /// Returns the binding rules of an auth method.
     pub fn acl_binding_rules_of<'a>(
         &'a self,
         method: &str,
@@ -150,7 +154,7 @@ impl State {
         Box::new(self.acl.bindings_of(method))
     }
 
-    /// The index of the last bootstrap of access control; 0 if there was none.
+    /// Returns the index of the last ACL bootstrap, or 0 if ACLs have never been bootstrapped.
     pub fn acl_bootstrap_index(&self) -> u64 {
         self.acl_bootstrap_index
     }

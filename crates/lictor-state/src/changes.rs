@@ -1,7 +1,8 @@
-//! What changed among the keys since an index: for feeds of changes, and for queries that wait (rule R14).
+//! Computes the KV changes since a given index, for change feeds and blocking queries.
 //!
-//! Deletes are known from their tombstones and marks. Those are reaped after a while, and a restore puts other rows in
-//! the place of all; whoever asks about an index before that is told so instead, and begins anew with all rows.
+//! Deletions are derived from tombstones and prefix tombstones. Tombstones are eventually reaped, and a
+//! snapshot restore replaces all rows. The changes since an index before either event are therefore unknown,
+//! and the caller must read all rows again.
 
 use bytes::Bytes;
 use lictor_proto::ConsulIndex;
@@ -10,39 +11,39 @@ use crate::row::Mark;
 use crate::tree::Row;
 use crate::{KvRow, State, prefix_end};
 
-/// Keys that somebody watches.
+/// The key or prefix that a client watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Span<'a> {
-    /// One key.
+    /// A single key.
     Key(&'a [u8]),
-    /// All keys that begin with this.
+    /// All keys with this prefix.
     Prefix(&'a [u8]),
 }
 
-/// Something that happened to keys.
+/// A change to one key or to all keys under a prefix.
 #[derive(Debug, Clone)]
 pub enum Change {
-    /// A key was written.
+    /// A key was created or updated.
     Written(KvRow),
-    /// A key was deleted, if there was such a key.
+    /// A key was deleted. If the deletion was recursive, the key may not have existed.
     Deleted {
-        /// The key.
+        /// The deleted key.
         key: Bytes,
-        /// The index of the delete.
+        /// The index of the deletion.
         index: u64,
     },
-    /// All keys below a prefix were deleted.
+    /// All keys under a prefix were deleted.
     TreeDeleted {
-        /// The prefix.
+        /// The deleted prefix.
         prefix: Bytes,
-        /// The index of the delete.
+        /// The index of the deletion.
         index: u64,
     },
 }
 
 impl Change {
-    /// Changes in this order lead from the old keys to the new ones: by index, and within one index, which is one
-    /// transaction, deletes first.
+    /// Returns the key that sorts changes into replay order: by index, and deletions first within one index
+    /// (one transaction).
     fn order(&self) -> (u64, u8, &[u8]) {
         match self {
             Self::TreeDeleted { prefix, index } => (*index, 0, prefix),
@@ -53,8 +54,8 @@ impl Change {
 }
 
 impl State {
-    /// The index of the last change of one key, deletes included. Where none is known the index up to which the past is
-    /// forgotten, which may be 0.
+    /// Returns the index of the last change to `key`, including deletions. The result is never below the
+    /// tombstone horizon, and is 0 if no change is known and no tombstone has been reaped.
     pub fn kv_key_changed(&self, key: &[u8]) -> ConsulIndex {
         let found = match self.kv.rows.get(key) {
             Some(row) => row.modify_index(),
@@ -63,7 +64,8 @@ impl State {
         ConsulIndex(found.max(self.indexes.tombstone_horizon))
     }
 
-    /// The same for all keys below a prefix.
+    /// Returns the index of the last change to any key under `prefix`, including deletions. The result is
+    /// never below the tombstone horizon.
     pub fn kv_prefix_changed(&self, prefix: &[u8]) -> ConsulIndex {
         if prefix.is_empty() {
             return self.kv_table_index();
@@ -71,7 +73,7 @@ impl State {
         ConsulIndex(self.below(prefix).max(self.indexes.tombstone_horizon))
     }
 
-    /// The same for whatever is watched.
+    /// Returns the index of the last change to the selected key or prefix.
     pub fn kv_changed(&self, span: Span<'_>) -> ConsulIndex {
         match span {
             Span::Key(key) => self.kv_key_changed(key),
@@ -79,8 +81,8 @@ impl State {
         }
     }
 
-    /// What happened to the keys of these spans, none of which overlap, after the index `since`; in an order in which it
-    /// can be done again. `None` if that is not known any more.
+    /// Returns the changes to the selected keys after index `since`, in replay order. The selectors must not
+    /// overlap. Returns `None` if the changes are no longer known, or if `since` is ahead of this state.
     pub fn kv_changes(&self, spans: &[Span<'_>], since: ConsulIndex) -> Option<Vec<Change>> {
         let known = self.indexes.tombstone_horizon.max(self.restored_at).max(1);
         if since.0 < known || since > self.visible(self.applied().0) {
@@ -127,7 +129,7 @@ impl State {
             prefix: Bytes::copy_from_slice(mark.key()),
             index: mark.index(),
         }));
-        // One at the prefix itself is among those below it, too.
+        // A prefix tombstone at `prefix` itself was already collected above.
         let above = self.proper_ancestor_mark(prefix);
         if above > since {
             changes.push(Change::TreeDeleted {
@@ -137,7 +139,7 @@ impl State {
         }
     }
 
-    /// The index of the last delete of a key that does not exist; 0 if none is known.
+    /// Returns the index at which a missing key was last deleted, or 0 if no deletion is known.
     fn delete_of(&self, key: &[u8]) -> u64 {
         let tombstone = self.kv.tombstones.get(key).map_or(0, Row::index);
         tombstone.max(self.ancestor_mark(key))

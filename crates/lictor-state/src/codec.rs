@@ -1,25 +1,27 @@
-//! Rows as bytes: what the durable copy and snapshots hold.
+//! The binary encoding of rows in checkpoints and snapshots.
 //!
 //! | rows | key | value |
 //! |---|---|---|
-//! | [`KvRow`] | the key | see below |
-//! | marks | a key, a prefix or a name | index, 8 bytes |
-//! | messages of `command.proto` | [`Keyed::key`] | the message |
-//! | `meta` | none (empty) | `MetaRow` |
+//! | [`KvRow`] | the KV key | see below |
+//! | [`IndexedKey`] | a key, prefix or name | the index, 8 bytes |
+//! | messages in `command.proto` | [`Keyed::key`] | the encoded message |
+//! | `meta` | empty | `MetaRow` |
 //!
-//! Numbers are big-endian. A name of the catalog is lower-cased. Where more follows a name, a 00 within it is written
-//! 00 FF, and it ends with 00 01, so that keys are ordered name by name. The value of a [`KvRow`]:
+//! Integers are big-endian. Catalog names are converted to lowercase. In a composite key, each name is
+//! terminated by `00 01`, and a `00` inside it is escaped as `00 FF`, so that keys sort name by name.
 //!
-//! | offset | length | what |
+//! The value of a [`KvRow`] has this layout:
+//!
+//! | offset | length | field |
 //! |---|---|---|
 //! | 0 | 8 | CreateIndex |
-//! | 8 | 8 | ModifyIndex; its highest bit says whether who wrote the row is noted |
+//! | 8 | 8 | ModifyIndex; the highest bit is set if an author is recorded |
 //! | 16 | 8 | LockIndex |
 //! | 24 | 8 | flags |
-//! | 32 | 1 | length S of the session, 0 without one |
-//! | 33 | S | the session as its client wrote it |
-//! | 33 + S | 24 | only where that is noted: the accessor of the token, 16 bytes, and milliseconds since 1970 |
-//! | then | rest | the value |
+//! | 32 | 1 | length S of the session ID; 0 if the key is not locked |
+//! | 33 | S | the session ID as sent by the client |
+//! | 33 + S | 24 | only with an author: the token's accessor ID (16 bytes) and Unix time in milliseconds |
+//! | next | rest | the value |
 
 use std::sync::Arc;
 
@@ -30,30 +32,30 @@ use crate::row::{Author, KvParts, KvRow, Mark};
 use crate::rows::Keyed;
 
 const KV_HEAD: usize = 33;
-/// No index gets so far.
+/// Set in the stored `ModifyIndex` if the row has an author. Real indexes never reach this bit.
 const SIGNED: u64 = 1 << 63;
 
-/// Bytes that are no row.
+/// The error returned when stored bytes are not a valid row.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
-    /// The value does not have the form that its table asks for.
+    /// The value does not match the row format of its table.
     #[error("corrupt row in table {}: {what}", table.name())]
     Damaged {
-        /// The table.
+        /// The table that contains the row.
         table: Table,
-        /// What is wrong.
+        /// A description of the corruption.
         what: String,
     },
-    /// The row lies under a key that is not its own.
+    /// The key under which the row is stored does not match the row's contents.
     #[error("corrupt row in table {}: the stored key does not match the row", table.name())]
     Misplaced {
-        /// The table.
+        /// The table that contains the row.
         table: Table,
     },
 }
 
-/// A row that is stored as a key and a value.
+/// A row that can be encoded as a key and a value.
 pub(crate) trait Stored: Sized {
     fn key_bytes(&self) -> Bytes;
     fn value_bytes(&self) -> Vec<u8>;
@@ -138,13 +140,13 @@ impl Stored for KvRow {
     }
 }
 
-/// The length of a KV row's value as it is stored.
+/// Returns the length of the encoded value of a KV row.
 pub(crate) fn kv_len(row: &KvRow) -> usize {
     let author = row.author().map_or(0, |_| Author::BYTES);
     KV_HEAD + row.session().unwrap_or_default().len() + author + row.value().len()
 }
 
-/// Appends a KV row's value as it is stored.
+/// Appends the encoded value of a KV row to `bytes`.
 pub(crate) fn put_kv(row: &KvRow, bytes: &mut Vec<u8>) {
     let session = row.session().unwrap_or_default().as_bytes();
     let author = row.author();

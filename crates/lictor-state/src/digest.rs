@@ -1,4 +1,4 @@
-//! One number for all that a state holds, by which servers see whether they hold the same.
+//! The state hash, which servers compare to check that their states are identical.
 
 use std::ops::ControlFlow;
 
@@ -7,15 +7,15 @@ use prost::Message as _;
 
 use crate::State;
 
-/// Rows between two calls of the caller's own.
+/// Number of rows hashed between two calls of the `on_progress` callback.
 const SLICE_ROWS: usize = 2048;
 
 impl State {
-    /// SHA-256 over all rows, table indexes and settings, in the order of [`State::dump`]. Equal states give equal digests,
-    /// whatever way they came about: by applying, from a snapshot, or read from disk.
+    /// Returns the SHA-256 hash of all rows (in [`State::dump`] order), table indexes and settings. Equal
+    /// states have equal hashes, whether they were built by applying entries, from a snapshot or from disk.
     ///
-    /// Reads every row, which takes a while; `between` is called every few thousand rows, to let others work or to give
-    /// up. `None` if it did.
+    /// This reads every row and can be slow. `on_progress` is called every few thousand rows so that the
+    /// caller can yield or cancel. Returns `None` if the caller cancels.
     pub fn digest(&self, mut between: impl FnMut() -> ControlFlow<()>) -> Option<[u8; 32]> {
         let mut hash = Sha256::default();
         for (count, row) in (1usize..).zip(self.dump()) {

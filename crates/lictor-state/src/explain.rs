@@ -1,54 +1,55 @@
-//! What a write of keys did, or why it did not: for clients that ask for it.
+//! Detailed results of KV writes, including the reason for a refusal, for clients that request an
+//! explanation.
 
 use lictor_proto::v1;
 use lictor_proto::{Command, ConsulIndex};
 
 use crate::{KvRow, Outcome, State};
 
-/// The outcome of a KV command with what a client may want to know of it.
+/// The detailed outcome of a KV command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explained {
-    /// As in [`Outcome::Bool`].
+    /// Whether the command succeeded, as in [`Outcome::Bool`].
     pub done: bool,
-    /// ModifyIndex of the key as the command left it; of a delete the index at which it was done. Absent where
-    /// nothing was done.
+    /// The key's `ModifyIndex` after the command or, for a delete, the index of the command. `None` if the
+    /// command was refused.
     pub modify_index: Option<ConsulIndex>,
-    /// LockIndex of a key whose lock was taken: it grows whenever the lock passes on, and so fences off whoever held
-    /// it before.
+    /// The key's `LockIndex`, if the command acquired a lock. It increases whenever the lock changes hands,
+    /// so it can serve as a fencing token.
     pub lock_index: Option<u64>,
-    /// Why nothing was done, where that is known.
+    /// The reason why the command was refused, if known.
     pub refused: Option<Refused>,
 }
 
-/// Why a KV command was refused.
+/// The reason why a KV command was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// Another session holds the key.
+    /// Another session holds the lock.
     Held {
-        /// As its client wrote it.
+        /// The holder's session ID, as sent by its client.
         session: String,
     },
-    /// Nobody holds the key that was to be released.
+    /// The key to be released is not locked.
     NotHeld,
-    /// The lock-delay of the key runs.
+    /// The key has an active lock-delay.
     LockDelay {
-        /// For how long it still does, in milliseconds.
+        /// The remaining lock-delay in milliseconds.
         remaining_ms: u64,
     },
-    /// The key has another ModifyIndex than the one that was named.
+    /// The key's `ModifyIndex` does not match the check-and-set index.
     Index {
-        /// The one it has; 0 for a key that does not exist.
+        /// The current `ModifyIndex`, or 0 if the key does not exist.
         modify_index: u64,
     },
-    /// Others stand in line for the lock.
+    /// Other sessions are waiting in the lock queue.
     Queued {
-        /// How many.
+        /// The number of waiters.
         waiting: u64,
     },
 }
 
 impl Explained {
-    /// A command that did nothing.
+    /// Returns the details of a refused command.
     pub fn refused(refused: Option<Refused>) -> Self {
         Self {
             done: false,
@@ -60,8 +61,8 @@ impl Explained {
 }
 
 impl State {
-    /// Says more of the outcome that `command` has just had, as the last command that was applied; outcomes of other
-    /// commands than those of keys stay as they are.
+    /// Converts the `outcome` of a KV command to [`Outcome::Explained`]. `command` must be the most recently
+    /// applied command. Errors and the outcomes of other commands are returned unchanged.
     #[must_use]
     pub fn explained(&self, command: &Command, outcome: Outcome) -> Outcome {
         let Outcome::Bool(done) = outcome else {
@@ -90,7 +91,7 @@ impl State {
         })
     }
 
-    /// Why this state refuses a KV command.
+    /// Returns the reason why this state refuses a KV command.
     pub fn why_refused(&self, command: &Command) -> Option<Refused> {
         match command {
             Command::KvSet(v1::KvSet { key, .. })

@@ -1,45 +1,47 @@
-//! Composite keys, and names as the catalog compares them.
+//! Composite table keys, and case folding of catalog names.
 
 use bytes::Bytes;
 use lictor_proto::SessionId;
 
-/// A node, service or check name as it is compared: without regard to case, as Consul does. Rows keep the
-/// spelling they came with; this form stands in keys and in [`Dirty`](crate::Dirty).
+/// Converts a node, service or check name to lowercase, because Consul compares these names
+/// case-insensitively. Rows keep the original spelling; the folded form is used in keys and in
+/// [`Dirty`](crate::Dirty).
 pub fn fold_name(name: &str) -> Bytes {
     Bytes::from(name.to_lowercase().into_bytes())
 }
 
-/// Writes the parts of a composite key one after the other.
+/// A composite table key, built by appending its parts.
 ///
-/// A name of the catalog is lower-cased; a name ends with 00 01, and a 00 within it becomes 00 FF. So keys are ordered
-/// part by part, and the key of the first parts is a prefix of those keys only that begin with the same parts.
+/// Catalog names are converted to lowercase. Each name is terminated by `00 01`, and a `00` inside it is
+/// escaped as `00 FF`. Keys therefore sort part by part, and a key is a prefix of another key only if their
+/// leading parts are equal.
 #[derive(Default)]
 pub(crate) struct Key(Vec<u8>);
 
 impl Key {
-    /// A key that begins with a name.
+    /// Starts a key with a case-insensitive name.
     pub(crate) fn name(name: &str) -> Self {
         Self::default().and_name(name)
     }
 
-    /// A key that begins with a name that is compared byte by byte.
+    /// Starts a key with a case-sensitive name.
     pub(crate) fn exact(name: &[u8]) -> Self {
         let mut key = Self(Vec::with_capacity(name.len() + 2));
         key.push_name(name);
         key
     }
 
-    /// A key of these bytes.
+    /// Starts a key with raw bytes.
     pub(crate) fn bytes(bytes: &[u8]) -> Self {
         Self(bytes.to_vec())
     }
 
-    /// A key that begins with the 16 bytes of a session.
+    /// Starts a key with the 16 bytes of a session ID.
     pub(crate) fn session(id: SessionId) -> Self {
         Self(id.0.to_vec())
     }
 
-    /// A key that begins with an index.
+    /// Starts a key with a big-endian index.
     pub(crate) fn index(index: u64) -> Self {
         Self(index.to_be_bytes().to_vec())
     }
@@ -49,7 +51,7 @@ impl Key {
         self
     }
 
-    /// A name that is compared byte by byte.
+    /// Appends a case-sensitive name.
     pub(crate) fn and_name_bytes(mut self, name: &[u8]) -> Self {
         self.push_name(name);
         self
@@ -83,24 +85,25 @@ impl std::ops::Deref for Key {
     }
 }
 
-/// The key of whoever stands in line for a lock: its name, then the index at which he came.
+/// Returns the key of a queue entry: the name of the lock, followed by the index at which the entry was
+/// added.
 pub(crate) fn entry_key(name: &[u8], index: u64) -> Key {
     Key::exact(name).and_bytes(&index.to_be_bytes())
 }
 
-/// What a row of the reaping table stands for.
+/// The kind of tombstone that an entry in the reap index refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Tombstone = 0,
     TreeMark = 1,
 }
 
-/// Tombstones and marks by index, so that reaping takes a range.
+/// Returns a key of the reap index. It sorts tombstones by index, so reaping is a range scan.
 pub(crate) fn reap_key(index: u64, kind: Kind, key: &[u8]) -> Key {
     Key::index(index).and_bytes(&[kind as u8]).and_bytes(key)
 }
 
-/// The kind and the key of a row of the reaping table.
+/// Splits a key of the reap index into the tombstone's kind and its KV key.
 pub(crate) fn split_reap_key(key: &[u8]) -> (Kind, &[u8]) {
     let (head, rest) = key.split_at(9);
     (

@@ -1,17 +1,19 @@
-//! The replicated state machine: KV rows, locks, sessions, transactions, fair queues, the catalog and prepared queries.
+//! The replicated state machine: keys, locks, sessions, transactions, fair locks, the catalog, prepared
+//! queries and ACLs.
 //!
-//! It is a pure function of (state, index, command): no clock, no randomness, no I/O, no map with a random order.
-//! The rows stand in ordered, persistent (copy-on-write) tables in memory, so a [`State`] clones in constant time
-//! and a clone is a consistent snapshot; `lictor-store` keeps the durable copy behind it. It owns no threads.
+//! Applying a command is a pure function of the state, the index and the command. It uses no clock,
+//! randomness, I/O or unordered map. Rows are held in memory in ordered copy-on-write tables, so cloning a
+//! [`State`] takes constant time and yields a consistent snapshot. `lictor-store` persists the checkpoint.
+//! This crate starts no threads.
 //!
 //! ```text
-//!                         ┌──────────── State ────────────┐
-//! Command ──apply──>      │ kv      tombstones  tree marks │ ──> Outcome            to the proposer
-//!   (index, term)         │ held    lock delays    lines   │ ──> Effects::writes    to the durable copy
+//!                         ┌───────────── State ────────────┐
+//! Command ──apply──>      │ keys    tombstones  TTLs       │ ──> Outcome            to the proposer
+//!   (index, term)         │ locks   lock-delays  waiters   │ ──> Effects::writes    to the checkpoint
 //!                         │ sessions (by node, by check)   │ ──> Effects::dirty     to the watch registry
 //!  readers <──clone───    │ nodes   services    checks     │ ──> Effects::events    to the leader's timers
-//!                         │ fair queues   prepared queries │
-//!                         └───────────────────────────────┘
+//!                         │ fair locks  prepared queries   │
+//!                         └────────────────────────────────┘
 //! ```
 //!
 //! ```
@@ -28,8 +30,8 @@
 //! assert!(before.kv_get(b"a/b").is_none());
 //! ```
 //!
-//! All writes of a command carry one index, the *visible index*: its place in the log plus the index offset.
-//! A command that changes nothing leaves no trace but the applied index.
+//! All writes of a command share one *Consul index*, which is the command's log index plus the index offset.
+//! A command that changes no data only advances the applied index.
 
 mod acl;
 mod changes;
@@ -83,17 +85,17 @@ use table::SESSIONS_BY_NODE;
 use tables::{Catalog, KvTables};
 use tree::Row;
 
-/// All replicated state at one applied index. Cloning is cheap and gives a snapshot.
+/// The entire replicated state at one applied index. Cloning is cheap and yields a consistent snapshot.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     applied: (LogIndex, Term),
     index_offset: u64,
-    /// The entry at which all of it was replaced, if that happened since the start.
+    /// The log index at which the entire state was last replaced; 0 if not since the process started.
     replaced_at: LogIndex,
-    /// The visible index at which an archive took the place of all rows; 0 if never. What was before it says nothing
-    /// about these rows.
+    /// The Consul index of the last snapshot restore; 0 if there was none. Indexes from before the restore do
+    /// not describe the current rows.
     restored_at: u64,
-    /// The shortest TTL of a session in milliseconds, as a leader last set it; 0 if none ever did.
+    /// The minimum session TTL in milliseconds, as last replicated by a leader; 0 if it has never been set.
     session_ttl_min_ms: u64,
     indexes: TableIndexes,
     kv: KvTables,
@@ -106,24 +108,26 @@ pub struct State {
 }
 
 impl State {
-    /// Applies one committed command. Deterministic: the same log gives the same state on every node.
+    /// Applies one committed command. This is deterministic: the same log produces the same state on every
+    /// server.
     pub fn apply(&mut self, at: LogIndex, term: Term, command: &Command, out: &mut Effects) -> Outcome {
         let outcome = cmd::Apply::new(self, at, out).run(command);
         self.applied = (at, term);
         outcome
     }
 
-    /// Advances the applied index over an entry that carries no command (a new leader's no-op, a skipped kind).
+    /// Advances the applied index past an entry without a command, such as a new leader's no-op or a skipped
+    /// unknown command.
     pub fn apply_empty(&mut self, at: LogIndex, term: Term) {
         self.applied = (at, term);
     }
 
-    /// The last applied entry.
+    /// Returns the index and term of the last applied entry.
     pub fn applied(&self) -> (LogIndex, Term) {
         self.applied
     }
 
-    /// The parts of the meta row that the state knows; the rest is left at its defaults.
+    /// Returns a meta row with the fields that the state tracks. The other fields have their default values.
     pub fn meta(&self) -> MetaRow {
         MetaRow {
             applied_index: self.applied.0.0,
@@ -137,32 +141,33 @@ impl State {
         }
     }
 
-    /// The index at which each table last changed.
+    /// Returns the index at which each table last changed.
     pub fn table_indexes(&self) -> TableIndexes {
         self.indexes
     }
 
-    /// The index under which clients see a log entry.
+    /// Converts a log index to the index that clients see.
     pub fn visible(&self, at: LogIndex) -> ConsulIndex {
         ConsulIndex(at.0 + self.index_offset)
     }
 
-    /// One key.
+    /// Returns the row of a key.
     pub fn kv_get(&self, key: &[u8]) -> Option<&KvRow> {
         self.kv.rows.get(key)
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub fn kv_len(&self) -> usize {
         self.kv.rows.len()
     }
 
-    /// The rows below a prefix in byte order.
+    /// Returns the rows under `prefix` in ascending key order.
     pub fn kv_list<'a>(&'a self, prefix: &'a [u8]) -> Box<dyn Iterator<Item = &'a KvRow> + Send + 'a> {
         self.kv_list_from(prefix, prefix)
     }
 
-    /// The same without what comes before `from`, which does not lie before the prefix.
+    /// Returns the rows under `prefix` in ascending key order, starting at `from`. `from` must not sort
+    /// before `prefix`.
     pub fn kv_list_from<'a>(
         &'a self,
         prefix: &'a [u8],
@@ -172,7 +177,8 @@ impl State {
         Box::new(rows.take_while(move |row| row.key().starts_with(prefix)))
     }
 
-    /// The rows below a prefix in descending order, without those at or after `before`.
+    /// Returns the rows under `prefix` in descending key order. If `before` is set, only keys that sort
+    /// before it are returned.
     pub fn kv_list_back<'a>(
         &'a self,
         prefix: &'a [u8],
@@ -187,9 +193,13 @@ impl State {
         Box::new(rows.take_while(move |row| row.key().starts_with(prefix)))
     }
 
-    /// The keys below a prefix, folded after the first `separator` beyond it; seeks past folded keys.
-    /// An empty separator folds nothing. Calls `each` once per name, in order, from the key `from` on, which does not
-    /// lie before the prefix. When `each` breaks, answers the key to go on from; `None` at the end.
+    /// Lists the keys under `prefix` in order, calling `each` once per result.
+    ///
+    /// Keys are truncated after the first `separator` that follows the prefix, and the scan seeks past keys
+    /// that would produce the same result. An empty separator disables truncation. The scan starts at `from`,
+    /// which must not sort before `prefix`.
+    ///
+    /// If `each` breaks, returns the key from which to resume. Returns `None` when the listing is complete.
     pub fn kv_keys(
         &self,
         prefix: &[u8],
@@ -221,12 +231,16 @@ impl State {
         None
     }
 
-    /// X-Consul-Index of a list below `prefix`: rules R10 and R11 (rows, tombstones, tree-delete marks at any
-    /// ancestor, the tombstone horizon); the table's index for "" and where nothing was ever found.
+    /// Returns the `X-Consul-Index` for a listing of `prefix`.
     ///
-    /// It never goes back: reaping replaces tombstones by the horizon, which is not below them, and a recursive
-    /// delete replaces what lay below it by its mark; the table's index, which answers for prefixes without a
-    /// trace, is below whatever is written there later.
+    /// This is the highest index among the rows and tombstones under the prefix, the prefix tombstones of its
+    /// ancestors, and the tombstone horizon. It includes keys that a separator hides from the listing.
+    /// Ancestors count so that a recursive delete wakes blocking queries on longer prefixes. The empty
+    /// prefix, and a prefix with no rows or tombstones, use the table index.
+    ///
+    /// The index never decreases. Reaping raises the horizon to the reaped tombstones, a recursive delete
+    /// leaves a newer prefix tombstone, and any later write under an unused prefix exceeds the current table
+    /// index.
     pub fn kv_list_index(&self, prefix: &[u8]) -> ConsulIndex {
         let table = self.kv_table_index();
         if prefix.is_empty() {
@@ -238,7 +252,8 @@ impl State {
         }
     }
 
-    /// The highest index of rows, tombstones and marks below a prefix, and of marks above it; 0 without any.
+    /// Returns the highest index among the rows and tombstones under `prefix` and the prefix tombstones of
+    /// its ancestors, or 0 if there are none.
     fn below(&self, prefix: &[u8]) -> u64 {
         let kv = &self.kv;
         let rows = kv.rows.max_in(prefix).max(kv.tombstones.max_in(prefix));
@@ -246,13 +261,15 @@ impl State {
             .max(self.ancestor_mark(prefix))
     }
 
-    /// The highest index of the recursive deletes at `prefix` and its ancestors; 0 without any.
+    /// Returns the highest index of a recursive delete of `prefix` or of any of its ancestors, or 0 if there
+    /// is none.
     fn ancestor_mark(&self, prefix: &[u8]) -> u64 {
         let (mut best, mut key) = (0, prefix);
         while let Some(mark) = self.kv.tree_marks.floor(key) {
             let shared = key.iter().zip(mark.key()).take_while(|(a, b)| a == b).count();
             if shared < mark.key().len() {
-                // No ancestor of `key` is longer than what it shares with the mark before it.
+                // Any remaining ancestor of `key` is at most as long as its common prefix with this
+                // tombstone.
                 key = &key[..shared];
             } else {
                 best = best.max(mark.index());
@@ -265,23 +282,25 @@ impl State {
         best
     }
 
-    /// X-Consul-Index of a missing key: the highest index of the KV table and its tombstones, at least 1.
+    /// Returns the index of the last KV write or delete, at least 1. This is the `X-Consul-Index` for a
+    /// missing key.
     pub fn kv_table_index(&self) -> ConsulIndex {
         at_least_one(self.indexes.kv.max(self.indexes.tombstones))
     }
 
-    /// The highest index of a tombstone that was reaped: below it the past of a key is forgotten (rule R14).
+    /// Returns the highest index of any reaped tombstone. Deletions at or below this index are no longer
+    /// known.
     pub fn tombstone_horizon(&self) -> ConsulIndex {
         ConsulIndex(self.indexes.tombstone_horizon)
     }
 
-    /// The highest index of a tombstone or tree mark that waits to be reaped.
+    /// Returns the highest index of any tombstone or prefix tombstone that has not been reaped yet.
     pub fn newest_tombstone(&self) -> Option<ConsulIndex> {
         let newest = self.kv.reap.floor(&u64::MAX.to_be_bytes())?;
         Some(ConsulIndex(newest.index()))
     }
 
-    /// The keys that sessions hold, by session.
+    /// Returns the locked keys, ordered by the session that holds them.
     pub fn kv_held(&self) -> impl Iterator<Item = &KvRow> {
         let keys = self
             .kv
@@ -291,38 +310,38 @@ impl State {
         keys.filter_map(|key| self.kv.rows.get(key))
     }
 
-    /// The lock-delays that have not ended, by key.
+    /// Returns the active lock-delays, ordered by key.
     pub fn lock_delays(&self) -> impl Iterator<Item = &LockDelayRow> {
         self.kv.lock_delays.iter().map(|row| &**row)
     }
 
-    /// The TTLs of keys, by key.
+    /// Returns the key TTLs, ordered by key.
     pub fn kv_ttls(&self) -> impl Iterator<Item = &KvTtlRow> {
         self.kv.ttls.iter().map(|row| &**row)
     }
 
-    /// Evaluates a transaction that writes nothing.
+    /// Evaluates a read-only transaction.
     pub fn txn_read(&self, txn: &v1::Txn) -> TxnOutcome {
         cmd::txn_read(self, txn)
     }
 
-    /// The operation with which the rows that a transaction would read now take more than `max_bytes` on their way to
-    /// another server; `None` if they do not. What it writes itself is not counted.
+    /// Returns the position of the operation at which the read results would exceed `max_bytes` when encoded
+    /// for another server, or `None` if they fit. The transaction's own writes are not taken into account.
     pub fn txn_reads_over(&self, txn: &v1::Txn, max_bytes: usize) -> Option<usize> {
         cmd::txn_reads_over(self, txn, max_bytes)
     }
 
-    /// One session.
+    /// Returns the session with the given ID.
     pub fn session(&self, id: SessionId) -> Option<&Arc<SessionRow>> {
         self.sessions.get(&id.0)
     }
 
-    /// All sessions in the order of their ids.
+    /// Returns all sessions, ordered by ID.
     pub fn sessions(&self) -> Box<dyn Iterator<Item = &Arc<SessionRow>> + Send + '_> {
         Box::new(self.sessions.iter())
     }
 
-    /// The sessions of one node (name as registered, compared without regard to case as Consul does).
+    /// Returns the sessions of a node. The node name is case-insensitive, as in Consul.
     pub fn sessions_of_node<'a>(
         &'a self,
         node: &str,
@@ -330,7 +349,7 @@ impl State {
         Box::new(self.sessions.linked_below(SESSIONS_BY_NODE, Key::name(node)))
     }
 
-    /// The shortest TTL that a session may have.
+    /// Returns the minimum allowed session TTL.
     pub fn session_ttl_min(&self) -> Duration {
         match self.session_ttl_min_ms {
             0 => SESSION_TTL_MIN,
@@ -338,37 +357,37 @@ impl State {
         }
     }
 
-    /// The index of the session table, at least 1.
+    /// Returns the index of the session table, at least 1.
     pub fn sessions_index(&self) -> ConsulIndex {
         at_least_one(self.indexes.sessions)
     }
 
-    /// One node by name.
+    /// Returns the node with the given name.
     pub fn node(&self, name: &str) -> Option<&Arc<NodeRow>> {
         self.catalog.node(name)
     }
 
-    /// One node by its id.
+    /// Returns the node with the given ID.
     pub fn node_by_id(&self, id: &str) -> Option<&Arc<NodeRow>> {
         self.catalog.node_by_id(id)
     }
 
-    /// All nodes by name.
+    /// Returns all nodes, ordered by name.
     pub fn nodes(&self) -> Box<dyn Iterator<Item = &Arc<NodeRow>> + Send + '_> {
         Box::new(self.catalog.nodes.iter())
     }
 
-    /// One service instance.
+    /// Returns the service instance with the given node and service ID.
     pub fn service(&self, node: &str, id: &str) -> Option<&Arc<ServiceRow>> {
         self.catalog.service(node, id)
     }
 
-    /// All service instances, ordered by node and id.
+    /// Returns all service instances, ordered by node and service ID.
     pub fn services(&self) -> Box<dyn Iterator<Item = &Arc<ServiceRow>> + Send + '_> {
         Box::new(self.catalog.services.iter())
     }
 
-    /// The instances of one service, by node and id.
+    /// Returns the instances of a service, ordered by node and service ID.
     pub fn services_named<'a>(
         &'a self,
         name: &str,
@@ -376,7 +395,7 @@ impl State {
         Box::new(self.catalog.services_named(name))
     }
 
-    /// The services on one node, by id.
+    /// Returns the service instances on a node, ordered by service ID.
     pub fn services_of_node<'a>(
         &'a self,
         node: &str,
@@ -384,17 +403,17 @@ impl State {
         Box::new(self.catalog.services_of_node(node))
     }
 
-    /// One check.
+    /// Returns the check with the given node and check ID.
     pub fn check(&self, node: &str, check_id: &str) -> Option<&Arc<CheckRow>> {
         self.catalog.check(node, check_id)
     }
 
-    /// All checks, by node and check id.
+    /// Returns all checks, ordered by node and check ID.
     pub fn checks(&self) -> Box<dyn Iterator<Item = &Arc<CheckRow>> + Send + '_> {
         Box::new(self.catalog.checks.iter())
     }
 
-    /// The checks on one node, by check id, those of services included.
+    /// Returns the checks on a node, including service checks, ordered by check ID.
     pub fn checks_of_node<'a>(
         &'a self,
         node: &str,
@@ -402,7 +421,8 @@ impl State {
         Box::new(self.catalog.checks_of_node(node))
     }
 
-    /// The checks of one service instance, by check id; those of the node itself for the id "".
+    /// Returns the checks of a service instance, ordered by check ID. An empty `id` selects the node-level
+    /// checks.
     pub fn checks_of_service<'a>(
         &'a self,
         node: &str,
@@ -411,8 +431,8 @@ impl State {
         Box::new(self.catalog.checks_of_service(node, id))
     }
 
-    /// The index of one catalog area as a whole (Nodes, Services or Checks), at least 1. A single row's area
-    /// answers for its whole table, since the index of what was removed is not kept.
+    /// Returns the index of the last change to a watch scope, at least 1. A scope that covers a single row
+    /// uses the index of its whole table, because the indexes of deleted rows are not retained.
     pub fn area_index(&self, area: Area) -> ConsulIndex {
         let all = &self.indexes;
         at_least_one(match area {
@@ -430,32 +450,32 @@ impl State {
         })
     }
 
-    /// One prepared query, by the 16 bytes of its id.
+    /// Returns the prepared query with the given 16-byte ID.
     pub fn prepared_query(&self, id: &[u8]) -> Option<&Arc<PreparedQueryRow>> {
         self.queries.get(id)
     }
 
-    /// The prepared query that answers for a name: the one of this name, else the template with the longest name that
-    /// it begins with.
+    /// Resolves a name to a prepared query: the query with exactly this name or, failing that, the template
+    /// whose name is the longest prefix of `name`.
     pub fn prepared_query_for(&self, name: &str) -> Option<&Arc<PreparedQueryRow>> {
         let named = || self.queries.named(name).filter(|_| !name.is_empty());
         named().or_else(|| self.queries.template_for(name))
     }
 
-    /// All prepared queries in the order of their ids.
+    /// Returns all prepared queries, ordered by ID.
     pub fn prepared_queries(&self) -> Box<dyn Iterator<Item = &Arc<PreparedQueryRow>> + Send + '_> {
         Box::new(self.queries.iter())
     }
 
-    /// The index of one service: of its instances, their checks and nodes, removals included. A service without
-    /// instances has that of the service table.
+    /// Returns the index of the last change to a service's instances, their checks or their nodes, including
+    /// removals. A service without instances uses the index of the service table.
     pub fn service_index(&self, name: &str) -> ConsulIndex {
         let known = self.catalog.service_indexes.get(&Key::name(name));
         at_least_one(known.map_or(self.indexes.services, Row::index))
     }
 
-    /// The index of one node, its services and checks, removals included. An unknown node has that of the node
-    /// table.
+    /// Returns the index of the last change to a node, its services or its checks, including removals. An
+    /// unknown node uses the index of the node table.
     pub fn node_index(&self, name: &str) -> ConsulIndex {
         let known = self.catalog.node_indexes.get(&Key::name(name));
         at_least_one(known.map_or(self.indexes.nodes, Row::index))
@@ -466,7 +486,7 @@ fn at_least_one(index: u64) -> ConsulIndex {
     ConsulIndex(index.max(1))
 }
 
-/// Where `needle` first occurs.
+/// Returns the position of the first occurrence of `needle` in `text`.
 fn find(text: &[u8], needle: &[u8]) -> Option<usize> {
     match needle {
         [byte] => text.iter().position(|b| b == byte),

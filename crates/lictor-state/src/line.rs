@@ -1,7 +1,7 @@
-//! Lines for fair locks and for the locks of keys: their tables, and what is read from them.
+//! The tables and read methods for fair lock queues and KV lock queues.
 //!
-//! A fair lock is held by the first place of its line, for as long as its lease lasts. The lock of a key is held by a session,
-//! which is not in the line any more.
+//! A fair lock is held by the first entry in its queue until that entry's lease expires. A KV lock is held by
+//! a session, which leaves the queue when it is granted the lock.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::rows::{Keyed, Rows};
 use crate::table::{ENTRIES_BY_VALUE, PLACES_BY_REQUEST, WAITS_BY_SESSION};
 use crate::tree::{Row, Tree};
 
-/// A row that is a place in a line: its key is the name of the lock and the index at which it was entered.
+/// A row in a queue. Its key is the name of the lock followed by the index at which the row was added.
 pub(crate) trait Place: Keyed {}
 
 impl Place for QueueEntryRow {}
@@ -28,22 +28,22 @@ impl<T: Place> Rows<T> {
         self.get(&entry_key(name, index))
     }
 
-    /// The place that a request has entered.
+    /// Returns the entry that the given request created.
     pub(crate) fn by_request(&self, name: &[u8], request: &[u8]) -> Option<&Arc<T>> {
         self.linked(PLACES_BY_REQUEST, &Key::exact(name).and_bytes(request))
     }
 
-    /// The line for one lock, in the order in which it is served.
+    /// Returns the queue of one lock, in grant order.
     pub(crate) fn line<'a>(&'a self, name: &[u8]) -> impl Iterator<Item = &'a Arc<T>> + use<'a, T> {
         self.below(Key::exact(name))
     }
 }
 
-/// The lines for fair locks.
+/// The tables for fair locks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QueueTables {
     pub(crate) entries: Rows<QueueEntryRow>,
-    /// Names that were used and where nobody stands in line -> the index since when.
+    /// Maps each fair lock whose queue is empty to the index at which it became idle.
     pub(crate) free: Tree<Mark>,
 }
 
@@ -53,7 +53,7 @@ impl QueueTables {
             .linked(ENTRIES_BY_VALUE, &Key::exact(name).and_bytes(value))
     }
 
-    /// The first entry of a queue.
+    /// Returns the first entry in the queue, which holds the lock.
     pub(crate) fn holder(&self, name: &[u8]) -> Option<&Arc<QueueEntryRow>> {
         self.entries.line(name).next()
     }
@@ -64,7 +64,7 @@ impl QueueTables {
 }
 
 impl Rows<LockWaitRow> {
-    /// The places of a session, in the line of one key or in all lines, in their order.
+    /// Returns the waiters of a session in queue order, either for one key or for all keys.
     pub(crate) fn of_session(&self, session: SessionId, key: Option<&[u8]>) -> Vec<Arc<LockWaitRow>> {
         if self.is_empty() {
             return Vec::new();
@@ -77,62 +77,62 @@ impl Rows<LockWaitRow> {
         self.linked_below(WAITS_BY_SESSION, prefix).cloned().collect()
     }
 
-    /// The keys below a prefix that somebody waits for.
+    /// Returns the keys under `prefix` that have waiters, once per waiter.
     pub(crate) fn keys_below(&self, prefix: &[u8]) -> Vec<Bytes> {
         let rows = self.iter().filter(|row| row.key.starts_with(prefix));
         rows.map(|row| row.key.clone()).collect()
     }
 }
 
-/// What a command did to a fair queue.
+/// The outcome of a command on a fair lock queue or KV lock queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueueAnswer {
-    /// The lock is had, by this request.
+    /// The lock was granted to this request.
     Granted {
-        /// The entry.
+        /// The index of the queue entry.
         index: u64,
     },
-    /// The lock was had already, by an entry of the same value; its lease began anew.
+    /// An entry with the same value already held the lock, and its lease was renewed.
     Held {
-        /// The entry.
+        /// The index of the queue entry.
         index: u64,
     },
-    /// Others come before.
+    /// The request is waiting in the queue.
     Waits {
-        /// The entry.
+        /// The index of the queue entry.
         index: u64,
     },
-    /// The lock is not to be had at once, and nothing was entered.
+    /// The lock is not available and the request did not want to wait, so no entry was added.
     Busy,
-    /// Done.
+    /// The renewal, release or eviction succeeded.
     Done,
-    /// The name was used, but there is no such entry.
+    /// The lock exists, but the entry does not.
     NoEntry,
-    /// The name was never used, or not for long.
+    /// The lock has never been used, or has been idle for so long that its name was reaped.
     NoName,
-    /// Another entry of the queue has this value.
+    /// Another entry in the queue already has this value.
     ValueTaken,
 }
 
-/// An entry whose lease begins with a command: entered, joined, renewed or granted.
+/// The lease of a queue entry, reported when the entry is added, joined, renewed or granted the lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueLease {
-    /// The queue.
+    /// The name of the fair lock, or the KV key.
     pub name: Bytes,
-    /// The entry.
+    /// The index of the queue entry.
     pub index: u64,
-    /// The number of the lease.
+    /// The lease number, which increases with every grant and renewal.
     pub lease: u64,
-    /// How many requests have come to the entry, to wait or to renew the lock.
+    /// The number of requests that have used the entry, to wait for the lock or to renew it.
     pub callers: u64,
-    /// The length of the lease in milliseconds; 0 never lapses once the lock is held.
+    /// The lease duration in milliseconds. If 0, the entry never expires once it holds the lock.
     pub ttl_ms: u64,
     /// Whether the entry holds the lock.
     pub holds: bool,
 }
 
 impl QueueLease {
-    /// As a row says.
+    /// Returns the lease of a fair lock entry.
     pub fn new(row: &QueueEntryRow) -> Self {
         Self {
             name: row.name.clone(),
@@ -144,7 +144,8 @@ impl QueueLease {
         }
     }
 
-    /// Of a place in the line for a key's lock: it stands as long as its one client waits, and never holds.
+    /// Returns the lease of a waiter in a KV lock queue. A waiter has exactly one request, lasts while that
+    /// request waits, and never holds the lock.
     pub fn of_wait(row: &LockWaitRow) -> Self {
         Self {
             name: row.key.clone(),
@@ -158,7 +159,8 @@ impl QueueLease {
 }
 
 impl State {
-    /// The place that a request has entered or come to, in the line for a fair lock or for the lock of a key.
+    /// Returns the index of the entry that a request created or joined, in either a fair lock queue or a KV
+    /// lock queue.
     pub fn place_of(&self, name: &[u8], request: &Bytes) -> Option<u64> {
         let mut entries = self.queues.entries.line(name);
         match entries.find(|row| row.request == request || row.joined.contains(request)) {
@@ -167,42 +169,44 @@ impl State {
         }
     }
 
-    /// The entry that holds a fair lock.
+    /// Returns the entry that holds a fair lock.
     pub fn queue_holder(&self, name: &[u8]) -> Option<&Arc<QueueEntryRow>> {
         self.queues.holder(name)
     }
 
-    /// One entry of a fair queue.
+    /// Returns the entry with the given index in the queue of a fair lock.
     pub fn queue_entry(&self, name: &[u8], index: u64) -> Option<&Arc<QueueEntryRow>> {
         self.queues.entries.place(name, index)
     }
 
-    /// Whether a fair lock has a holder, or had one lately.
+    /// Returns whether a fair lock is held, or was held recently enough that its name has not been reaped.
     pub fn is_queue_known(&self, name: &[u8]) -> bool {
         self.queues.is_known(name)
     }
 
-    /// The entries of all fair queues, by name and index: the first of each name holds its lock.
+    /// Returns the entries of all fair locks, ordered by name and index. The first entry for each name holds
+    /// the lock.
     pub fn queue_entries(&self) -> impl Iterator<Item = &Arc<QueueEntryRow>> {
         self.queues.entries.iter()
     }
 
-    /// The highest index since which a name that was used is free.
+    /// Returns the highest index at which a fair lock that is still idle became idle.
     pub fn newest_free_queue(&self) -> Option<ConsulIndex> {
         self.queues.free.iter().map(Row::index).max().map(ConsulIndex)
     }
 
-    /// One place in the line for the lock of a key.
+    /// Returns the waiter with the given index in the lock queue of a key.
     pub fn lock_wait(&self, key: &[u8], index: u64) -> Option<&Arc<LockWaitRow>> {
         self.kv.lines.place(key, index)
     }
 
-    /// The places of all lines, by key and index: the first of each key is the next that gets its lock.
+    /// Returns the waiters of all KV lock queues, ordered by key and index. The first waiter for each key is
+    /// granted the lock next.
     pub fn lock_waits(&self) -> impl Iterator<Item = &Arc<LockWaitRow>> {
         self.kv.lines.iter()
     }
 
-    /// The line for the lock of one key.
+    /// Returns the waiters in the lock queue of one key, in grant order.
     pub fn lock_waits_of<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a Arc<LockWaitRow>> + use<'a> {
         self.kv.lines.line(key)
     }

@@ -1,4 +1,4 @@
-//! Rebuilding the state from its rows, at start and from a snapshot.
+//! Rebuilds the state from its stored rows, at startup or from a snapshot.
 
 use lictor_proto::v1::MetaRow;
 use lictor_proto::{LogIndex, SessionId, Term};
@@ -9,20 +9,20 @@ use crate::row::{KvRow, Mark};
 use crate::tree::{Builder, Row, Tree};
 use crate::{CodecError, State, Table, TableRow};
 
-/// Why rows do not make a state.
+/// The error returned when rows cannot be loaded into a state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
-    /// Rows of a table did not come in the order of their keys.
+    /// The rows of a table were not in ascending key order.
     #[error("rows of table {} are out of order", .0.name())]
     OutOfOrder(Table),
-    /// Bytes that are no row.
+    /// A row could not be decoded.
     #[error(transparent)]
     Codec(#[from] CodecError),
 }
 
-/// Takes the rows of each table in the order of their keys, the tables in any order, and builds the state.
-/// Derived tables and subtree maxima are rebuilt, not stored.
+/// Builds a [`State`] from rows. The rows of each table must arrive in key order, but the tables may arrive
+/// in any order. Secondary indexes and subtree maxima are not stored, so the loader rebuilds them.
 #[derive(Default)]
 pub struct Loader {
     pub(crate) state: State,
@@ -32,7 +32,8 @@ pub struct Loader {
     reap: Vec<Mark>,
 }
 
-/// KV rows that follow each other. Several threads may each load a part, for [`Loader::append`].
+/// A contiguous range of KV rows. Several threads can each load one partition and pass it to
+/// [`Loader::append`].
 #[derive(Default)]
 pub struct KvPart {
     rows: Builder<KvRow>,
@@ -40,10 +41,12 @@ pub struct KvPart {
 }
 
 impl KvPart {
-    /// Takes the next row as its table holds it.
+    /// Decodes and adds the next KV row.
     ///
     /// # Errors
-    /// As for [`Loader::push_bytes`].
+    ///
+    /// Returns [`LoadError::Codec`] if the row cannot be decoded, and [`LoadError::OutOfOrder`] if its key
+    /// does not follow the previous key.
     pub fn push_bytes(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
         let in_order = self.add(KvRow::decode(Table::Kv, key, value)?);
         in_order.then_some(()).ok_or(LoadError::OutOfOrder(Table::Kv))
@@ -59,7 +62,7 @@ impl KvPart {
 }
 
 impl Loader {
-    /// A loader for a state that stands at `meta`.
+    /// Creates a loader for the state that `meta` describes.
     pub fn new(meta: &MetaRow) -> Self {
         let mut state = State {
             applied: (LogIndex(meta.applied_index), Term(meta.applied_term)),
@@ -76,28 +79,31 @@ impl Loader {
         }
     }
 
-    /// Takes a row as its table holds it.
+    /// Decodes and adds a row.
     ///
     /// # Errors
-    /// As for [`Self::push`], and [`LoadError::Codec`] for bytes that are no row.
+    ///
+    /// Returns [`LoadError::Codec`] if the row cannot be decoded, and otherwise the errors of [`Self::push`].
     pub fn push_bytes(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
         self.push(TableRow::decode(table, key, value)?)
     }
 
-    /// Takes a row.
+    /// Adds a row.
     ///
     /// # Errors
-    /// [`LoadError::OutOfOrder`] for a row that does not come after the last of its table.
+    ///
+    /// Returns [`LoadError::OutOfOrder`] if the row's key does not follow the previous key in its table.
     pub fn push(&mut self, row: TableRow) -> Result<(), LoadError> {
         let table = row.table();
         let in_order = self.add(row);
         in_order.then_some(()).ok_or(LoadError::OutOfOrder(table))
     }
 
-    /// Takes the next KV rows.
+    /// Appends a partition of KV rows.
     ///
     /// # Errors
-    /// [`LoadError::OutOfOrder`] if they do not come after those before.
+    ///
+    /// Returns [`LoadError::OutOfOrder`] if the partition's keys do not follow the keys loaded so far.
     pub fn append(&mut self, part: KvPart) -> Result<(), LoadError> {
         self.kv.held.extend(part.held);
         let in_order = self.kv.rows.append(part.rows);
@@ -127,7 +133,7 @@ impl Loader {
         self.state.queues.free.insert(mark).is_none()
     }
 
-    /// The finished state.
+    /// Builds the derived indexes and returns the state.
     pub fn finish(self) -> State {
         let mut state = self.state;
         state.kv.rows = self.kv.rows.finish();
@@ -141,10 +147,11 @@ impl Loader {
 }
 
 impl State {
-    /// Compares the derived tables with those that the rows make, which is slow; names the first that differs.
+    /// Checks the derived indexes by rebuilding them from the rows. This is slow.
     ///
     /// # Errors
-    /// The name of the table.
+    ///
+    /// Returns the name of the first index that differs.
     pub fn verify(&self) -> Result<(), &'static str> {
         let mut loader = Loader::new(&self.meta());
         for row in self.dump() {

@@ -1,4 +1,4 @@
-//! What `apply` answers, and what it asks of the node around it.
+//! The outcome of applying a command, and the side effects that the node must carry out.
 
 mod wire;
 
@@ -10,94 +10,98 @@ use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow};
 
 use crate::{Explained, KvRow, QueueAnswer, QueueLease, Table, TableRow};
 
-/// The answer of one command. A refused cas or lock is an answer, not an error.
+/// The outcome of one command. A failed check-and-set or lock acquisition is a regular outcome, not an error.
 #[derive(Debug, Clone)]
 pub enum Outcome {
-    /// `true`: done (or nothing to do). `false`: refused by cas, by the holder of a lock, or by a lock-delay.
+    /// `true` if the command succeeded or had nothing to do. `false` if it was refused because of a
+    /// check-and-set mismatch, another lock holder or a lock-delay.
     Bool(bool),
-    /// A transaction's results or errors.
+    /// The results or errors of a transaction.
     Txn(TxnOutcome),
-    /// What became of a fair queue.
+    /// The outcome of a command on a fair lock queue or KV lock queue.
     Queue(QueueAnswer),
-    /// The command cannot be carried out; nothing changed.
+    /// The command failed and left the state unchanged.
     Failed(ApplyError),
-    /// As `Bool`, with more for whoever asked for it; see [`State::explained`](crate::State::explained).
+    /// Like `Bool`, but with details for a client that requested them. See
+    /// [`State::explain`](crate::State::explain).
     Explained(Explained),
 }
 
-/// Why a command was refused by the state machine. The texts are Consul's.
+/// The error returned when the state machine rejects a command. The messages match Consul's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ApplyError {
-    /// A lock verb without a session.
+    /// A lock operation did not specify a session.
     #[error("missing session")]
     MissingSession,
-    /// A lock verb with a session that does not exist.
+    /// The command refers to a session that does not exist.
     #[error("invalid session {}", crate::quote::quote(.0.as_bytes()))]
     InvalidSession(String),
-    /// A session or service on a node that is not registered.
+    /// A session, service or check refers to a node that is not registered.
     #[error("Missing node registration")]
     MissingNode,
-    /// A session bound to an unknown check.
+    /// A session refers to a check that is not registered.
     #[error("Missing check '{0}' registration")]
     MissingCheck(String),
-    /// A session bound to a critical check.
+    /// A session refers to a check that is critical.
     #[error("Check '{0}' is in critical state")]
     CriticalCheck(String),
-    /// Any other refusal, in Consul's words.
+    /// Any other error, with the message to return to the client.
     #[error("{0}")]
     Other(String),
 }
 
-/// The outcome of a transaction: `errors` empty means that it was committed.
+/// The outcome of a transaction. The transaction was committed if `errors` is empty.
 #[derive(Debug, Clone, Default)]
 pub struct TxnOutcome {
-    /// One entry per operation that answers with a row.
+    /// The rows that the operations returned, in order.
     pub results: Vec<TxnResult>,
-    /// One entry per failed operation.
+    /// One error for each failed operation.
     pub errors: Vec<TxnError>,
 }
 
-/// One row in a transaction's answer.
+/// One row in the results of a transaction.
 #[derive(Debug, Clone)]
 pub enum TxnResult {
-    /// A KV row; its value is shown for the get verbs only. For get-or-empty on a missing key the operation itself as a row.
+    /// A KV row. Only the get operations include the value. For `get-or-empty` on a missing key, the row
+    /// echoes the operation.
     Kv {
-        /// The row after the operation.
+        /// The row as it was after the operation.
         row: KvRow,
-        /// Whether the value is part of the answer.
+        /// Whether the response includes the value.
         with_value: bool,
     },
-    /// A node row.
+    /// The result of a node operation.
     Node(Arc<NodeRow>),
-    /// A service row.
+    /// The result of a service operation.
     Service(Arc<ServiceRow>),
-    /// A check row.
+    /// The result of a check operation.
     Check(Arc<CheckRow>),
 }
 
-/// A failed operation of a transaction.
+/// The error of one operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnError {
-    /// Position of the operation.
+    /// The zero-based position of the operation in the transaction.
     pub op_index: usize,
-    /// Consul's text.
+    /// The error message, which Consul's API calls `What`.
     pub what: String,
 }
 
-/// What one or more applied commands ask of the node. The caller clears and reuses it.
+/// The side effects of one or more applied commands, which the node must carry out. The caller clears and
+/// reuses this buffer.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// For the leader's timers, in log order.
+    /// Events for the leader's timers, in log order.
     pub events: Vec<Effect>,
-    /// For the watch registry.
+    /// Change notifications for the watch registry.
     pub dirty: Vec<Dirty>,
-    /// For the durable copy, in order.
+    /// Row writes for the checkpoint, in order.
     pub writes: Vec<Write>,
 }
 
 impl Effects {
-    /// Forgets everything; keeps the room.
+    /// Removes all effects but keeps the allocated capacity.
     pub fn clear(&mut self) {
         self.events.clear();
         self.dirty.clear();
@@ -105,144 +109,148 @@ impl Effects {
     }
 }
 
-/// A change that the leader's session manager turns into timers; followers drop it.
+/// An event from which the leader's session manager starts or cancels timers. Followers keep no timers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// A session began; `ttl_ms` 0 means that it does not expire.
+    /// A session was created.
     SessionCreated {
-        /// The session.
+        /// The session ID.
         id: SessionId,
-        /// Its TTL in milliseconds.
+        /// The session TTL in milliseconds; 0 if the session does not expire.
         ttl_ms: u64,
-        /// Whether it ends one TTL after its last renewal, and not two.
+        /// Whether the session expires one TTL after its last renewal instead of two.
         ttl_exact: bool,
     },
-    /// A session ended, for whatever reason.
+    /// A session expired, was destroyed or was invalidated.
     SessionGone {
-        /// The session.
+        /// The session ID.
         id: SessionId,
     },
-    /// A key may not be acquired for a while.
+    /// A lock-delay started, during which the key cannot be acquired.
     LockDelay {
-        /// The key.
+        /// The key that cannot be acquired.
         key: Bytes,
-        /// The visible index at which the delay was set.
+        /// The Consul index at which the lock-delay was set.
         set_index: u64,
-        /// Its length in milliseconds, already capped.
+        /// The duration in milliseconds, already capped at the maximum.
         delay_ms: u64,
     },
-    /// A lock-delay row was removed.
+    /// A lock-delay was removed.
     LockDelayGone {
-        /// The key.
+        /// The key that had the lock-delay.
         key: Bytes,
-        /// The index that the removed delay was set at.
+        /// The Consul index at which the removed lock-delay was set.
         set_index: u64,
     },
-    /// A key is to be deleted after a while.
+    /// A TTL was set on a key.
     KvTtl {
-        /// The key.
+        /// The key to delete when the TTL expires.
         key: Bytes,
-        /// The visible index at which the TTL was set.
+        /// The Consul index at which the TTL was set.
         set_index: u64,
-        /// Its length in milliseconds.
+        /// The TTL in milliseconds.
         ttl_ms: u64,
     },
-    /// A key has its TTL no more.
+    /// The TTL of a key was removed.
     KvTtlGone {
-        /// The key.
+        /// The key that had the TTL.
         key: Bytes,
-        /// The index that the TTL was set at.
+        /// The Consul index at which the removed TTL was set.
         set_index: u64,
     },
-    /// A tombstone was written at this index.
+    /// A tombstone was written and must be reaped later.
     Tombstone {
-        /// The visible index.
+        /// The Consul index of the tombstone.
         index: u64,
     },
-    /// The lease of an entry of a fair queue begins.
+    /// The lease of a queue entry started or restarted.
     QueueLease(QueueLease),
-    /// An entry left its queue.
+    /// An entry was removed from a fair lock queue or KV lock queue.
     QueueGone {
-        /// The entry.
+        /// The index of the removed entry.
         index: u64,
     },
-    /// A request that may have stood in line for the lock of a key has it.
+    /// A KV lock was granted to a request that was willing to wait for it.
     LockGranted {
-        /// The request.
+        /// The ID of the request.
         request: Bytes,
-        /// Its place in the line; absent if it had the lock at once.
+        /// The index of the request's waiter; `None` if the lock was granted immediately.
         place: Option<u64>,
-        /// What there is to say of the key.
+        /// The key's indexes after the grant.
         granted: Explained,
     },
-    /// Nobody stands in line for some fair lock since this index.
+    /// The queue of a fair lock became empty.
     QueueFree {
-        /// The visible index.
+        /// The Consul index at which the lock became idle.
         index: u64,
     },
 }
 
-/// Parts of the state beside KV that can be waited for.
+/// A part of the non-KV state that a blocking query can watch. Scopes that cover a single object are paired
+/// with a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Area {
-    /// One session: its 16 bytes.
+    /// One session, keyed by its 16-byte ID.
     Session,
-    /// The sessions of a node: its lower-case name.
+    /// The sessions of one node, keyed by the lowercase node name.
     SessionsOfNode,
-    /// The whole session table.
+    /// All sessions.
     Sessions,
-    /// One node, its services and checks: its lower-case name.
+    /// One node with its services and checks, keyed by the lowercase node name.
     Node,
-    /// The node table.
+    /// All nodes.
     Nodes,
-    /// The instances of a service with their nodes and checks: its lower-case name.
+    /// The instances of one service with their nodes and checks, keyed by the lowercase service name.
     Service,
-    /// The service table.
+    /// All service instances.
     Services,
-    /// The check table.
+    /// All checks.
     Checks,
-    /// The table of prepared queries.
+    /// All prepared queries.
     PreparedQueries,
-    /// One entry of a fair queue, granted or gone, or one place in a line for a key's lock: the 8 bytes of its index.
+    /// One fair lock entry or KV lock waiter, keyed by its index as 8 big-endian bytes. It changes when the
+    /// entry is granted the lock or removed.
     Queue,
-    /// All fair queues.
+    /// All fair lock queues.
     Queues,
-    /// All lines for the locks of keys.
+    /// All KV lock queues and lock-delays.
     LockWaits,
-    /// The tokens of access control.
+    /// All ACL tokens.
     AclTokens,
-    /// Its policies and roles.
+    /// All ACL policies and roles.
     AclPolicies,
-    /// Its auth methods and binding rules.
+    /// All ACL auth methods and binding rules.
     AclMethods,
 }
 
-/// What changed, for whoever waits.
+/// A change notification for the watch registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Dirty {
-    /// One key: wakes waiters of the key and of every prefix of it.
+    /// One key changed. Wakes the watchers of the key and of all its prefixes.
     Key(Bytes),
-    /// All keys below a prefix: wakes waiters of keys and prefixes below it and of every prefix of it.
+    /// All keys under a prefix changed. Wakes the watchers of keys and prefixes under it, and of its
+    /// ancestors.
     Tree(Bytes),
-    /// One row, or for the table areas the table itself (key empty).
+    /// A non-KV object changed. The key is empty for scopes that cover a whole table.
     Row(Area, Bytes),
-    /// Everything, after a restore.
+    /// The entire state was replaced, for example by a snapshot restore.
     All,
 }
 
-/// What is done to the durable copy.
+/// A write to the checkpoint.
 #[derive(Debug, Clone)]
 pub enum Write {
-    /// Puts a row.
+    /// Inserts or replaces a row.
     Put(TableRow),
-    /// Removes the row under a key.
+    /// Deletes the row with this key.
     Gone(Table, Bytes),
-    /// Removes all rows whose keys begin with a prefix (rule R12); see [`prefix_end`](crate::prefix_end).
+    /// Deletes all rows whose keys start with this prefix, as one range. See
+    /// [`prefix_end`](crate::prefix_end).
     TreeGone(Table, Bytes),
 }
 
 impl Write {
-    /// The table that is written.
+    /// Returns the table that this write affects.
     pub fn table(&self) -> Table {
         match self {
             Self::Put(row) => row.table(),

@@ -1,8 +1,8 @@
-//! Text in double quotes as Go prints it with `%q`, since Consul's messages quote keys and sessions so.
+//! Quotes strings like Go's `%q` format verb, which Consul uses for keys and session IDs in error messages.
 
 use std::fmt::Write;
 
-/// Quotes bytes; what is no UTF-8 appears as `\xNN`.
+/// Returns `bytes` as a quoted string. Bytes that are not valid UTF-8 are escaped as `\xNN`.
 pub(crate) fn quote(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 2);
     text.push('"');

@@ -1,4 +1,7 @@
-//! A state that takes the place of another: a restored archive, or what a leader sent (rule R9).
+//! Replaces the entire state, from either a snapshot file or a Raft snapshot.
+//!
+//! After a restore, rows and table indexes are those of the snapshot, but the indexes of later writes never
+//! go backwards. See `docs/internals/invariants.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,18 +13,20 @@ use lictor_proto::{LogIndex, Term};
 use crate::State;
 use crate::rows::Rows;
 
-/// The greatest index that an archive may bring, far from where indexes would run out.
+/// The highest index that a restored snapshot may contain. It leaves ample headroom before `u64` overflows.
 pub const ARCHIVE_INDEX_MAX: u64 = 1 << 60;
 
 impl State {
-    /// What the entry at `at` makes of this state by restoring `archive`.
+    /// Returns the state that results from restoring `snapshot` at the given log entry.
     ///
-    /// Rows and table indexes are the archive's, so that clients see the indexes of then. Indexes that are given out from
-    /// now on are above all that were seen before, here or in the archive: the offset grows by as much as the archive is
-    /// ahead of the log, once, and never shrinks. Lock-delays begin anew at this entry, so that a lock that was allowed
-    /// before it knew of them is refused.
+    /// Rows and table indexes come from the snapshot, so clients see the indexes from the time it was saved.
+    /// New indexes are higher than any index in either state: the index offset is raised to the amount by
+    /// which the snapshot is ahead of the log, and never decreases.
     ///
-    /// `archive` must be one that [`Self::check_archive`] finds nothing wrong with.
+    /// Lock-delays restart at this entry, so a lock command that the leader accepted before the restore
+    /// cannot bypass them.
+    ///
+    /// `snapshot` must have passed [`Self::validate_for_restore`].
     #[must_use]
     pub fn restored(&self, archive: Self, at: LogIndex, term: Term) -> Self {
         let ahead = archive.newest_index().saturating_sub(at.0);
@@ -30,7 +35,7 @@ impl State {
         state.index_offset = self.index_offset.max(ahead);
         let set_index = state.visible(at).0;
         state.restored_at = set_index;
-        // A setting of this cluster's, and not of the keys.
+        // This is a setting of the current cluster, so it is not restored from the snapshot.
         state.session_ttl_min_ms = self.session_ttl_min_ms;
         let mut delays = Rows::default();
         for delay in state.kv.lock_delays.iter() {
@@ -41,25 +46,28 @@ impl State {
             }));
         }
         state.kv.lock_delays = delays;
-        // Whoever stood in line then is gone, and those of now came for the keys of before.
+        // Clear the lock queues. The clients of the snapshot's waiters are gone, and current waiters were
+        // waiting for keys that have been replaced.
         state.kv.lines = Rows::default();
         state
     }
 
-    /// This state as one that was put in the place of another at the entry `at`: [`Self::replaced_at`] says so.
+    /// Marks this state as having replaced the previous state at the given log entry. See
+    /// [`Self::replaced_at`].
     #[must_use]
     pub fn installed(mut self, at: LogIndex) -> Self {
         self.replaced_at = at;
         self
     }
 
-    /// The entry at which the whole state was replaced by another, by a restore or by what a leader sent; 0 if that did
-    /// not happen since the start. A query that waits must answer when it changes: indexes may have gone back.
+    /// Returns the log index at which a restore or Raft snapshot last replaced the entire state, or 0 if none
+    /// has since the process started. Blocking queries must return when this value changes, because indexes
+    /// may have gone backwards.
     pub fn replaced_at(&self) -> LogIndex {
         self.replaced_at
     }
 
-    /// The greatest index of anything in the state.
+    /// Returns the highest Consul index anywhere in the state.
     pub fn newest_index(&self) -> u64 {
         let all = &self.indexes;
         let tables = [
@@ -86,10 +94,12 @@ impl State {
         tables.into_iter().chain(rows).fold(applied, u64::max)
     }
 
-    /// Whether a state that came from outside may be restored.
+    /// Checks that a state loaded from an untrusted snapshot file is safe to restore.
     ///
     /// # Errors
-    /// What is wrong with it.
+    ///
+    /// Returns a description of the problem if an index or TTL is out of range, or if a secret or name is not
+    /// unique.
     pub fn check_archive(&self) -> Result<(), &'static str> {
         if self.newest_index() > ARCHIVE_INDEX_MAX {
             return Err("an index exceeds the supported maximum");

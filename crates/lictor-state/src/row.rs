@@ -1,4 +1,4 @@
-//! The rows of the tables, each a single allocation or a shared message.
+//! The in-memory row types. Each row is either a single allocation or a shared protobuf message.
 
 use std::sync::Arc;
 
@@ -7,38 +7,39 @@ use triomphe::ThinArc;
 
 use crate::tree::Row;
 
-/// A KV row. Cloning shares it.
+/// A KV row. Cloning only increments a reference count.
 ///
-/// One allocation holds the reference count, the ModifyIndex, and these bytes. What most rows do without is left out.
+/// One allocation holds the reference count, the `ModifyIndex` and the bytes below. Fields that most rows do
+/// not need are omitted.
 ///
-/// | length | what | there if |
+/// | length | field | present if |
 /// |---|---|---|
-/// | 4 | the key's length, above four bits that say which parts are there | |
+/// | 4 | header: the key length, shifted left past four presence bits | |
 /// | any | the key | |
-/// | 8 | CreateIndex | it is not the ModifyIndex |
-/// | 16 | LockIndex and flags | one of them is not 0 |
-/// | 24 | who wrote it | that is known |
-/// | 1 + S | the session as its client wrote it (rule R13), after its length | it is locked |
+/// | 8 | CreateIndex | it differs from the ModifyIndex |
+/// | 16 | LockIndex and flags | either is non-zero |
+/// | 24 | the author | an author is recorded |
+/// | 1 + S | length S, then the session ID as sent by the client | the key is locked |
 /// | rest | the value | |
 #[derive(Clone)]
 pub struct KvRow(ThinArc<u64, u8>);
 
 const HEAD_BYTES: usize = 4;
-/// All parts whose length is fixed.
+/// Maximum total size of the fixed-length fields.
 const FIXED_MAX_BYTES: usize = HEAD_BYTES + 8 + 16 + Author::BYTES + 1;
-/// The bits of a row's head, in the order of their parts.
+/// The presence bits in the row header, in field order.
 const REWRITTEN: u32 = 1;
 const MARKED: u32 = 2;
 const SIGNED: u32 = 4;
 const LOCKED: u32 = 8;
 const KEY_SHIFT: u32 = 4;
 
-/// Who wrote a row last, and when.
+/// The token and time of the last write to a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Author {
-    /// The accessor of the token; all 0 without one.
+    /// The accessor ID of the token; all zeros if the request had no token.
     pub accessor: [u8; 16],
-    /// Milliseconds since 1970; 0 where nobody took note of it.
+    /// Unix time in milliseconds; 0 if the time was not recorded.
     pub at_ms: u64,
 }
 
@@ -68,35 +69,35 @@ impl Author {
     }
 }
 
-/// What [`KvRow::new`] makes a row of.
+/// The fields of a [`KvRow`], as passed to [`KvRow::new`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KvParts<'a> {
-    /// The key.
+    /// The full key.
     pub key: &'a [u8],
-    /// The value.
+    /// The value, as opaque bytes.
     pub value: &'a [u8],
-    /// The client's flags.
+    /// The opaque `Flags` that the client set.
     pub flags: u64,
-    /// The holder as its client wrote it; at most 255 bytes.
+    /// The ID of the session that holds the lock, as sent by the client. At most 255 bytes.
     pub session: Option<&'a str>,
-    /// Index of the creation.
+    /// The index at which the key was created.
     pub create_index: u64,
-    /// Index of the last change.
+    /// The index at which the key was last modified.
     pub modify_index: u64,
-    /// How often the lock passed from nobody to somebody.
+    /// The number of times that the lock went from free to held.
     pub lock_index: u64,
-    /// Who made the last change, if that was noted.
+    /// The author of the last write, if recorded.
     pub author: Option<Author>,
 }
 
 impl KvRow {
-    /// A row of these parts. A session of more than 255 bytes or a key of 256 MiB, neither of which is ever
-    /// stored, counts as none.
+    /// Creates a row. A session ID longer than 255 bytes, or a key of 256 MiB or more, is treated as empty;
+    /// no command stores either.
     pub fn new(parts: &KvParts<'_>) -> Self {
         let session = parts.session.unwrap_or_default().as_bytes();
         let mut head = u32::try_from((parts.key.len() as u64) << KEY_SHIFT).unwrap_or(0);
         let key = &parts.key[..(head >> KEY_SHIFT) as usize];
-        // Rows of common size are put together on the stack.
+        // Assemble rows of typical size on the stack, to avoid a temporary allocation.
         let (mut stack, mut heap) = ([0; 512], Vec::new());
         let most = FIXED_MAX_BYTES + key.len() + session.len() + parts.value.len();
         let bytes = stack.get_mut(..most).unwrap_or_else(|| {
@@ -132,44 +133,44 @@ impl KvRow {
         Self(ThinArc::from_header_and_slice(parts.modify_index, &bytes[..len]))
     }
 
-    /// The key's bytes.
+    /// Returns the key.
     pub fn key(&self) -> &[u8] {
         &self.0.slice[HEAD_BYTES..][..(self.head() >> KEY_SHIFT) as usize]
     }
-    /// The value's bytes.
+    /// Returns the value.
     pub fn value(&self) -> &[u8] {
         match self.part(LOCKED) {
             Some(rest) => &rest[1 + usize::from(rest[0])..],
             None => self.rest_at(LOCKED),
         }
     }
-    /// The client's flags.
+    /// Returns the opaque `Flags` that the client set.
     pub fn flags(&self) -> u64 {
         self.number(MARKED, 8).unwrap_or(0)
     }
-    /// Index of the creation.
+    /// Returns the index at which the key was created.
     pub fn create_index(&self) -> u64 {
         self.number(REWRITTEN, 0).unwrap_or(self.modify_index())
     }
-    /// Index of the last change.
+    /// Returns the index at which the key was last modified.
     pub fn modify_index(&self) -> u64 {
         self.0.header.header
     }
-    /// How often the lock passed from nobody to somebody.
+    /// Returns the number of times that the lock went from free to held.
     pub fn lock_index(&self) -> u64 {
         self.number(MARKED, 0).unwrap_or(0)
     }
-    /// Who made the last change, if that was noted.
+    /// Returns the author of the last write, if recorded.
     pub fn author(&self) -> Option<Author> {
         self.part(SIGNED)?.first_chunk().map(Author::from_bytes)
     }
-    /// The holder as its client wrote it (rule R13).
+    /// Returns the ID of the session that holds the lock, exactly as the client sent it.
     pub fn session(&self) -> Option<&str> {
         let (len, rest) = self.part(LOCKED)?.split_first()?;
         std::str::from_utf8(&rest[..usize::from(*len)]).ok()
     }
 
-    /// All parts, to make another row of.
+    /// Returns all fields, from which a modified row can be built.
     pub fn parts(&self) -> KvParts<'_> {
         KvParts {
             key: self.key(),
@@ -190,7 +191,8 @@ impl KvRow {
             .map_or(0, |head| u32::from_ne_bytes(*head))
     }
 
-    /// The bytes from where the part of this bit is, or would be.
+    /// Returns the bytes starting at the offset of the given optional field, whether or not the field is
+    /// present.
     fn rest_at(&self, part: u32) -> &[u8] {
         let head = self.head();
         let before = |bit: u32, len: usize| if bit < part && head & bit != 0 { len } else { 0 };
@@ -198,7 +200,7 @@ impl KvRow {
         &self.0.slice[HEAD_BYTES + (head >> KEY_SHIFT) as usize + parts..]
     }
 
-    /// The same, if the part is there.
+    /// Returns the bytes starting at the given optional field, or `None` if the field is absent.
     fn part(&self, part: u32) -> Option<&[u8]> {
         (self.head() & part != 0).then(|| self.rest_at(part))
     }
@@ -224,22 +226,23 @@ impl Row for KvRow {
     }
 }
 
-/// A key with an index: tombstones, tree-delete marks, and the rows of derived tables. Cloning shares it.
+/// A key paired with an index, used for tombstones, prefix tombstones and derived indexes. Cloning only
+/// increments a reference count.
 #[derive(Debug, Clone)]
 pub struct Mark(ThinArc<u64, u8>);
 
 impl Mark {
-    /// A mark of these.
+    /// Pairs `key` with `index`.
     pub fn new(key: &[u8], index: u64) -> Self {
         Self(ThinArc::from_header_and_slice(index, key))
     }
 
-    /// The key's bytes.
+    /// Returns the key.
     pub fn key(&self) -> &[u8] {
         &self.0.slice
     }
 
-    /// The visible index of what happened to the key.
+    /// Returns the Consul index associated with the key, such as the index of its deletion.
     pub fn index(&self) -> u64 {
         self.0.header.header
     }
@@ -254,7 +257,7 @@ impl Row for Mark {
     }
 }
 
-/// A shared message under the key that a table orders it by.
+/// A shared protobuf row, paired with the key by which a tree orders it.
 #[derive(Debug)]
 pub(crate) struct Entry<T> {
     key: Arc<[u8]>,
@@ -324,7 +327,8 @@ mod tests {
     fn a_plain_row_costs_28_bytes_beside_its_key_and_value() {
         let row = KvRow::new(&KvParts::default());
 
-        // With the reference count: what the memory of a million keys depends on.
+        // Includes the reference count. This overhead determines the memory usage of a store with many small
+        // keys.
         assert_eq!(
             size_of::<usize>() + size_of_val(&row.0.header) + row.0.slice.len(),
             28

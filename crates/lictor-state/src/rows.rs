@@ -1,4 +1,4 @@
-//! Tables of messages: by their keys, and by whatever else they are found by.
+//! Tables of protobuf rows with a primary key and secondary indexes.
 
 use std::sync::Arc;
 
@@ -8,25 +8,26 @@ use crate::key::Key;
 use crate::row::Entry;
 use crate::tree::{Row as _, Tree};
 
-/// A message that is a row of a table.
+/// A protobuf message that can be stored in an [`IndexedTable`].
 pub(crate) trait Keyed: Message + Clone + Default {
-    /// A table for each further way to find rows: `[Link<Self>; N]`.
+    /// The table's secondary indexes, as `[SecondaryIndex<Self>; N]`.
     type Links: AsRef<[Link<Self>]> + AsMut<[Link<Self>]> + Clone + Default + std::fmt::Debug;
 
-    /// The length of all keys, where they have the same.
+    /// The length of the primary key, if it is fixed.
     const KEY_BYTES: Option<usize> = None;
 
-    /// What the row is stored under.
+    /// Returns the primary key of the row.
     fn key(&self) -> Key;
 
-    /// Names where the row stands in [`Self::Links`]: the table, and the key there. No two rows may have the same key there.
+    /// Calls `each` with the position in [`Self::Indexes`] and the key for every secondary index that
+    /// contains this row. Keys must be unique within an index.
     fn links(&self, each: &mut dyn FnMut(usize, Key));
 }
 
-/// The same rows under other keys.
+/// A secondary index: the rows of a table, ordered by another key.
 pub(crate) type Link<T> = Tree<Entry<T>>;
 
-/// A table and its links, which are kept in step here alone.
+/// A table with its secondary indexes. All changes go through this type, which keeps the indexes consistent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rows<T: Keyed> {
     rows: Tree<Entry<T>>,
@@ -42,7 +43,7 @@ impl<T: Keyed> Rows<T> {
         self.rows.get(key).map(|entry| &entry.row)
     }
 
-    /// Puts a row in; answers the one that it replaced.
+    /// Inserts a row and returns the row that it replaced, if any.
     pub(crate) fn add(&mut self, row: &Arc<T>) -> Option<Arc<T>> {
         let old = self.rows.insert(Entry::new(&row.key(), Arc::clone(row)));
         let old = old.map(|entry| entry.row);
@@ -62,7 +63,7 @@ impl<T: Keyed> Rows<T> {
         Some(row)
     }
 
-    /// Takes out all rows whose keys begin with `prefix`, and answers them.
+    /// Removes and returns all rows whose primary key starts with `prefix`.
     pub(crate) fn remove_below(&mut self, prefix: &[u8]) -> Vec<Arc<T>> {
         let mut gone = Vec::new();
         self.rows
@@ -80,27 +81,27 @@ impl<T: Keyed> Rows<T> {
         });
     }
 
-    /// All rows in the order of their keys.
+    /// Returns all rows in primary key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<T>> + Send {
         self.rows.iter().map(|entry| &entry.row)
     }
 
-    /// All rows, to be stored.
+    /// Returns owned references to all rows, for serialization.
     pub(crate) fn stored(&self) -> impl Iterator<Item = Arc<T>> + '_ {
         self.iter().cloned()
     }
 
-    /// The rows whose keys begin with `prefix`.
+    /// Returns the rows whose primary key starts with `prefix`.
     pub(crate) fn below(&self, prefix: Key) -> impl Iterator<Item = &Arc<T>> + Send {
         below(&self.rows, prefix)
     }
 
-    /// The row that has this key in one of the links.
+    /// Looks up a row by its key in a secondary index.
     pub(crate) fn linked(&self, link: usize, key: &[u8]) -> Option<&Arc<T>> {
         self.link(link).get(key).map(|entry| &entry.row)
     }
 
-    /// The rows whose keys in one of the links begin with `prefix`.
+    /// Returns the rows whose key in a secondary index starts with `prefix`.
     pub(crate) fn linked_below(&self, link: usize, prefix: Key) -> impl Iterator<Item = &Arc<T>> + Send {
         below(self.link(link), prefix)
     }
@@ -109,7 +110,8 @@ impl<T: Keyed> Rows<T> {
         &self.links.as_ref()[link]
     }
 
-    /// Whether two rows have one key in a link, so that one of them cannot be found by it.
+    /// Returns whether two rows share a key in a secondary index, which makes one of them unreachable through
+    /// that index.
     pub(crate) fn has_clashes(&self) -> bool {
         let links = self.links.as_ref();
         let mut counts = vec![0; links.len()];
@@ -119,7 +121,7 @@ impl<T: Keyed> Rows<T> {
         counts.iter().zip(links).any(|(count, link)| *count != link.len())
     }
 
-    /// Whether the links name the same as those of `other`.
+    /// Returns whether the secondary indexes contain the same keys as those of `other`.
     pub(crate) fn are_links_as_in(&self, other: &Self) -> bool {
         let links = self.links.as_ref().iter().zip(other.links.as_ref());
         links

@@ -1,6 +1,7 @@
-//! The tables that the state consists of: each is described here, and nowhere else.
+//! The schema of the state: the list of tables, with the primary key and secondary indexes of each.
 //!
-//! A new one takes a line in `tables!`, the form of its rows in `command.proto`, and [`Keyed`] for them.
+//! To add a table, add a line to `tables!`, define its row in `command.proto`, and implement [`Keyed`] for
+//! the row.
 
 use std::sync::Arc;
 
@@ -18,21 +19,25 @@ use crate::rows::{Keyed, Link};
 use crate::snapshot::FORMAT_OF_LEVEL_0;
 use crate::{CodecError, Loader, State};
 
-/// Describes the tables, in the order of [`State::dump`]: what the rows are; the number in snapshots and the name on disk,
-/// neither of which ever changes; the format of snapshots that had the table first; where it stands in the state; and
-/// what a loader does with a row, where that is more than to add it there.
+/// Declares the tables, in the order of [`State::dump`]. Each line has:
+///
+/// * the variant and its row type;
+/// * the table's number in snapshots and its name on disk, which must never change;
+/// * the snapshot format that introduced the table;
+/// * the path of the table's field in [`State`];
+/// * optionally, the function that loads a row, if a plain insert is not enough.
 macro_rules! tables {
     ($($(#[doc = $doc:literal])+ $table:ident($row:ty): $number:literal, $name:literal, $format:literal,
         $($place:ident).+ $(, $load:path)?;)+) => {
-        /// The tables of the durable copy.
+        /// A table of the state, as stored in checkpoints and snapshots.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Table {
             $($(#[doc = $doc])+ $table,)+
-            /// The single `MetaRow`, which the owner of the durable copy writes.
+            /// The table with the single `MetaRow`, which the checkpoint store writes.
             Meta,
         }
 
-        /// A row of one of the tables.
+        /// A row of any table.
         #[derive(Debug, Clone)]
         pub enum TableRow {
             $($(#[doc = $doc])+ $table($row),)+
@@ -41,13 +46,13 @@ macro_rules! tables {
         impl Table {
             const COUNT: usize = [$($number),+].len();
 
-            /// All that have rows in a snapshot, in the order of [`State::dump`].
+            /// The tables that a snapshot contains, in the order of [`State::dump`].
             pub(crate) const OF_STATE: [Self; Self::COUNT] = [$(Self::$table),+];
 
-            /// All tables.
+            /// All tables, including the meta table.
             pub const ALL: [Self; Self::COUNT + 1] = [$(Self::$table,)+ Self::Meta];
 
-            /// The name on disk, which never changes.
+            /// Returns the table's name on disk, which never changes.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$table => $name,)+
@@ -55,7 +60,7 @@ macro_rules! tables {
                 }
             }
 
-            /// The number in snapshots, above 0, which never changes.
+            /// Returns the table's number in snapshots, which is non-zero and never changes.
             pub(crate) fn number(self) -> u32 {
                 match self {
                     $(Self::$table => $number,)+
@@ -63,7 +68,7 @@ macro_rules! tables {
                 }
             }
 
-            /// The format of snapshots that had it first.
+            /// Returns the snapshot format that introduced the table.
             pub(crate) fn format(self) -> u32 {
                 match self {
                     $(Self::$table => $format,)+
@@ -71,40 +76,42 @@ macro_rules! tables {
                 }
             }
 
-            /// Whether releases without cluster levels know it. Others are made when their first row comes, so that a
-            /// release that does not know them can open what has none.
+            /// Returns whether the table exists in cluster version 0. Other tables are created on disk only
+            /// when their first row is written, so that older builds can open a data directory that does not
+            /// use them.
             pub fn is_of_level_0(self) -> bool {
                 self.format() <= FORMAT_OF_LEVEL_0
             }
         }
 
         impl TableRow {
-            /// The table that it belongs to.
+            /// Returns the table that the row belongs to.
             pub fn table(&self) -> Table {
                 match self {
                     $(Self::$table(_) => Table::$table,)+
                 }
             }
 
-            /// The key in [`Self::table`].
+            /// Returns the row's key in [`Self::table`].
             pub fn key_bytes(&self) -> Bytes {
                 match self {
                     $(Self::$table(row) => row.key_bytes(),)+
                 }
             }
 
-            /// What is stored under the key.
+            /// Returns the row's encoded value.
             pub fn value_bytes(&self) -> Vec<u8> {
                 match self {
                     $(Self::$table(row) => row.value_bytes(),)+
                 }
             }
 
-            /// Reads a row back.
+            /// Decodes a stored row.
             ///
             /// # Errors
-            /// [`CodecError::Damaged`] for a value that is none of its table, [`CodecError::Misplaced`] for a row that
-            /// lies under another row's key.
+            ///
+            /// Returns [`CodecError::Corrupt`] if the value is not valid for the table, and
+            /// [`CodecError::KeyMismatch`] if the key does not match the row.
             pub fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
                 match table {
                     $(Table::$table => Stored::decode(table, key, value).map(Self::$table),)+
@@ -114,14 +121,15 @@ macro_rules! tables {
         }
 
         impl State {
-            /// All rows in the order of [`Table::ALL`] and of their keys. Equal states give equal rows.
+            /// Returns all rows, ordered by table as in [`Table::ALL`] and then by key. Equal states return
+            /// equal rows.
             pub fn dump(&self) -> impl Iterator<Item = TableRow> + '_ {
                 std::iter::empty()$(.chain(self.$($place).+.stored().map(TableRow::$table)))+
             }
         }
 
         impl Loader {
-            /// Adds a row; answers whether it came in order.
+            /// Adds a row and returns whether it arrived in key order.
             pub(crate) fn add(&mut self, row: TableRow) -> bool {
                 match row {
                     $(TableRow::$table(row) => tables!(@load self, row, $($place).+ $(, $load)?),)+
@@ -134,45 +142,45 @@ macro_rules! tables {
 }
 
 tables! {
-    /// Keys.
+    /// KV entries.
     Kv(KvRow): 1, "kv", 1, kv.rows, Loader::add_kv;
-    /// Tombstones of single keys: the key, and the index of its delete.
+    /// Tombstones: a deleted key and the index of its deletion.
     KvTomb(Mark): 2, "kv_tomb", 1, kv.tombstones, Loader::add_tombstone;
-    /// Marks of recursive deletes: the prefix, and the index of the delete.
+    /// Prefix tombstones: a recursively deleted prefix and the index of its deletion.
     KvTree(Mark): 3, "kv_tree", 1, kv.tree_marks, Loader::add_tree_mark;
-    /// Sessions.
+    /// Sessions, keyed by ID.
     Session(Arc<SessionRow>): 4, "session", 1, sessions;
-    /// Lock-delays.
+    /// Active lock-delays, keyed by KV key.
     LockDelay(Arc<LockDelayRow>): 5, "lock_delay", 1, kv.lock_delays;
-    /// Nodes.
+    /// Catalog nodes, keyed by name.
     Node(Arc<NodeRow>): 6, "node", 1, catalog.nodes;
-    /// Services.
+    /// Service instances, keyed by node and service ID.
     Service(Arc<ServiceRow>): 7, "service", 1, catalog.services;
-    /// Checks.
+    /// Health checks, keyed by node and check ID.
     Check(Arc<CheckRow>): 8, "check", 1, catalog.checks;
-    /// Entries of fair queues.
+    /// The entries of fair lock queues.
     Queue(Arc<QueueEntryRow>): 10, "queue", 2, queues.entries;
-    /// Names of fair locks that nobody stands in line for, and since when.
+    /// Idle fair locks: the lock name and the index at which its queue became empty.
     QueueFree(Mark): 11, "queue_free", 2, queues.free, Loader::add_free_queue;
-    /// TTLs of keys.
+    /// The TTLs of KV entries.
     KvTtl(Arc<KvTtlRow>): 12, "kv_ttl", 2, kv.ttls;
-    /// Prepared queries.
+    /// Prepared queries, keyed by ID.
     PreparedQuery(Arc<PreparedQueryRow>): 60, "prepared_query", 2, queries;
-    /// Places in the lines for the locks of keys.
+    /// The waiters in KV lock queues.
     LockWait(Arc<LockWaitRow>): 61, "lock_wait", 3, kv.lines;
-    /// Tokens of access control.
+    /// ACL tokens, keyed by accessor ID.
     AclToken(Arc<AclTokenRow>): 80, "acl_token", 4, acl.tokens;
-    /// Policies.
+    /// ACL policies, keyed by ID.
     AclPolicy(Arc<AclPolicyRow>): 81, "acl_policy", 4, acl.policies;
-    /// Roles.
+    /// ACL roles, keyed by ID.
     AclRole(Arc<AclRoleRow>): 82, "acl_role", 4, acl.roles;
-    /// Auth methods.
+    /// ACL auth methods, keyed by name.
     AclAuthMethod(Arc<AclAuthMethodRow>): 83, "acl_auth_method", 4, acl.methods;
-    /// Binding rules.
+    /// ACL binding rules, keyed by ID.
     AclBindingRule(Arc<AclBindingRuleRow>): 84, "acl_binding_rule", 4, acl.bindings;
 }
 
-/// Places among the links of rows, see [`Keyed::links`].
+/// The position of each secondary index within its table. See [`Keyed::index_keys`].
 pub(crate) const SESSIONS_BY_NODE: usize = 0;
 pub(crate) const SESSIONS_BY_CHECK: usize = 1;
 pub(crate) const NODES_BY_ID: usize = 0;
@@ -189,7 +197,7 @@ pub(crate) const TOKENS_BY_END: usize = 2;
 pub(crate) const ACL_BY_NAME: usize = 0;
 pub(crate) const BINDINGS_BY_METHOD: usize = 0;
 
-/// Rows that are found by their keys alone.
+/// The index list of a table that has no secondary indexes.
 type Unlinked<T> = [Link<T>; 0];
 
 const ID_BYTES: usize = size_of::<SessionId>();
@@ -284,7 +292,7 @@ impl Keyed for PreparedQueryRow {
     }
 
     fn links(&self, each: &mut dyn FnMut(usize, Key)) {
-        // A template answers for a name even if its own is empty.
+        // A template is indexed even if its name is empty, in which case it matches every name.
         if self.is_template || !self.name.is_empty() {
             each(QUERIES_BY_NAME, Key::bytes(&fold_name(&self.name)));
         }

@@ -1,4 +1,4 @@
-//! What of the state belongs together, and how its rows are found.
+//! The groups of related tables (KV and catalog), and lookups through their secondary indexes.
 
 use std::sync::Arc;
 
@@ -17,31 +17,31 @@ use crate::table::{
 };
 use crate::tree::{Row, Tree};
 
-/// KV rows and what belongs to them.
+/// The KV table and its auxiliary tables.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KvTables {
     pub(crate) rows: Tree<KvRow>,
-    /// Deleted key -> index of the delete.
+    /// Maps each deleted key to the index of its deletion.
     pub(crate) tombstones: Tree<Mark>,
-    /// Prefix of a recursive delete -> its index.
+    /// Maps each recursively deleted prefix to the index of its deletion.
     pub(crate) tree_marks: Tree<Mark>,
-    /// (index, kind, key) of all tombstones and tree marks.
+    /// The reap index: all tombstones and prefix tombstones, keyed by (index, kind, key).
     pub(crate) reap: Tree<Mark>,
-    /// (session, key) of all held keys.
+    /// The index of locked keys, keyed by (session, key).
     pub(crate) held: Tree<Mark>,
     pub(crate) lock_delays: Rows<LockDelayRow>,
     pub(crate) ttls: Rows<KvTtlRow>,
-    /// Who waits for the locks of keys.
+    /// The waiters in all KV lock queues.
     pub(crate) lines: Rows<LockWaitRow>,
 }
 
 impl Rows<SessionRow> {
-    /// The sessions of a node.
+    /// Returns the IDs of the sessions of a node.
     pub(crate) fn of_node(&self, node: &str) -> Vec<SessionId> {
         ids(self.linked_below(SESSIONS_BY_NODE, Key::name(node)))
     }
 
-    /// The sessions that are bound to a check.
+    /// Returns the IDs of the sessions that depend on a check.
     pub(crate) fn of_check(&self, node: &str, check: &str) -> Vec<SessionId> {
         ids(self.linked_below(SESSIONS_BY_CHECK, Key::name(node).and_name(check)))
     }
@@ -51,7 +51,7 @@ fn ids<'a>(rows: impl Iterator<Item = &'a Arc<SessionRow>>) -> Vec<SessionId> {
     rows.filter_map(|row| SessionId::from_slice(&row.id)).collect()
 }
 
-/// The ids of all checks that a session depends on, in the order in which they are looked at.
+/// Returns the IDs of all checks that a session depends on, in the order in which they are validated.
 pub(crate) fn bound_checks(row: &SessionRow) -> impl Iterator<Item = &str> {
     let lists = [&row.checks, &row.node_checks, &row.service_checks_legacy];
     let listed = lists.into_iter().flatten().flat_map(|list| &list.items);
@@ -65,7 +65,7 @@ impl Rows<PreparedQueryRow> {
         self.linked(QUERIES_BY_NAME, &fold_name(name))
     }
 
-    /// The template with the longest name that `name` begins with.
+    /// Returns the template whose name is the longest prefix of `name`.
     pub(crate) fn template_for(&self, name: &str) -> Option<&Arc<PreparedQueryRow>> {
         let name = fold_name(name);
         let mut key = &name[..];
@@ -76,28 +76,29 @@ impl Rows<PreparedQueryRow> {
             if is_prefix && found.row.is_template {
                 return Some(&found.row);
             }
-            // No name that `key` begins with is longer than what it shares with the one before it.
+            // Any remaining prefix of `key` is at most as long as its common prefix with this name.
             key = &key[..if is_prefix { shared.checked_sub(1)? } else { shared }];
         }
     }
 
-    /// The ids of the queries that are bound to a session.
+    /// Returns the IDs of the prepared queries that are bound to a session.
     pub(crate) fn of_session(&self, session: SessionId) -> Vec<bytes::Bytes> {
         let bound = self.linked_below(QUERIES_BY_SESSION, Key::session(session));
         bound.map(|row| row.id.clone()).collect()
     }
 }
 
-/// Nodes, services and checks.
+/// The catalog tables: nodes, services and checks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Catalog {
     pub(crate) nodes: Rows<NodeRow>,
     pub(crate) services: Rows<ServiceRow>,
-    /// Those of a node itself stand under the service id "".
+    /// Node-level checks are indexed under the empty service ID.
     pub(crate) checks: Rows<CheckRow>,
-    /// Service name -> index of the last change of an instance, its checks or its node.
+    /// Maps each service name to the index of the last change to one of its instances, their checks or their
+    /// nodes.
     pub(crate) service_indexes: Tree<Mark>,
-    /// Node name -> index of the last change of the node, its services or its checks.
+    /// Maps each node name to the index of the last change to the node, its services or its checks.
     pub(crate) node_indexes: Tree<Mark>,
 }
 
@@ -148,8 +149,9 @@ impl Catalog {
             .linked_below(CHECKS_BY_SERVICE, Key::name(node).and_name(id))
     }
 
-    /// After a start nobody knows what was removed from a service or node, so that each takes the highest index
-    /// of the catalog: later than it was, never earlier.
+    /// Initializes the per-service and per-node indexes after loading. They are not stored, and past removals
+    /// are unknown, so each is set to the highest catalog index. That may be higher than the previous value,
+    /// but is never lower.
     pub(crate) fn rebuild_indexes(&mut self, indexes: &TableIndexes) {
         let latest = indexes.nodes.max(indexes.services).max(indexes.checks);
         self.service_indexes = marks(self.services.iter().map(|row| Key::name(&row.service)), latest);

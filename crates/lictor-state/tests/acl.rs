@@ -1,4 +1,4 @@
-//! Rules of access control's tables.
+//! Tests for the ACL tables.
 
 use bytes::Bytes;
 use lictor_proto::v1::{

@@ -1,4 +1,5 @@
-//! What a store takes over from the one that its clients come from.
+//! Tests for the `Adopt` command, which imports indexes, sessions and locks from the source cluster of a
+//! migration.
 
 mod common;
 
@@ -49,7 +50,7 @@ fn sessions_come_with_their_ids_and_locks() {
     });
 
     log.done(&adopt);
-    // A second time changes nothing.
+    // Applying the command again changes nothing.
     let index = log.modify_index("lock");
     log.done(&adopt);
 

@@ -1,4 +1,4 @@
-//! Nodes, services and checks: what changes whom, and at which index.
+//! Tests for catalog commands: which watchers they wake and which indexes they change.
 
 mod common;
 

@@ -1,4 +1,4 @@
-//! What a client is told of a write beyond whether it was done.
+//! Tests for the detailed results of KV writes.
 
 mod common;
 

@@ -1,4 +1,4 @@
-//! Sessions in line for the lock of a key: rules one by one. Random commands are in the model of all keys.
+//! Tests for KV lock queues. The `model` test covers random command sequences.
 
 mod common;
 
@@ -8,8 +8,8 @@ use lictor_proto::v1::{self, KvVerb, SessionBehavior};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{Area, Dirty, Effect, Explained, Outcome, QueueAnswer, Refused};
 
-/// Sessions 1 to `count`, the first of which holds `k` and the rest of which stand in line for it, in their order; their
-/// requests have the numbers of the sessions.
+/// Creates the sessions 1 to `count`. The first holds the lock on `k`, and the others wait for it in order.
+/// Each request ID equals the number of its session.
 fn line(count: u8, lock_delay_ms: i64) -> (Log, Vec<String>) {
     let mut log = Log::default();
     let sessions: Vec<_> = (1..=count)
@@ -32,7 +32,7 @@ fn value(log: &Log) -> String {
     })
 }
 
-/// The requests that the last command gave the lock.
+/// Returns the requests that the most recent command granted the lock to.
 fn granted(log: &Log) -> Vec<(u8, Explained)> {
     let granted = log.out.events.iter().filter_map(|event| match event {
         Effect::LockGranted { request, granted, .. } => Some((request[0], granted.clone())),
@@ -76,7 +76,8 @@ fn a_free_lock_is_had_at_once_and_the_next_stand_in_the_order_of_the_log() {
     assert_eq!(places(&log), [(second, 3)]);
 }
 
-/// A lock that is free while somebody waits can only be in its delay, which this proposer believes to be over.
+/// A lock with waiters can only be free during its lock-delay. The command in this test treats that
+/// lock-delay as expired.
 #[test]
 fn nobody_gets_past_the_line() {
     let (mut log, sessions) = line(2, 15_000);

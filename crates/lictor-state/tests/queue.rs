@@ -1,4 +1,4 @@
-//! Fair queues: rules one by one, and random commands against a naive model of lists.
+//! Tests for fair locks: individual rules, and random commands compared with a list-based reference model.
 
 mod common;
 
@@ -11,7 +11,7 @@ use lictor_state::snapshot::{self, Receiver};
 use lictor_state::{Area, Dirty, Effect, Loader, QueueAnswer, State};
 use proptest::prelude::*;
 
-// ---------------------------------------------------------------- short names
+// ---------------------------------------------------------------- helpers
 
 fn enter(name: &str, value: Option<&str>, request: u16, at_once: bool) -> Command {
     Command::QueueEnter(v1::QueueEnter {
@@ -58,7 +58,7 @@ fn holder(log: &Log, name: &str) -> Option<u64> {
     log.state.queue_holder(name.as_bytes()).map(|row| row.index)
 }
 
-/// The entries that the last command granted or took out.
+/// Returns the entries that the most recent command granted the lock to or removed.
 fn woken(log: &Log) -> Vec<u64> {
     let woken = log.out.dirty.iter().filter_map(|dirty| match dirty {
         Dirty::Row(Area::Queue, index) => Some(u64::from_be_bytes(index[..].try_into().ok()?)),
@@ -67,7 +67,7 @@ fn woken(log: &Log) -> Vec<u64> {
     woken.collect()
 }
 
-/// A queue whose first `count` requests, numbered from 0, have come; the indexes are 1 and up.
+/// Creates a fair lock with `count` entries. Request IDs start at 0, and entry indexes start at 1.
 fn line(name: &str, count: u16) -> Log {
     let mut log = Log::default();
     for request in 0..count {
@@ -76,7 +76,7 @@ fn line(name: &str, count: u16) -> Log {
     log
 }
 
-// ---------------------------------------------------------------- rules
+// ---------------------------------------------------------------- individual rules
 
 #[test]
 fn the_first_holds_the_lock_and_the_rest_stand_in_the_order_of_the_log() {
@@ -111,7 +111,7 @@ fn a_release_wakes_the_next_and_nobody_else() {
     assert_eq!(woken(&log), [1, 2]);
 }
 
-/// The original let waiters in when anything happened before them.
+/// The lock module of etcd 0.4 let a waiter proceed on any change to an earlier entry.
 #[test]
 fn nobody_but_the_next_is_let_in() {
     let mut log = line("n", 4);
@@ -149,7 +149,7 @@ fn a_value_finds_its_entry_and_renews_it_only_while_it_holds() {
     assert_eq!(log.state.queue_entry(b"n", 2).map(|row| row.callers), Some(2));
 }
 
-/// The original took the text it shows for an entry without a value for a value.
+/// The lock module of etcd 0.4 confused the value `-` with its placeholder for an entry without a value.
 #[test]
 fn a_dash_is_a_value_like_any_other() {
     let mut log = Log::default();
@@ -255,7 +255,8 @@ fn an_entry_that_somebody_else_came_to_is_not_taken_out_for_want_of_callers() {
     assert!(log.state.queue_entry(b"n", 2).is_none());
 }
 
-/// Its first client is gone, but somebody else was told that he has the lock.
+/// The client that created the entry has left, but another client has renewed it and knows that it holds the
+/// lock.
 #[test]
 fn a_lock_that_was_renewed_is_not_taken_out_for_want_of_callers() {
     for renewal in [enter("n", Some("a"), 2, false), renew("n", Some(1), None)] {
@@ -346,27 +347,27 @@ fn locks_do_not_show_among_the_keys() {
     assert_eq!(log.state.area_index(Area::Queues).0, 3);
 }
 
-// ---------------------------------------------------------------- the model
+// ---------------------------------------------------------------- reference model
 
 #[derive(Debug, Clone, PartialEq)]
 struct Entry {
     index: u64,
     value: Option<String>,
     request: u16,
-    /// The last that came to it.
+    /// The IDs of the most recent requests that joined the entry.
     joined: Vec<u16>,
     lease: u64,
     callers: u64,
     holds: bool,
 }
 
-/// A list for each name; no index but the position.
+/// The reference model: one plain list of entries per lock name.
 #[derive(Debug, Default)]
 struct Model {
     at: u64,
     queues: BTreeMap<String, Vec<Entry>>,
     free: BTreeMap<String, u64>,
-    /// Whoever ever held a lock, in the order in which they did.
+    /// For each lock, the indexes of all entries that have held it, in grant order.
     granted: BTreeMap<String, Vec<u64>>,
 }
 
@@ -375,7 +376,8 @@ enum Ask {
     Enter(String, Option<String>, u16, bool),
     Renew(String, Option<usize>, Option<String>),
     Release(String, Option<usize>, Option<String>),
-    /// Positions, and whether by what is true now or by what was.
+    /// Evicts the entries at these queue positions. The flag selects current or stale lease numbers and
+    /// request counts.
     Drop(String, Vec<usize>, bool),
     Forget(u64),
 }
@@ -505,7 +507,7 @@ impl Model {
             if at_once {
                 return QueueAnswer::Busy;
             }
-            // As many as are remembered.
+            // The state machine remembers only the last 8 joined requests.
             if !same.joined.contains(&request) {
                 same.joined.push(request);
                 same.joined.reverse();
@@ -635,7 +637,7 @@ proptest! {
             copy.take(&log.out);
             prop_assert_eq!(copy.rows(), rows(&log.state), "the row writes do not reproduce the state");
             prop_assert_eq!(log.state.verify(), Ok(()), "derived indexes are inconsistent after {:?}", command);
-            // Exactly those are woken who were granted the lock, while they waited or at once, or taken out.
+            // Exactly the entries that were granted the lock or removed must be woken.
             let after: BTreeMap<u64, bool> =
                 model.queues.values().flatten().map(|entry| (entry.index, entry.holds)).collect();
             let changed: Vec<u64> = before

@@ -1,4 +1,5 @@
-//! What a restore makes of a state (rule R9).
+//! Tests for restoring a snapshot: rows and table indexes come from the snapshot, and new indexes never go
+//! backwards.
 
 mod common;
 
@@ -9,7 +10,7 @@ use lictor_proto::v1::{self, SessionBehavior};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{ARCHIVE_INDEX_MAX, State};
 
-/// Restores `archive` as the log's next entry.
+/// Restores `snapshot` at the next log index.
 fn restore(log: &mut Log, archive: &Log) {
     log.at += 1;
     log.state = log
@@ -17,7 +18,7 @@ fn restore(log: &mut Log, archive: &Log) {
         .restored(archive.state.clone(), LogIndex(log.at), Term(2));
 }
 
-/// A log with `count` writes of one key.
+/// Returns a harness in which one key has been written `count` times.
 fn writes(count: u64) -> Log {
     let mut log = Log::default();
     for number in 0..count {
@@ -26,7 +27,7 @@ fn writes(count: u64) -> Log {
     log
 }
 
-/// A setting of the cluster's is neither brought by an archive nor lost with the rows.
+/// The minimum session TTL is a cluster setting, so a restore must neither import nor reset it.
 #[test]
 fn the_shortest_ttl_of_sessions_outlives_a_restore() {
     let set = |ms| Command::SessionTtlMinSet(v1::SessionTtlMinSet { ms });

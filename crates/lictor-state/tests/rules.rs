@@ -1,4 +1,4 @@
-//! One test a rule that is easy to get wrong.
+//! Tests for subtle rules of KV, session and transaction semantics, with one test per rule.
 
 mod common;
 
@@ -478,7 +478,7 @@ fn a_session_needs_its_node_and_checks_that_are_not_critical() {
     assert_eq!(log.state.sessions_of_node("n").count(), 1);
 }
 
-/// What ends a session that is bound to check `c` of service `s` on node `n`.
+/// Checks which catalog changes invalidate a session that depends on check `c` of service `s` on node `n`.
 #[test]
 fn a_session_ends_with_its_check_its_service_and_its_node() {
     let critical = register("n", None, vec![check("N", "c", "s", "critical")]);
@@ -564,7 +564,7 @@ fn a_transaction_sees_its_own_writes_and_has_one_index() {
     );
 }
 
-/// As recorded: the fields of the operation come back as those of a row.
+/// As observed in Consul, the result echoes the fields of the operation.
 #[test]
 fn get_or_empty_shows_the_operation_of_a_missing_key() {
     let mut log = Log::default();
@@ -764,14 +764,14 @@ fn a_transaction_with_a_tree_that_is_too_large_is_undone() {
 
     let refused = log.txn(ops.clone());
 
-    // Nine values of 512 KiB are read 113 times at most.
+    // The byte limit allows at most 113 reads of nine 512 KiB values.
     assert_eq!((refused.errors.len(), refused.errors[0].op_index), (1, 114));
     assert!(log.state.kv_get(b"k").is_none() && log.silent());
     ops.truncate(114);
     assert!(log.txn(ops).errors.is_empty());
 }
 
-// ---------------------------------------------------------------- the index offset, loading
+// ---------------------------------------------------------------- index offset and loading
 
 #[test]
 fn r09_visible_indexes_count_from_the_offset() {

@@ -1,4 +1,4 @@
-//! Keys with a TTL.
+//! Tests for keys with a TTL.
 
 mod common;
 

@@ -1,7 +1,7 @@
-//! Measures the raft log: syncs per second and bytes written to the disk, next to a bare file.
+//! Benchmarks the Raft log against a plain file, measuring syncs per second and bytes written to disk.
 //!
-//! `cargo run --release -p lictor-store --example log_speed -- DIRECTORY [SECONDS]`; the directory must be on
-//! the disk in question.
+//! Run it with `cargo run --release -p lictor-store --example log_speed -- DIRECTORY [SECONDS]`. The
+//! directory must be on the disk to be measured.
 #![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::error::Error;
@@ -15,11 +15,11 @@ use lictor_proto::{LogIndex, RaftId, ReadyNo, Term};
 use lictor_raft::{EntryKind, HardState, LogEntry, LogPosition, LogStore as _, LogTask, LogWriter as _};
 use lictor_store::log::{LogOptions, RocksLog};
 
-/// A put of 100 bytes with its key and the command's other fields.
+/// The size of an entry that writes a 100-byte value, including the key and the other fields of the command.
 const ENTRY_BYTES: usize = 140;
-/// Entries written, unsynced, until RocksDB writes to used files.
+/// The number of unsynced entries to write so that RocksDB starts recycling WAL files.
 const WARM_UP: u64 = 500_000;
-/// Entries between two compactions, as a state that is flushed now and then allows.
+/// The number of entries between log compactions, which simulates periodic checkpoint flushes.
 const COMPACT_EVERY: u64 = 50_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -70,19 +70,19 @@ fn measure(name: &str, batch: u64, duration: Duration, mut append: Append) -> Re
     Ok(())
 }
 
-/// What this process made the kernel write, in all.
+/// Returns the total number of bytes that this process has caused to be written to disk.
 fn disk_bytes() -> Result<u64, Box<dyn Error>> {
     let io = fs::read_to_string("/proc/self/io")?;
     let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
     Ok(line.ok_or("/proc/self/io has no write_bytes field")?.parse()?)
 }
 
-/// A file that is never extended: the least a log can cost.
+/// Returns the baseline: appends to a preallocated file, which is the minimum cost of any log.
 fn bare(directory: &Path) -> Result<Append, Box<dyn Error>> {
     const SIZE: u64 = 64 << 20;
     let path = directory.join("bare");
     let mut zeroed = File::create(&path)?;
-    // In small pieces: the page cache would write back whole large folios otherwise.
+    // Write in small chunks. Otherwise the page cache uses large folios and writes each back in full.
     for _ in 0..SIZE / 4096 {
         zeroed.write_all(&[0; 4096])?;
     }
@@ -130,7 +130,7 @@ fn log(directory: &Path, warm_up: u64) -> Result<Append, Box<dyn Error>> {
         append(100, false)?;
     }
     if warm_up > 0 {
-        // RocksDB shall have finished what that began.
+        // Give RocksDB time to finish the background work caused by the warm-up.
         std::thread::sleep(Duration::from_secs(2));
     }
     Ok(Box::new(move |batch| append(batch, true)))
@@ -145,7 +145,7 @@ fn entry(index: u64) -> LogEntry {
     }
 }
 
-/// Bytes that do not compress.
+/// Returns incompressible pseudo-random bytes.
 fn noise(seed: u64) -> Bytes {
     let mut word = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(ENTRY_BYTES + 8);

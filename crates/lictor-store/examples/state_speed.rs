@@ -1,8 +1,9 @@
-//! What the durable copy of the state costs: `cargo run --release -p lictor-store --example state_speed
+//! Benchmarks the checkpoint store. Run it with `cargo run --release -p lictor-store --example state_speed
 //! [DIR]`.
 //!
-//! Loads a million keys with values of 100 bytes in batches of 64, as the checkpoint thread does, and opens
-//! them again in a process of its own, whose resident memory is that of a server right after its start.
+//! The benchmark writes one million keys with 100-byte values in batches of 64, as the checkpoint thread
+//! does. It then loads them in a child process, whose resident memory corresponds to that of a freshly
+//! started server.
 
 use std::env;
 use std::error::Error;
@@ -19,7 +20,7 @@ use lictor_store::StateStore;
 const KEYS: u64 = 1_000_000;
 const BATCH_KEYS: u64 = 64;
 const VALUE_BYTES: usize = 100;
-/// As the checkpoint thread does.
+/// The number of batches between flushes, matching the checkpoint thread.
 const FLUSH_BATCHES: u64 = 100_000 / BATCH_KEYS;
 
 type Fallible = Result<(), Box<dyn Error>>;
@@ -83,7 +84,7 @@ fn load(dir: &Path) -> Fallible {
 fn apply(state: &mut State, keys: std::ops::Range<u64>) -> WriteSet {
     let mut effects = Effects::default();
     for number in keys {
-        // Spread over the table, as keys of many writers are; the values do not compress.
+        // Scatter the keys across the table, as with many writers, and use incompressible values.
         let scattered = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let mut random = scattered | 1;
         let value: Vec<u8> = (0..VALUE_BYTES)
@@ -123,7 +124,7 @@ fn open(dir: &Path) -> Fallible {
     Ok(())
 }
 
-/// Of all threads, in steps of 10 ms.
+/// Returns the CPU time of all threads, with a resolution of 10 ms.
 fn cpu_time() -> Result<Duration, Box<dyn Error>> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let (_, fields) = stat.rsplit_once(')').ok_or("failed to parse /proc/self/stat")?;

@@ -1,18 +1,18 @@
-//! The data directory: who owns it, and in which format it is.
+//! The data directory: its layout, lock, identity and format version.
 //!
-//! | name | what |
+//! | name | contents |
 //! |---|---|
 //! | `LOCK` | locked while a process uses the directory |
-//! | `FORMAT` | lines `name=value`: `format`, `node_id`, `raft_id`, `cluster_id`; written once, last of all at creation |
-//! | `RELEASE` | the latest release that has written here, such as `1.2.3` |
-//! | `CLUSTER` | what the server is bound to, and which cluster it belongs to: a `Vow`; absent at first |
-//! | `KEYRING` | the cluster keys, once they were changed: lines of hexadecimal digits, the primary first |
-//! | `SHOWN` | up to where clients were shown the state, and what the members have acknowledged: `lictor_node::Shown` |
-//! | `raft/` | the raft log |
-//! | `state/`, `state-N/` | the durable copy of the state; `state.at` names it once it was replaced as a whole |
-//! | `restore/` | archives that are being saved or restored |
+//! | `FORMAT` | `name=value` lines for `format`, `node_id`, `raft_id` and `cluster_id`; written last at creation |
+//! | `RELEASE` | the newest Lictor version that has written to the directory, such as `1.2.3` |
+//! | `CLUSTER` | the `BootstrapRecord`, which names the server's cluster; initially absent |
+//! | `KEYRING` | the cluster keys in hex, one per line, primary key first; absent until they are changed |
+//! | `SHOWN` | the read watermark, and the log positions that the members have acknowledged |
+//! | `raft/` | the Raft log |
+//! | `state/`, `state-N/` | the checkpoint; after it has been replaced, `state.at` names the current directory |
+//! | `restore/` | snapshot files that are being saved or restored |
 //!
-//! Other parts of the server may keep folders of their own beside these.
+//! Other components may create additional subdirectories.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
@@ -26,21 +26,21 @@ use prost::Message as _;
 
 use crate::StoreError;
 
-/// The format that this build reads and writes.
+/// The version of the data directory format that this build reads and writes.
 pub const FORMAT: u32 = 1;
 
-/// What a new directory is given, and what an old one was given: it never changes.
+/// The identity assigned to a data directory when it is created. It never changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirIdentity {
-    /// The node's uuid as text.
+    /// The node ID as a UUID string.
     pub node_id: String,
-    /// The identity in raft: random, not 0.
+    /// The Raft ID, which is random and non-zero.
     pub raft_id: RaftId,
-    /// The cluster's uuid as text.
+    /// The cluster ID as a UUID string.
     pub cluster_id: String,
 }
 
-/// An opened data directory; nobody else can open it until this is dropped.
+/// An open data directory. It is locked against other processes until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -50,10 +50,12 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens the directory, or creates it with the identity that `fresh` draws.
+    /// Opens the data directory, or creates it with the identity returned by `new_identity`.
     ///
     /// # Errors
-    /// See [`StoreError`].
+    ///
+    /// Returns a [`StoreError`] if the directory is inaccessible, in use, corrupt, in an unsupported format,
+    /// or contains files that Lictor did not write.
     pub fn open(path: &Path, fresh: impl FnOnce() -> DirIdentity) -> Result<Self, StoreError> {
         let unreadable = |cause| StoreError::Unreadable {
             path: path.to_owned(),
@@ -94,10 +96,12 @@ impl DataDir {
         })
     }
 
-    /// Opens the directory of a server that was there before.
+    /// Opens an existing data directory without creating one.
     ///
     /// # Errors
-    /// See [`StoreError`].
+    ///
+    /// Returns [`StoreError::Uninitialized`] if no server has used the directory, and otherwise the errors of
+    /// [`Self::open`].
     pub fn open_used(path: &Path) -> Result<Self, StoreError> {
         if !path.join("FORMAT").exists() {
             let path = path.to_owned();
@@ -108,48 +112,49 @@ impl DataDir {
         })
     }
 
-    /// What the directory was given at its creation.
+    /// Returns the identity that was assigned when the directory was created.
     pub fn identity(&self) -> &DirIdentity {
         &self.identity
     }
 
-    /// Whether [`Self::open`] created it.
+    /// Returns whether [`Self::open`] created the directory.
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
-    /// Where the raft log is.
+    /// Returns the path of the Raft log directory.
     pub fn raft(&self) -> PathBuf {
         self.path.join("raft")
     }
 
-    /// What keeps the directory's vow.
+    /// Returns the file that stores the bootstrap record.
     pub fn vow(&self) -> VowFile {
         VowFile(self.path.join("CLUSTER"))
     }
 
-    /// What keeps the cluster keys.
+    /// Returns the file that stores the cluster keys.
     pub fn keyring(&self) -> KeyringFile {
         KeyringFile(self.path.join("KEYRING"))
     }
 
-    /// What says up to where the state was shown.
+    /// Returns the path of the read watermark file.
     pub fn shown(&self) -> PathBuf {
         self.path.join("SHOWN")
     }
 
-    /// Where the state is.
+    /// Returns the base path of the checkpoint directory.
     pub fn state(&self) -> PathBuf {
         self.path.join("state")
     }
 
-    /// The directory itself.
+    /// Returns the path of the data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// The file of a vow. It is replaced as a whole, so that a crash leaves the old or the new.
+/// The file that stores the bootstrap record. It is replaced atomically, so a crash leaves either the old or
+/// the new record.
 #[derive(Debug)]
 pub struct VowFile(PathBuf);
 
@@ -169,7 +174,8 @@ impl VowStore for VowFile {
     }
 
     fn save(&self, vow: Option<&Vow>) -> io::Result<()> {
-        // None is kept too, as an empty one: no file is the same, but cannot be made durable as surely.
+        // Store `None` as an empty record. Deleting the file would mean the same, but is harder to make
+        // durable.
         let vow = vow.map(Vow::encode_to_vec).unwrap_or_default();
         let mut bytes = crc32c::crc32c(&vow).to_le_bytes().to_vec();
         bytes.extend(vow);
@@ -177,15 +183,16 @@ impl VowStore for VowFile {
     }
 }
 
-/// The file of the cluster keys, which its owner alone may read. It is replaced as a whole.
+/// The file that stores the cluster keys. It is readable only by its owner and is replaced atomically.
 #[derive(Debug)]
 pub struct KeyringFile(PathBuf);
 
 impl KeyringFile {
-    /// The keys, the primary first; `None` while they were never changed.
+    /// Returns the keys, primary key first, or `None` if they have never been changed.
     ///
     /// # Errors
-    /// The file cannot be read, or holds something else.
+    ///
+    /// Returns an error if the file cannot be read or is malformed.
     pub fn load(&self) -> io::Result<Option<Vec<Vec<u8>>>> {
         let text = match fs::read_to_string(&self.0) {
             Ok(text) => text,
@@ -197,10 +204,11 @@ impl KeyringFile {
         keys.map(Some).ok_or_else(|| ErrorKind::InvalidData.into())
     }
 
-    /// Keeps the keys.
+    /// Persists the keys.
     ///
     /// # Errors
-    /// They could not be written; what was there stays.
+    ///
+    /// Returns an error if the file cannot be written. The previous keys are then left in place.
     pub fn save(&self, keys: &[Vec<u8>]) -> io::Result<()> {
         let mut text = String::new();
         for key in keys {
@@ -211,7 +219,7 @@ impl KeyringFile {
     }
 }
 
-/// Read and written by the owner, by nobody else.
+/// The file mode that grants read and write access to the owner only.
 const OWNER_ONLY: u32 = 0o600;
 
 fn from_hex(line: &str) -> Option<Vec<u8>> {
@@ -224,20 +232,21 @@ fn from_hex(line: &str) -> Option<Vec<u8>> {
     (rest.is_empty() && !bytes.is_empty()).then_some(bytes)
 }
 
-/// Takes all rights on the directory and what is in it from everybody but the owner. New files are the process's to
-/// close, by its mask.
+/// Recursively removes all group and other permissions from the directory. Files created later rely on the
+/// process umask.
 fn close_to_others(dir: &Path) {
     let mut paths = vec![dir.to_owned()];
     while let Some(path) = paths.pop() {
         if let Err(error) = close_one(&path, &mut paths) {
-            // A volume may belong to somebody else and serve all the same.
+            // A mounted volume may be owned by another user and still be usable, so this is not fatal.
             tracing::warn!(path = %path.display(), %error, "failed to restrict permissions in the data directory; other users on this host may be \
              able to read this path");
         }
     }
 }
 
-/// Closes one file or folder, and names what is in it. Links are not followed.
+/// Restricts the permissions of one path. If it is a directory, appends its entries, except symbolic links,
+/// to `pending`.
 fn close_one(path: &Path, inside: &mut Vec<PathBuf>) -> io::Result<()> {
     let found = fs::metadata(path)?;
     let mode = found.permissions().mode();
@@ -255,7 +264,7 @@ fn close_one(path: &Path, inside: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// A directory without `FORMAT` may hold what a creation that was cut short left behind, and nothing else.
+/// Checks that a directory without a `FORMAT` file contains at most the leftovers of an interrupted creation.
 fn refuse_foreign(path: &Path) -> Result<(), StoreError> {
     const HARMLESS: [&str; 3] = ["LOCK", "FORMAT.new", "lost+found"];
     let unreadable = |cause| StoreError::Unreadable {
@@ -337,7 +346,8 @@ fn damaged(path: &Path, what: &str) -> StoreError {
     }
 }
 
-/// Writes a file, for its owner alone, so that a crash leaves either all of it or nothing.
+/// Writes a file atomically and durably, with owner-only permissions. A crash leaves either the old or the
+/// new contents.
 pub(crate) fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut staged = path.as_os_str().to_owned();
     staged.push(".new");

@@ -1,80 +1,82 @@
-//! Why a data directory cannot be used. Each text is one line that says what to do.
+//! Errors that prevent a data directory from being used. Each message is a single line that suggests a
+//! remedy.
 
 use std::path::PathBuf;
 
-/// Why a data directory, or the state in it, cannot be opened. What is on the disk is left as it is.
+/// The error returned when a data directory or its checkpoint cannot be opened. The data on disk is left
+/// unchanged.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// Written by a build with another data format.
+    /// The directory was written by a build with a different data format.
     #[error(
         "data directory {path}: unsupported data format {found} (this build supports format \
          {expected}); run the Lictor version that wrote it, or choose another -data-dir"
     )]
     OtherVersion {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
-        /// The format on the disk.
+        /// The format version found on disk.
         found: String,
-        /// The format of this build.
+        /// The format version that this build supports.
         expected: u32,
     },
-    /// It holds something that this release does not know.
+    /// The directory contains data from a newer build that this build cannot read.
     #[error(
         "data directory {path}: written by {found}, but this is version {ours}; upgrade to the \
          version that wrote it or a newer one. No data was modified"
     )]
     LaterRelease {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
-        /// Who wrote it, as far as it says so.
+        /// A description of the build that wrote the directory, as far as it is known.
         found: String,
-        /// This build's release.
+        /// The version of this build.
         ours: &'static str,
     },
-    /// Another process has it.
+    /// Another process holds the lock on the directory.
     #[error(
         "data directory {path}: in use by another process; stop that process, or choose another -data-dir"
     )]
     InUse {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
     },
-    /// It is not there, or empty.
+    /// The directory does not exist or has never been used by a server.
     #[error("data directory {path}: does not exist or contains no Lictor data")]
     Unused {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
     },
-    /// It holds something else.
+    /// The directory contains files that Lictor did not write.
     #[error(
         "data directory {path}: not empty and not written by Lictor (found {found}); choose an empty \
          or new -data-dir"
     )]
     NotOurs {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
-        /// The first thing found in it.
+        /// The name of the first unexpected file.
         found: String,
     },
-    /// The operating system refuses.
+    /// A file system operation failed.
     #[error("data directory {path}: {cause}; check the directory's owner, permissions and disk")]
     Unreadable {
-        /// The file or directory.
+        /// The file or directory that could not be accessed.
         path: PathBuf,
-        /// Why; part of the text, so not told again as a source.
+        /// The I/O error. It is part of the message, so it is not also exposed as the error's source.
         cause: std::io::Error,
     },
-    /// What is there is not what was written.
+    /// The data on disk is corrupt.
     #[error(
         "data directory {path}: corrupt ({what}); no data was modified. Move the directory aside and \
          keep it, then let the server resync from other servers, or restore a backup with `lictor \
          snapshot restore`"
     )]
     Damaged {
-        /// The file or directory.
+        /// The corrupt file or directory.
         path: PathBuf,
-        /// What was found.
+        /// A description of the corruption.
         what: String,
     },
 }

@@ -1,12 +1,13 @@
-//! What Lictor keeps on disk: the data directory, the raft log, and the durable copy of the state.
+//! Lictor's on-disk storage: the data directory, the Raft log and the checkpoint of the state.
 //!
-//! It is the only crate that names RocksDB, and no type of RocksDB leaves it. It decides nothing: `lictor-raft` says
-//! what must be durable before it is acknowledged, `lictor-node` when the state is flushed.
+//! This is the only crate that depends on RocksDB, and it exposes no RocksDB types. It contains no policy:
+//! `lictor-raft` decides which writes must be durable before they are acknowledged, and `lictor-node` decides
+//! when to flush the checkpoint.
 //!
 //! ```text
-//! log thread ────> log::RocksLog      one batch and one fsync for all that is queued    DIR/raft
-//! checkpoint ────> state::StateStore  no WAL, atomic flush with the applied index       DIR/state
-//! start ─────────> dir::DataDir       lock, format, identity                            DIR/FORMAT, DIR/LOCK
+//! log thread ─────────> log::RocksLog   one batch and one fsync for all queued writes    DIR/raft
+//! checkpoint thread ──> StateStore      no WAL; atomic flush with the applied index      DIR/state
+//! startup ────────────> DataDir         lock, format, identity                           DIR/FORMAT, DIR/LOCK
 //! ```
 
 mod dir;
@@ -27,6 +28,6 @@ pub use recover::{RecoverError, Survivor};
 #[cfg(feature = "rocksdb")]
 pub use state::{OpenedState, StateStore};
 
-/// What RocksDB lengthens its manifest by.
+/// The increment in which RocksDB preallocates its manifest file.
 #[cfg(feature = "rocksdb")]
 const MANIFEST_PIECE_BYTES: usize = 64 << 10;

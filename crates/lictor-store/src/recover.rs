@@ -1,12 +1,17 @@
-//! How a cluster goes on that has lost most of its servers for good: from the log of one that is left.
+//! Recovery from permanent quorum loss, using the log of one surviving server.
 //!
-//! A server alone can commit nothing, and cannot tell what of its log was committed. So all of its log counts from now on, and
-//! it becomes the only member of a cluster of another id: should the lost ones come back, they have nothing to do with it.
+//! A server without a quorum cannot commit entries, and cannot determine which of its entries were committed.
+//! Recovery therefore treats its entire log as committed, and makes it the only member of a cluster with a
+//! new ID. If the lost servers return, they cannot interfere with the new cluster.
 //!
 //! ```text
-//! CLUSTER: the new id ─> log: changes of members mean nothing, the lost nodes go ─> state: one member
+//! 1. CLUSTER file: write the new cluster ID
+//! 2. Raft log:     discard membership changes, deregister the lost nodes
+//! 3. checkpoint:   record a single member
 //! ```
-//! Cut short after any of the steps, the server finds no leader when it is started, and the recovery can be done again.
+//!
+//! If recovery is interrupted between steps, the server finds no leader when it starts, and recovery can be
+//! run again.
 
 use std::io;
 
@@ -21,52 +26,55 @@ use lictor_raft::{
 use crate::log::{LogOptions, RocksLog};
 use crate::{DataDir, StoreError};
 
-/// Why a server cannot go on alone.
+/// The error returned when recovery from quorum loss fails.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
-    /// The directory or the state in it cannot be used.
+    /// The data directory or its checkpoint could not be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The log cannot be used.
+    /// The Raft log could not be read or written.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The state could not be written.
+    /// The checkpoint could not be written.
     #[error("failed to write the checkpoint: {0}")]
     State(#[from] CheckpointError),
-    /// A file could not be read or written.
+    /// The bootstrap record or the read watermark could not be read or written.
     #[error("failed to read or write the CLUSTER or SHOWN file in the data directory")]
     Vow(#[from] io::Error),
-    /// There is nothing to go on from.
+    /// The data directory contains no state to recover from.
     #[error("no cluster state was found, or this server is not a member of the stored cluster")]
     Empty,
 }
 
-/// What the data directory of a stopped server holds.
+/// A stopped server that survived a quorum loss, as described by its data directory.
 #[derive(Debug)]
 pub struct Survivor<'a> {
     dir: &'a DataDir,
-    /// The server, as the others know it.
+    /// The membership record of this server.
     pub server: ServerRow,
-    /// The members, at the end of its log.
+    /// The membership after the last entry in the log.
     pub roster: Roster,
-    /// The members before each change that the log alone has: nobody knows which of these were committed.
+    /// The membership before each change that is in the log but not in the checkpoint. It is unknown which of
+    /// these changes were committed.
     earlier: Vec<Roster>,
-    /// The cluster's uuid as text.
+    /// The cluster ID as a UUID string.
     pub cluster_id: String,
-    /// Its last entry.
+    /// The position of the server's last log entry.
     pub last: LogPosition,
-    /// Up to here its log is in the durable state.
+    /// The applied index of the checkpoint.
     pub applied: LogIndex,
-    /// What it knows the members to have had.
+    /// The log positions that the members had acknowledged, as far as this server knows.
     acknowledged: Acknowledged,
 }
 
 impl<'a> Survivor<'a> {
-    /// Looks at a directory, and changes nothing.
+    /// Inspects a data directory without modifying it.
     ///
     /// # Errors
-    /// See [`RecoverError`]. It is one too if the server is no member any more.
+    ///
+    /// Returns [`RecoverError::Empty`] if the directory has no cluster state or the server is not a member,
+    /// and another [`RecoverError`] if the data cannot be read.
     pub fn look(dir: &'a DataDir) -> Result<Self, RecoverError> {
         let meta = dir.look_at_state()?.unwrap_or_default();
         let roster = Roster::decode(&meta.conf_state).filter(|_| meta.applied_index > 0);
@@ -96,19 +104,21 @@ impl<'a> Survivor<'a> {
             roster,
             earlier,
             cluster_id: vow.map_or_else(|| dir.identity().cluster_id.clone(), |vow| vow.cluster_id),
-            // A state that was installed whole may be ahead.
+            // A checkpoint that was installed from a snapshot may be ahead of the log.
             last: if last.index < applied.index { applied } else { last },
             applied: applied.index,
             acknowledged: Shown::acknowledged_in(&dir.shown()),
         })
     }
 
-    /// Makes the server the only member of a cluster of this new id, with all that its log holds. It is to be started then.
+    /// Makes the server the only member of a new cluster with the given ID, keeping its entire log. The
+    /// server can then be started normally.
     ///
     /// # Errors
-    /// See [`RecoverError`]; the same may be done again.
+    ///
+    /// Returns a [`RecoverError`] if the data cannot be read or written. It is safe to retry.
     pub fn go_on_alone(&self, cluster_id: &str) -> Result<(), RecoverError> {
-        // First all is read, so that nothing is changed of what is damaged.
+        // Open both stores before writing, so that a corrupt data directory is not modified.
         let (mut store, opened) = self.dir.open_state()?;
         let log = RocksLog::open(&self.dir.raft(), LogOptions::default(), LogIndex(0))?;
         self.dir.vow().save(Some(&Vow {
@@ -128,7 +138,8 @@ impl<'a> Survivor<'a> {
         Ok(())
     }
 
-    /// The entries that take the nodes of all others from the catalog, and with them their sessions.
+    /// Returns the log entries that deregister the nodes of all other members, which also invalidates their
+    /// sessions.
     fn farewell(&self) -> LogTask {
         let others = self.others().map(|other| {
             let node = other.name.clone();
@@ -152,7 +163,8 @@ impl<'a> Survivor<'a> {
         }
     }
 
-    /// Whether it knows, or one of `all` does, that it has had entries which it lacks.
+    /// Returns whether this server's data directory is stale (log reversion): it or one of `all` knows that
+    /// it acknowledged entries that it no longer has.
     pub fn is_old_copy(&self, all: &[Self]) -> bool {
         let me = RaftId(self.server.raft_id);
         self.acknowledged.names(me)
@@ -161,13 +173,14 @@ impl<'a> Survivor<'a> {
                 .any(|other| other.acknowledged.is_beyond(me, self.last))
     }
 
-    /// All other members.
+    /// Returns all members other than this server.
     pub fn others(&self) -> impl Iterator<Item = &ServerRow> {
         let me = self.server.raft_id;
         self.roster.servers().filter(move |server| server.raft_id != me)
     }
 
-    /// Whether those who vote and are not among `left` could acknowledge a write without them.
+    /// Returns whether the voters that are not in `survivors` formed a quorum, in which case they may have
+    /// committed writes that no survivor has.
     pub fn may_have_lost(&self, left: &[RaftId]) -> bool {
         self.earlier.iter().chain([&self.roster]).any(|roster| {
             let lost = roster.members().voters().filter(|voter| !left.contains(voter));
@@ -245,7 +258,7 @@ mod tests {
             (LogPosition::new(3, 3), LogIndex(1))
         );
         assert!(survivor.may_have_lost(&[RaftId(2)]) && !survivor.may_have_lost(&[RaftId(1), RaftId(2)]));
-        // Twice is as good as once.
+        // Running the recovery a second time is harmless.
         survivor.go_on_alone("new").unwrap();
         Survivor::look(&dir).unwrap().go_on_alone("newer").unwrap();
 

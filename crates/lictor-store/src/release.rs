@@ -1,4 +1,5 @@
-//! Which release wrote a data directory, so that an earlier one does not call damaged what it does not understand.
+//! Records which Lictor version wrote a data directory, so that an older build reports a version mismatch
+//! instead of corruption.
 
 use std::fs;
 
@@ -7,29 +8,32 @@ use lictor_proto::v1::MetaRow;
 use crate::dir::write_whole;
 use crate::{DataDir, OpenedState, StateStore, StoreError};
 
-/// This build's release.
+/// The version of this build.
 pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 impl DataDir {
-    /// Opens the state, or creates it.
+    /// Opens the checkpoint, creating it if necessary.
     ///
     /// # Errors
-    /// See [`StoreError`]. What a later release wrote is not called damaged.
+    ///
+    /// Returns a [`StoreError`] if the checkpoint cannot be loaded. Unreadable data from a newer build is
+    /// reported as [`StoreError::NewerVersion`], not as corruption.
     pub fn open_state(&self) -> Result<(StateStore, OpenedState), StoreError> {
         let opened = StateStore::open(&self.state()).map_err(|error| self.by_release(error))?;
         if number(&self.release()) < number(RELEASE) {
-            // Of use to a release that does not understand what it finds. On a full disk there may be no room.
+            // The file only improves the error messages of older builds, so ignore failures such as a full
+            // disk.
             let _ = write_whole(&self.path().join("RELEASE"), format!("{RELEASE}\n").as_bytes());
         }
         Ok(opened)
     }
 
-    /// See [`StateStore::look`].
+    /// Verifies the checkpoint without modifying it, and returns its meta row. See [`StateStore::inspect`].
     pub(crate) fn look_at_state(&self) -> Result<Option<MetaRow>, StoreError> {
         StateStore::look(&self.state()).map_err(|error| self.by_release(error))
     }
 
-    /// The latest release that has written here; empty if none said so.
+    /// Returns the newest version that has written to the directory, or an empty string if none is recorded.
     fn release(&self) -> String {
         let written = fs::read_to_string(self.path().join("RELEASE"));
         written.unwrap_or_default().trim_end().to_owned()
@@ -51,7 +55,7 @@ impl DataDir {
     }
 }
 
-/// The numbers of a release, to be compared; none for what is no release.
+/// Parses a version into comparable major, minor and patch numbers. Returns `None` if it is malformed.
 fn number(release: &str) -> Option<[u64; 3]> {
     let mut numbers = release.splitn(3, '.').map(|part| {
         let digits = part.split(|c: char| !c.is_ascii_digit()).next();
@@ -84,7 +88,7 @@ mod tests {
                 .trim_end(),
             RELEASE
         );
-        // An earlier one goes on, as long as it understands all that is there.
+        // An older build can open the directory as long as it understands all of the data.
         fs::write(root.path().join("RELEASE"), "99.10.0\n").unwrap();
         drop(dir.open_state().unwrap());
         assert_eq!(

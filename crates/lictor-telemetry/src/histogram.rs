@@ -1,9 +1,9 @@
-//! Histograms with fixed bounds.
+//! Lock-free histograms with fixed bucket bounds.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds of the buckets of [`Durations`], in nanoseconds: from 10 microseconds to 10 seconds.
+/// Upper bounds of the buckets of [`DurationHistogram`], in nanoseconds: from 10 microseconds to 10 seconds.
 const BOUNDS_NS: [u64; 19] = [
     10_000,
     25_000,
@@ -25,27 +25,27 @@ const BOUNDS_NS: [u64; 19] = [
     5_000_000_000,
     10_000_000_000,
 ];
-/// The same in seconds, as they are shown.
+/// [`BOUNDS_NS`] in seconds, the unit used for export.
 const BOUNDS_S: [f64; 19] = [
     0.00001, 0.000_025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25,
     0.5, 1.0, 2.5, 5.0, 10.0,
 ];
-/// Upper bounds of the buckets of [`Sizes`].
+/// Upper bounds of the buckets of [`SizeHistogram`].
 const BOUNDS_SIZES: [u64; 14] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192];
-/// The same as they are shown.
+/// [`BOUNDS_SIZES`] as floats, for export.
 const BOUNDS_SIZES_SHOWN: [f64; 14] = [
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 2048.0, 4096.0, 8192.0,
 ];
 
-/// How long something took.
+/// A histogram of durations, with buckets from 10 microseconds to 10 seconds.
 #[derive(Debug, Default)]
 pub struct Durations(Buckets<20>);
 
-/// How much something was.
+/// A histogram of sizes or counts, with power-of-two buckets from 1 to 8192.
 #[derive(Debug, Default)]
 pub struct Sizes(Buckets<15>);
 
-/// One bucket more than there are bounds, for what is above the last; and the sum of all values.
+/// The bucket counts and the sum of all values. `N` is the number of bounds plus one overflow bucket.
 #[derive(Debug)]
 struct Buckets<const N: usize> {
     counts: [AtomicU64; N],
@@ -86,48 +86,48 @@ impl<const N: usize> Buckets<N> {
 }
 
 impl Durations {
-    /// Takes one duration in.
+    /// Records one duration.
     pub fn take(&self, took: Duration) {
         self.0
             .take(&BOUNDS_NS, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
     }
 
-    /// What was taken in, in seconds.
+    /// Returns a snapshot of the histogram, in seconds.
     pub fn read(&self) -> Distribution {
         self.0.read(&BOUNDS_S, 1e9)
     }
 }
 
 impl Sizes {
-    /// Takes one size in.
+    /// Records one size.
     pub fn take(&self, size: usize) {
         self.0.take(&BOUNDS_SIZES, size as u64);
     }
 
-    /// What was taken in.
+    /// Returns a snapshot of the histogram.
     pub fn read(&self) -> Distribution {
         self.0.read(&BOUNDS_SIZES_SHOWN, 1.0)
     }
 }
 
-/// A histogram as it was read at one moment.
+/// A point-in-time copy of a histogram.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Distribution {
-    /// Upper bounds of all buckets but the last.
+    /// Upper bounds of all buckets except the overflow bucket.
     pub(crate) bounds: &'static [f64],
-    /// How many values each bucket has.
+    /// Number of values in each bucket, not cumulative.
     pub(crate) counts: Vec<u64>,
     /// The sum of all values.
     pub(crate) sum: f64,
 }
 
 impl Distribution {
-    /// How many values there are.
+    /// Returns the number of recorded values.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Adds what another of the same kind has.
+    /// Adds the values of `other`, which must have the same bucket bounds.
     pub fn merge(&mut self, other: &Self) {
         for (count, more) in self.counts.iter_mut().zip(&other.counts) {
             *count += more;
@@ -135,7 +135,7 @@ impl Distribution {
         self.sum += other.sum;
     }
 
-    /// For each bound how many values are not above it; the last one, of all values, has the bound infinity.
+    /// Returns each upper bound with the number of values at or below it. The last bound is infinity.
     pub(crate) fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> + '_ {
         let bounds = self.bounds.iter().copied().chain([f64::INFINITY]);
         bounds.zip(self.counts.iter().scan(0, |below, count| {
@@ -144,7 +144,7 @@ impl Distribution {
         }))
     }
 
-    /// Between which values a bucket is; the last has no upper end and answers its lower one twice.
+    /// Returns a bucket's lower and upper bound. For the overflow bucket, both are its lower bound.
     fn range(&self, bucket: usize) -> (f64, f64) {
         let low = match bucket {
             0 => 0.0,
@@ -153,7 +153,7 @@ impl Distribution {
         (low, self.bounds.get(bucket).copied().unwrap_or(low))
     }
 
-    /// Bounds between which all values are: as near to the smallest and the largest as the buckets tell.
+    /// Estimates the minimum and maximum from the bounds of the first and last non-empty buckets.
     pub(crate) fn extent(&self) -> (f64, f64) {
         let filled = |count: &u64| *count > 0;
         let first = self.counts.iter().position(filled);
@@ -164,7 +164,7 @@ impl Distribution {
         }
     }
 
-    /// The standard deviation, as if all values were in the middle of their buckets.
+    /// Estimates the standard deviation, assuming that every value is at the midpoint of its bucket.
     #[expect(clippy::cast_precision_loss, reason = "the result is only an estimate")]
     pub(crate) fn deviation(&self) -> f64 {
         let count = self.count();

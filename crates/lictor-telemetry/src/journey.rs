@@ -1,43 +1,43 @@
-//! Where the request at work on this thread spends its time.
+//! Records where a request spends its time waiting.
 //!
-//! Whoever polls a request enters its [`Journey`] for as long as the poll lasts ([`enter`]); whoever waits for something
-//! on behalf of a request notes it ([`add`]), without knowing whose it is. Only what waits does so: a request that waits
-//! for nothing notes nothing.
+//! The task that polls a request installs its [`RequestTrace`] in a thread-local for the duration of each
+//! poll ([`enter`]). Code that waits on behalf of a request records the time with [`add`], without needing a
+//! reference to the request. A request that never waits records nothing.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-/// What a request may wait for.
+/// A reason for which a request waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// The rest of the request's body.
+    /// Waiting for the rest of the request body.
     Body,
-    /// A leader that takes a write.
+    /// Waiting for a leader that accepts the write.
     Leader,
-    /// Room among the proposals.
+    /// Waiting for capacity in the proposal queue.
     Room,
-    /// The leader's answer to a write that was passed on to it.
+    /// Waiting for the leader's response to a forwarded write.
     Forward,
-    /// The proof that a read is fresh.
+    /// Waiting for confirmation that a read is linearizable.
     Gate,
-    /// A change that the client waits for; no time of the server's.
+    /// Waiting for a change, as the client requested. This does not count as server latency.
     Change,
 }
 
 const STAGES: usize = 6;
 
-/// What was noted of one request.
+/// The wait times recorded for one request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Journey {
-    /// The entry of the last write that was made here for it; 0 without one.
+    /// Raft index of the last write that this server proposed for the request, or 0 if there was none.
     pub index: u64,
     micros: [u32; STAGES],
 }
 
 impl Journey {
-    /// How long the request waited for something.
+    /// Returns the total time that the request waited in `stage`.
     pub fn waited(&self, stage: Stage) -> Duration {
         Duration::from_micros(self.micros[stage as usize].into())
     }
@@ -49,7 +49,7 @@ thread_local! {
     };
 }
 
-/// Runs one poll of a request.
+/// Runs `poll` with `trace` installed as this thread's current trace.
 pub fn enter<T>(journey: &mut Journey, poll: impl FnOnce() -> T) -> T {
     let outer = CURRENT.replace(*journey);
     let done = poll();
@@ -57,7 +57,8 @@ pub fn enter<T>(journey: &mut Journey, poll: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Work for a request on another thread, with what it notes there; to be [`join`]ed to the request's own.
+/// Runs a request's `work` in another task under a new trace. Returns the output and that trace, which the
+/// caller passes to [`join`].
 pub async fn carried<F: Future>(work: F) -> (F::Output, Journey) {
     let mut journey = Journey::default();
     let mut work = pin!(work);
@@ -65,7 +66,7 @@ pub async fn carried<F: Future>(work: F) -> (F::Output, Journey) {
     (done, journey)
 }
 
-/// What was noted elsewhere belongs to the request at work on this thread.
+/// Merges a trace recorded in another task into the current request's trace.
 pub fn join(elsewhere: Journey) {
     let mut journey = CURRENT.get();
     journey.index = journey.index.max(elsewhere.index);
@@ -75,7 +76,7 @@ pub fn join(elsewhere: Journey) {
     CURRENT.set(journey);
 }
 
-/// The request at work on this thread waited for something.
+/// Adds `waited` to the current request's time in `stage`.
 pub fn add(stage: Stage, waited: Duration) {
     let mut journey = CURRENT.get();
     let micros = &mut journey.micros[stage as usize];
@@ -83,7 +84,7 @@ pub fn add(stage: Stage, waited: Duration) {
     CURRENT.set(journey);
 }
 
-/// Begins to wait for something, until this is dropped, on behalf of the request at work on this thread.
+/// Starts timing a wait of the current request. The wait ends when the returned guard is dropped.
 pub fn waiting(stage: Stage) -> Waiting {
     Waiting {
         stage,
@@ -91,7 +92,8 @@ pub fn waiting(stage: Stage) -> Waiting {
     }
 }
 
-/// See [`waiting`]. Dropped by a request that is given up it notes nothing that counts.
+/// Records a wait when dropped; see [`start_wait`]. If the request is cancelled, the guard is dropped outside
+/// a poll and the time is not attributed to any request.
 #[derive(Debug)]
 #[must_use = "the wait is timed until this guard is dropped"]
 pub struct Waiting {
@@ -105,7 +107,7 @@ impl Drop for Waiting {
     }
 }
 
-/// The request at work on this thread has made a write.
+/// Records the Raft index of a write made by the current request.
 pub fn wrote(index: u64) {
     let mut journey = CURRENT.get();
     journey.index = index;

@@ -1,18 +1,17 @@
-//! What operators see of a server: counters and histograms, the pages that show them, and where a slow request spent its
-//! time. Does no I/O.
+//! Counters, histograms, their export formats, and traces of slow requests. The crate does no I/O.
 //!
-//! Taking a value is one or two relaxed atomic additions to memory that is there already: no lock, no allocation, no
-//! text. All formatting is left to whoever reads, who builds a [`Page`] out of [`Family`]s:
+//! Recording a value costs one or two relaxed atomic additions, with no locking, allocation or formatting.
+//! Formatting happens only on export, when the caller adds each [`MetricFamily`] to a [`MetricsEncoder`]:
 //!
 //! ```
-//! use lictor_telemetry::{Counter, Page};
+//! use lictor_telemetry::{Counter, MetricsEncoder};
 //!
 //! let proposals = Counter::default();
 //! proposals.add(3);
 //!
-//! let mut page = Page::default();
-//! page.counter("consul.raft.apply", "Commands that were proposed.", proposals.get());
-//! assert!(page.prometheus().ends_with("consul_raft_apply 3\n"));
+//! let mut encoder = MetricsEncoder::default();
+//! encoder.counter("consul.raft.apply", "Total number of proposed commands.", proposals.get());
+//! assert!(encoder.prometheus().ends_with("consul_raft_apply 3\n"));
 //! ```
 
 mod histogram;
@@ -28,34 +27,34 @@ pub use journey::Journey;
 pub use limiter::Limiter;
 pub use page::{Family, Kind, Page};
 
-/// A number that only grows.
+/// A monotonically increasing counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Begins at 0.
+    /// Creates a counter with the value 0.
     pub const fn new() -> Self {
         Self(AtomicU64::new(0))
     }
 
-    /// Counts `more`.
+    /// Increments the counter by `amount`.
     pub fn add(&self, more: u64) {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
 
-    /// Counts one.
+    /// Increments the counter by 1.
     pub fn one(&self) {
         self.add(1);
     }
 
-    /// What was counted since the start.
+    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// The share of this thread among `shards` copies of a counter, so that threads which count the same seldom do so in the
-/// same cache line.
+/// Returns this thread's index among `shards` copies of a counter. Sharding keeps threads that update the
+/// same metric from contending for one cache line.
 pub fn shard(shards: usize) -> usize {
     static THREADS: AtomicUsize = AtomicUsize::new(0);
     thread_local! {

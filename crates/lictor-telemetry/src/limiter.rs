@@ -1,10 +1,10 @@
-//! A bound on lines of the log.
+//! Rate limiting for log messages.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Lets a few through in each span of time, and counts the rest.
+/// Allows a fixed number of log messages per time window, and counts the suppressed ones.
 #[derive(Debug)]
 pub struct Limiter {
     most: u32,
@@ -20,7 +20,7 @@ struct Window {
 }
 
 impl Limiter {
-    /// At most `most` in each `span`.
+    /// Creates a limiter that allows at most `limit` messages per `period`.
     pub const fn new(most: u32, span: Duration) -> Self {
         let window = Window {
             since: None,
@@ -34,7 +34,8 @@ impl Limiter {
         }
     }
 
-    /// Whether one more may pass; if so, how many were held back since the last that did.
+    /// Returns `None` if the message should be suppressed. Otherwise returns the number of messages
+    /// suppressed since the last allowed one.
     pub fn pass(&self, now: Instant) -> Option<u64> {
         let mut window = self.window.lock();
         let is_over = |since: Instant| now.saturating_duration_since(since) >= self.span;

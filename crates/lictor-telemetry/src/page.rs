@@ -1,4 +1,4 @@
-//! Metrics as they are shown: the text format of Prometheus, and the JSON of Consul's telemetry.
+//! Encodes metrics in the Prometheus text format and in the JSON format of Consul's telemetry.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -7,16 +7,16 @@ use serde_json::{Map, Value, json};
 
 use crate::{Distribution, Durations, Sizes};
 
-/// What a metric is.
+/// The Prometheus type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Goes up and down.
+    /// A value that can increase and decrease.
     Gauge,
-    /// Only grows.
+    /// A value that only increases.
     Counter,
-    /// Counts values in buckets.
+    /// Observations counted in buckets.
     Histogram,
-    /// The number of values and their sum.
+    /// The count and sum of observations.
     Summary,
 }
 
@@ -31,7 +31,7 @@ impl Kind {
     }
 }
 
-/// One metric with all its series.
+/// A metric with all of its labelled series.
 #[derive(Debug)]
 pub struct Family {
     name: &'static str,
@@ -50,12 +50,12 @@ enum Reading {
 }
 
 impl Family {
-    /// Adds a series of a gauge or counter.
+    /// Adds a gauge or counter series with a floating-point value.
     pub fn number(&mut self, labels: &[(&'static str, &str)], value: f64) {
         self.add(labels, Reading::Number(value));
     }
 
-    /// Adds a series of a gauge or counter that counts.
+    /// Adds a gauge or counter series with an integer value.
     #[expect(
         clippy::cast_precision_loss,
         reason = "rounding a count above 2^53 is acceptable"
@@ -64,7 +64,8 @@ impl Family {
         self.number(labels, value as f64);
     }
 
-    /// Adds a series of a histogram, or of a summary in thousandths: Consul's times are milliseconds.
+    /// Adds a histogram or summary series. A summary's sum is converted from seconds to milliseconds, the
+    /// unit of Consul's timers.
     pub fn distribution(&mut self, labels: &[(&'static str, &str)], values: Distribution) {
         let reading = match self.kind {
             Kind::Summary => Reading::Summary {
@@ -82,15 +83,15 @@ impl Family {
     }
 }
 
-/// All metrics of a server at one moment. Names have dots between their parts, as in Consul's telemetry; for Prometheus
-/// they are underscores.
+/// Collects the current values of all metrics and encodes them. Metric names are dot-separated, as in
+/// Consul's telemetry; the Prometheus format uses underscores instead.
 #[derive(Debug, Default)]
 pub struct Page {
     families: Vec<Family>,
 }
 
 impl Page {
-    /// Adds a metric without series. Each name may be added once.
+    /// Adds a metric that has no series yet, and returns it. Each name may be added only once.
     pub fn family(&mut self, kind: Kind, name: &'static str, help: &'static str) -> &mut Family {
         debug_assert!(
             self.families.iter().all(|family| family.name != name),
@@ -106,17 +107,17 @@ impl Page {
         &mut self.families[last]
     }
 
-    /// Adds a gauge of one series.
+    /// Adds a gauge with a single unlabelled series.
     pub fn gauge(&mut self, name: &'static str, help: &'static str, value: u64) {
         self.family(Kind::Gauge, name, help).count(&[], value);
     }
 
-    /// Adds a counter of one series.
+    /// Adds a counter with a single unlabelled series.
     pub fn counter(&mut self, name: &'static str, help: &'static str, value: u64) {
         self.family(Kind::Counter, name, help).count(&[], value);
     }
 
-    /// Adds a counter whose series differ in one label.
+    /// Adds a counter with one series per value of `label`.
     pub fn counters<'a>(
         &mut self,
         name: &'static str,
@@ -130,7 +131,7 @@ impl Page {
         }
     }
 
-    /// Adds a gauge whose series differ in one label.
+    /// Adds a gauge with one series per value of `label`.
     pub fn gauges<'a>(
         &mut self,
         name: &'static str,
@@ -144,7 +145,7 @@ impl Page {
         }
     }
 
-    /// Adds a histogram of times, in seconds.
+    /// Adds a histogram of durations, in seconds.
     pub fn durations(&mut self, name: &'static str, help: &'static str, values: &Durations) {
         let family = self.family(Kind::Histogram, name, help);
         family.distribution(&[], values.read());
@@ -156,18 +157,19 @@ impl Page {
         family.distribution(&[], values.read());
     }
 
-    /// Adds a summary of times, in milliseconds, as Consul has them.
+    /// Adds a summary of durations in milliseconds, like Consul's timers.
     pub fn milliseconds(&mut self, name: &'static str, help: &'static str, values: &Durations) {
         let family = self.family(Kind::Summary, name, help);
         family.distribution(&[], values.read());
     }
 
-    /// The text format of Prometheus. Metrics without series are told of too.
+    /// Encodes the metrics in the Prometheus text format. A metric without series still gets its `HELP` and
+    /// `TYPE` lines.
     pub fn prometheus(&self) -> String {
         let mut text = String::with_capacity(64 * 1024);
         for family in &self.families {
             let name = underscored(family.name);
-            // Writing to a text does not fail.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(
                 text,
                 "# HELP {name} {}\n# TYPE {name} {}",
@@ -194,9 +196,10 @@ impl Page {
         text
     }
 
-    /// The form of Consul's telemetry. What Consul tells of its last interval of ten seconds stands here for all the time
-    /// since the start, `uptime` ago. Smallest and largest values are bounds of their buckets. As in Consul the names of
-    /// its own gauges carry the host's.
+    /// Encodes the metrics in the JSON format of Consul's telemetry.
+    ///
+    /// Consul reports its last 10-second interval, whereas these values cover the whole `uptime`. Minimum and
+    /// maximum are bucket bounds. As in Consul, the names of `consul.*` gauges include the hostname.
     pub fn json(&self, timestamp: &str, hostname: &str, uptime: Duration) -> Value {
         let (mut gauges, mut counters, mut samples) = (Vec::new(), Vec::new(), Vec::new());
         for family in &self.families {
@@ -212,7 +215,8 @@ impl Page {
                     Reading::Number(value) => {
                         let each = i32::from(*value > 0.0);
                         let all = Sample {
-                            // Of a sum of seconds too: clients read a whole number.
+                            // Truncate even a counter of seconds, because clients decode `Count` as an
+                            // integer.
                             count: number(value.trunc()),
                             sum: *value,
                             extent: (each.into(), each.into()),
@@ -251,7 +255,7 @@ impl Page {
     }
 }
 
-/// Values as Consul tells of them.
+/// Aggregated values in the form of Consul's `SampledValue`.
 struct Sample {
     count: Value,
     sum: f64,
@@ -276,7 +280,7 @@ fn mean(sum: f64, count: u64) -> f64 {
     if count == 0 { 0.0 } else { sum / count as f64 }
 }
 
-/// Whole numbers without a point, as far as they are exact.
+/// Converts a value to JSON, as an integer if it is a non-negative integer that `f64` represents exactly.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -302,7 +306,7 @@ fn with_host(name: &str, hostname: &str) -> String {
     }
 }
 
-/// One line of Prometheus' text format.
+/// Appends one sample line in the Prometheus text format.
 fn line(
     text: &mut String,
     name: &str,
@@ -329,11 +333,11 @@ fn line(
     if before == ',' {
         text.push('}');
     }
-    // Writing to a text does not fail.
+    // Writing to a `String` cannot fail.
     let _ = writeln!(text, " {value}");
 }
 
-/// The value of a label, within quotes.
+/// Appends a label value, escaped for use within double quotes.
 fn push_escaped(text: &mut String, value: &str) {
     for c in value.chars() {
         match c {

@@ -1,7 +1,7 @@
-//! The wake thread: wakes spans that hold too many waiters for the thread that changed them.
+//! The watch thread, which wakes the waiters of spans that have too many for the apply thread to wake inline.
 //!
-//! What is to be woken stands in a set, so that many changes of one key in a row are one walk. The set is
-//! bounded; when it is full, the caller walks itself, which slows the writer and so the source of the work.
+//! Pending spans are kept in a set, so repeated changes to one key coalesce into one scan. The set is
+//! bounded. When it is full, the caller scans the span itself, which applies backpressure to writes.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,12 +13,12 @@ use parking_lot::{Condvar, Mutex};
 use super::table::Span;
 use super::{Shared, TableId};
 
-/// Spans that may wait for the wake thread.
+/// Maximum number of spans queued for the watch thread.
 const SPANS_MAX: usize = 4096;
-/// Places looked at before the lock is given free.
+/// Number of waiter positions scanned before the table lock is released.
 const SLICE_STEPS: usize = 512;
 
-/// The work of the wake thread, and the thread.
+/// Owns the watch thread and its work queue.
 #[derive(Debug)]
 pub(super) struct Herds {
     shared: Arc<Shared>,
@@ -71,20 +71,21 @@ impl Drop for Herds {
     fn drop(&mut self) {
         self.queue.work.lock().stop = true;
         self.queue.arrived.notify_one();
-        // A task that is dropped with its waker can be the last owner of the registry, on the wake thread
-        // itself.
+        // The watch thread cannot join itself. It runs this code if dropping a waker drops a task that was
+        // the last owner of the registry.
         let thread = self
             .thread
             .take()
             .filter(|thread| thread.thread().id() != thread::current().id());
         if let Some(thread) = thread {
-            // It returns nothing, and a panic of it was reported when it happened.
+            // The thread returns no value, and a panic was already reported when it occurred.
             let _ = thread.join();
         }
     }
 }
 
-/// Takes all that is queued at once, so that a span that is queued over and over cannot starve others.
+/// Runs the watch thread. Each iteration takes the whole queue, so that a span that is queued repeatedly
+/// cannot starve the others.
 fn run(shared: &Shared, queue: &Queue) {
     loop {
         let spans = {

@@ -1,39 +1,39 @@
 //! # lictor-watch
 //!
-//! Wakes blocking queries exactly when what they wait for changes. Holds no data and does no I/O.
+//! Wakes a blocking query exactly when a key, prefix or row that it watches changes. The registry stores no
+//! data and performs no I/O.
 //!
 //! ```text
-//! apply thread ──dirty──> ordered tables ──few waiters──> their wakers, at once
-//!                         │ keys, in 32 shards
-//!                         │ prefixes
-//!                         └ rows of other areas  ──a herd──> [bounded set of spans] ──> wake thread
+//! apply thread ──changes──> ordered tables ──few waiters───> woken inline
+//!                           │ keys, in 32 shards
+//!                           │ prefixes
+//!                           └ non-KV rows  ──many waiters──> [bounded set of spans] ──> watch thread
 //! ```
 //!
-//! A sleeping query costs one slot, its place in a table and its key: no task, no timer, no thread. A change
-//! of a key costs one search among the keys and one among the prefixes for every prefix of it that is waited
-//! for, however many queries sleep on other keys.
+//! A blocked query costs one slot, one table entry and its key, but no extra task, timer or thread. A change
+//! to a key costs one lookup in the key table, plus one in the prefix table for each watched prefix of the
+//! key. Queries on other keys add no work.
 //!
-//! A query must register *before* it reads; otherwise a change between the two is lost.
+//! A query must register *before* it reads. Otherwise it misses a change between the two steps.
 //!
-//! # Why it is correct
+//! # Correctness
 //!
-//! Let a query register (R), then read the view (V), and let apply publish a view (P), then search the tables
-//! (S). R and S hold the lock of the same table, so one of them comes first.
+//! A query registers (R) and then reads the published state (V). The apply thread publishes a state (P) and
+//! then searches the tables (S). R and S lock the same table, so one of them happens first.
 //!
-//! * R before S: S finds the waiter and sets its signal, or leaves the whole span of keys to the wake thread,
-//!   which searches it later (`a_herd_is_woken_by_the_wake_thread`). A waiter can leave a table only by its
-//!   owner's hand.
-//! * S before R: the lock carries P to the query, so V shows the change
-//!   (`no_change_between_read_and_sleep_is_lost`). The same holds for a waiter that takes a free place behind
-//!   the wake thread's cursor.
+//! * R before S: S finds the waiter and signals it, or defers the whole span to the watch thread, which
+//!   searches it later (`many_waiters_are_woken_by_the_watch_thread`). Only its owner can remove a waiter
+//!   from a table.
+//! * S before R: the lock orders P before V, so the read sees the change
+//!   (`no_change_between_read_and_wait_is_lost`). The same holds for a waiter that is inserted behind the
+//!   watch thread's cursor.
 //!
-//! A signal is kept until [`Waiter::changed`] consumes it, so it does not matter whether the query sleeps yet
-//! (`a_change_before_the_sleep_ends_it_at_once`). A signal that finds another one unconsumed adds nothing,
-//! since the read that follows its consumption comes after both
-//! (`changes_before_the_waiter_runs_count_once`).
+//! A signal stays set until [`Waiter::changed`] consumes it, so the query need not be waiting yet
+//! (`change_before_the_wait_completes_it_immediately`). Unconsumed signals coalesce, because the next read
+//! sees all of their changes (`changes_before_the_waiter_runs_are_coalesced`).
 //!
-//! Lock order: a table, then a slot. Wakers are never run or dropped under either, because they may drop the
-//! task that owns a waiter, which takes the table's lock.
+//! Lock order: a table, then a slot. Wakers are never invoked or dropped under either lock, because that may
+//! drop the task that owns a waiter, which locks the table.
 
 mod herd;
 mod slot;
@@ -56,30 +56,30 @@ use self::herd::Herds;
 use self::slot::Slot;
 use self::table::{Place, Span, Table, Wakers};
 
-/// What a waiter waits for.
+/// The data that a blocking query watches.
 #[derive(Debug, Clone, Copy)]
 pub enum Topic<'a> {
-    /// One key.
+    /// A single KV key.
     Key(&'a [u8]),
-    /// Every key below a prefix.
+    /// All KV keys that start with a prefix.
     Prefix(&'a [u8]),
-    /// A row of an area, or with an empty key an area as a whole.
+    /// A non-KV row, or all rows of its kind if the key is empty.
     Row(Area, &'a [u8]),
 }
 
-/// The registry is at its bound.
+/// The registry has reached its limit of concurrent blocking queries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many blocking queries on this server")]
 pub struct TooManyWaiters;
 
-/// All sleeping blocking queries of this server. Owns the wake thread, which ends with it.
+/// The blocking queries of this server. Owns the watch thread, which stops when the registry is dropped.
 #[derive(Debug)]
 pub struct Registry {
     shared: Arc<Shared>,
     herds: Herds,
 }
 
-/// One sleeping query; dropping it unregisters it.
+/// The registration of one blocking query. Dropping it unregisters the query.
 #[derive(Debug)]
 pub struct Waiter {
     shared: Arc<Shared>,
@@ -87,22 +87,23 @@ pub struct Waiter {
     places: SmallVec<[(TableId, Place); 1]>,
 }
 
-/// Waiters that the caller of [`Registry::wake`] wakes itself. More than these are left to the wake thread: a
-/// wake-up costs about a microsecond, which the next batch of writes would wait for.
+/// Maximum number of waiters that one call to [`Registry::wake`] wakes inline. The watch thread wakes the
+/// rest, because each wake-up takes about a microsecond and would delay the next batch of writes.
 const INLINE_WAITERS_MAX: usize = 16;
-/// Locks over the waiters of single keys: more than there are threads that register.
+/// Number of separately locked tables for single-key waiters. Chosen to exceed the number of threads that
+/// register.
 const KEY_SHARDS: usize = 32;
 
 const PREFIXES: TableId = TableId(0);
 const ROWS: TableId = TableId(1);
 const FIRST_KEYS: usize = 2;
 
-/// One of the tables: the prefixes, the rows, or a shard of the keys.
+/// Identifies a table: the prefix table, the row table, or one shard of the key table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct TableId(usize);
 
 impl TableId {
-    /// The shard of a key. Which one does not matter for correctness, so the hash has a fixed seed.
+    /// Returns the shard for `key`. The choice does not affect correctness, so the hash uses a fixed seed.
     fn of_key(key: &[u8]) -> Self {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
         #[expect(
@@ -121,7 +122,7 @@ impl TableId {
     }
 }
 
-/// What the waiters and the wake thread share with the registry.
+/// The state shared by the registry, its waiters and the watch thread.
 #[derive(Debug)]
 struct Shared {
     tables: Box<[Mutex<Table>]>,
@@ -137,7 +138,7 @@ impl Shared {
         &self.tables[id.0]
     }
 
-    /// Wakes what was collected. No lock may be held.
+    /// Invokes the collected wakers. The caller must not hold a table or slot lock.
     fn run(&self, wakers: Wakers) {
         self.woken.fetch_add(wakers.signalled(), Ordering::Relaxed);
         for waker in wakers {
@@ -147,10 +148,11 @@ impl Shared {
 }
 
 impl Registry {
-    /// A registry for at most `limit_waiters` sleeping queries, and its wake thread.
+    /// Creates a registry for at most `max_waiters` blocking queries, and starts its watch thread.
     ///
     /// # Errors
-    /// Those of starting a thread.
+    ///
+    /// Returns an error if the thread cannot be spawned.
     pub fn new(limit_waiters: usize) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             tables: TableId::all().map(|_| Mutex::default()).collect(),
@@ -164,10 +166,11 @@ impl Registry {
         Ok(Self { shared, herds })
     }
 
-    /// Registers interest in any of the topics. Read after this, then wait.
+    /// Registers a waiter for changes to any of `topics`. Read the state after this call, and then wait.
     ///
     /// # Errors
-    /// [`TooManyWaiters`] at the bound.
+    ///
+    /// Returns [`TooManyWaiters`] if the registry is full.
     pub fn register(&self, topics: &[Topic<'_>]) -> Result<Waiter, TooManyWaiters> {
         let shared = &self.shared;
         let room = |waiters| (waiters < shared.limit_waiters).then_some(waiters + 1);
@@ -194,7 +197,8 @@ impl Registry {
         Ok(waiter)
     }
 
-    /// Wakes whoever waits for these changes. Called after the view that shows them is published.
+    /// Wakes the waiters that watch any of these changes. Call it only after publishing the state that
+    /// contains them.
     pub fn wake(&self, dirty: &[Dirty]) {
         let mut budget = INLINE_WAITERS_MAX;
         for change in dirty {
@@ -223,32 +227,33 @@ impl Registry {
         }
     }
 
-    /// Queries that sleep or are about to.
+    /// Returns the number of currently registered waiters.
     pub fn waiters(&self) -> usize {
         self.shared.waiters.load(Ordering::Relaxed)
     }
 
-    /// The most that may sleep.
+    /// Returns the maximum number of waiters.
     pub fn limit(&self) -> usize {
         self.shared.limit_waiters
     }
 
-    /// How many were registered since the start.
+    /// Returns the total number of successful registrations.
     pub fn registered_total(&self) -> u64 {
         self.shared.registered.load(Ordering::Relaxed)
     }
 
-    /// How many were refused at the bound since the start.
+    /// Returns the total number of registrations rejected because the registry was full.
     pub fn refused_total(&self) -> u64 {
         self.shared.refused.load(Ordering::Relaxed)
     }
 
-    /// How many waiters were signalled since the start.
+    /// Returns the total number of times a waiter was signalled.
     pub fn woken_total(&self) -> u64 {
         self.shared.woken.load(Ordering::Relaxed)
     }
 
-    /// Wakes a span now if that is within the budget, else leaves it to the wake thread.
+    /// Wakes the waiters of `span` inline if they fit in `budget`. Otherwise defers the span to the watch
+    /// thread.
     fn offer(&self, id: TableId, span: Span, budget: &mut usize) {
         let mut table = self.shared.table(id).lock();
         let waiters = table.count(&span, *budget + 1);
@@ -266,7 +271,7 @@ impl Registry {
         }
     }
 
-    /// The same for each prefix of `key` that somebody waits for.
+    /// Notifies the waiters of every watched prefix of `key`.
     fn offer_ancestors(&self, key: &Bytes, budget: &mut usize) {
         let lengths = self.shared.table(PREFIXES).lock().ancestors(key);
         for len in lengths {
@@ -275,7 +280,7 @@ impl Registry {
     }
 }
 
-/// The key of a row in the table that all areas share.
+/// Returns a row's key in the shared row table: a tag byte for its kind, followed by `key`.
 fn row_key(area: Area, key: &[u8]) -> SmallVec<[u8; 64]> {
     let mut tagged = SmallVec::with_capacity(1 + key.len());
     tagged.push(area as u8);
@@ -284,13 +289,14 @@ fn row_key(area: Area, key: &[u8]) -> SmallVec<[u8; 64]> {
 }
 
 impl Waiter {
-    /// Resolves once one of the topics changed since registration or since this last resolved. Cancel safe: a
-    /// change is consumed only by the poll that answers it.
+    /// Waits until a topic has changed since registration, or since this method last completed.
+    ///
+    /// Cancel safe: only the poll that returns `Ready` consumes the change.
     pub async fn changed(&mut self) {
         std::future::poll_fn(|cx| self.poll_changed(cx)).await;
     }
 
-    /// The same for a hand-written future.
+    /// Polls for a change, like [`Self::changed`], for use in a hand-written future.
     pub fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.slot.poll(cx)
     }

@@ -1,11 +1,10 @@
-//! The signal of one waiter.
+//! The change signal of one waiter.
 
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 
-/// Set by whoever changes something, consumed by the waiter. Shared by the waiter and its places in the
-/// tables.
+/// A flag that the notifying thread sets and the waiter consumes. Shared by the waiter and its table entries.
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     inner: Mutex<Inner>,
@@ -17,12 +16,13 @@ struct Inner {
     waker: Option<Waker>,
 }
 
-/// What a signal did.
+/// The result of signalling a slot.
 #[derive(Debug)]
 pub(super) enum Signal {
-    /// An earlier one stands unconsumed.
+    /// The slot already had an unconsumed signal.
     Old,
-    /// It is new; the waker is there if the waiter sleeps, to be run once no lock is held.
+    /// The slot is newly signalled. Contains the waker if the waiter is parked; invoke it after releasing all
+    /// locks.
     New(Option<Waker>),
 }
 

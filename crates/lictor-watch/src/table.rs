@@ -1,4 +1,4 @@
-//! An ordered table of waiters. One of many; see the parent for which is which and for the lock around it.
+//! An ordered table of waiters. The registry holds several tables, each behind its own lock.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,47 +11,47 @@ use smallvec::SmallVec;
 
 use super::slot::{Signal, Slot};
 
-/// Waiters by what they wait for: a key, a prefix, or a row with its area before it.
+/// Waiters indexed by the key, prefix or tagged row key that they watch.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     lists: BTreeMap<Arc<[u8]>, List>,
 }
 
-/// Where a waiter stands.
+/// The location of a waiter in a table, needed to remove it.
 #[derive(Debug)]
 pub(super) struct Place {
-    /// Shared with the table and with all who wait for the same.
+    /// The watched key, shared with the table and with all other waiters on that key.
     key: Arc<[u8]>,
     at: usize,
 }
 
-/// A set of entries of one table.
+/// A contiguous range of entries in one table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Span {
-    /// One entry.
+    /// The entry with exactly this key.
     One(Bytes),
-    /// All entries that begin with this.
+    /// All entries whose key starts with this prefix.
     Below(Bytes),
 }
 
-/// How far a walk over a span has come: what was done of the entry at `key`.
+/// The resume point of an incremental scan: a table entry, and the next position in its waiter list.
 #[derive(Debug)]
 pub(super) struct Cursor {
     key: Arc<[u8]>,
     at: usize,
 }
 
-/// Signalled waiters that are still to be woken.
+/// The wakers of signalled waiters, collected so that they can be invoked after the table is unlocked.
 #[derive(Debug, Default)]
 pub(super) struct Wakers {
     wakers: SmallVec<[Waker; 16]>,
     signalled: u64,
 }
 
-/// All who wait for the same thing. Most often that is one.
+/// The waiters on one key, optimized for the common case of a single waiter.
 #[derive(Debug)]
 enum List {
-    /// At position 0.
+    /// A single waiter, at position 0.
     One(Arc<Slot>),
     Many(Box<Slab<Arc<Slot>>>),
 }
@@ -86,8 +86,8 @@ impl Table {
         }
     }
 
-    /// The number of waiters in a span, or `enough` if there are at least that many. Looks at no more than
-    /// that many entries, since none is empty.
+    /// Returns the number of waiters in `span`, capped at `limit`. Visits at most `limit` entries, because no
+    /// entry is empty.
     pub(super) fn count(&self, span: &Span, enough: usize) -> usize {
         let mut waiters = 0;
         for (_, list) in self.lists_in(span, None) {
@@ -99,7 +99,7 @@ impl Table {
         waiters
     }
 
-    /// Signals a span that [`Self::count`] found to be small.
+    /// Signals all waiters in `span`. Use it only for a span that [`Self::count`] found to be small.
     pub(super) fn signal_all(&mut self, span: &Span) -> Wakers {
         let mut wakers = Wakers::default();
         for (_, list) in self.lists_in(span, None) {
@@ -108,8 +108,8 @@ impl Table {
         wakers
     }
 
-    /// Signals a slice of a span, behind the cursor of the last one, and answers where to go on. Looks at
-    /// about `steps` places.
+    /// Signals about `steps` positions of `span`, starting at `cursor`. Returns the wakers and the next
+    /// cursor, which is `None` once the span is complete.
     pub(super) fn signal_slice(
         &mut self,
         span: &Span,
@@ -137,12 +137,13 @@ impl Table {
         (wakers, None)
     }
 
-    /// The lengths of all prefixes of `key`, itself included, that are in the table; the longest first.
+    /// Returns the lengths of all prefixes of `key` that are in the table, longest first, including `key`
+    /// itself.
     ///
-    /// Each step finds the last entry that is not behind a prefix of `key`. If it is no prefix itself, it
-    /// parts from `key` at some byte, and no entry that is a longer prefix can exist: it would stand between
-    /// the two. So each step either answers or shortens, and there are at most `key.len() + 1`, however many
-    /// entries there are.
+    /// Each step finds the greatest entry that is not greater than the current prefix of `key`. If that entry
+    /// is not a prefix, it differs from `key` at some byte, and no longer prefix can be in the table because
+    /// it would sort between the two. Every step thus yields a result or shortens the prefix, so there are at
+    /// most `key.len() + 1` steps regardless of the table's size.
     pub(super) fn ancestors(&self, key: &[u8]) -> SmallVec<[usize; 8]> {
         let mut lengths = SmallVec::new();
         let mut upto = Bound::Included(key);
@@ -207,7 +208,7 @@ impl List {
         }
     }
 
-    /// Signals the waiters at the positions `from..to` and answers the first position that is left.
+    /// Signals the waiters at positions `from..to`, and returns the first position not visited.
     fn signal(&self, from: usize, to: usize, wakers: &mut Wakers) -> usize {
         match self {
             Self::One(slot) if from == 0 && to > 0 => {
@@ -227,7 +228,7 @@ impl List {
 }
 
 impl Wakers {
-    /// How many waiters were signalled, those included that do not sleep yet.
+    /// Returns the number of signalled waiters, including those that were not parked yet.
     pub(super) fn signalled(&self) -> u64 {
         self.signalled
     }

@@ -27,7 +27,7 @@ fn is_woken(waiter: &mut Waiter) -> bool {
     waiter.poll_changed(&mut Context::from_waker(Waker::noop())) == Poll::Ready(())
 }
 
-/// Waits for the wake thread, which nothing else can be asked about.
+/// Spins until `condition` holds, because the watch thread offers no completion signal.
 fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + LONG;
     while !condition() {
@@ -43,7 +43,7 @@ fn nothing_is_registered(registry: &Registry) -> bool {
     registry.waiters() == 0 && registry.shared.tables.iter().all(|table| table.lock().is_empty())
 }
 
-/// Counts how often it is woken.
+/// A waker that counts its wake-ups.
 #[derive(Default)]
 struct Count(AtomicUsize);
 
@@ -323,7 +323,7 @@ fn more_spans_than_may_wait_are_woken_all_the_same() {
 
 #[test]
 fn a_long_key_with_a_hostile_set_of_prefixes_is_still_matched() {
-    // Each prefix parts from the key one byte later than the last one, so that no step skips anything.
+    // Each prefix differs from the key one byte later than the previous one, so the search cannot skip any.
     let registry = registry();
     let long = vec![b'm'; 2_000];
     let prefixes: Vec<Vec<u8>> = (0..long.len())
@@ -341,13 +341,13 @@ fn a_long_key_with_a_hostile_set_of_prefixes_is_still_matched() {
     assert!(hostile.iter_mut().all(|other| !is_woken(other)));
 }
 
-/// A writer and readers that sleep until they see its last write, in lockstep, so that each of thousands of
-/// rounds can lose a wake-up.
+/// A writer and several readers run in lockstep, and each reader waits until it sees the latest write. Each
+/// of the thousands of rounds is a chance to lose a wake-up.
 #[test]
 fn no_change_between_read_and_sleep_is_lost() {
     const READERS: usize = 4;
     const ROUNDS: usize = 3_000;
-    // Enough that every second round goes through the wake thread.
+    // Register enough idle prefix waiters that the prefix readers are woken by the watch thread.
     let registry = Arc::new(registry());
     let _crowd: Vec<_> = (0..40)
         .map(|_| registry.register(&[Topic::Prefix(b"k/")]).unwrap())
@@ -360,7 +360,8 @@ fn no_change_between_read_and_sleep_is_lost() {
         .build()
         .unwrap();
 
-    // Counted, not asserted: a reader that panics would leave the others at the barrier.
+    // Count failures instead of asserting, because a panicking reader would leave the others blocked at the
+    // barrier.
     let read = async |reader: usize, round: usize, registry: &Registry, published: &AtomicUsize| {
         let topic = if (reader + round).is_multiple_of(2) {
             Topic::Key(b"k/x")
@@ -383,7 +384,8 @@ fn no_change_between_read_and_sleep_is_lost() {
                     let mut lost = 0;
                     for round in 1..=ROUNDS {
                         start.wait();
-                        // One loss is enough to know; the remaining rounds only keep the others company.
+                        // One lost wake-up fails the test. Later rounds only keep the barrier in step with
+                        // the other threads.
                         if lost == 0 {
                             lost += runtime.block_on(read(reader, round, registry, published));
                         }
@@ -405,7 +407,8 @@ fn no_change_between_read_and_sleep_is_lost() {
 
 #[test]
 fn an_idle_waiter_is_small() {
-    // A counted slot, a counted key of 40 bytes, two words each for key and list in the tree, and the waiter.
+    // Sum a reference-counted slot, a reference-counted 40-byte key, two words each for the key and list in
+    // the B-tree, and the waiter.
     let slot = 16 + size_of::<super::Slot>();
     let key = 16 + 40;
     let entry = (16 + 16) * 3 / 2;

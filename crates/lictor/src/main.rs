@@ -1,4 +1,5 @@
-//! The `lictor` program: the command line of `lictor-cli` with the server wired in. Nothing is decided here.
+//! The `lictor` binary: the command line of `lictor-cli` wired to the server crates. It contains no logic of
+//! its own.
 //!
 //! ```text
 //! lictor-cli ─> agent::run ─> lictor-store, lictor-node, lictor-agent, lictor-http
@@ -7,7 +8,7 @@
 mod agent;
 #[cfg(feature = "durable")]
 mod recover;
-/// A program that keeps nothing has nothing to go on from.
+/// Stub for builds without the `durable` feature, which have no data to recover.
 #[cfg(not(feature = "durable"))]
 mod recover {
     pub(crate) fn run(_: &lictor_cli::RecoverArgs, _: &mut dyn std::io::Write) -> anyhow::Result<()> {
@@ -17,8 +18,8 @@ mod recover {
 
 use std::process::ExitCode;
 
-/// Many small buffers of many sizes live long in a server with thousands of waiting clients; jemalloc keeps their
-/// fragmentation low.
+/// A server with thousands of blocking queries holds many long-lived small buffers of different sizes.
+/// jemalloc keeps their fragmentation low.
 #[cfg(feature = "durable")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -1,4 +1,5 @@
-//! `lictor recover`, and Consul's `peers.json`: a cluster goes on from one server that is left of it.
+//! Implements `lictor recover` and Consul's `peers.json` recovery, which restart a cluster from one surviving
+//! server after permanent quorum loss.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +16,8 @@ use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use uuid::Uuid;
 
-/// Says what the directories hold, and makes the server with the most the only member of a new cluster.
+/// Reports the contents of the data directories, and makes the server with the most up-to-date log the only
+/// member of a new cluster.
 pub(crate) fn run(order: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()> {
     if let Some(first) = order.data_dirs.first() {
         become_owner(first)
@@ -36,12 +38,12 @@ pub(crate) fn run(order: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()
     among(&dirs, order.dry_run == Some(true), out)
 }
 
-/// Gives up the rights of root for those of the directory's owner, who is to be able to use what is written there. Counts for
-/// this thread and those that it starts.
+/// If running as root, switches to the directory's owner, so that the server can later access the files
+/// written here. Applies to this thread and the threads that it starts.
 fn become_owner(dir: &Path) -> anyhow::Result<()> {
     let owner = match fs::metadata(dir) {
         Ok(owner) if geteuid().is_root() && owner.uid() != 0 => owner,
-        // One that is not there is told later.
+        // A missing directory is reported later, when it is opened.
         _ => return Ok(()),
     };
     let group = Gid::from_raw(owner.gid());
@@ -99,7 +101,7 @@ fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result
     Ok(())
 }
 
-/// Says what is missing, or may be, when the cluster goes on from `most`.
+/// Reports which data is or may be lost if the cluster is recovered from `newest`.
 fn tell_losses(most: &Survivor<'_>, found: &[Survivor<'_>], out: &mut dyn Write) -> std::io::Result<()> {
     let (old, sound): (Vec<_>, Vec<_>) = found.iter().partition(|survivor| survivor.is_old_copy(found));
     for survivor in old {
@@ -147,7 +149,7 @@ fn names<'a>(servers: impl Iterator<Item = &'a ServerRow>) -> String {
         .join(", ")
 }
 
-/// Does the same for a server that is about to start, if `raft/peers.json` asks for it as with Consul.
+/// Performs the same recovery at server startup if `raft/peers.json` exists, as Consul does.
 pub(crate) fn as_peers_json_says(dir: &DataDir) -> anyhow::Result<()> {
     let path = dir.raft().join("peers.json");
     let text = match fs::read(&path) {

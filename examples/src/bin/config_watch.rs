@@ -1,6 +1,6 @@
-//! Configuration that services follow: one side changes keys below a prefix, the other waits for changes with blocking
-//! queries and applies each state it sees. A change that comes between two queries is not lost, since the second one
-//! waits from the index of the first.
+//! Dynamic configuration: a writer updates keys under a prefix, and a watcher follows them with blocking
+//! queries. An update between two queries is not lost, because the second query blocks on the index that the
+//! first one returned.
 
 #![expect(clippy::print_stdout, reason = "examples print their progress to stdout")]
 
@@ -36,14 +36,15 @@ async fn run(client: Client) -> Result<()> {
     Ok(())
 }
 
-/// Follows the setting until its last value; answers the values seen. Values may be skipped, never repeated out of order.
+/// Watches the setting until it reaches its final value, and returns the values seen. Values may be skipped,
+/// but never arrive out of order.
 async fn watch(client: &Client, prefix: &str) -> Result<Vec<u32>> {
     let (mut index, mut seen) = (0, Vec::new());
     loop {
         let found = client
             .read(&format!("{prefix}/"), &format!("recurse&index={index}&wait=10s"))
             .await?;
-        // An index that goes back means that the server was restored from a snapshot: start afresh.
+        // A lower index means that the server was restored from a snapshot, so reset the index to 0.
         index = if found.index < index { 0 } else { found.index };
         for entry in found.entries {
             println!("{} = {} (index {})", entry.key, entry.value, entry.modify_index);

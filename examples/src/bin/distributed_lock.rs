@@ -1,5 +1,5 @@
-//! A lock around work that must not overlap: several workers add to one counter, reading and writing it in two steps,
-//! each under the lock. Without the lock additions would be lost.
+//! Mutual exclusion with a KV lock. Several workers increment one counter with a separate read and write,
+//! each while holding the lock. Without the lock, increments would be lost.
 
 #![expect(clippy::print_stdout, reason = "examples print their progress to stdout")]
 
@@ -50,7 +50,7 @@ async fn worker(client: &Client, prefix: &str, number: u64) -> Result<()> {
     client.destroy_session(&session).await
 }
 
-/// Returns when the lock is held by `session`.
+/// Blocks until `session` holds the lock.
 async fn lock(client: &Client, prefix: &str, session: &str) -> Result<()> {
     let key = format!("{prefix}/lock");
     while !client.write(&key, &format!("acquire={session}"), "").await? {

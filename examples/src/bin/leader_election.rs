@@ -1,6 +1,6 @@
-//! Leader election, the recipe that Consul's users know: candidates try to acquire one key with their session. Who has it
-//! leads; the others wait with a blocking query until the key has no session, and try again. When a leader dies its
-//! session ends with its TTL, and the key is free.
+//! Leader election, as in Consul's guide. Each candidate tries to acquire one key with its session. The
+//! holder is the leader; the others wait with a blocking query until the key has no session, and then retry.
+//! If the leader crashes, its session expires and the key is released.
 
 #![expect(clippy::print_stdout, reason = "examples print their progress to stdout")]
 
@@ -30,7 +30,7 @@ async fn run(client: Client) -> Result<()> {
     Ok(())
 }
 
-/// Waits to lead, leads for a moment, steps down.
+/// Waits to become the leader, holds leadership briefly, and steps down.
 async fn candidate(client: &Client, key: &str, name: &str) -> Result<()> {
     let session = client.create_session(name).await?;
     while !client
@@ -41,7 +41,7 @@ async fn candidate(client: &Client, key: &str, name: &str) -> Result<()> {
     }
 
     println!("{name} is the leader");
-    // A real leader renews while it works, and stops leading when that fails.
+    // A real leader renews its session periodically, and steps down if a renewal fails.
     client.renew_session(&session).await?;
     tokio::time::sleep(Duration::from_millis(50)).await;
     let leader = client.read(key, "consistent").await?.entries.pop();
@@ -59,7 +59,8 @@ async fn candidate(client: &Client, key: &str, name: &str) -> Result<()> {
     client.destroy_session(&session).await
 }
 
-/// Returns when nobody leads. Read first, then wait for the index that the read told: no change in between is lost.
+/// Blocks until no session holds `key`. Each query blocks on the index of the previous read, so no change is
+/// missed.
 async fn wait_until_free(client: &Client, key: &str, session: &str) -> Result<()> {
     let mut query = String::new();
     loop {
@@ -67,7 +68,7 @@ async fn wait_until_free(client: &Client, key: &str, session: &str) -> Result<()
         if found.entries.iter().all(|entry| entry.session.is_none()) {
             return Ok(());
         }
-        // A query that waits for long would outlive the session's TTL.
+        // Keep the wait short and renew first, or the session would expire during the query.
         client.renew_session(session).await?;
         query = format!("index={}&wait=5s", found.index);
     }

@@ -1,4 +1,4 @@
-//! Client agents where access is controlled: they know of tokens what servers tell them.
+//! ACL enforcement on client agents, which resolve tokens through the servers and cache the results.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(crate) fn call(at: &Server, token: &str, method: &str, target: &str, body: &
     at.client().call(method, target, headers, body.as_bytes())
 }
 
-/// Runs a test on one server that denies what no rule allows.
+/// Runs a test on one server with ACLs enabled and the default policy `deny`.
 fn guarded(more: &str, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor client agents");
@@ -37,7 +37,7 @@ fn guarded(more: &str, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<
     })
 }
 
-/// A token with these rules: its secret and its accessor.
+/// Creates a token with the given policy rules. Returns its secret ID and accessor ID.
 pub(crate) fn token(server: &Server, name: &str, rules: &str) -> Result<(String, String)> {
     let manage = |target: &str, body: Value| -> Result<Value> {
         let answer = call(server, MANAGEMENT, "PUT", target, &body)?;
@@ -119,7 +119,7 @@ fn a_client_agent_goes_by_what_it_knows_while_no_server_answers() -> Result<()> 
         );
 
         cluster.server_mut(0).kill()?;
-        // Longer than what was said of a token is taken for granted.
+        // Wait for the 1 s `token_ttl` of the cached tokens to expire.
         std::thread::sleep(Duration::from_millis(1100));
 
         ensure!(
@@ -186,7 +186,8 @@ fn a_client_agent_does_not_take_the_node_of_another() -> Result<()> {
     })
 }
 
-/// A server that lags does not know yet what became of a token. What it shows and takes it judges by what is there now.
+/// A lagging follower may not have applied a token deletion when a request arrives. It must authorize reads
+/// and writes against the current state.
 #[test]
 fn a_server_that_lags_does_not_go_by_the_rights_of_before() -> Result<()> {
     if lictor_tests::is_consul()? {

@@ -1,4 +1,5 @@
-//! Clients of one client agent that read nothing, wait in thousands, or go away: they are no trouble for the others.
+//! Isolation between the clients of one client agent. Stalled readers, thousands of blocking queries and
+//! disconnects must not delay other requests.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -11,10 +12,10 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 use crate::{LONG, skip, trial};
 
-/// No small request may take as long, on however busy a machine.
+/// Timeout for a small request, generous enough for a loaded machine.
 const SOON: Duration = Duration::from_secs(10);
 
-/// Takes part in everything that an agent passes on, and answers how long the slowest request took.
+/// Sends one small request of each kind that a client agent forwards. Returns the highest latency.
 fn take_part(agent: &Server) -> Result<Duration> {
     let mut client = agent.client().with_timeout(SOON);
     let mut slowest = Duration::ZERO;
@@ -39,7 +40,7 @@ fn take_part(agent: &Server) -> Result<Duration> {
     Ok(slowest)
 }
 
-/// Bytes that a server has sent to its clients.
+/// Returns the total number of bytes that a server has sent to its HTTP clients.
 fn sent(server: &Server) -> Result<u64> {
     let page = server.get("/v1/agent/metrics?format=prometheus")?.text();
     let mut lines = page.lines();
@@ -49,7 +50,7 @@ fn sent(server: &Server) -> Result<u64> {
         .parse()?)
 }
 
-/// Writes some 30 MB as they are listed.
+/// Writes enough keys to make a recursive read return about 30 MB.
 fn fill(cluster: &Cluster) -> Result<()> {
     let mut client = cluster.server(0).client();
     let value = vec![b'x'; 400_000];
@@ -73,7 +74,7 @@ fn who_does_not_read_at_a_client_agent_holds_up_nobody_else() -> Result<()> {
         let mut stalled = stalled.collect::<Result<Vec<_>>>()?;
         let mut before = 0;
         until("the readers to stall", LONG, || {
-            // The page itself is sent too.
+            // The metrics response counts as sent bytes too, so allow some growth.
             let now = sent(&agent)?;
             let stands_still = now - before < 1_000_000;
             before = now;
@@ -84,7 +85,7 @@ fn who_does_not_read_at_a_client_agent_holds_up_nobody_else() -> Result<()> {
         for _ in 0..20 {
             take_part(&agent)?;
         }
-        // Whoever reads on gets all of it.
+        // A stalled reader that resumes receives the complete response.
         let mut all = Vec::new();
         let mut last = stalled.pop().context("there is no stalled reader")?;
         last.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
@@ -98,7 +99,8 @@ fn who_does_not_read_at_a_client_agent_holds_up_nobody_else() -> Result<()> {
     })
 }
 
-/// Lets this process, and those that it starts, have as many files; whether it could.
+/// Raises the open file limit of this process and its children if necessary. Returns whether the limit is at
+/// least `count`.
 fn want_files(count: u64) -> bool {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < count) {
@@ -106,7 +108,7 @@ fn want_files(count: u64) -> bool {
             current: limit.maximum,
             maximum: limit.maximum,
         };
-        // What came of it shows below.
+        // Ignore errors, because the limit is checked again below.
         let _ = setrlimit(Resource::Nofile, wanted);
     }
     getrlimit(Resource::Nofile)
@@ -116,7 +118,7 @@ fn want_files(count: u64) -> bool {
 
 #[test]
 fn as_many_queries_wait_at_a_client_agent_as_are_asked() -> Result<()> {
-    // More than any connection to a server carries.
+    // More than one connection to a server can carry.
     const WAITING: usize = 4500;
     if !want_files(2 * WAITING as u64) {
         return skip("the open file limit is too low");
@@ -144,7 +146,7 @@ fn as_many_queries_wait_at_a_client_agent_as_are_asked() -> Result<()> {
             .read_exact(&mut told)?;
         ensure!(&told == b"HTTP/1.1 200 OK", "{}", told.escape_ascii());
 
-        // Nobody waits for those that are gone.
+        // The server must cancel the queries of disconnected clients.
         drop(waiting);
         until(
             "the server to cancel the abandoned blocking queries",
@@ -165,7 +167,7 @@ fn as_many_queries_wait_at_a_client_agent_as_are_asked() -> Result<()> {
 
 #[test]
 fn above_its_bound_an_agent_refuses_and_small_requests_go_on() -> Result<()> {
-    /// Long bodies and answers that an agent passes on at a time.
+    /// Maximum number of streamed request and response bodies that a client agent forwards concurrently.
     const LONG_MAX: usize = 1024;
     if !want_files(4 * LONG_MAX as u64) {
         return skip("the open file limit is too low");
@@ -184,9 +186,9 @@ fn above_its_bound_an_agent_refuses_and_small_requests_go_on() -> Result<()> {
             Ok(stream)
         };
 
-        // A few more, since one of the others may come before them all have been taken.
+        // Exceed the limit slightly, because a probe request may take a slot before all uploads have one.
         let begun = (0..LONG_MAX + 50).map(begin).collect::<Result<Vec<_>>>()?;
-        // For half a minute bodies may come as slowly as they like.
+        // A request body may stall for 30 s before it times out.
         until(
             "the client agent to reject large requests with 429",
             Duration::from_secs(25),
@@ -205,7 +207,7 @@ fn above_its_bound_an_agent_refuses_and_small_requests_go_on() -> Result<()> {
     })
 }
 
-/// The server stands still, as it does when its machine is busy, and goes on once the client has given up.
+/// The server is paused, as on an overloaded machine, and resumes after the client has timed out.
 #[test]
 fn what_a_client_of_an_agent_has_given_up_is_not_carried_out_later() -> Result<()> {
     trial(1, |cluster| {
@@ -237,7 +239,7 @@ fn what_a_client_of_an_agent_has_given_up_is_not_carried_out_later() -> Result<(
     })
 }
 
-/// Reads a stream of events until a text has come.
+/// Reads a server-sent event stream until it contains `text`.
 fn read_until(stream: &mut TcpStream, text: &str) -> Result<()> {
     let mut seen = Vec::new();
     while !String::from_utf8_lossy(&seen).contains(text) {
@@ -268,7 +270,7 @@ fn crowds_that_come_and_go_at_a_client_agent_cut_nobody_off() -> Result<()> {
 
         for round in 0..30 {
             let crowd = (0..100).map(|number| agent.ask(&format!("/v1/kv/{round}/{number}?index={index}")));
-            // They leave with their questions hardly asked.
+            // Disconnect immediately after sending the requests.
             drop(crowd.collect::<Result<Vec<_>>>()?);
             take_part(&agent)?;
         }

@@ -1,4 +1,5 @@
-//! Agents without a server: they answer as a server does, outlive the one they ask, and take their sessions with them.
+//! Client agents: they respond like servers, fail over between servers, and lose their sessions when they
+//! die.
 
 use std::io::Write as _;
 use std::net::Shutdown;
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{LONG, trial};
 
-/// What a server says of the health of a node's agent.
+/// Returns the status of a node's `serfHealth` check, as seen by `server`.
 fn serf_health(server: &Server, node: &str) -> Result<Option<String>> {
     let checks = server.get(&format!("/v1/health/node/{node}?stale"))?.json()?;
     let checks = checks
@@ -21,7 +22,7 @@ fn serf_health(server: &Server, node: &str) -> Result<Option<String>> {
     Ok(check.and_then(|check| check["Status"].as_str().map(str::to_owned)))
 }
 
-/// A member as a server lists it.
+/// Returns the entry for `name` in the server's member list.
 fn member(server: &Server, name: &str) -> Result<Option<Value>> {
     let members = server.get("/v1/agent/members")?.json()?;
     let members = members
@@ -71,7 +72,7 @@ fn a_client_agent_answers_as_a_server_does() -> Result<()> {
     })
 }
 
-/// What is sent is less than was announced, and nothing follows.
+/// Sends a body that is shorter than its `Content-Length`, then closes the write side.
 fn break_off(server: &Server, target: &str) -> Result<Response> {
     let mut stream = server.client().connect()?;
     write!(
@@ -112,7 +113,7 @@ fn a_body_that_is_broken_off_is_the_clients_fault_at_an_agent_too() -> Result<()
     })
 }
 
-/// Each server dies once, the one that the agent asks among them.
+/// Each server is killed once, so the client agent's upstream server is among them.
 #[test]
 fn a_client_agent_goes_on_when_its_server_dies() -> Result<()> {
     trial(3, |cluster| {
@@ -222,7 +223,7 @@ fn services_of_a_client_agent_are_in_the_catalog_until_it_leaves() -> Result<()>
     })
 }
 
-/// How many queries wait in the servers.
+/// Returns the total number of blocking queries on all servers.
 fn waiting(cluster: &Cluster) -> Result<u64> {
     let mut count = 0;
     for number in cluster.all() {
@@ -274,7 +275,8 @@ fn equal_questions_that_wait_are_asked_once() -> Result<()> {
     })
 }
 
-/// Who listens at an agent hears what is fired anywhere, each event once, and those alone that are for this node.
+/// A client agent delivers each user event once, wherever it was fired, and only if the event's filters match
+/// its node.
 #[test]
 fn user_events_reach_client_agents() -> Result<()> {
     trial(3, |cluster| {
@@ -326,13 +328,14 @@ fn user_events_reach_client_agents() -> Result<()> {
         {
             until("the user events to be delivered", LONG, || {
                 let mut heard = heard(server)?;
-                // What is fired at different servers has no order.
+                // Events fired on different servers have no defined order.
                 heard.sort();
                 ensure!(heard == expected, "{heard:?}");
                 Ok(Some(()))
             })?;
         }
-        // Told again and again, heard once; and an agent that comes later hears nothing of it.
+        // A repeatedly sent event is delivered only once, and a client agent that joins later receives no
+        // earlier events.
         let late = cluster.client_agent("web-3")?;
         ensure!(late.put("/v1/event/fire/new", "")?.status == 200);
         until("the new user event to be delivered", LONG, || {

@@ -1,4 +1,4 @@
-//! The audit log of servers and of an agent without one.
+//! The audit log on servers and client agents.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ fn whoever_is_asked_tells_the_index_of_the_write() -> Result<()> {
     }
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("audit.json");
-    // All of them append to one file.
+    // All agents append to the same file.
     let hcl = format!(
         "{QUICK}\naudit {{ enabled = true sink \"all\" {{ path = \"{}\" }} }}",
         log.display()

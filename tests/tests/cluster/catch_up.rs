@@ -1,4 +1,4 @@
-//! Servers that are far behind, or empty.
+//! Catch-up of followers that are far behind or have an empty data directory.
 
 use anyhow::{Result, anyhow, ensure};
 use base64::Engine as _;
@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use crate::{LONG, none_unclear, settle, trial, under_one_leader};
 
-/// Operations in one transaction, as many as are allowed.
+/// Maximum number of operations in one transaction.
 const BATCH: usize = 64;
 const WRITERS: usize = 4;
 
-/// Writes so many keys, many at a time.
+/// Writes `count` keys under the prefix `name`, in concurrent transactions.
 fn fill(cluster: &Cluster, through: usize, name: &str, count: usize) -> Result<()> {
     let write = |mut client: Client, writer: usize| -> Result<()> {
         let keys: Vec<usize> = (writer..count).step_by(WRITERS).collect();
@@ -40,7 +40,7 @@ fn fill(cluster: &Cluster, through: usize, name: &str, count: usize) -> Result<(
     })
 }
 
-/// Waits until a server answers stale reads with this key.
+/// Waits until a stale read on the server finds `key`.
 fn await_key(cluster: &Cluster, number: usize, key: &str) -> Result<()> {
     until("the server to catch up", LONG, || {
         let answer = cluster.server(number).get(&format!("/v1/kv/{key}?stale"))?;
@@ -58,7 +58,7 @@ fn an_empty_server_catches_up_with_many_keys_under_load() -> Result<()> {
         let load = Load::start("load", &cluster.http(&cluster.others(empty)));
         load.await_more(50)?;
 
-        // Killed on its way, and wiped another time.
+        // Wipe the server, then kill it again while it catches up.
         cluster.server_mut(empty).kill()?;
         wipe(cluster.server(empty))?;
         cluster.server_mut(empty).relaunch()?;
@@ -104,7 +104,8 @@ fn a_server_that_missed_many_writes_catches_up() -> Result<()> {
     })
 }
 
-/// Its log is whole, but of the archives that the log names the others have kept the last two.
+/// The follower's log is intact, but the other servers keep only the last two of the snapshot files that the
+/// log refers to.
 #[test]
 fn a_server_that_stood_still_during_three_restores_goes_on() -> Result<()> {
     trial(3, |cluster| {
@@ -138,7 +139,7 @@ fn a_server_that_stood_still_during_three_restores_goes_on() -> Result<()> {
     })
 }
 
-/// What it missed is more than fits into what is under way to a follower at a time.
+/// The missed entries exceed the limit on bytes in flight to one follower.
 #[test]
 fn a_server_that_stood_still_catches_up_with_large_values_under_the_same_leader() -> Result<()> {
     trial(3, |cluster| {
@@ -146,7 +147,7 @@ fn a_server_that_stood_still_catches_up_with_large_values_under_the_same_leader(
     })
 }
 
-/// Says whether nobody else was elected meanwhile, for then no write fails.
+/// Returns whether the term stayed the same. If it did, no write may have failed.
 fn catches_up_under_the_same_leader(cluster: &Cluster, load: &str) -> Result<bool> {
     const VALUES: usize = 300;
     let value = |n: usize| format!("{n:4}").repeat(125 << 10);
@@ -181,7 +182,7 @@ fn catches_up_under_the_same_leader(cluster: &Cluster, load: &str) -> Result<boo
         last.body == value(VALUES - 1).as_bytes(),
         "the follower returned a wrong value for the last large key"
     );
-    // The rest is compared without them.
+    // Delete the large values before comparing the servers' states.
     ensure!(cluster.server(leader).delete("/v1/kv/large?recurse")?.is_true());
     settle(cluster, &[0, 1, 2], &told)?;
     Ok(is_same_term)

@@ -1,4 +1,4 @@
-//! Servers that know each other by certificates.
+//! Mutual TLS between agents.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::forming::{await_line, await_peers};
 use crate::{QUICK, skip};
 
-/// An authority in a folder of its own.
+/// A certificate authority in a temporary directory.
 struct Authority(TempDir);
 
 impl Authority {
@@ -35,12 +35,13 @@ impl Authority {
         Ok(())
     }
 
-    /// The configuration with one more certificate of a server, which is the one of this number.
+    /// Issues the next server certificate and returns the HCL that uses it. `number` is the sequence number
+    /// in its file name.
     fn issue(&self, number: usize) -> Result<String> {
         self.issue_for("server", number)
     }
 
-    /// The same for another role.
+    /// Issues the next certificate for `role` (`server` or `client`) and returns the HCL that uses it.
     fn issue_for(&self, role: &str, number: usize) -> Result<String> {
         self.tls(&["cert", "create", &format!("-{role}")])?;
         let file = |name: String| -> Result<PathBuf> {
@@ -65,7 +66,8 @@ fn hcl(ca: &Path, certificate: &Path, key: &Path) -> String {
     )
 }
 
-/// Each of three servers has a certificate of its own. Who has one of another authority, or none, stays outside.
+/// Three servers each have their own certificate. A fourth is rejected if its certificate is from another CA
+/// or missing.
 #[test]
 fn servers_with_certificates_of_one_authority_form_a_cluster_and_refuse_all_others() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -103,7 +105,7 @@ fn servers_with_certificates_of_one_authority_form_a_cluster_and_refuse_all_othe
             await_peers(cluster.server(0), 3)?;
         }
 
-        // A leader that dies is replaced, and comes back, all of it inside TLS.
+        // Failover and rejoin also work over TLS.
         cluster.server_mut(leader).kill()?;
         let next = cluster.leader(&cluster.others(leader))?;
         ensure!(cluster.server(next).put("/v1/kv/after", "v")?.is_true());
@@ -113,8 +115,8 @@ fn servers_with_certificates_of_one_authority_form_a_cluster_and_refuse_all_othe
     })
 }
 
-/// First all trust both authorities, then all show the new one's certificates, then nobody trusts the old one: a server that
-/// starts after that finds the others only if these have taken each step.
+/// Rotation has three steps: trust both CAs, present certificates from the new CA, and remove the old CA. A
+/// server that restarts afterwards can reach the others only if they have reloaded each step.
 #[test]
 fn the_authority_is_changed_for_another_while_the_servers_run() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -186,7 +188,7 @@ fn a_certificate_that_other_servers_would_refuse_is_refused_at_the_start() -> Re
         })
 }
 
-/// An agent has a certificate of its own kind, which opens nothing but what agents do.
+/// A client certificate authorizes only the operations of a client agent.
 #[test]
 fn a_client_agent_shows_a_certificate_of_its_own_kind() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -219,7 +221,7 @@ fn a_client_agent_shows_a_certificate_of_its_own_kind() -> Result<()> {
             cluster.await_ready()?;
         }
 
-        // As a server with it one does not even start.
+        // A server with a client certificate fails to start.
         cluster.launch(3)?;
         ensure!(cluster.server_mut(3).await_exit()?.code() == Some(1));
         let log = cluster.server(3).log();

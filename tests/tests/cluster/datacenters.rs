@@ -1,4 +1,4 @@
-//! Servers of two datacenters that know of each other.
+//! WAN membership between the servers of two datacenters.
 
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{Cluster, Server, until};
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::{LONG, QUICK, skip};
 
-/// The members of all datacenters, by name, with their status.
+/// Returns the name and status of each WAN member, sorted by name.
 fn members(server: &Server, query: &str) -> Result<Vec<(String, u64)>> {
     let members = server.get(&format!("/v1/agent/members?wan=1{query}"))?.json()?;
     let members = members
@@ -68,7 +68,7 @@ fn servers_of_another_datacenter_are_members_and_nothing_more() -> Result<()> {
             let all = [("far.dc2", 1), ("server-0.dc1", 1), ("server-1.dc1", 1)];
             await_members(near, &all)?;
             await_members(other.server(0), &all)?;
-            // Nobody told these but the server that was joined.
+            // These agents learn about the remote server only from the server that it joined.
             await_members(cluster.server(1), &all)?;
             await_members(&agent, &all)?;
             let far = members(near, "&filter=Tags.dc+==+dc2")?;
@@ -78,7 +78,7 @@ fn servers_of_another_datacenter_are_members_and_nothing_more() -> Result<()> {
             ensure!(near.get("/v1/catalog/datacenters")?.text() == "[\"dc1\"]");
             ensure!(near.get("/v1/kv/k?dc=dc2")?.status == 500);
 
-            // Its name is all that a server of the own datacenter shares with one of another.
+            // A WAN join to a server in the same datacenter also succeeds.
             let again = join(cluster.server(1), near)?;
             ensure!(again.status == 200, "{} {}", again.status, again.text());
             let nobody = near.put("/v1/agent/join/127.0.0.1:1?wan=1", "")?;
@@ -91,7 +91,7 @@ fn servers_of_another_datacenter_are_members_and_nothing_more() -> Result<()> {
 
             other.server_mut(0).kill()?;
             await_members(near, &[("far.dc2", 4), ("server-0.dc1", 1), ("server-1.dc1", 1)])?;
-            // It has forgotten everybody, and is told.
+            // The restarted server has lost its WAN members, and learns them again from the other datacenter.
             other.server_mut(0).relaunch()?;
             await_members(near, &all)?;
             await_members(other.server(0), &all)

@@ -1,4 +1,5 @@
-//! Servers that die, stop or sleep: nothing acknowledged is lost, and nothing old is served.
+//! Failover when servers crash, shut down or pause. No acknowledged write may be lost, and no stale value may
+//! be served.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -52,7 +53,7 @@ fn killed_all_at_once_they_come_back_with_everything() -> Result<()> {
     })
 }
 
-/// Whoever takes old answers must not take what is not there yet for deletes.
+/// A client that uses stale reads must not mistake entries that are not yet replayed for deletions.
 #[test]
 fn a_server_that_was_killed_shows_no_less_than_before_though_nobody_leads() -> Result<()> {
     trial(3, |cluster| {
@@ -80,7 +81,7 @@ fn a_server_that_was_killed_shows_no_less_than_before_though_nobody_leads() -> R
 
         for (number, index) in indexes.into_iter().enumerate() {
             cluster.server_mut(number).relaunch()?;
-            // It listens a moment after its start.
+            // The HTTP listener opens shortly after the process starts.
             let answer = until("the restarted server to respond", LONG, || {
                 Ok(shown(cluster, number).ok())
             })?;
@@ -148,13 +149,14 @@ fn a_killed_follower_is_missed_by_nobody() -> Result<()> {
     })
 }
 
-/// A clean stop hands over first, and says of everything it took what became of it.
+/// On graceful shutdown a leader transfers leadership first, and returns a definite result for every request
+/// that it accepted.
 #[test]
 fn servers_restart_one_after_the_other_under_load_and_no_request_fails() -> Result<()> {
     trial(3, |cluster| {
         let mut unplanned = 0;
         for round in 0..6 {
-            // The leader, or in every third round one that follows.
+            // Stop the leader, or a follower in every third round.
             let leader = cluster.leader(&[0, 1, 2])?;
             let stops = if round % 3 == 2 {
                 cluster.others(leader)[0]
@@ -175,7 +177,7 @@ fn servers_restart_one_after_the_other_under_load_and_no_request_fails() -> Resu
 
             let told = load.stop()?;
             settle(cluster, &[0, 1, 2], &told)?;
-            // A leader that gets no processor or disk for a while is replaced, which nobody planned: once in all.
+            // A leader that is starved of CPU or disk is replaced. Tolerate one such unplanned election.
             if super::term(cluster, stops)? == term {
                 none_unclear(&told, "while a server restarted")?;
             } else {
@@ -194,7 +196,7 @@ fn servers_restart_one_after_the_other_under_load_and_no_request_fails() -> Resu
 #[test]
 fn the_leadership_moves_under_load_and_no_request_fails() -> Result<()> {
     trial(3, |cluster| {
-        // Those of the leader too: it answers what the next one commits.
+        // Include the leader's clients: the old leader responds to writes that its successor commits.
         let load = Load::crowd("load", &cluster.http(&[0, 1, 2]));
         let mut late = 0;
         for _ in 0..5 {
@@ -206,7 +208,7 @@ fn the_leadership_moves_under_load_and_no_request_fails() -> Result<()> {
                 &[],
                 b"",
             )?;
-            // A server that gets no processor may miss its turn, once in all.
+            // A target that is starved of CPU may miss the transfer. Tolerate one timeout.
             let is_late = moved.text() == "leadership transfer timeout";
             late += usize::from(is_late);
             ensure!(
@@ -224,7 +226,7 @@ fn the_leadership_moves_under_load_and_no_request_fails() -> Result<()> {
     })
 }
 
-/// Requests that a server finds when it wakes up. Sent as bytes, since it does not answer while it sleeps.
+/// A request sent to a paused server, which finds it in its socket on resuming. The response is read later.
 struct Asleep(TcpStream);
 
 impl Asleep {
@@ -244,7 +246,7 @@ impl Asleep {
     }
 }
 
-/// Its lease is over, whatever it believes in its first moments awake.
+/// The old leader's lease has expired, even if it still considers itself the leader right after resuming.
 #[test]
 fn a_leader_that_slept_serves_nothing_old_and_grants_nothing() -> Result<()> {
     trial(3, |cluster| {
@@ -270,7 +272,7 @@ fn a_leader_that_slept_serves_nothing_old_and_grants_nothing() -> Result<()> {
                     .put(&format!("/v1/kv/{lock}?acquire={second}"), "")?
                     .is_true()
             );
-            // Begun after all that was acknowledged elsewhere.
+            // These requests start after the new leader acknowledged the writes above.
             let reads = (0..20)
                 .map(|n| {
                     let mode = if n % 2 == 0 { "default" } else { "consistent" };

@@ -1,4 +1,4 @@
-//! Fair locks on several servers: the order, the holder and those in line outlive any of them.
+//! Fair locks in a cluster: the holder, the waiters and their order survive the failure of any server.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -40,7 +40,7 @@ fn granted(response: &Response) -> Result<u64> {
         .context("the index is missing or not a number")
 }
 
-/// Starts a request that waits.
+/// Sends a blocking acquire request from a background thread.
 fn waiting(server: &Server, path: &str) -> thread::JoinHandle<Result<Response>> {
     let (mut client, target) = (client(server.http()), format!("/mod/v2/lock/{path}"));
     thread::spawn(move || client.call("POST", &target, &[], b""))
@@ -50,7 +50,7 @@ fn answer(waits: thread::JoinHandle<Result<Response>>) -> Result<Response> {
     waits.join().map_err(|_| anyhow!("the client thread panicked"))?
 }
 
-/// Values of all entries in order, the holder's first.
+/// Returns the values of the holder and the waiters, in queue order.
 fn line(server: &Server) -> Result<Vec<String>> {
     let entries = server.get("/v1/fair-locks")?.json()?;
     let entries = entries
@@ -87,7 +87,7 @@ fn every_server_serves_the_same_lock_and_shows_what_it_granted() -> Result<()> {
         }
 
         for (turn, waits) in line {
-            // Released through a server that neither granted it nor waits for it.
+            // Release through a server that serves neither the holder nor the next waiter.
             let other = servers[(turn + 1) % 3];
             let released = ask(other, "DELETE", &format!("l?value={}", turn - 1))?;
             ensure!(released.status == 200, "{} {}", released.status, released.text());
@@ -132,7 +132,7 @@ fn who_leaves_a_follower_leaves_the_line() -> Result<()> {
     })
 }
 
-/// Their server says so, to whoever leads, for longer than their TTL.
+/// The follower keeps reporting its waiters to the current leader, which keeps them alive beyond their TTL.
 #[test]
 fn waits_at_a_follower_outlast_their_ttl_and_their_leader() -> Result<()> {
     trial(|cluster| {
@@ -173,7 +173,7 @@ fn waits_at_a_follower_outlast_their_ttl_and_their_leader() -> Result<()> {
     })
 }
 
-/// A renewal that was acknowledged counts, whoever leads; a lease that is not renewed ends, but never early.
+/// An acknowledged renewal survives a leader change. A lease that is not renewed expires, but never early.
 #[test]
 fn a_lock_outlives_its_leader_and_does_not_lapse_early() -> Result<()> {
     const TTL: Duration = Duration::from_secs(3);
@@ -198,7 +198,7 @@ fn a_lock_outlives_its_leader_and_does_not_lapse_early() -> Result<()> {
     })
 }
 
-/// Its clients come back with their values, or are passed over.
+/// A client that reconnects with the same value keeps its position. The other waiters expire.
 #[test]
 fn the_places_of_a_dead_servers_clients_are_kept_for_their_ttl() -> Result<()> {
     trial(|cluster| {
@@ -233,19 +233,20 @@ fn the_places_of_a_dead_servers_clients_are_kept_for_their_ttl() -> Result<()> {
 
 const CLIENTS: usize = 1000;
 
-/// What a thousand clients see together.
+/// Observations shared by all client threads.
 #[derive(Default)]
 struct Seen {
     holders: AtomicUsize,
     together: AtomicUsize,
     done: AtomicUsize,
-    /// Index and number of each that had the lock, in the order in which they had it.
+    /// Lock index and client number of each holder, in grant order.
     order: Mutex<Vec<(u64, usize)>>,
     tries: AtomicU64,
 }
 
 impl Seen {
-    /// Waits for the lock, has it for a moment, gives it back; through whatever server answers.
+    /// Acquires the lock, records the grant and releases the lock. Retries on the next server after a
+    /// failure.
     fn take_turn(&self, number: usize, servers: &[SocketAddr], deadline: Instant) -> Result<()> {
         let mut at = number;
         let mut ask = |method: &str, path: String| loop {
@@ -253,7 +254,7 @@ impl Seen {
             let target = format!("/mod/v2/lock/{path}");
             match client(servers[at % servers.len()]).call(method, &target, &[], b"") {
                 Ok(response) if response.status != 500 => return Ok(response),
-                // Its server is dead, or is asked too early after another one died.
+                // The server is down, or the cluster has not yet elected a new leader.
                 failed if Instant::now() >= deadline => return failed,
                 _ => {
                     at += 1;
@@ -271,7 +272,7 @@ impl Seen {
             .push((index, number));
         self.holders.fetch_sub(1, Ordering::SeqCst);
         let released = ask("DELETE", format!("l?value={number}"))?;
-        // It may have been done by a request that was not answered.
+        // 404 means that an earlier attempt released the lock but its response was lost.
         ensure!(
             matches!(released.status, 200 | 404),
             "{} {}",
@@ -321,7 +322,7 @@ fn a_thousand_in_line_keep_their_order_when_the_leader_dies() -> Result<()> {
     })
 }
 
-/// One holder at a time, in the order in which they stood in line, and all of them.
+/// Checks that every client held the lock, one at a time and in queue order.
 fn check(seen: &Seen, line: &[Value]) -> Result<()> {
     let together = seen.together.load(Ordering::SeqCst);
     ensure!(
@@ -355,7 +356,7 @@ fn check(seen: &Seen, line: &[Value]) -> Result<()> {
     Ok(())
 }
 
-/// By then its client may rely on what it has asked for since.
+/// By the time a leader exists again, the client may rely on a lease that it has requested since.
 #[test]
 fn a_request_that_was_given_up_while_nobody_led_does_not_shorten_a_lease() -> Result<()> {
     trial(|cluster| {
@@ -385,7 +386,7 @@ fn a_request_that_was_given_up_while_nobody_led_does_not_shorten_a_lease() -> Re
     })
 }
 
-/// Else it would hold the lock for ever.
+/// A waiter with `ttl=0` whose client is gone would otherwise hold the lock forever.
 #[test]
 fn a_request_that_failed_in_a_long_outage_and_is_committed_after_it_leaves_the_line() -> Result<()> {
     trial(|cluster| {

@@ -1,4 +1,5 @@
-//! Faults in a row, and faults of one server's disk: money neither comes nor goes, and nothing acknowledged is lost.
+//! Consecutive faults, and disk faults on one server. The bank total must stay constant, and no acknowledged
+//! write may be lost.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -15,14 +16,14 @@ use tempfile::TempDir;
 use crate::shim::Shim;
 use crate::{LONG, QUICK, settle, skip, trial};
 
-/// Says how much happened.
+/// Stops the bank workload and prints its statistics.
 fn close(bank: Bank) -> Result<()> {
     let (transfers, sums) = bank.close()?;
     writeln!(std::io::stderr(), "{transfers} transfers, {sums} balance checks")?;
     Ok(())
 }
 
-/// Each fault comes while the cluster still recovers from the one before.
+/// Each fault is injected while the cluster is still recovering from the previous one.
 #[test]
 fn money_neither_comes_nor_goes_while_one_fault_follows_the_other() -> Result<()> {
     trial(3, |cluster| {
@@ -35,7 +36,7 @@ fn money_neither_comes_nor_goes_while_one_fault_follows_the_other() -> Result<()
             bank.await_more(5)?;
             cluster.server_mut(first).relaunch()?;
 
-            // Back, but hardly: the next one falls asleep, is stopped in order, or dies.
+            // As soon as the old leader is back, pause, stop or kill the current one.
             cluster.await_ready()?;
             let second = cluster.leader(&[0, 1, 2])?;
             match round {
@@ -65,26 +66,26 @@ fn money_neither_comes_nor_goes_while_one_fault_follows_the_other() -> Result<()
     })
 }
 
-/// What a crash leaves of the last record of a log.
+/// Ways in which a crash can tear the last record of a log file.
 #[derive(Debug, Clone, Copy)]
 enum Torn {
-    /// The file ends in it.
+    /// The file ends in the middle of the record.
     Cut,
-    /// Its last bytes never reached the disk.
+    /// The record's last bytes are zero, because they never reached the disk.
     Blank,
-    /// They are of something else.
+    /// The record's last bytes are garbage.
     Foreign,
-    /// It is whole, and behind it begins another.
+    /// The record is complete, and a partial record follows it.
     Begun,
 }
 
-/// How many bytes are missing. Fewer than any record has.
+/// Number of bytes to corrupt, less than the size of any record.
 const TORN_BYTES: usize = 9;
 
 impl Torn {
     fn tear(self, log: &Path) -> Result<()> {
         let whole = fs::read(log)?;
-        // The file may have been made longer ahead of what is written.
+        // The file may be preallocated, so find the last non-zero byte.
         let end = whole
             .iter()
             .rposition(|byte| *byte != 0)
@@ -108,7 +109,7 @@ impl Torn {
     }
 }
 
-/// A follower's last record is torn while the others go on: it is not taken for one, and they have it.
+/// A follower discards its torn last record and gets the entry again from the other servers.
 #[test]
 fn a_server_whose_last_record_is_torn_comes_back() -> Result<()> {
     trial(3, |cluster| {
@@ -118,7 +119,7 @@ fn a_server_whose_last_record_is_torn_comes_back() -> Result<()> {
             load.await_more(30)?;
             cluster.server_mut(number).kill()?;
             let newest = newest_log(&cluster.server(number).data_dir().join("raft"))?;
-            // What was acknowledged with this one's help is on both others by then.
+            // After these writes, both other servers have every entry that this follower acknowledged.
             load.await_more(10)?;
             torn.tear(&newest)?;
 
@@ -145,11 +146,11 @@ fn newest_log(folder: &Path) -> Result<PathBuf> {
         .1)
 }
 
-/// A small disk in memory.
+/// A small tmpfs mount.
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// `None` where mounting is not allowed.
+    /// Mounts the file system. Returns `None` if mounting is not permitted.
     fn mount() -> Result<Option<Self>> {
         let dir = tempfile::tempdir()?;
         let mounted = mount(
@@ -162,7 +163,7 @@ impl SmallDisk {
         Ok(mounted.is_ok().then_some(Self(dir)))
     }
 
-    /// Takes all room that is left.
+    /// Uses up all free space.
     fn fill(&self) -> Result<()> {
         let mut file = File::create(self.0.path().join("ballast"))?;
         for size in [1 << 20, 4096, 1] {
@@ -185,12 +186,12 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // The directory can only be removed once nothing is mounted there.
+        // The directory cannot be removed while it is a mount point.
         let _ = unmount(self.0.path(), UnmountFlags::DETACH);
     }
 }
 
-/// Servers of which the first is launched in a special way.
+/// Runs a test on three servers, launching server 0 with customized options.
 fn special(
     change: impl FnOnce(&mut lictor_tests::Options),
     test: impl FnOnce(&mut Cluster) -> Result<()>,
@@ -202,7 +203,7 @@ fn special(
     })
 }
 
-/// Has the first server lead, or another.
+/// Transfers leadership until server 0 is the leader, or until it is a follower if `should_lead` is false.
 pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
     until("leadership to move to the required server", LONG, || {
         let leader = cluster.leader(&[0, 1, 2])?;
@@ -210,7 +211,7 @@ pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
             return Ok(Some(()));
         }
         let mut client = cluster.server(leader).client();
-        // Left to choose, the two others might hand it to and fro.
+        // Name the target, or the other two servers might pass leadership back and forth.
         let to = if wanted {
             let wanted =
                 cluster.server(0).client().get("/v1/agent/self")?.json()?["Config"]["NodeName"].clone();
@@ -237,7 +238,8 @@ pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
     })
 }
 
-/// Whether it led or followed: the others go on, and once it has room it is one of them again.
+/// The other servers keep accepting writes whether the affected server is the leader or a follower. It
+/// catches up once space is freed.
 #[test]
 fn a_full_disk_on_one_server_stops_nobody_else() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -256,7 +258,8 @@ fn a_full_disk_on_one_server_stops_nobody_else() -> Result<()> {
                 load.await_more(30)?;
 
                 disk.fill()?;
-                // Those of the others are acknowledged, whoever has to lead for that.
+                // Writes through the other servers must still be acknowledged, after a leader change if
+                // necessary.
                 load.await_more(100)?;
 
                 disk.free()?;
@@ -273,7 +276,7 @@ fn a_full_disk_on_one_server_stops_nobody_else() -> Result<()> {
     Ok(())
 }
 
-/// Syncs that take long, stand still, or fail, as files say.
+/// C source of a shim that makes `fsync` and `fdatasync` slow, hang or fail, controlled by flag files.
 const DISK: &str = r#"
 static int act(const char *name, int fd) {
     if (is_on("slow")) usleep(3 * 1000 * 1000);
@@ -287,7 +290,7 @@ int fsync(int fd) { return act("fsync", fd); }
 int fdatasync(int fd) { return act("fdatasync", fd); }
 "#;
 
-/// Longer than a server may be silent before it is taken for dead.
+/// Duration of the disk stall. It exceeds the time after which a silent server is marked as failed.
 const STILL: Duration = Duration::from_secs(8);
 
 fn with_disk(test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
@@ -300,7 +303,8 @@ fn with_disk(test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()>
     special(|options| options.env = disk.env(), |cluster| test(&disk, cluster))
 }
 
-/// A leader whose disk stalls hands over; a follower's is not waited for (rule R8).
+/// A leader whose fsync stalls transfers leadership, because writes would otherwise hang while heartbeats
+/// continue. A follower with a slow disk is not needed for a quorum.
 #[test]
 fn a_slow_disk_on_one_server_slows_nobody_else() -> Result<()> {
     with_disk(|disk, cluster| {
@@ -310,7 +314,7 @@ fn a_slow_disk_on_one_server_slows_nobody_else() -> Result<()> {
             load.await_more(30)?;
 
             disk.set("slow", true)?;
-            // With a sync of seconds for each of them this would take minutes.
+            // These writes would take minutes if each one waited for the 3 s fsync.
             load.await_more(200)?;
             disk.set("slow", false)?;
 
@@ -321,7 +325,8 @@ fn a_slow_disk_on_one_server_slows_nobody_else() -> Result<()> {
     })
 }
 
-/// A slow disk is not a dead server: whether it led or followed, what its clients hold stays theirs.
+/// A server with a stalled disk is not marked as failed, whether leader or follower, so its clients keep
+/// their locks.
 #[test]
 fn a_server_whose_disk_stands_still_keeps_its_sessions() -> Result<()> {
     with_disk(|disk, cluster| {
@@ -356,7 +361,8 @@ fn a_server_whose_disk_stands_still_keeps_its_sessions() -> Result<()> {
     })
 }
 
-/// Nobody knows what such a disk holds: the process ends, and comes back from what was synced.
+/// After a failed fsync the disk's contents are unknown, so the server exits and recovers from the synced
+/// data.
 #[test]
 fn a_server_whose_sync_fails_ends_and_comes_back() -> Result<()> {
     with_disk(|disk, cluster| {
@@ -381,7 +387,8 @@ fn a_server_whose_sync_fails_ends_and_comes_back() -> Result<()> {
     })
 }
 
-/// A hundred thousand, by and by, over a socket file: what is gone costs nothing any more.
+/// Opens and abandons 100,000 blocking queries in batches over a Unix socket. They must not leak file
+/// descriptors or memory.
 #[test]
 fn queries_that_were_dropped_leave_nothing_behind() -> Result<()> {
     const QUERIES: usize = 100_000;
@@ -440,7 +447,7 @@ fn queries_that_were_dropped_leave_nothing_behind() -> Result<()> {
             std::io::stderr(),
             "file descriptors released within {longest:?}; RSS in KiB after each round: {resident:?}"
         )?;
-        // The allocator keeps some tens of megabytes more with time; a kilobyte for each query would be a hundred.
+        // The allocator retains a few tens of megabytes over time. A leak of 1 KB per query would add 100 MB.
         let (early, late) = (resident[2], resident[resident.len() - 1]);
         ensure!(late < 2 * early, "memory usage keeps growing: {resident:?}");
         cluster.same(&[0, 1, 2])?;

@@ -1,4 +1,4 @@
-//! How servers become a cluster, come back, and whom they refuse.
+//! Cluster bootstrap, joining, restarts at new addresses, and rejected joins.
 
 use anyhow::{Result, ensure};
 use base64::Engine as _;
@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use crate::{LONG, QUICK, none_unclear, settle, skip, trial};
 
-/// How many servers the cluster has, as this one sees it.
+/// Waits until `server` reports `count` Raft peers.
 pub(crate) fn await_peers(server: &Server, count: usize) -> Result<()> {
     until("the expected number of Raft peers", LONG, || {
         let peers = server.get("/v1/status/peers")?.json()?;
@@ -18,7 +18,7 @@ pub(crate) fn await_peers(server: &Server, count: usize) -> Result<()> {
     })
 }
 
-/// Waits until a server tells where another one is now.
+/// Waits until `server` lists the current address of `other` among its peers.
 fn await_address(server: &Server, other: &Server) -> Result<()> {
     let address = format!("{}:{}", other.seat().address, other.seat().server);
     until("the new address to appear in the peer list", LONG, || {
@@ -28,7 +28,7 @@ fn await_address(server: &Server, other: &Server) -> Result<()> {
     })
 }
 
-/// Waits until a log has all these words in one line.
+/// Waits until one line of the server's log contains all of `fragments`, and returns that line.
 pub(crate) fn await_line(server: &Server, words: &[&str]) -> Result<String> {
     until(&format!("a log line containing {words:?}"), LONG, || {
         let log = server.log();
@@ -39,7 +39,7 @@ pub(crate) fn await_line(server: &Server, words: &[&str]) -> Result<String> {
     })
 }
 
-/// A server that is on its way into a cluster speaks with others, but answers no writes.
+/// Waits until the server responds to HTTP, which it does before it has joined a cluster.
 fn await_http(server: &Server) -> Result<()> {
     until("the HTTP API to respond", LONG, || {
         Ok(Some(server.get("/v1/status/leader")?))
@@ -89,7 +89,7 @@ fn more_servers_than_expected_become_one_cluster() -> Result<()> {
     })
 }
 
-/// It learns first and votes then: with its vote, two of the first three can be missing no more than one of four.
+/// The new server joins as a learner and is then promoted to voter, which makes the quorum three of four.
 #[test]
 fn a_fourth_server_joins_under_load_and_votes() -> Result<()> {
     trial(3, |cluster| {
@@ -110,7 +110,7 @@ fn a_fourth_server_joins_under_load_and_votes() -> Result<()> {
                 .any(|number| cluster.server(number).log().contains("it is caught up"))
                 .then_some(()))
         })?;
-        // Now three of four decide: with one of the first three gone, nothing is decided without the fourth.
+        // The quorum is now three of four, so with one server down the remaining three must all take part.
         let gone = cluster.leader(&[0, 1, 2, fourth])?;
         cluster.server_mut(gone).kill()?;
         cluster.leader(&cluster.others(gone))?;
@@ -124,7 +124,7 @@ fn a_fourth_server_joins_under_load_and_votes() -> Result<()> {
 fn all_servers_come_back_after_a_clean_stop_and_at_other_ports() -> Result<()> {
     trial(3, |cluster| {
         ensure!(cluster.server(1).put("/v1/kv/k", "before")?.is_true());
-        // Where they were, and then elsewhere, all at once.
+        // Restart all servers at once, first on the same ports and then on new ones.
         for life in 0..2 {
             for number in 0..3 {
                 cluster.server(number).signal(Signal::INT)?;
@@ -147,7 +147,7 @@ fn all_servers_come_back_after_a_clean_stop_and_at_other_ports() -> Result<()> {
                 cluster.server_mut(number).relaunch_at(seat)?;
             }
             cluster.await_ready()?;
-            // All name the leader by where it is now.
+            // Every server must report the leader's current address.
             cluster.leader(&[0, 1, 2])?;
             let key = format!("/v1/kv/life/{life}");
             ensure!(cluster.server(2).put(&key, "v")?.is_true());
@@ -158,7 +158,8 @@ fn all_servers_come_back_after_a_clean_stop_and_at_other_ports() -> Result<()> {
     })
 }
 
-/// The leader and one more move, at a time when the third runs on and believes them where they were.
+/// The leader and one follower restart on new ports, while the third server keeps running with their old
+/// addresses.
 #[test]
 fn who_stays_finds_the_leader_that_moved() -> Result<()> {
     trial(3, |cluster| {
@@ -209,7 +210,8 @@ fn one_server_moves_to_other_ports() -> Result<()> {
             cluster.server_mut(moves).relaunch_at(seat)?;
             cluster.await_ready()?;
             cluster.leader(&[0, 1, 2])?;
-            // Until then only those know it who have heard it from itself, and the next to move is one of them.
+            // Wait until every server knows the new address. Until then only servers contacted directly know
+            // it, and one of those restarts next.
             for number in cluster.all() {
                 await_address(cluster.server(number), cluster.server(moves))?;
             }
@@ -239,7 +241,7 @@ fn a_server_of_another_cluster_is_refused_in_one_line() -> Result<()> {
             other.server_mut(0).relaunch_at(seat)?;
             other.await_ready()?;
 
-            // It goes on as what it is, and neither takes the other in.
+            // The server stays in its own cluster, and the two clusters do not merge.
             await_peers(other.server(0), 1)?;
             await_peers(cluster.server(0), 2)?;
             await_line(other.server(0), &["WARN", "cluster"]).map(|_| ())

@@ -1,4 +1,4 @@
-//! The cluster key is changed for another while everything runs.
+//! Rotation of the cluster encryption key without downtime.
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
@@ -29,7 +29,7 @@ fn done(answer: &Response) -> Result<()> {
     Ok(())
 }
 
-/// The ring of the datacenter, as a server tells it.
+/// Returns the LAN keyring as reported by `server`.
 fn ring(server: &Server) -> Result<Value> {
     let answer = server.get(PATH)?;
     done(&answer)?;
@@ -41,7 +41,7 @@ fn ring(server: &Server) -> Result<Value> {
     Ok(rings[1].clone())
 }
 
-/// Waits until all nodes, the client agent among them, have exactly these keys, and the first is the primary of all.
+/// Waits until all nodes, including client agents, have exactly `keys`, with the first as their primary key.
 fn await_ring(server: &Server, nodes: u64, keys: &[u8]) -> Result<()> {
     let held: Value = keys.iter().map(|byte| (key(*byte), json!(nodes))).collect();
     let primary = json!({ key(keys[0]): nodes });
@@ -55,8 +55,8 @@ fn await_ring(server: &Server, nodes: u64, keys: &[u8]) -> Result<()> {
     })
 }
 
-/// Servers and an agent write all the while; then a server comes back that missed nothing, and who has the old key
-/// alone stays outside.
+/// Writes go through the servers and a client agent during the rotation. Afterwards restarted agents keep the
+/// new key, and a server that has only the old key is rejected.
 #[test]
 fn the_cluster_key_is_changed_without_a_failed_write() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -94,7 +94,7 @@ fn the_cluster_key_is_changed_without_a_failed_write() -> Result<()> {
         none_unclear(&told, "during key rotation")?;
         settle(cluster, &[0, 1, 2], &told)?;
 
-        // The data directory goes before the configuration, which has the old key.
+        // The keyring in the data directory takes precedence over the old key in the configuration.
         cluster.server_mut(0).kill()?;
         cluster.server_mut(0).relaunch()?;
         cluster.await_ready()?;

@@ -1,4 +1,4 @@
-//! Sessions in line for a key's lock, at any server: their order and the one holder outlive the leader.
+//! Lock queues (`?queue`) in a cluster: queue order and mutual exclusion survive a leader crash.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ fn client(address: SocketAddr) -> Client {
     Client::new(address).with_timeout(Duration::from_secs(600))
 }
 
-/// The sessions in line, the next first.
+/// Returns the IDs of the waiting sessions, in queue order.
 fn line(server: &Server) -> Result<Vec<String>> {
     let locks = server.get("/v1/locks")?.json()?;
     let of_key = |lock: &&Value| lock["Key"] == "l";
@@ -56,12 +56,13 @@ struct Seen {
     holders: AtomicUsize,
     together: AtomicUsize,
     done: AtomicUsize,
-    /// Sessions in the order in which they had the lock.
+    /// Session IDs in the order in which they acquired the lock.
     order: Mutex<Vec<String>>,
 }
 
 impl Seen {
-    /// Waits for the lock, has it for a moment, gives it back; through whatever server answers.
+    /// Acquires the lock, records the grant and releases the lock. Retries on the next server after a
+    /// failure.
     fn take_turn(
         &self,
         number: usize,
@@ -74,7 +75,7 @@ impl Seen {
             let target = format!("/v1/kv/l?{query}");
             match client(servers[at % servers.len()]).put(&target, session) {
                 Ok(response) if response.status == 200 => return Ok(response),
-                // Its server is dead, or is asked too early after another one died.
+                // The server is down, or the cluster has not yet elected a new leader.
                 failed if Instant::now() >= deadline => return failed,
                 _ => {
                     at += 1;
@@ -94,7 +95,7 @@ impl Seen {
         order.push(session.to_owned());
         drop(order);
         self.holders.fetch_sub(1, Ordering::SeqCst);
-        // False if an attempt that was not answered has done it.
+        // The result is `false` if an earlier attempt released the lock but its response was lost.
         ask(format!("release={session}"))?;
         self.done.fetch_add(1, Ordering::SeqCst);
         Ok(())
@@ -168,7 +169,8 @@ fn a_line_keeps_its_order_when_the_leader_dies() -> Result<()> {
     })
 }
 
-/// A client of a follower that goes, and one whose wait is over, leave the line; the rest stay where they are.
+/// A waiter on a follower is removed when its client disconnects or its wait times out. The other waiters
+/// keep their positions.
 #[test]
 fn who_leaves_a_follower_leaves_the_line() -> Result<()> {
     trial(|cluster| {

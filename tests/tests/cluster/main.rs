@@ -1,7 +1,7 @@
-//! Several real servers: how they become one, answer as one, and go on when some of them die.
+//! Tests with several real servers: bootstrap, replication, failover and membership changes.
 //!
-//! Every test starts servers of its own and can be repeated at will. One that fails prints the servers' last words and
-//! says where it left their logs and data.
+//! Every test starts its own servers and is repeatable. A failing test prints the end of each server's log,
+//! and the paths of the retained logs and data directories.
 
 mod agent_access;
 mod agent_crowds;
@@ -36,19 +36,19 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{Cluster, Told};
 
-/// For what takes as long as it takes on a loaded machine.
+/// Timeout for conditions that may be slow on a loaded machine.
 const LONG: Duration = Duration::from_secs(60);
 
-/// New servers vote soon.
+/// HCL that makes autopilot promote new servers after 1 s.
 const QUICK: &str = "autopilot { server_stabilization_time = \"1s\" }";
 
-/// Says why a test has nothing to prove here. A test that skips passes, but not in silence.
+/// Prints the reason why a test cannot run, and lets the test pass.
 fn skip(why: &str) -> Result<()> {
     writeln!(std::io::stderr(), "skipped: {why}")?;
     Ok(())
 }
 
-/// Runs a test on servers that have formed a cluster.
+/// Runs a test on a bootstrapped cluster of `count` servers.
 fn trial(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
@@ -59,7 +59,8 @@ fn trial(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<
     })
 }
 
-/// Says how a load went, and checks it against what these servers hold.
+/// Waits for the servers to converge, checks each worker's history against the stored keys, and prints
+/// statistics.
 fn settle(cluster: &Cluster, among: &[usize], told: &[Told]) -> Result<()> {
     let stored = cluster.same(among)?;
     for worker in told {
@@ -79,7 +80,7 @@ fn settle(cluster: &Cluster, among: &[usize], told: &[Told]) -> Result<()> {
     Ok(())
 }
 
-/// The term, as a server knows it.
+/// Returns the current Raft term of a server.
 fn term(cluster: &Cluster, number: usize) -> Result<u64> {
     let about = cluster.server(number).get("/v1/agent/self")?.json()?;
     let term = about["Stats"]["raft"]["term"]
@@ -88,7 +89,7 @@ fn term(cluster: &Cluster, number: usize) -> Result<u64> {
     Ok(term.parse()?)
 }
 
-/// Checks that every write of a load got a clear answer.
+/// Checks that no write of a load failed or had an unknown outcome.
 fn none_unclear(told: &[Told], when: &str) -> Result<()> {
     let unclear: u64 = told.iter().map(|worker| worker.unclear).sum();
     let last = told.iter().map(|worker| worker.last_unclear.as_str());
@@ -97,8 +98,10 @@ fn none_unclear(told: &[Told], when: &str) -> Result<()> {
     Ok(())
 }
 
-/// Runs what must not move the leadership; it answers whether the term is the same afterwards. Once more if not: a leader
-/// that gets no processor or disk for a while is replaced whatever is done to others.
+/// Runs a scenario that must not cause an election. `attempt` returns whether the term stayed the same.
+///
+/// The scenario is retried once, because a leader that is starved of CPU or disk is replaced regardless of
+/// the scenario.
 fn under_one_leader(mut attempt: impl FnMut(&str) -> Result<bool>) -> Result<()> {
     if !attempt("first")? {
         writeln!(

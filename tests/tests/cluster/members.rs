@@ -1,4 +1,4 @@
-//! Servers that come, go, and come back as others.
+//! Membership changes: servers that leave, are removed, or rejoin with an empty data directory.
 
 use std::process::Command;
 
@@ -15,7 +15,7 @@ fn await_count(cluster: &Cluster, at: usize, count: usize) -> Result<()> {
     })
 }
 
-/// Its silent predecessor makes room; until then, or for a moment after, the old one is taken for alive.
+/// The wiped server has a new Raft ID. It replaces its old entry once the leader considers that entry dead.
 #[test]
 fn a_wiped_server_comes_back_under_its_name() -> Result<()> {
     trial(3, |cluster| {

@@ -1,4 +1,4 @@
-//! What servers count of each other.
+//! Raft and peer transport metrics in a cluster.
 
 use anyhow::Result;
 use lictor_tests::{Cluster, until};
@@ -7,7 +7,7 @@ use super::{LONG, QUICK, skip};
 
 const SLOW: &str = "slow_operation_threshold = \"1us\"";
 
-/// The values of all series of a metric on one server.
+/// Returns the values of all series of a metric on one server.
 fn values(cluster: &Cluster, number: usize, metric: &str) -> Result<Vec<f64>> {
     let answer = cluster
         .server(number)
@@ -31,7 +31,7 @@ fn a_leader_tells_of_its_followers_and_a_follower_of_its_leader() -> Result<()> 
         cluster.start()?;
         let leader = cluster.leader(&cluster.all())?;
         let follower = cluster.others(leader)[0];
-        // Of many slow requests only some are told.
+        // The slow request log is rate-limited, so keep writing until a line appears.
         until("a forwarded write to be logged as slow", LONG, || {
             cluster.server(follower).put("/v1/kv/through-a-follower", "v")?;
             let log = cluster.server(follower).log();

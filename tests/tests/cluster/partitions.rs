@@ -1,4 +1,5 @@
-//! Networks that break: each server lives in a network namespace, and a hub between them drops what it is told to.
+//! Network partitions. Each server runs in its own network namespace, and a router namespace between them
+//! drops selected traffic.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -10,13 +11,13 @@ use lictor_tests::{Client, Cluster, Load, seat};
 
 use crate::{QUICK, none_unclear, settle, skip, under_one_leader};
 
-/// Addresses of one network; the first four are the link between the test and the hub.
+/// Number of addresses per test network. The first four belong to the link between the test and the router.
 const BLOCK: u8 = 64;
 
-/// A hub with a link to each server and one to the test. Gone with all its links when dropped.
+/// A router namespace with a link to each server and one to the test. Deleted on drop.
 struct Network {
     tag: String,
-    /// The second and third byte of all addresses, and where the block begins.
+    /// The second and third octets of every address, and the first value of the fourth.
     base: (u8, u8, u8),
     servers: u8,
 }
@@ -32,7 +33,7 @@ fn ip(arguments: &str) -> Result<()> {
 }
 
 impl Network {
-    /// `None` where namespaces are not allowed.
+    /// Creates the network. Returns `None` if network namespaces are not permitted.
     fn new(servers: u8) -> Result<Option<Self>> {
         static COUNT: AtomicU8 = AtomicU8::new(0);
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -100,7 +101,7 @@ impl Network {
         self.address(4 * number + 6)
     }
 
-    /// Loses, or loses no more, what one server sends to another.
+    /// Adds or deletes (`verb` is `add` or `del`) a rule that drops packets from one server to another.
     fn one_way(&self, verb: &str, from: usize, to: usize) -> Result<()> {
         let to = self.server(u8::try_from(to)?);
         ip(&format!(
@@ -123,7 +124,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // Links go with their namespaces. What was never made cannot be removed.
+        // Deleting a namespace deletes its links. Ignore errors for namespaces that were never created.
         for server in 0..self.servers {
             let _ = ip(&format!("netns del {}", self.namespace(server)));
         }
@@ -144,13 +145,13 @@ fn trial(test: impl FnOnce(&Network, &mut Cluster) -> Result<()>) -> Result<()> 
     })
 }
 
-/// Which ways are cut between a server and all others.
+/// Direction of the traffic that is dropped between one server and all others.
 #[derive(Debug, Clone, Copy)]
 enum Cut {
     Both,
-    /// Nobody hears it.
+    /// The server's outgoing packets are dropped.
     Out,
-    /// It hears nobody.
+    /// The server's incoming packets are dropped.
     In,
 }
 
@@ -166,7 +167,8 @@ fn cut(network: &Network, verb: &str, which: Cut, server: usize, others: &[usize
     Ok(())
 }
 
-/// Another leads, nothing acknowledged is lost, and the one behind the cut answers nothing that is not true any more.
+/// Partitions the leader. Checks that a new leader takes over, that no acknowledged write is lost, and that
+/// the old leader serves no stale reads.
 fn leader_behind(which: Cut) -> Result<()> {
     trial(|network, cluster| {
         let old = cluster.leader(&[0, 1, 2])?;
@@ -176,7 +178,8 @@ fn leader_behind(which: Cut) -> Result<()> {
         load.await_more(50)?;
 
         cut(network, "add", which, old, &others)?;
-        // A server that still hears the old leader may name it for long; writes are what counts.
+        // A server that still hears from the old leader may keep reporting it, so wait for writes instead of
+        // for a new leader.
         load.await_more(150)?;
         ensure!(cluster.server(others[0]).put("/v1/kv/k", "new")?.is_true());
         let mut behind: Client = cluster.server(old).client().with_timeout(Duration::from_secs(30));
@@ -212,13 +215,13 @@ fn a_leader_that_hears_nobody_is_replaced() -> Result<()> {
     leader_behind(Cut::In)
 }
 
-/// It may not force an election on the others when it comes back, nor while it is half away.
+/// The follower must not force an election during a one-way partition or when the partition heals.
 #[test]
 fn a_follower_behind_a_cut_disturbs_nobody() -> Result<()> {
     trial(|network, cluster| under_one_leader(|load| a_follower_is_cut_off(network, cluster, load)))
 }
 
-/// Says whether nobody else was elected meanwhile, for then no write fails.
+/// Returns whether the term stayed the same. If it did, no write may have failed.
 fn a_follower_is_cut_off(network: &Network, cluster: &Cluster, load: &str) -> Result<bool> {
     let leader = cluster.leader(&[0, 1, 2])?;
     let term = crate::term(cluster, leader)?;

@@ -1,4 +1,4 @@
-//! Whoever is no server, at the ports for servers.
+//! Connections to the server RPC and Serf ports from clients that are not agents.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -9,7 +9,7 @@ use lictor_tests::{Cluster, Load, until};
 
 use crate::{LONG, none_unclear, settle, trial, under_one_leader};
 
-/// What such connections begin with; `None` says nothing at all.
+/// First bytes sent on the invalid connections. `None` sends nothing.
 const WORDS: [Option<&[u8]>; 6] = [
     None,
     Some(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
@@ -18,12 +18,13 @@ const WORDS: [Option<&[u8]>; 6] = [
     Some(b"LICT\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"),
     Some(&[0x16, 0x03, 0x01, 0xff, 0xff, 0x01, 0x00, 0xff, 0xff]),
 ];
-/// Connections at a time at each port.
+/// Number of concurrent connections per port.
 const AT_ONCE: usize = 120;
-/// How long a connection is looked at before the next.
+/// Read timeout for checking whether a connection is closed.
 const GLANCE: Duration = Duration::from_millis(1);
 
-/// Opens many connections to all ports for servers; each says its words, the slow ones byte by byte.
+/// Opens many connections to both ports of every server, and writes an invalid preamble to each, byte by
+/// byte.
 fn knock(cluster: &Cluster) -> Result<Vec<TcpStream>> {
     let mut knocking = Vec::new();
     for number in cluster.all() {
@@ -33,7 +34,8 @@ fn knock(cluster: &Cluster) -> Result<Vec<TcpStream>> {
                 let mut stream = TcpStream::connect((seat.address, port))?;
                 let words = WORDS[turn % WORDS.len()].unwrap_or_default();
                 for byte in words {
-                    // It may have been closed at the first wrong byte, or have been one too many.
+                    // The server may close the connection at the first invalid byte, or because of its
+                    // connection limit.
                     if stream.write_all(&[*byte]).is_err() {
                         break;
                     }
@@ -45,14 +47,14 @@ fn knock(cluster: &Cluster) -> Result<Vec<TcpStream>> {
     Ok(knocking)
 }
 
-/// Whether the other side has closed a connection.
+/// Returns whether the server has closed the connection.
 fn is_closed(stream: &mut TcpStream) -> Result<bool> {
     stream.set_read_timeout(Some(GLANCE))?;
     let mut answer = [0; 256];
     loop {
         match stream.read(&mut answer) {
             Ok(0) => return Ok(true),
-            // Its part of a handshake.
+            // Ignore the server's part of the handshake.
             Ok(_) => {}
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                 return Ok(false);
@@ -62,7 +64,8 @@ fn is_closed(stream: &mut TcpStream) -> Result<bool> {
     }
 }
 
-/// Knocks, and waits until every connection is closed, also of those that say nothing more.
+/// Opens invalid connections, runs `while_open`, and waits until the servers have closed all of them,
+/// including idle ones.
 fn round(cluster: &Cluster, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> {
     let mut knocking = knock(cluster)?;
     meanwhile()?;
@@ -91,7 +94,8 @@ fn strangers_at_the_ports_for_servers_are_closed_and_leave_nothing() -> Result<(
     trial(3, |cluster| {
         cluster.leader(&[0, 1, 2])?;
         let open = descriptors(cluster)?;
-        // Nobody writes, so that what grows is the strangers'. The first come for free: buffers and threads that stay.
+        // There are no writes, so any growth comes from the connections. The first round is a warm-up that
+        // allocates long-lived buffers and threads.
         round(cluster, || Ok(()))?;
         let memory = resident_kib(cluster)?;
 
@@ -124,7 +128,7 @@ fn strangers_at_the_ports_for_servers_disturb_nobody() -> Result<()> {
     })
 }
 
-/// Says whether nobody else was elected meanwhile, for then no write fails.
+/// Returns whether the term stayed the same. If it did, no write may have failed.
 fn bears_strangers_under_the_same_leader(cluster: &Cluster, load: &str) -> Result<bool> {
     let leader = cluster.leader(&[0, 1, 2])?;
     let term = crate::term(cluster, leader)?;

@@ -1,4 +1,4 @@
-//! What the README says about three servers, typed as it is printed.
+//! Runs the README's three-server commands verbatim.
 
 use std::fs;
 use std::io::Write as _;
@@ -13,13 +13,13 @@ use tempfile::TempDir;
 
 use crate::{LONG, skip};
 
-/// A network of its own, so that the printed ports are free. Gone when dropped.
+/// A network namespace, in which the ports used by the README are free. Deleted on drop.
 struct Network(String);
 
 impl Network {
-    /// `None` where namespaces are not allowed.
+    /// Creates the namespace. Returns `None` if network namespaces are not permitted.
     fn new() -> Option<Self> {
-        // Tests of one process have several at a time.
+        // Concurrent tests in one process each need a unique name.
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let network = Self(format!("ltreadme{:x}-{number}", std::process::id()));
@@ -39,14 +39,14 @@ fn ip(arguments: &[&str]) -> bool {
     output.is_ok_and(|output| output.status.success())
 }
 
-/// A shell whose `lictor` is the binary under test.
+/// A shell in its own network namespace, in which `lictor` is the binary under test.
 pub(crate) struct Shell {
     network: Network,
     pub(crate) folder: TempDir,
 }
 
 impl Shell {
-    /// `None` where namespaces are not allowed.
+    /// Creates the shell. Returns `None` if network namespaces are not permitted.
     pub(crate) fn open() -> Result<Option<Self>> {
         let Some(network) = Network::new() else {
             return Ok(None);
@@ -76,7 +76,8 @@ impl Shell {
     }
 }
 
-/// The printed commands of three servers, with data below `folder` in the place of `/tmp`.
+/// Returns the README's three `lictor agent` commands, with the data directories under `dir` instead of
+/// `/tmp`.
 fn printed(folder: &Path) -> Result<Vec<String>> {
     let readme = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md"))?;
     let lines = readme
@@ -94,7 +95,7 @@ fn printed(folder: &Path) -> Result<Vec<String>> {
     Ok(lines)
 }
 
-/// A server of the README; killed when dropped.
+/// A server started by a README command, killed on drop.
 struct Printed {
     line: String,
     port: String,
@@ -163,7 +164,7 @@ impl Printed {
 
 impl Drop for Printed {
     fn drop(&mut self) {
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -188,7 +189,7 @@ fn killed_in_turn(shell: &Shell) -> Result<()> {
             survivor.await_put(shell, &format!("{after}-{number}"))?;
         }
         servers[victim] = Printed::start(shell, victim, &servers[victim].line.clone())?;
-        // From its own data.
+        // A stale read shows that the restarted server has the data locally.
         servers[victim].await_get(shell, &before, "-stale")?;
         for number in (0..servers.len()).filter(|number| *number != victim) {
             servers[victim].await_get(shell, &format!("{after}-{number}"), "-stale")?;
@@ -208,7 +209,7 @@ fn of_the_readmes_three_servers_any_can_be_killed_and_nothing_is_lost() -> Resul
     killed_in_turn(&shell).inspect_err(|_| {
         for number in 0..3 {
             let log = fs::read_to_string(shell.log(number)).unwrap_or_default();
-            // The test fails anyway.
+            // Ignore errors, because the test is already failing.
             let _ = writeln!(std::io::stderr(), "server {number}:\n{log}");
         }
     })

@@ -1,4 +1,4 @@
-//! Servers that come back from the dead, and a cluster that lost most of them.
+//! Recovery from permanent quorum loss, and detection of stale data directories (log reversion).
 
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -15,7 +15,7 @@ fn recover(arguments: &[&str]) -> Result<(Output, String)> {
     Ok((output, String::from_utf8(said)?))
 }
 
-/// The last entry of a server's log.
+/// Returns the index of the last entry in a server's Raft log.
 fn last_entry(cluster: &Cluster, at: usize) -> Result<String> {
     let about = cluster.server(at).get("/v1/agent/self")?.json()?;
     Ok(about["Stats"]["raft"]["last_log_index"].to_string())
@@ -75,7 +75,7 @@ fn a_cluster_goes_on_from_the_one_server_that_is_left_with_all_that_its_log_hold
     })
 }
 
-/// Its durable state is half a minute behind its log.
+/// The checkpoint lags up to 30 s behind the log, so only the log has the new members.
 #[test]
 fn a_recovery_knows_of_servers_that_had_only_just_joined() -> Result<()> {
     grown(|cluster| {
@@ -115,7 +115,7 @@ fn no_write_is_lost_by_a_recovery_from_two_of_three_that_died_under_load() -> Re
     })
 }
 
-/// As those who know Consul do it.
+/// Consul's manual recovery procedure.
 #[test]
 fn a_server_goes_on_alone_if_peers_json_says_so() -> Result<()> {
     trial(3, |cluster| {
@@ -153,7 +153,7 @@ fn write(cluster: &Cluster, through: usize, name: &str) -> Result<()> {
     })
 }
 
-/// Copies the data directory of a server between two of its lives.
+/// Stops a server, copies its data directory, and restarts it.
 fn copy(cluster: &mut Cluster, number: usize) -> Result<()> {
     cluster.server_mut(number).kill()?;
     let dir = cluster.server(number).data_dir();
@@ -168,11 +168,12 @@ fn copy(cluster: &mut Cluster, number: usize) -> Result<()> {
     cluster.await_ready()
 }
 
-/// The same, and the cluster goes on until all know that the server has got more since.
+/// Copies a server's data directory, then writes until every server knows that it has acknowledged later
+/// entries.
 fn back_up(cluster: &mut Cluster, number: usize) -> Result<()> {
     copy(cluster, number)?;
     write(cluster, number, "later")?;
-    // Word of it goes round with the heartbeats, and nothing shows when it has.
+    // Acknowledged positions spread with the heartbeats. No API shows when they have arrived, so sleep.
     for _ in 0..10 {
         std::thread::sleep(Duration::from_millis(100));
         until("a write to succeed", LONG, || {
@@ -187,7 +188,8 @@ fn back_up(cluster: &mut Cluster, number: usize) -> Result<()> {
     Ok(())
 }
 
-/// Ends a server, and puts that copy in the place of its data directory: a virtual machine that is restored, for instance.
+/// Stops a server and replaces its data directory with the copy, as when a virtual machine is restored from a
+/// backup.
 fn put_back(cluster: &mut Cluster, number: usize) -> Result<()> {
     cluster.server_mut(number).kill()?;
     wipe(cluster.server(number))?;
@@ -198,7 +200,7 @@ fn put_back(cluster: &mut Cluster, number: usize) -> Result<()> {
 #[test]
 fn a_server_with_an_old_copy_of_its_data_votes_again_once_it_has_caught_up() -> Result<()> {
     trial(3, |cluster| {
-        // Under the leader that it has answered, and under a later one.
+        // Test both under the leader that received the server's acknowledgements, and under a later leader.
         for (restored, restarted) in [
             (cluster.others(cluster.leader(&[0, 1, 2])?)[0], false),
             (cluster.leader(&[0, 1, 2])?, true),
@@ -280,7 +282,8 @@ fn a_follower_that_is_left_alone_serves_its_first_stale_read() -> Result<()> {
     })
 }
 
-/// It needs nobody to lead, and would give out the same locks as the others.
+/// According to the copy, the server is the only voter. It could elect itself and grant the same locks as the
+/// real leader.
 #[test]
 fn a_copy_from_when_a_server_was_alone_does_not_lead_beside_its_cluster() -> Result<()> {
     trial(1, |cluster| {
@@ -311,7 +314,7 @@ fn a_copy_from_when_a_server_was_alone_does_not_lead_beside_its_cluster() -> Res
     })
 }
 
-/// Its durable state still says that it is alone.
+/// The server's checkpoint still lists it as the only member.
 #[test]
 fn the_first_server_waits_for_others_that_had_only_just_joined() -> Result<()> {
     grown(|cluster| {
@@ -339,7 +342,8 @@ fn a_cluster_can_go_on_from_a_server_that_knows_it_is_an_old_copy() -> Result<()
             cluster.server_mut(number).relaunch()?;
         }
         await_words(cluster, 2, "data directory is an old copy")?;
-        // Answered when the wait for a leader is over: by then it is on the disk.
+        // The read returns after the wait for a leader times out. By then the server has persisted the log
+        // reversion.
         until("the server to respond", LONG, || {
             cluster.server(2).get("/v1/kv/k").map(Some)
         })?;

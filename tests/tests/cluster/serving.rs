@@ -1,4 +1,4 @@
-//! Any server answers everything, as if it were alone.
+//! Every server handles every request with the same result, forwarding to the leader where necessary.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn what_one_server_took_all_servers_show_at_once() -> Result<()> {
             let value = round.to_string();
             ensure!(clients[writer].put("/v1/kv/k", &value)?.is_true());
 
-            // Its own write, with nobody asked.
+            // Even a stale read sees the write on the server that accepted it.
             let own = clients[writer].get("/v1/kv/k?stale")?;
             ensure!(
                 own.value()? == value.as_bytes(),
@@ -139,7 +139,7 @@ fn a_lock_taken_at_one_server_is_taken_at_all() -> Result<()> {
                     .put(&format!("/v1/session/renew/{}", sessions[holder]), "")?;
                 ensure!(renewed.status == 200, "{} {}", renewed.status, renewed.text());
             }
-            // Anybody may let go for the holder.
+            // The holder's session can release the lock through any server.
             let other = (holder + 1) % 3;
             let release = format!("/v1/kv/lock?release={}", sessions[holder]);
             ensure!(cluster.server(other).put(&release, "")?.is_true());
@@ -156,7 +156,8 @@ fn queries_that_wait_at_any_server_are_woken_by_writes_at_any_other() -> Result<
             let mut watches = Vec::new();
             for reader in 0..3 {
                 for query in ["w/k?", "w/?recurse&", "w/k?stale&", "w/k?consistent&"] {
-                    // Its own view may be behind a write through another server, so the index comes from a default read.
+                    // The local state may lag behind a write through another server, so get the index from a
+                    // default read.
                     let index = cluster.server(reader).get("/v1/kv/w/k")?.index()?;
                     let server = cluster.server(reader);
                     watches.push((
@@ -263,7 +264,7 @@ fn without_a_quorum_writes_wait_and_fail_while_stale_reads_go_on() -> Result<()>
             cluster.server_mut(number).kill()?;
         }
 
-        // Each of these waits for a leader for its time before it is refused.
+        // Each request waits for a leader until it times out, so send them concurrently.
         let server = cluster.server(left);
         let (write, read) = std::thread::scope(|scope| {
             let write = scope.spawn(|| server.put("/v1/kv/k", "w"));
@@ -294,7 +295,7 @@ fn without_a_quorum_writes_wait_and_fail_while_stale_reads_go_on() -> Result<()>
     })
 }
 
-/// The headers tell of the read, and some bodies do too.
+/// Some response bodies repeat the query metadata of the headers.
 #[test]
 fn a_server_without_a_leader_says_so_in_the_body_as_in_the_headers() -> Result<()> {
     trial(2, |cluster| {
@@ -319,7 +320,7 @@ fn a_server_without_a_leader_says_so_in_the_body_as_in_the_headers() -> Result<(
     })
 }
 
-/// Whether a leader is known, as header and body of one answer have it.
+/// Returns the known-leader flag from the header and from the body of one response.
 fn cluster_usage(server: &lictor_tests::Server) -> Result<(String, String)> {
     let answer = server.get("/v1/operator/usage?stale")?;
     let header = answer

@@ -1,4 +1,4 @@
-//! Sessions outlive the leader that knew them, and end neither early nor never.
+//! Sessions across leader changes: they never expire early, and always expire eventually.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -68,7 +68,8 @@ fn a_session_outlives_its_leader_and_does_not_end_early() -> Result<()> {
     })
 }
 
-/// Renews a session at each of some servers until it is stopped: one that is dead or on its way holds up no other.
+/// Renews a session through several servers until stopped. Each server has its own thread, so an unavailable
+/// server delays no other renewal.
 struct Renewals {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<()>>>,
@@ -81,7 +82,7 @@ impl Renewals {
             let (stop, target) = (Arc::clone(&stop), format!("/v1/session/renew/{session}"));
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    // One that is dead, or knows no leader, renews nothing.
+                    // Renewals fail on a server that is down or has no leader.
                     if let Ok(answer) = Client::new(server).put(&target, "") {
                         let text = answer.text();
                         ensure!(matches!(answer.status, 200 | 500), "{} {text}", answer.status);
@@ -105,7 +106,7 @@ impl Renewals {
 #[test]
 fn a_session_that_is_renewed_lives_through_one_failover_after_the_other() -> Result<()> {
     trial(|cluster| {
-        // It depends on no server: each of them dies once, and is taken for dead before it is back.
+        // Use no node checks, because a killed server is marked as failed before it restarts.
         let session = cluster.server(0).session(r#"{"TTL":"3s","NodeChecks":[]}"#)?;
         ensure!(
             cluster
@@ -117,7 +118,7 @@ fn a_session_that_is_renewed_lives_through_one_failover_after_the_other() -> Res
         for _ in 0..3 {
             let leader = cluster.leader(&[0, 1, 2])?;
             cluster.server_mut(leader).kill()?;
-            // Longer than a session lives without renewals.
+            // Wait long enough for an unrenewed session to expire.
             std::thread::sleep(2 * TTL);
             cluster.server_mut(leader).relaunch()?;
             cluster.await_ready()?;
@@ -130,7 +131,7 @@ fn a_session_that_is_renewed_lives_through_one_failover_after_the_other() -> Res
     })
 }
 
-/// What a server tells of times: a kind and a name, in milliseconds.
+/// Returns the remaining time of `name` in the `kind` section of `/v1/locks/times`, in milliseconds.
 fn time_left(server: &Server, query: &str, kind: &str, name: &str) -> Result<u64> {
     let answer = server.get(&format!("/v1/locks/times?{query}"))?;
     ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
@@ -138,7 +139,7 @@ fn time_left(server: &Server, query: &str, kind: &str, name: &str) -> Result<u64
     left.with_context(|| format!("no remaining time for {name} in {kind}: {}", answer.text()))
 }
 
-/// The leader alone knows, and whoever is asked asks it.
+/// Only the leader knows the deadlines, so the other agents forward the request to it.
 #[test]
 fn every_server_and_agent_tells_how_long_sessions_and_locks_last() -> Result<()> {
     trial(|cluster| {
@@ -229,7 +230,8 @@ fn a_lock_delay_outlives_the_leader() -> Result<()> {
     })
 }
 
-/// Its node's check turns critical, and what depends on it ends, but nothing else.
+/// The dead server's `serfHealth` check becomes critical, which invalidates only the sessions that depend on
+/// it.
 #[test]
 fn the_sessions_of_a_dead_server_end_and_no_others() -> Result<()> {
     trial(|cluster| {
@@ -260,7 +262,8 @@ fn the_sessions_of_a_dead_server_end_and_no_others() -> Result<()> {
     })
 }
 
-/// It has heard nobody for as long as it takes to be dead, and is replaced itself before it could say so of others.
+/// On resuming, the old leader has not heard from any server for the whole failure timeout. It must step down
+/// before it marks them as failed.
 #[test]
 fn a_leader_that_slept_long_takes_nobody_for_dead() -> Result<()> {
     trial(|cluster| {
@@ -304,7 +307,7 @@ fn a_leader_that_slept_long_takes_nobody_for_dead() -> Result<()> {
     })
 }
 
-/// What ends a session has room of its own among the writes.
+/// Session expiry has reserved proposal capacity, so client writes cannot starve it.
 #[test]
 fn a_session_ends_in_time_however_many_write() -> Result<()> {
     const WRITERS: usize = 110;
@@ -317,7 +320,7 @@ fn a_session_ends_in_time_however_many_write() -> Result<()> {
             std::thread::spawn(move || {
                 let (mut client, value) = (Client::new(http).with_timeout(LONG), vec![b'v'; 500_000]);
                 while !stop.load(Ordering::Relaxed) {
-                    // Refused while there are too many.
+                    // Ignore errors, because the server rejects writes under backpressure.
                     let _ = client.put(&format!("/v1/kv/large/{n}"), &value);
                 }
             })
@@ -341,7 +344,7 @@ fn a_session_ends_in_time_however_many_write() -> Result<()> {
                     .get(&format!("/v1/session/info/{session}?stale"))?;
                 Ok((info.json()?.as_array().is_none_or(Vec::is_empty)).then_some(()))
             })?;
-            // With another leader its time begins anew.
+            // A new leader restarts the TTL, so discard the sample after an election.
             if crate::term(cluster, leader)? == term {
                 took.push(from.elapsed());
             }
@@ -351,7 +354,7 @@ fn a_session_ends_in_time_however_many_write() -> Result<()> {
             writer.join().map_err(|_| anyhow!("a writer thread panicked"))?;
         }
 
-        // Twice its TTL, and what the writes before it take on a busy machine.
+        // Allow twice the TTL, plus the time to commit earlier writes on a loaded machine.
         writeln!(std::io::stderr(), "sessions expired after {took:?}")?;
         ensure!(
             took.iter().all(|took| *took < 5 * TTL),

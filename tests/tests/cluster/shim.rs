@@ -1,4 +1,4 @@
-//! Some lines of C that a server loads ahead of the C library, to give it a machine that misbehaves.
+//! Injects faults into a server through a small C library loaded with `LD_PRELOAD`.
 
 use std::fs;
 use std::io::Write as _;
@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
-/// `is_on` answers what [`Shim::set`] was told.
+/// C code shared by all shims. `is_on` returns the state of a flag set with [`Shim::set`].
 const PRELUDE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -27,11 +27,11 @@ static int is_on(const char *name) {
 }
 "#;
 
-/// The compiled library, beside the files that switch it.
+/// A directory with the compiled library and its flag files.
 pub(crate) struct Shim(TempDir);
 
 impl Shim {
-    /// `None` without a C compiler.
+    /// Compiles `source` into a shared library. Returns `None` if there is no C compiler.
     pub(crate) fn compile(source: &str) -> Result<Option<Self>> {
         let dir = tempfile::tempdir()?;
         let compiler = Command::new("cc")

@@ -1,4 +1,4 @@
-//! One thread of a server stands still, or its clock does, while all else goes on.
+//! Stalls of a single server thread, or of the monotonic clock, while the rest of the cluster keeps running.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::shim::Shim;
 use crate::upkeep::{await_words, voters};
 use crate::{LONG, skip};
 
-/// Threads stand still at their next look at the clock while their name is on. The monotonic clock leaves out the pauses of
-/// the process while `suspended` is on, as that of a suspended machine does.
+/// C source of the stall shim. A thread blocks at its next clock read while a flag with its name is set.
+/// While the `suspended` flag is set, the monotonic clock excludes process pauses, as on a suspended machine.
 const STALLS: &str = r#"
 #include <pthread.h>
 #include <sys/prctl.h>
@@ -40,7 +40,8 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 "#;
 
-/// A request without an answer after this time counts as one that waits. Where it was only slow, a test proves less, and passes.
+/// A request with no response after this time is treated as blocked. If it was only slow, the test checks
+/// less but still passes.
 const WAITS: Duration = Duration::from_secs(1);
 const VALUE_BYTES: usize = 500_000;
 
@@ -54,7 +55,8 @@ fn with_stalls(plan: Cluster, test: impl FnOnce(&Shim, &mut Cluster) -> Result<(
     plan.trial(|cluster| test(&shim, cluster))
 }
 
-/// The first server votes alone, so nobody else is ever elected.
+/// Returns a cluster in which server 0 is the only voter, and therefore always the leader. Server 1 stays a
+/// learner.
 pub(crate) fn voter_and_learner() -> Result<Cluster> {
     let mut plan = Cluster::plan(2, 0)?.with_hcl("autopilot { server_stabilization_time = \"1h\" }");
     plan.seat_mut(0).expect = 1;
@@ -65,7 +67,7 @@ fn large(number: usize) -> String {
     format!("{number:<4}").repeat(VALUE_BYTES / 4)
 }
 
-/// Whether the key has this value at a server, which asks no other.
+/// Returns whether a stale read of the key on `server` returns `value`.
 fn shows(server: &Server, value: &str) -> Result<bool> {
     Ok(server.get("/v1/kv/k?raw&stale")?.body == value.as_bytes())
 }
@@ -76,14 +78,15 @@ fn await_value(server: &Server, value: &str) -> Result<()> {
     })
 }
 
-/// Writes the key, whoever is elected meanwhile.
+/// Writes the key, retrying across elections.
 fn write(server: &Server, value: &str) -> Result<()> {
     until("a write to succeed", LONG, || {
         Ok(server.put("/v1/kv/k", value)?.is_true().then_some(()))
     })
 }
 
-/// Reads the key at a server that is held up: it may wait or refuse, but answers no other value.
+/// Reads the key on a stalled server. The read may block or fail, but must not return anything other than
+/// `value`.
 fn answers_nothing_but(server: &Server, value: &str) -> Result<()> {
     for mode in ["default", "consistent"] {
         if let Ok(answer) = server
@@ -101,7 +104,7 @@ fn answers_nothing_but(server: &Server, value: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a read is served; it has to answer this value.
+/// Retries a read until it succeeds, and checks that it returns `value`.
 fn answers_in_the_end(server: &Server, value: &str) -> Result<()> {
     let answer = until("a read to succeed", LONG, || {
         Ok(Some(server.get("/v1/kv/k?raw")?).filter(|answer| answer.status < 500))
@@ -114,14 +117,14 @@ fn answers_in_the_end(server: &Server, value: &str) -> Result<()> {
     Ok(())
 }
 
-/// Writes until the learner shows a value that the leader has not applied, and answers it.
+/// Writes until the learner has applied a value that the leader has not, and returns that value.
 fn outrun(leader: &Server, learner: &Server) -> Result<String> {
-    // Far more than may wait for the durable state.
+    // Write far more than the checkpoint queue can hold.
     for n in 0..400 {
         let value = large(n);
         let request =
             format!("PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: {VALUE_BYTES}\r\n\r\n{value}");
-        // Stays open, so that the write is not given up.
+        // Keep the connection open, so that the write is not cancelled.
         let mut stream = leader.client().connect()?;
         stream.set_read_timeout(Some(WAITS))?;
         if exchange(&mut stream, request.as_bytes()).is_err() {
@@ -134,7 +137,7 @@ fn outrun(leader: &Server, learner: &Server) -> Result<String> {
     bail!("the leader's apply stage never fell behind the learner")
 }
 
-/// Apply stops once too many rows wait for the durable state.
+/// The apply stage blocks when too many rows are waiting to be checkpointed.
 #[test]
 fn a_read_at_a_leader_that_is_behind_its_learner_answers_nothing_old() -> Result<()> {
     with_stalls(voter_and_learner()?, |shim, cluster| {
@@ -152,7 +155,7 @@ fn a_read_at_a_leader_that_is_behind_its_learner_answers_nothing_old() -> Result
     })
 }
 
-/// Its install is held up, as that of a large state takes long, while more than a GiB is written.
+/// The snapshot installation is stalled, as it would be with a large state, while more than 1 GiB is written.
 #[test]
 fn a_server_that_is_added_under_heavy_writes_catches_up_with_one_snapshot() -> Result<()> {
     const FETCHED: &str = "fetched a snapshot";
@@ -164,7 +167,8 @@ fn a_server_that_is_added_under_heavy_writes_catches_up_with_one_snapshot() -> R
         await_words(cluster, 1, FETCHED)?;
         let (leader, new) = (cluster.server(0), cluster.server(1));
 
-        // The same value again fills the log alone. The last ones differ, so that the state is flushed and the log may be cut.
+        // Rewriting the same value grows only the log. The last values differ, so that the checkpoint is
+        // flushed and the log can be compacted.
         for n in 0..2250 {
             write(leader, &large(n.max(2150)))?;
         }
@@ -196,7 +200,8 @@ fn a_leader_whose_machine_was_suspended_answers_nothing_old() -> Result<()> {
         sleeper.pause()?;
         shim.set("suspended", true)?;
         write(cluster.server(cluster.leader(&[1, 2])?), "new")?;
-        // Clients come before it hears of the election: only its clock can tell it that the lease is over.
+        // Stall the Raft thread, so that reads arrive before the server learns of the election. Only its
+        // clock can show that the lease has expired.
         shim.set("raft", true)?;
         sleeper.signal(Signal::CONT)?;
 

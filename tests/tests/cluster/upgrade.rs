@@ -1,4 +1,4 @@
-//! Servers of this release among those of the previous one, which `tests/previous-release` names.
+//! Mixed clusters of this build and the older build that `tests/previous-release` names.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use crate::upkeep::{await_healthy, await_words};
 use crate::{LONG, QUICK, settle, skip};
 
-/// Stops a server and has another program go on with its data.
+/// Stops a server and restarts it with another executable and the same data directory.
 fn replace(cluster: &mut Cluster, number: usize, program: Option<&PathBuf>) -> Result<()> {
     cluster.server(number).signal(Signal::TERM)?;
     cluster.server_mut(number).await_exit()?;
@@ -59,7 +59,7 @@ fn servers_are_upgraded_one_by_one_and_may_go_back_until_the_last_one_is() -> Re
         load.await_more(100)?;
         settle(cluster, &[0, 1, 2], &load.stop()?)?;
 
-        // Too late to go back.
+        // Rollback is no longer possible.
         cluster.server_mut(0).kill()?;
         cluster.server_mut(0).relaunch_as(Some(previous))?;
         await_words(cluster, 0, "start a newer one there")
@@ -97,7 +97,8 @@ fn who_wrote_a_key_is_noted_once_all_servers_can_read_it() -> Result<()> {
     })
 }
 
-/// Saves a server that was given this row, and restores that where a server runs the previous release.
+/// Writes `row` to a server of this build and saves a snapshot. Checks that restoring it fails in a cluster
+/// that still includes an older build.
 fn restore_is_refused(hcl: &str, target: &str, row: &str) -> Result<()> {
     let previous = std::env::var_os("LICTOR_PREVIOUS").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
@@ -113,7 +114,7 @@ fn restore_is_refused(hcl: &str, target: &str, row: &str) -> Result<()> {
     })?;
     let archive = newer.temp_dir().join("archive").display().to_string();
     std::fs::write(&archive, newer.get("/v1/snapshot?token=root")?.body)?;
-    // The first votes alone, and so leads.
+    // Server 0 is the only voter, so it stays the leader.
     crate::stalls::voter_and_learner()?.trial(|cluster| {
         for number in [0, 1] {
             cluster.launch_with(number, |options| options.program = Some(previous.clone()))?;

@@ -1,4 +1,4 @@
-//! What operators do over the years: each server is stopped and started again, one is replaced, one is taken out.
+//! Routine maintenance: rolling restarts, and replacing, renaming and removing servers.
 
 use std::io::{Write as _, stderr};
 use std::process::Command;
@@ -10,10 +10,10 @@ use rustix::process::Signal;
 
 use crate::{LONG, QUICK, none_unclear, term, trial};
 
-/// Longer than a server may be silent before it is taken for dead.
+/// Downtime that exceeds the time after which a silent server is marked as failed.
 const AWAY: Duration = Duration::from_secs(8);
 
-/// The servers that vote, by number, as one of them sees it.
+/// Returns the numbers of the voters, according to one server's Raft configuration.
 pub(crate) fn voters(cluster: &Cluster, at: usize) -> Result<Vec<usize>> {
     let answer = cluster
         .server(at)
@@ -53,8 +53,8 @@ pub(crate) fn await_words(cluster: &Cluster, at: usize, words: &str) -> Result<(
     })
 }
 
-/// As `docs/operations.md` says: one after the other, the leader last. `UPGRADES` says how often, once by default. From the
-/// second on servers are away for up to a minute.
+/// Follows `docs/operations.md`: restart one server at a time, the leader last. `UPGRADES` sets the number of
+/// rounds (default 1). From the second round on, servers stay down for up to a minute.
 #[test]
 fn an_upgrade_of_five_servers_loses_none() -> Result<()> {
     let upgrades = std::env::var("UPGRADES").map_or(Ok(1), |text| text.parse::<u64>())?;
@@ -87,7 +87,7 @@ fn an_upgrade_of_five_servers_loses_none() -> Result<()> {
     })
 }
 
-/// Takes a lock through this server, with a session that does not depend on its health.
+/// Acquires a lock through this server, with a session that has no node checks. Returns the session ID.
 fn hold(cluster: &Cluster, number: usize) -> Result<String> {
     let server = cluster.server(number);
     let session = server.session(r#"{"NodeChecks": []}"#)?;
@@ -96,8 +96,8 @@ fn hold(cluster: &Cluster, number: usize) -> Result<String> {
     Ok(session)
 }
 
-/// Stops a server, and starts it again after a while. The others answer every write, unless an election comes between that
-/// has nothing to do with it, as on a machine without a free processor: answers how many.
+/// Stops a server and restarts it after `downtime`. Returns the number of unplanned elections, which CPU
+/// starvation can cause. If there was none, every write through the other servers must succeed.
 fn restart(cluster: &mut Cluster, number: usize, away: Duration) -> Result<u64> {
     let others = cluster.others(number);
     let leads = cluster.leader(&cluster.all())? == number;
@@ -129,7 +129,7 @@ fn restart(cluster: &mut Cluster, number: usize, away: Duration) -> Result<u64> 
     Ok(unplanned)
 }
 
-/// It was taken for dead, and only away.
+/// Autopilot replaces a server that it considers dead, but that was only offline.
 #[test]
 fn a_server_that_was_replaced_while_it_was_away_comes_back_by_itself() -> Result<()> {
     trial(3, |cluster| {
@@ -156,7 +156,7 @@ fn a_server_that_was_replaced_while_it_was_away_comes_back_by_itself() -> Result
     })
 }
 
-/// By `force-leave`, and by `leave`.
+/// Covers both `force-leave` and `leave`.
 #[test]
 fn a_server_that_was_taken_out_by_hand_stays_out_and_says_so() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -189,7 +189,7 @@ fn a_server_that_was_taken_out_by_hand_stays_out_and_says_so() -> Result<()> {
     })
 }
 
-/// Takes a lock that goes with this server.
+/// Acquires a lock with a session that depends on this server's health check.
 pub(crate) fn hold_by_health(server: &Server) -> Result<()> {
     let session = server.session("{}")?;
     ensure!(
@@ -251,7 +251,7 @@ fn a_server_does_not_leave_a_cluster_that_would_have_no_quorum_without_it() -> R
             "{refused}"
         );
         ensure!(cluster.server(leaves).put("/v1/kv/k", "v")?.is_true());
-        // Who is left alone still tells who is missing.
+        // The last running server still reports the Raft configuration, including the missing servers.
         cluster.server_mut(leader).kill()?;
         ensure!(
             until("the Raft configuration to be readable", LONG, || voters(
@@ -281,7 +281,7 @@ fn a_server_that_got_another_name_is_still_found_dead() -> Result<()> {
     })
 }
 
-/// Its flags still say that it is to begin a cluster alone.
+/// The wiped server's flags still tell it to bootstrap a single-node cluster.
 #[test]
 fn the_first_server_joins_its_own_cluster_after_a_wipe_and_its_old_sessions_end() -> Result<()> {
     grown(|cluster| {
@@ -296,7 +296,7 @@ fn the_first_server_joins_its_own_cluster_after_a_wipe_and_its_old_sessions_end(
     })
 }
 
-/// Runs a test on three servers of which the first began alone.
+/// Runs a test on three servers, of which the first bootstrapped alone and the others joined.
 pub(crate) fn grown(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     Cluster::plan(3, 0)?.with_hcl(QUICK).trial(|cluster| {
         cluster.seat_mut(0).expect = 1;

@@ -1,4 +1,4 @@
-//! The way from nothing to a secured cluster, typed as `docs/security.md` prints it.
+//! Runs the commands in `docs/security.md` that set up a secured cluster from scratch.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use lictor_tests::until;
 use crate::readme::Shell;
 use crate::{LONG, skip};
 
-/// The printed lines of the walk.
+/// Returns the shell commands of the guide's setup section.
 fn printed() -> Result<Vec<String>> {
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/security.md"))?;
     let walk = page.split("\n## From nothing to a secured cluster\n").nth(1);
@@ -22,18 +22,18 @@ fn printed() -> Result<Vec<String>> {
     Ok(lines.map(str::to_owned).collect())
 }
 
-/// A server; killed when dropped.
+/// A server process, killed on drop.
 struct Server(Child);
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Runs lines as one script, which ends with the first that fails.
+/// Runs `lines` as one shell script that stops at the first failure.
 fn run(shell: &Shell, lines: &[String]) -> Result<Output> {
     let folder = shell.folder.path();
     fs::write(folder.join("script"), lines.join("\n"))?;
@@ -51,7 +51,7 @@ fn text(output: &Output) -> Result<String> {
     Ok(text(&output.stdout))
 }
 
-/// What stands behind a word in what was printed.
+/// Returns the rest of the last line of `text` that starts with `prefix`.
 fn behind(text: &str, word: &str) -> Result<String> {
     let line = text.lines().rev().find_map(|line| line.trim().strip_prefix(word));
     Ok(line

@@ -1,4 +1,4 @@
-//! Access control: who may do what, on every door.
+//! ACL tokens, policies and their enforcement on every endpoint.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::skip;
 pub(crate) const MANAGEMENT: &str = "c0ffee00-1111-4222-8333-444444444444";
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
-/// A server that denies what no rule allows.
+/// A server with ACLs enabled and the default policy `deny`.
 pub(crate) struct Guarded {
     pub(crate) server: Server,
     client: Client,
@@ -22,7 +22,7 @@ impl Guarded {
         Self::with("")
     }
 
-    /// One with more configuration.
+    /// Starts the server with extra HCL configuration.
     pub(crate) fn with(more: &str) -> Result<Self> {
         let hcl = format!(
             r#"acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }} {more}"#
@@ -79,7 +79,7 @@ impl Guarded {
         answer.json()
     }
 
-    /// A token with these rules: its secret and its accessor.
+    /// Creates a token with the given policy rules. Returns its secret ID and accessor ID.
     pub(crate) fn token(&mut self, name: &str, rules: &str) -> Result<(String, String)> {
         self.manage("PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules}))?;
         let token = self.manage("PUT", "/v1/acl/token", &json!({"Policies": [{"Name": name}]}))?;
@@ -339,7 +339,7 @@ fn a_file_allows_another_bootstrap_when_the_first_token_is_lost() -> Result<()> 
     Ok(())
 }
 
-/// What an answer of `/v1/acl/explain` says: whether, by which rule, and where that comes from.
+/// Formats the decision, rule and rule source of a `/v1/acl/explain` response.
 fn told(answer: &Value) -> String {
     let text = |field: &str| answer[field].as_str().unwrap_or_default();
     format!("{} {} / {}", answer["Allow"], text("Rule"), text("Source"))
@@ -416,7 +416,7 @@ fn what_others_may_do_is_told_to_those_who_may_see_tokens() -> Result<()> {
     Ok(())
 }
 
-/// What has to be sent for a request to come as far as the question who may do it.
+/// Returns a request target and body that are valid enough to reach the endpoint's ACL check.
 fn asked(path: &str, method: &str, session: &str, query: &str) -> (String, &'static str) {
     let id = "11111111-2222-4333-8444-555555555555";
     let of_id = ["acl/binding-rule/", "acl/policy/", "acl/role/", "acl/token/"];
@@ -450,7 +450,8 @@ fn asked(path: &str, method: &str, session: &str, query: &str) -> (String, &'sta
     (target, body)
 }
 
-/// What an answer to a request without a token says of what it takes.
+/// Returns the endpoint's entry for the table in `docs/security.md`, based on its response to an anonymous
+/// request.
 fn taken(answer: &Response) -> String {
     let text = answer.text();
     let shown = text.split_whitespace().collect::<String>();
@@ -465,7 +466,7 @@ fn taken(answer: &Response) -> String {
     }
 }
 
-/// Whether JSON has names and nothing under them.
+/// Returns whether `text` is a JSON object in which every value is null or empty.
 fn is_hollow(text: &str) -> bool {
     let value: Value = serde_json::from_str(text).unwrap_or_default();
     let is_empty = |value: &Value| value.is_null() || *value == json!({}) || *value == json!([]);
@@ -474,7 +475,8 @@ fn is_hollow(text: &str) -> bool {
         .is_some_and(|fields| fields.values().all(is_empty))
 }
 
-/// The page on security lists what each endpoint takes, as found by asking without a token.
+/// `docs/security.md` lists the permission that each endpoint requires. This test derives the table by
+/// sending anonymous requests.
 #[test]
 fn every_endpoint_takes_what_the_page_on_security_says() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -511,7 +513,7 @@ fn every_endpoint_takes_what_the_page_on_security_says() -> Result<()> {
             let (target, body) = asked(&path, method, &session, &query);
             let answer = guarded.call("", method, &target, body)?;
             if matches!(answer.status, 401 | 501) {
-                // It is not there.
+                // The endpoint is disabled or not implemented.
                 continue;
             }
             found.push(format!("| `{method} {path}` | {} |", taken(&answer)));

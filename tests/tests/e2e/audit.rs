@@ -1,4 +1,4 @@
-//! The audit log: who did what, and nothing that is secret.
+//! The audit log: it records which token made each request, and never contains secrets.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,7 +15,7 @@ use crate::skip;
 
 const LONG: Duration = Duration::from_secs(60);
 const VALUE: &str = "a-value-of-somebody";
-/// The secret of a token that does not exist.
+/// Secret ID of a token that does not exist.
 const UNKNOWN: &str = "0badc0de-1111-4222-8333-444444444444";
 
 fn audit(path: &Path, more: &str, sink: &str) -> String {
@@ -30,7 +30,7 @@ fn with(hcl: String) -> Options {
     }
 }
 
-/// What the log says so far.
+/// Returns the payloads of the complete lines in the audit log.
 fn lines(path: &Path) -> Result<Vec<Value>> {
     let text = fs::read_to_string(path)?;
     let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
@@ -41,7 +41,7 @@ fn lines(path: &Path) -> Result<Vec<Value>> {
     lines.collect()
 }
 
-/// Who did what with which result, from the lines on one token, once the one on `last` is there.
+/// Waits until the log has a record for the endpoint `last`, then returns the records of one token.
 fn told(path: &Path, accessor: &str, last: &str) -> Result<Vec<Value>> {
     until("the last audit record to be written", LONG, || {
         let lines = lines(path)?;
@@ -88,7 +88,7 @@ fn each_write_and_each_refusal_is_told_with_who_it_was() -> Result<()> {
     let told_short: Vec<_> = told.iter().map(short).collect();
     let wanted = [
         ("PUT /v1/kv/app/a?cas=0 200", true),
-        // It changed nothing.
+        // The failed CAS changed nothing, so its record has no index.
         ("PUT /v1/kv/app/a?cas=0 200", false),
         ("PUT /v1/kv/other 403", false),
         ("GET /v1/kv/other 403", false),
@@ -218,7 +218,7 @@ fn a_full_disk_drops_lines_or_refuses_their_requests() -> Result<()> {
         ensure!(client.put("/v1/kv/before", "x")?.is_true());
 
         fill(&disk.path("ballast"), 0)?;
-        // What is left of the last page takes some lines.
+        // A few more records still fit in the file's last page.
         until("audit log writes to start failing", LONG, || {
             client.put("/v1/kv/filler", "x")?;
             Ok(server
@@ -238,7 +238,7 @@ fn a_full_disk_drops_lines_or_refuses_their_requests() -> Result<()> {
 
         fs::remove_file(disk.path("ballast"))?;
         ensure!(client.put("/v1/kv/after", "x")?.is_true());
-        // No half line is left behind, or this fails.
+        // Parsing fails here if the log contains a partial line.
         told(&log, "", "/v1/kv/after")?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Who wrote a key last, and when.
+//! The `ModifiedBy` and `ModifiedAt` fields, which record the last writer of a key.
 
 use anyhow::{Result, ensure};
 use lictor_tests::{Options, Server};
@@ -9,7 +9,7 @@ use crate::skip;
 
 const RULES: &str = r#"key_prefix "" { policy = "write" } session_prefix "" { policy = "write" }"#;
 
-/// Who wrote a key, as those are told who may not read tokens.
+/// Returns a key's `ModifiedBy` field, as seen by a token that cannot read other tokens.
 fn author(guarded: &mut Guarded, reader: &str, key: &str) -> Result<Value> {
     let answer = guarded.call(reader, "GET", &format!("/v1/kv/{key}?explain"), "")?;
     let row = answer.entry()?;
@@ -33,7 +33,7 @@ fn a_key_tells_which_token_wrote_it_last() -> Result<()> {
 
     for (token, target, body, expected) in [
         (&one, "/v1/kv/a", "1", &by_one),
-        // It changes nothing.
+        // Writing the same value is a no-op, so the writer does not change.
         (&two, "/v1/kv/a", "1", &by_one),
         (&two, "/v1/kv/a", "2", &by_two),
         (&one, "/v1/txn", txn, &by_one),

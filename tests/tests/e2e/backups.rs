@@ -1,4 +1,5 @@
-//! Backups that run themselves: into a folder or a store, and with the log beside them, from which any moment comes back.
+//! The snapshot agent: periodic backups to a directory or S3, and point-in-time restore from the backed-up
+//! log.
 
 use std::fs;
 use std::io::Write as _;
@@ -15,7 +16,7 @@ use crate::disk_full::{SmallDisk, fill};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// `lictor snapshot` with these arguments, about this server.
+/// Returns a `lictor snapshot` command that targets `server`.
 fn snapshot(server: &Server, arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary()?);
     command.arg("snapshot").args(arguments);
@@ -26,7 +27,7 @@ fn snapshot(server: &Server, arguments: &[&str]) -> Result<Command> {
     Ok(command)
 }
 
-/// Runs it to its end; what it printed, or what it complained of.
+/// Runs the command to completion. Returns its stdout on success, or its stderr on exit code 1.
 fn run(command: &mut Command) -> Result<Result<String, String>> {
     let output = command.output()?;
     let (out, err) = (
@@ -42,7 +43,7 @@ fn run(command: &mut Command) -> Result<Result<String, String>> {
     }
 }
 
-/// A snapshot agent in the background.
+/// A snapshot agent process, killed on drop.
 struct Agent(Child);
 
 impl Agent {
@@ -50,7 +51,7 @@ impl Agent {
         Ok(Self(command.stdout(Stdio::null()).spawn()?))
     }
 
-    /// Ends it in order.
+    /// Shuts the agent down gracefully and checks its exit status.
     fn stop(mut self) -> Result<()> {
         kill_process(Pid::from_child(&self.0), Signal::TERM)?;
         ensure!(self.0.wait()?.success());
@@ -60,13 +61,13 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        // It has ended already where all went well.
+        // Ignore errors, because a passing test may have stopped the agent already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// The names in a folder that end so, by age.
+/// Returns the names of the files in `dir` that end with `suffix`, oldest first.
 fn names(folder: &Path, end: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -82,7 +83,7 @@ fn names(folder: &Path, end: &str) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Whether a log in the folder has this text.
+/// Returns `Some` if a backed-up log file in `dir` contains `text`.
 fn is_logged(folder: &Path, text: &str) -> Result<Option<()>> {
     for name in names(folder, ".log")? {
         let log = fs::read(folder.join(name))?;
@@ -93,7 +94,7 @@ fn is_logged(folder: &Path, text: &str) -> Result<Option<()>> {
     Ok(None)
 }
 
-/// Writes a key, and waits until the log in the folder has it.
+/// Writes the test key, waits until the backed-up log contains the value, and returns the key's index.
 fn write_logged(server: &Server, folder: &Path, value: &str) -> Result<u64> {
     let index = write(server, value)?;
     until("the write to appear in the backed-up log", LIMIT, || {
@@ -102,7 +103,7 @@ fn write_logged(server: &Server, folder: &Path, value: &str) -> Result<u64> {
     Ok(index)
 }
 
-/// Writes a key, and answers its index.
+/// Writes the test key and returns its `ModifyIndex`.
 fn write(server: &Server, value: &str) -> Result<u64> {
     ensure!(server.put("/v1/kv/app/color", value)?.is_true());
     let entry = server.get("/v1/kv/app/color")?.entry()?;
@@ -148,16 +149,16 @@ fn an_agent_does_not_wait_behind_its_own_lock_after_an_outage() -> Result<()> {
     server.relaunch()?;
     server.await_ready()?;
 
-    // Its session and the lock-delay would last 45 seconds.
+    // The timeout is shorter than the 45 s that the old session and its lock-delay would last.
     until("the next snapshot to be saved", LIMIT / 2, || has(2))
 }
 
-/// What the agent says is written by the thread that saves, and stands still here as a disk may.
+/// The thread that saves snapshots also writes to stdout, so a full pipe stalls it like a slow disk.
 #[test]
 fn an_agent_that_stands_still_keeps_its_lock() -> Result<()> {
     let server = Server::start()?;
     let (_reader, mut writer) = std::io::pipe()?;
-    // As much as it takes.
+    // Fill the pipe buffer.
     writer.write_all(&vec![0; 64 * 1024])?;
     let path = format!("-local-path={}", server.temp_dir().display());
     let mut command = snapshot(&server, &["agent", &path])?;
@@ -185,7 +186,7 @@ fn an_agent_that_stands_still_keeps_its_lock() -> Result<()> {
 #[test]
 fn snapshots_go_to_a_store_in_parts_and_come_back() -> Result<()> {
     let (server, store) = (Server::start()?, Store::start()?);
-    // More than a part, and nothing that could be packed.
+    // Write more than one upload part of incompressible data.
     let mut seed = 1_u64;
     for n in 0..40 {
         let random = std::iter::repeat_with(|| {

@@ -1,4 +1,4 @@
-//! Nonsense from outside: an error for the sender, nothing for anybody else.
+//! Malformed and abusive requests: the sender gets an error, and other clients are unaffected.
 
 use std::io::{Read as _, Write as _};
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use lictor_tests::{Options, Server, until};
 
-/// The server still serves, and kept what it had.
+/// Checks that the server still has its data and accepts writes.
 fn unharmed(server: &Server) -> Result<()> {
     ensure!(
         server.get("/v1/kv/kept?raw")?.body == b"kept",
@@ -25,11 +25,11 @@ fn start() -> Result<Server> {
     Ok(server)
 }
 
-/// What the server answers to these bytes until it closes; empty if it just closes.
+/// Sends raw bytes and returns everything received until the server closes the connection.
 fn answer(server: &Server, bytes: &[u8]) -> Result<String> {
     let mut stream = server.client().connect()?;
     stream.set_read_timeout(Some(Duration::from_secs(15)))?;
-    // The server may have closed before all was sent.
+    // The server may close the connection before all bytes are written.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(std::net::Shutdown::Write);
     let mut answer = Vec::new();
@@ -165,7 +165,7 @@ fn headers_that_do_not_come_close_the_connection() -> Result<()> {
     stream.write_all(b"GET /v1/kv/kept HTTP/1.1\r\nHost: x\r\nX-Slow: ")?;
 
     let mut rest = Vec::new();
-    // A reset is as good as an end.
+    // A connection reset counts as closed too.
     let _ = stream.read_to_end(&mut rest);
 
     let took = begun.elapsed();

@@ -1,4 +1,4 @@
-//! Blocking queries: who wakes, who does not.
+//! Blocking queries: which changes wake a query, and which do not.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ fn woken(watch: JoinHandle<Result<Response>>) -> Result<Response> {
     watch.join().map_err(|_| anyhow!("the watcher thread panicked"))?
 }
 
-/// Starts a watch on what `path` shows now and waits until the server has it.
+/// Starts a blocking query at the current index of `path`, and waits until the server has accepted the
+/// connection.
 fn watch(server: &Server, path: &str) -> Result<(u64, JoinHandle<Result<Response>>)> {
     let index = server.get(path)?.index()?;
     let mark = if path.contains('?') { '&' } else { '?' };
@@ -32,7 +33,7 @@ fn a_change_of_the_key_wakes_with_the_new_value() -> Result<()> {
     let response = woken(watch)?;
     assert_eq!(response.value()?, b"new");
     assert!(response.index()? > index);
-    // Though nobody read `?stale` from this server yet.
+    // The header is set even though this server has not served a `?stale` read yet.
     assert_eq!(response.header("X-Consul-Knownleader"), Some("true"));
     Ok(())
 }
@@ -156,7 +157,8 @@ fn a_wait_that_nothing_ends_answers_as_ever_with_the_same_index() -> Result<()> 
     Ok(())
 }
 
-/// R14: sleeping is allowed only for a client that knows at least as much as is still known of deletes.
+/// A query may block only if the client's index is above the tombstone GC horizon. Below it, the client may
+/// have missed a delete.
 #[test]
 fn r14_index_1_on_a_missing_key_answers_at_once() -> Result<()> {
     let server = Server::start()?;
@@ -191,7 +193,7 @@ fn index_0_and_an_old_index_never_block() -> Result<()> {
     Ok(())
 }
 
-/// Every change of one key reaches a client that always asks with the last index; none is seen twice.
+/// A client that always passes the last index reaches the final value, and never gets the same index twice.
 #[test]
 fn a_loop_of_watches_sees_the_last_value_and_never_an_index_twice() -> Result<()> {
     let server = Server::start()?;
@@ -242,7 +244,8 @@ fn hundreds_of_watchers_of_one_key_all_wake() -> Result<()> {
     Ok(())
 }
 
-/// Spring's clients look at one folder after the other and count on an answer for those that are not there.
+/// Spring Cloud Consul clients poll their prefixes one after another, and rely on a response for prefixes
+/// that have no keys.
 #[test]
 fn a_list_of_nothing_wakes_for_changes_beside_it() -> Result<()> {
     let server = Server::start()?;

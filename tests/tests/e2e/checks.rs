@@ -1,4 +1,5 @@
-//! Sessions bound to service checks: the agent's local services reach the catalog and end sessions.
+//! Sessions bound to service checks. The agent syncs its local checks to the catalog, where a critical check
+//! invalidates sessions.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ fn register(server: &Server, status: &str) -> Result<()> {
     await_status(server, status)
 }
 
-/// The catalog follows the agent a little later.
+/// Waits until anti-entropy has synced the check's status to the catalog.
 fn await_status(server: &Server, status: &str) -> Result<()> {
     until("the check status to reach the catalog", SYNC, || {
         let checks = server.get("/v1/health/checks/web")?.json()?;
@@ -23,7 +24,7 @@ fn await_status(server: &Server, status: &str) -> Result<()> {
     })
 }
 
-/// A session that depends on the service, and holds `/v1/kv/l`.
+/// Creates a session that depends on the service's check, and acquires the key `l` with it.
 fn bound(server: &Server) -> Result<String> {
     let session = server
         .session(r#"{"Name":"test1","LockDelay":"0s","Behavior":"release","Checks":["service:web-1"]}"#)?;

@@ -1,4 +1,4 @@
-//! The command line against a running server.
+//! CLI commands against a running server.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Output, Stdio};
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use lictor_tests::{Server, binary, run};
 use serde_json::json;
 
-/// Runs a command with the server's address in the environment and `input` as standard input.
+/// Runs a CLI command against `server`, with `input` on stdin.
 fn command(server: &Server, args: &[&str], input: &str) -> Result<Output> {
     let mut child = Command::new(binary()?)
         .args(args)
@@ -24,7 +24,7 @@ fn command(server: &Server, args: &[&str], input: &str) -> Result<Output> {
     Ok(child.wait_with_output()?)
 }
 
-/// Standard output of a command that must succeed.
+/// Runs a command that must succeed, and returns its stdout.
 fn output(server: &Server, args: &[&str]) -> Result<String> {
     let output = command(server, args, "")?;
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -123,7 +123,7 @@ fn an_export_imported_elsewhere_is_the_same() -> Result<()> {
 #[test]
 fn a_reader_that_leaves_early_is_no_error() -> Result<()> {
     let server = Server::start()?;
-    // More than a pipe holds.
+    // The value is larger than the pipe buffer.
     server.put("/v1/kv/large", vec![b'x'; 300_000])?;
     let mut child = Command::new(binary()?)
         .args(["kv", "export", "large"])

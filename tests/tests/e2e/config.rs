@@ -1,4 +1,4 @@
-//! Configuration that is wrong is refused in one line, with exit code 1.
+//! Configuration loading. An invalid configuration is rejected with a one-line error and exit code 1.
 
 use std::fs;
 use std::process::Output;
@@ -10,7 +10,7 @@ fn said(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-/// Runs an agent that must refuse to start; answers what it said.
+/// Runs an agent that must fail to start, and returns its output.
 fn refused(args: &[&str]) -> Result<String> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");

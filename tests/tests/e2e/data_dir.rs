@@ -1,4 +1,5 @@
-//! A data directory that cannot be used: one clear line, exit code 1, nothing touched.
+//! Data directory checks. An unusable directory is left unmodified, and the server exits with code 1 and a
+//! one-line error.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lictor_tests::{Options, Server, until};
 
-/// The files below `dir` with their bytes, without those that hold no data.
+/// Returns all files under `dir` with their contents, excluding `LOG*` and `LOCK*` files.
 pub(crate) fn files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];
@@ -30,7 +31,7 @@ pub(crate) fn files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     Ok(found)
 }
 
-/// Starts a server on this directory, which must end with code 1; answers what it said.
+/// Starts a server that must exit with code 1 on this data directory, and returns its log.
 fn refused(data_dir: &Path) -> Result<String> {
     let mut server = Server::launch(Options {
         data_dir: Some(data_dir.to_owned()),
@@ -43,7 +44,7 @@ fn refused(data_dir: &Path) -> Result<String> {
     Ok(said)
 }
 
-/// A directory with some data in it that no process uses.
+/// Returns a temporary directory whose `data` subdirectory holds 200 keys and is not in use.
 pub(crate) fn filled() -> Result<tempfile::TempDir> {
     let dir = tempfile::tempdir()?;
     let options = Options {
@@ -58,7 +59,7 @@ pub(crate) fn filled() -> Result<tempfile::TempDir> {
     Ok(dir)
 }
 
-/// Paths below `dir`, itself included, that others than the owner have a right on.
+/// Returns the paths under `dir`, including `dir`, that have group or other permission bits set.
 fn open_to_others(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     let mut paths = vec![dir.to_owned()];
@@ -88,7 +89,7 @@ fn what_is_stored_is_the_owners_alone() -> Result<()> {
     let open = open_to_others(server.data_dir())?;
     assert!(open.is_empty(), "{open:?}");
 
-    // As an older release left it.
+    // Simulate the permissions that an older build left.
     server.kill()?;
     let data = server.data_dir().to_owned();
     fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
@@ -219,9 +220,11 @@ fn a_directory_of_another_version_is_refused_and_left_alone() -> Result<()> {
     Ok(())
 }
 
-/// Gives the state one more table, as a later release may: by a record at the end of RocksDB's manifest.
+/// Adds a column family to the checkpoint, as a newer release might, by appending a record to RocksDB's
+/// manifest.
 fn add_table(state: &Path) -> Result<()> {
-    // A whole record (1), with the tags for the order of keys (1), the log (2), the table's number (200) and name (201).
+    // A full record (type 1), with tags for the comparator (1), log number (2), column family ID (200) and
+    // column family name (201).
     let record = b"\x01\x01\x1aleveldb.BytewiseComparator\x02\x00\xc8\x01\x63\xc9\x01\x08tomorrow";
     let masked_sum = crc32c::crc32c(record).rotate_right(15).wrapping_add(0xa282_ead8);
     let manifest = state.join(fs::read_to_string(state.join("CURRENT"))?.trim_end());
@@ -249,7 +252,7 @@ fn an_older_release_on_a_newer_directory_names_the_release_to_use_and_touches_no
     let advice =
         format!("written by release 99.1.0; this is release {ours}: use that release or a newer one");
     ensure!(said.contains(&advice) && !said.contains("damaged"), "{said}");
-    // Beside those of the log, which begin with time and level.
+    // Ignore regular log lines, which start with a timestamp and level.
     ensure!(
         said.lines().filter(|line| !line.contains("Z [")).count() == 1,
         "{said}"
@@ -276,7 +279,8 @@ fn a_directory_with_something_else_in_it_is_refused_and_left_alone() -> Result<(
     Ok(())
 }
 
-/// R7: what a crash leaves behind the last whole record is no corruption.
+/// Garbage after the last synced record is a torn write, not corruption. A power loss must never prevent a
+/// restart.
 #[test]
 fn r7_a_torn_write_at_the_end_of_the_log_is_cut_off() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -308,7 +312,7 @@ fn r7_a_torn_write_at_the_end_of_the_log_is_cut_off() -> Result<()> {
     Ok(())
 }
 
-/// What a server on this directory serves must be what was written.
+/// Checks that the server returns all 200 keys with their original values.
 fn serves_all(server: &Server) -> Result<()> {
     for n in 0..200 {
         let value = server.get(&format!("/v1/kv/k/{n}?raw"))?.body;
@@ -320,8 +324,10 @@ fn serves_all(server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// Damages one file. Either the server does not need the damaged part and serves what was written, or it refuses in
-/// one line and leaves the file alone: with its bytes put back everything is there. Answers whether it refused.
+/// Corrupts one file, starts a server, and returns whether it refused to start.
+///
+/// A server that does not need the corrupt bytes must serve all keys. Otherwise it must exit with an error
+/// and leave the file unchanged, so that restoring the original bytes recovers all keys.
 fn damage(data: &Path, path: &Path, bytes: &[u8]) -> Result<bool> {
     let options = Options {
         data_dir: Some(data.to_owned()),
@@ -409,7 +415,7 @@ fn a_directory_freed_by_a_kill_is_taken_at_once() -> Result<()> {
     )
 }
 
-/// As something does that cleans up log files.
+/// A log cleanup job might delete the write-ahead log files, because they end in `.log`.
 #[test]
 fn a_directory_whose_log_files_were_removed_is_refused() -> Result<()> {
     let dir = filled()?;

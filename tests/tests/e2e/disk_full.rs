@@ -1,4 +1,5 @@
-//! A full disk: writes fail with an error, reads go on, service resumes when there is room, nothing is lost.
+//! Behaviour on a full disk: writes fail, reads continue, no data is lost, and writes resume once space is
+//! freed.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -14,13 +15,13 @@ use tempfile::TempDir;
 const DISK_BYTES: usize = 768 << 20;
 const VALUE_BYTES: usize = 100_000;
 
-/// A small disk in memory.
+/// A small tmpfs mount.
 pub(crate) struct SmallDisk {
     dir: TempDir,
 }
 
 impl SmallDisk {
-    /// `None` where mounting is not allowed.
+    /// Mounts a file system of `bytes` bytes. Returns `None` if mounting is not permitted.
     pub(crate) fn mount(bytes: usize) -> Result<Option<Self>> {
         let dir = tempfile::tempdir()?;
         let options = std::ffi::CString::new(format!("size={bytes}"))?;
@@ -41,12 +42,12 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // The directory can only be removed once nothing is mounted there.
+        // The directory cannot be removed while it is a mount point.
         let _ = unmount(self.dir.path(), UnmountFlags::DETACH);
     }
 }
 
-/// Takes all room that is left but for so many bytes.
+/// Fills the file system with a file at `path`, leaving `free_bytes` free.
 pub(crate) fn fill(path: &Path, but_for: u64) -> Result<()> {
     let mut file = File::create(path)?;
     let block = vec![0; 1 << 20];
@@ -68,7 +69,7 @@ fn value(n: usize) -> String {
     format!("{n:0>10}").repeat(VALUE_BYTES / 10)
 }
 
-/// Writes key `n`; whether it was acknowledged.
+/// Writes key `n` and returns whether the write was acknowledged.
 fn write(client: &mut Client, n: usize) -> Result<bool> {
     let response = client.put(&format!("/v1/kv/full/{n}"), value(n))?;
     ensure!(
@@ -164,7 +165,7 @@ fn a_server_starts_where_hardly_any_room_is_left() -> Result<()> {
     }
 
     server.kill()?;
-    // Room for the manifests and little else.
+    // Leave space for little more than RocksDB's manifests.
     fill(&disk.path("ballast"), 4 << 20)?;
     server.relaunch()?;
     server.await_ready()?;

@@ -1,5 +1,5 @@
-//! No door of the same data is wider than another: what a token may not see is shown nowhere, and what it may not change stays
-//! as it is, whatever path leads there.
+//! ACL enforcement is the same on every endpoint that reaches the same data. No endpoint reveals data that a
+//! token may not read, or changes data that it may not write.
 
 use std::io::{Read as _, Write as _};
 
@@ -10,22 +10,23 @@ use serde_json::{Value, json};
 use crate::access::{Guarded, MANAGEMENT};
 use crate::skip;
 
-/// Part of all that the token may not see, names and values.
+/// Substring of every name and value that the restricted token may not read.
 const SECRET: &str = "secret";
-/// As values are shown that begin with it.
+/// Base64 encoding of `SECRET`, as it appears in KV values.
 const SECRET_BASE64: &str = "c2VjcmV0";
-/// All but what is called so is denied.
+/// Policy that allows only names starting with `open`.
 const RULES: &str = r#"
     key_prefix "open" { policy = "write" } service_prefix "open" { policy = "write" } node_prefix "open" { policy = "write" }
     session_prefix "open" { policy = "write" } event_prefix "open" { policy = "write" } query_prefix "open" { policy = "write" }"#;
 
-/// A server with as much of each kind as possible, and a token that may not see the half of it.
+/// A server with an `open` and a `secret` object of every kind, and a token that may access only the open
+/// ones.
 struct House {
     guarded: Guarded,
     token: String,
-    /// Of the node that the token may not see. It holds `secret/lock`.
+    /// A session on the secret node. It holds `secret/lock`.
     session: String,
-    /// Of a query that the token may not see.
+    /// ID of the secret prepared query.
     query: String,
 }
 
@@ -66,7 +67,7 @@ impl House {
             guarded.manage("PUT", "/v1/acl/role", &role)?;
             ids = vec![session, query];
         }
-        // What may be seen stands on what may not, too.
+        // Also register an open service on the secret node.
         let there = json!({"Node": SECRET, "Address": "192.0.2.1", "Service": {"Service": "open", "Meta": {"of": SECRET}}});
         guarded.manage("PUT", "/v1/catalog/register", &there)?;
         let (token, _) = guarded.token("of-the-guest", RULES)?;
@@ -81,7 +82,7 @@ impl House {
     }
 }
 
-/// Whether an answer to `target` tells anything that is secret, be it by a header.
+/// Returns whether the response to `target` contains secret data in its body or headers.
 fn tells(target: &str, answer: &Response) -> bool {
     let headers = answer
         .headers
@@ -89,13 +90,14 @@ fn tells(target: &str, answer: &Response) -> bool {
         .map(|(name, value)| format!("{name}: {value}\n"));
     let mut text = headers.chain([answer.text()]).collect::<String>();
     if target.ends_with("/execute") {
-        // Whoever knows a query may ask it, as in Consul, and is told its service. What it finds is another matter.
+        // As in Consul, any client that knows a query can execute it and learn its service name. Only the
+        // resulting nodes are filtered.
         text = answer.json().map_or(text, |found| found["Nodes"].to_string());
     }
     text.contains(SECRET) || text.contains(SECRET_BASE64)
 }
 
-/// All paths that can be read, with what may stand behind them.
+/// Returns every GET path in `docs/compatibility.md`, with sample suffixes for paths that take a name or ID.
 fn paths(house: &House) -> Vec<String> {
     let endpoints = include_str!("../../../docs/compatibility.md");
     let mut paths = Vec::new();
@@ -108,7 +110,7 @@ fn paths(house: &House) -> Vec<String> {
             continue;
         };
         let path = format!("/{}", path.trim().trim_end_matches('`'));
-        // These go on for ever.
+        // Skip the monitor endpoint, which streams forever.
         if !methods.contains("GET") || path == "/v1/agent/monitor" {
             continue;
         }
@@ -131,7 +133,7 @@ fn paths(house: &House) -> Vec<String> {
     paths
 }
 
-/// The ways to ask for keys and locks.
+/// Reads whose query parameters select other forms of keys, locks and lists.
 const OF_KEYS: [&str; 27] = [
     "/v1/kv/secret?raw",
     "/v1/kv/secret?explain",
@@ -182,12 +184,13 @@ fn what_a_token_may_not_see_is_shown_nowhere() -> Result<()> {
     let reads = reads.chain(READS.map(|body| ("PUT", "/v1/txn".to_owned(), body)));
     let (mut shown, mut wide) = (0, Vec::new());
     for (method, target, body) in reads {
-        // Whoever may see it does, or there is nothing to hide.
+        // Count the requests that reveal a secret to the management token, to prove that the test is not
+        // vacuous.
         let known = house.guarded.call(MANAGEMENT, method, &target, body)?;
         shown += usize::from(known.status == 200 && tells(&target, &known));
         for token in [&*token, ""] {
             let answer = house.guarded.call(token, method, &target, body)?;
-            // A refusal names what was asked for.
+            // Check only successful responses, because an error repeats the requested name.
             if answer.status == 200 && tells(&target, &answer) {
                 wide.push(format!("{method} {target} {body}: {}", answer.text()));
             }
@@ -202,7 +205,7 @@ fn what_a_token_may_not_see_is_shown_nowhere() -> Result<()> {
     Ok(())
 }
 
-/// Here what exists is refused and what does not is not found, as in Consul.
+/// Endpoints that return 403 for a hidden object and 404 for a missing one, as in Consul.
 const KNOWN_BY_REFUSAL: [&str; 3] = ["/v1/agent/health/service/id/", "/v1/agent/service/", "/v1/query/"];
 
 #[test]
@@ -286,7 +289,8 @@ fn an_event_stream_shows_no_more_than_a_list() -> Result<()> {
     Ok(())
 }
 
-/// What would change something that the token may not. OWN is a session of its own, HELD and QUERY are not.
+/// Writes that the restricted token must be denied. `OWN` is replaced by its own session, `HELD` by the
+/// secret session, and `QUERY` by the secret query.
 const WRITES: [(&str, &str, &str); 31] = [
     ("PUT", "/v1/kv/secret", "x"),
     ("PUT", "/v1/kv/secret?cas=0", "x"),
@@ -361,7 +365,7 @@ const WRITES: [(&str, &str, &str); 31] = [
     ("PUT", "/v1/acl/role", r#"{"Name": "x"}"#),
 ];
 
-/// All that could have been changed.
+/// Reads all state that the requests in `WRITES` could change.
 fn state(guarded: &mut Guarded) -> Result<Vec<Value>> {
     let targets = [
         "/v1/kv/?recurse",
@@ -430,7 +434,7 @@ fn what_a_token_may_not_change_stays_as_it_is() -> Result<()> {
     Ok(())
 }
 
-/// A page that looks for a pattern ends after 100,000 names and says where to go on.
+/// A `?match` request stops after scanning 100,000 keys and returns a cursor, which is a key name.
 #[test]
 fn where_a_long_page_goes_on_is_told_by_no_hidden_name() -> Result<()> {
     if lictor_tests::is_consul()? {

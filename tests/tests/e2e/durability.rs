@@ -1,4 +1,4 @@
-//! What a restart keeps: everything.
+//! Durability: a restart preserves all keys, indexes, sessions and locks.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,8 @@ use lictor_tests::{Server, until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-/// One of everything; answers the sessions with a lock-delay running, holding, and with a TTL.
+/// IDs of the sessions that `fill` creates: a lock holder with a lock-delay, a contender, and a session with
+/// a TTL.
 struct Filled {
     holder: String,
     waiting: String,
@@ -31,7 +32,7 @@ fn fill(server: &Server) -> Result<Filled> {
     Ok(filled)
 }
 
-/// All that a client can see, with all indexes.
+/// Returns all keys and sessions that a client can read, with their indexes.
 fn picture(server: &Server) -> Result<Value> {
     let rows = server.get("/v1/kv/?recurse")?;
     let tree = server.get("/v1/kv/tree?recurse")?;
@@ -90,7 +91,8 @@ fn an_orderly_stop_keeps_the_same() -> Result<()> {
     Ok(())
 }
 
-/// R15: a lock-delay that runs when the server dies runs on afterwards, and ends.
+/// Lock-delays are part of the replicated state. One that is active during a crash continues after the
+/// restart, and then expires.
 #[test]
 fn r15_a_lock_delay_outlives_a_crash() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -130,7 +132,7 @@ fn ten_restarts_in_a_row_change_nothing() -> Result<()> {
     Ok(())
 }
 
-/// R16: after a restart each session lives as long as after a renewal, two TTLs, and still ends.
+/// A restart counts as a renewal: each session gets two TTLs again, and then expires.
 #[test]
 fn r16_sessions_are_armed_again_by_a_restart() -> Result<()> {
     let mut server = Server::start()?;

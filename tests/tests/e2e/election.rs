@@ -1,4 +1,4 @@
-//! The leader-election recipe: look, bind, watch.
+//! Consul's leader election recipe: read the key, try to acquire it, and watch it.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 const KEY: &str = "/v1/kv/service/leader";
 const SESSION: &str = r#"{"Name":"candidate","TTL":"30s","LockDelay":"1s","Behavior":"release"}"#;
 
-/// What one round of the recipe came to.
+/// Outcome of one election round.
 #[derive(Debug, PartialEq, Eq)]
 enum Round {
     Leads,
-    /// Another leads; watch the key from this index on.
+    /// The candidate is not the leader, and should watch the key from this index.
     Follows(u64),
 }
 
@@ -35,7 +35,7 @@ impl Candidate {
         }
     }
 
-    /// One round: who holds the key; if nobody, try to be it.
+    /// Runs one round: reads the key, and tries to acquire it if no session holds it.
     fn round(&mut self) -> Result<Round> {
         let seen = self.client.get(KEY)?;
         let index = seen.index()?;
@@ -50,7 +50,7 @@ impl Candidate {
             } else {
                 Round::Follows(index)
             }),
-            // After a restart without memory the session is taken from the key.
+            // A restarted candidate has forgotten its session, and recovers the ID from the key.
             Some(session) if seen.value()? == self.name.as_bytes() => {
                 let renewed = self.client.put(&format!("/v1/session/renew/{session}"), "")?;
                 ensure!(renewed.status == 200, "{}", renewed.text());
@@ -76,7 +76,8 @@ impl Candidate {
         Ok(bound.is_true())
     }
 
-    /// Waits until the key changes or a little time is over, as a lock-delay makes binding fail without a change.
+    /// Waits until the key changes or `wait` elapses. The timeout is needed because a lock-delay expires
+    /// without changing the key.
     fn watch(&mut self, index: u64, wait: &str) -> Result<()> {
         let seen = self.client.get(&format!("{KEY}?index={index}&wait={wait}"))?;
         ensure!(seen.status == 200 || seen.status == 404, "{}", seen.text());
@@ -143,7 +144,7 @@ fn a_follower_takes_over_after_the_lock_delay_when_the_leaders_session_ends() ->
     Ok(())
 }
 
-/// Twenty candidates elect each other until every one has led once; there are never two at a time.
+/// Twenty candidates compete until each has been the leader once. There must never be two leaders.
 #[test]
 fn of_twenty_candidates_exactly_one_leads_at_any_time() -> Result<()> {
     const CANDIDATES: usize = 20;

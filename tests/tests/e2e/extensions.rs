@@ -1,4 +1,4 @@
-//! What Lictor adds to Consul's API: the page about it, run as printed, and what it does not say.
+//! Lictor's extensions to Consul's API: the examples in `docs/extensions.md`, and further edge cases.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -11,7 +11,7 @@ use serde_json::json;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/extensions.md");
 
-/// The examples of a page: what is run, and what it prints.
+/// Extracts the shell examples of a Markdown page, as pairs of script and expected output.
 fn examples(page: &str) -> Result<Vec<(String, String)>> {
     let mut examples = Vec::new();
     for block in page.split("```sh\n").skip(1) {
@@ -28,7 +28,7 @@ fn examples(page: &str) -> Result<Vec<(String, String)>> {
     Ok(examples)
 }
 
-/// Without line ends at the end, and with all indexes alike: they are what they are.
+/// Trims trailing whitespace and replaces every index with `N`, because indexes vary between runs.
 fn normal(text: &str) -> String {
     let mut out = String::new();
     let mut digits = String::new();
@@ -55,7 +55,7 @@ fn normal(text: &str) -> String {
 #[test]
 fn the_page_s_examples_print_what_it_says() -> Result<()> {
     let server = Server::start()?;
-    // As printed, and yet at this server.
+    // Redirect curl to the test server, so that the commands can run unmodified.
     fs::write(
         server.temp_dir().join(".curlrc"),
         format!("connect-to = \"localhost:8500:{}\"\n", server.http()),
@@ -65,7 +65,7 @@ fn the_page_s_examples_print_what_it_says() -> Result<()> {
     ensure!(examples.len() >= 8, "docs/extensions.md has too few examples");
 
     for (script, printed) in examples {
-        // Answers that end without a line break get one.
+        // Add a newline to responses that lack one.
         let script_lines: String = script
             .lines()
             .map(|line| {

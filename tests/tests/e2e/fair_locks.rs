@@ -1,4 +1,5 @@
-//! `/mod/v2/lock` and `/mod/v2/leader`: fair locks and leader election, as etcd's modules promised them.
+//! `/mod/v2/lock` and `/mod/v2/leader`: fair locks and leader election, following the API of etcd's former
+//! modules.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -14,7 +15,7 @@ use crate::skip;
 const SOON: Duration = Duration::from_secs(20);
 const FORM: (&str, &str) = ("Content-Type", "application/x-www-form-urlencoded");
 
-/// Runs a test on a server of its own. Consul has no fair locks.
+/// Runs a test on a new server. Skips it for Consul, which has no fair locks.
 fn trial(test: impl FnOnce(&mut Server) -> Result<()>) -> Result<()> {
     if is_consul()? {
         return skip("Consul has no fair locks");
@@ -26,7 +27,7 @@ fn trial(test: impl FnOnce(&mut Server) -> Result<()>) -> Result<()> {
     test(&mut Server::with(options)?)
 }
 
-/// As `curl -X METHOD URL -d FORM` sends it.
+/// Sends a request under `/mod/v2/` with a form body, like `curl -X METHOD URL -d FORM`.
 fn ask(server: &Server, method: &str, path: &str, form: &str) -> Result<Response> {
     let mut client = server.client().with_timeout(Duration::from_secs(120));
     client.call(method, &format!("/mod/v2/{path}"), &[FORM], form.as_bytes())
@@ -36,7 +37,7 @@ fn acquire(server: &Server, path: &str, form: &str) -> Result<Response> {
     ask(server, "POST", &format!("lock/{path}"), form)
 }
 
-/// The index that a request was given the lock with.
+/// Returns the lock index from a successful acquire response.
 fn granted(response: &Response) -> Result<u64> {
     ensure!(response.status == 200, "{} {}", response.status, response.text());
     let index = response
@@ -47,7 +48,7 @@ fn granted(response: &Response) -> Result<u64> {
     Ok(index)
 }
 
-/// A request that waits.
+/// A blocking request that runs on a background thread.
 struct Waiting(JoinHandle<Result<Response>>);
 
 impl Waiting {
@@ -59,7 +60,7 @@ impl Waiting {
         }))
     }
 
-    /// Stands in line, and is there when this returns.
+    /// Sends an acquire request, and returns once the server lists it as a waiter.
     fn in_line(server: &Server, path: &str, form: &str) -> Result<Self> {
         let before = waiting(server)?;
         let waits = Self::ask(server, "POST", &format!("lock/{path}"), form);
@@ -84,7 +85,7 @@ fn entries(server: &Server) -> Result<Vec<Value>> {
         .clone())
 }
 
-/// How many entries wait for any lock.
+/// Returns the number of waiters across all fair locks.
 fn waiting(server: &Server) -> Result<usize> {
     let entries = entries(server)?;
     Ok(entries.iter().filter(|entry| entry["Holds"] == false).count())
@@ -236,7 +237,8 @@ fn locks_pass_on_in_the_order_of_arrival_one_at_a_time() -> Result<()> {
     })
 }
 
-/// The index of the state tells how many entries were logged, and the wake-ups are those that the server counts.
+/// The applied index shows how many log entries the release wrote, and the readable sockets show how many
+/// waiters it woke.
 #[test]
 fn a_thousand_wait_and_a_release_wakes_one_for_one_log_entry() -> Result<()> {
     const CLIENTS: usize = 1000;
@@ -267,7 +269,7 @@ fn a_thousand_wait_and_a_release_wakes_one_for_one_log_entry() -> Result<()> {
             number(&before).context("the response has no applied_index field")? + 1
         );
         assert_eq!(waiting(server)?, CLIENTS - 1);
-        // Exactly one of them has an answer to read.
+        // Exactly one connection has a response to read.
         let answered = |stream: &std::net::TcpStream| -> Result<bool> {
             stream.set_nonblocking(true)?;
             let peeked = stream.peek(&mut [0; 1]);
@@ -458,7 +460,7 @@ fn a_lock_lapses_after_its_ttl_and_the_next_has_its_own_in_full() -> Result<()> 
     })
 }
 
-/// The original handed the lock on at any event of the entry before.
+/// etcd's implementation passed the lock on at any event on the preceding entry, including a renewal.
 #[test]
 fn renewals_keep_the_lock_and_let_nobody_in() -> Result<()> {
     trial(|server| {
@@ -480,7 +482,7 @@ fn renewals_keep_the_lock_and_let_nobody_in() -> Result<()> {
     })
 }
 
-/// The original kept the folder alive instead of the entry, and turned a TTL of a second into a busy loop.
+/// etcd's implementation refreshed the directory instead of the entry, and turned a 1 s TTL into a busy loop.
 #[test]
 fn a_wait_may_last_longer_than_its_ttl_and_costs_nothing() -> Result<()> {
     trial(|server| {
@@ -710,7 +712,7 @@ fn holders_places_and_order_survive_a_crash() -> Result<()> {
         }
         assert_eq!(entries(server)?, before);
         assert_eq!(holder(server, "l?field=index")?, first.to_string());
-        // They find their places again, whoever comes first.
+        // Each client gets its old position back, regardless of the order in which they reconnect.
         let again = ["d", "b", "c"]
             .map(|value| Waiting::ask(server, "POST", "lock/l?ttl=600", &format!("value={value}")));
         for value in ["a", "b", "c"] {
@@ -727,7 +729,7 @@ fn holders_places_and_order_survive_a_crash() -> Result<()> {
     })
 }
 
-/// Whoever was in line when the server died and does not come back is passed over after its TTL.
+/// A waiter whose client does not reconnect after a crash expires after its TTL.
 #[test]
 fn places_that_nobody_comes_back_for_lapse() -> Result<()> {
     trial(|server| {
@@ -746,7 +748,7 @@ fn places_that_nobody_comes_back_for_lapse() -> Result<()> {
     })
 }
 
-/// A stop of the server is no reason to lose one's place.
+/// A graceful shutdown must not cost a waiter its position.
 #[test]
 fn a_server_that_stops_answers_those_who_wait_and_keeps_their_places() -> Result<()> {
     trial(|server| {

@@ -1,4 +1,4 @@
-//! No client can hurt another: small requests beside large ones, and readers that stall.
+//! Isolation between clients: large responses and stalled readers must not delay small requests.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -15,10 +15,10 @@ use serde_json::json;
 const KEYS: usize = 60_000;
 const READERS: usize = 12;
 const HOLDERS: usize = 4;
-/// Of one holder; with a pause between them.
+/// Number of renewals per session holder, with a pause after each.
 const RENEWALS: usize = 60;
-/// A build for tests on a busy machine takes as long for no fault of its own. Where renewals stand in line behind lists it is
-/// many seconds.
+/// Maximum renewal latency. A debug build on a loaded machine can approach it, whereas renewals that queue
+/// behind list responses take many seconds.
 const LONGEST_WAIT: Duration = Duration::from_millis(1500);
 
 fn fill(server: &Server) -> Result<()> {
@@ -31,7 +31,7 @@ fn fill(server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// The longest that a renewal takes.
+/// Renews a new session repeatedly, and returns the highest latency.
 fn renew(server: &Server) -> Result<Duration> {
     let session = server.session(r#"{"TTL": "10s"}"#)?;
     let mut client = server.client();
@@ -88,7 +88,7 @@ fn a_renewal_does_not_wait_for_long_lists() -> Result<()> {
 fn readers_that_stall_cost_little_and_hold_up_nobody() -> Result<()> {
     const STALLED: usize = 100;
     let server = Server::start()?;
-    // Values that do not compress: 24 MB of them.
+    // Write 24 MB of incompressible values.
     let mut seed = 7_u64;
     let mut byte = || {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -127,7 +127,7 @@ fn readers_that_stall_cost_little_and_hold_up_nobody() -> Result<()> {
     Ok(())
 }
 
-/// As Python's standard client sends a request: its head, and then its body.
+/// Python's standard HTTP client writes the headers and the body separately.
 #[test]
 fn a_renewal_may_have_a_body_in_a_packet_of_its_own() -> Result<()> {
     let server = Server::start()?;

@@ -1,4 +1,4 @@
-//! Headers as they stand on the wire: scripts grep for them, so names have Go's case.
+//! HTTP headers on the wire. Scripts grep for them, so their names must use Go's canonical case.
 
 use std::io::{Read as _, Write as _};
 

@@ -1,4 +1,4 @@
-//! One key: PUT, GET, DELETE, `cas`, flags, raw.
+//! Single-key operations: PUT, GET, DELETE, `cas`, `flags` and `raw`.
 
 use anyhow::Result;
 use lictor_tests::Server;

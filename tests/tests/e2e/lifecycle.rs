@@ -1,4 +1,4 @@
-//! Start, stop, and what connections leave behind.
+//! Startup, shutdown, and cleanup of closed connections.
 
 use std::fs;
 use std::io::Write as _;
@@ -40,7 +40,7 @@ fn a_stopping_server_answers_the_queries_that_wait() -> Result<()> {
     Ok(())
 }
 
-/// A poll whose client went away costs nothing any more.
+/// The server releases a blocking query's resources when its client disconnects.
 #[test]
 fn abandoned_polls_vanish() -> Result<()> {
     if lictor_tests::is_consul()? {
@@ -62,7 +62,7 @@ fn abandoned_polls_vanish() -> Result<()> {
         )?;
         polls.push(stream);
     }
-    // Connections that were open before may close meanwhile.
+    // Allow for earlier connections that close in the meantime.
     until(
         "the server to accept the connections",
         Duration::from_secs(10),

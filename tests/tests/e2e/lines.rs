@@ -1,4 +1,4 @@
-//! `?acquire=SESSION&queue`: sessions in line for the lock of a key.
+//! Lock queues: with `?acquire=SESSION&queue`, sessions wait for a key's lock in FIFO order.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -46,7 +46,7 @@ fn await_line(server: &Server, sessions: &[&str]) -> Result<()> {
     })
 }
 
-/// A request that waits.
+/// A blocking acquire request that runs on a background thread.
 struct Waiting(JoinHandle<Result<Response>>);
 
 impl Waiting {
@@ -66,7 +66,7 @@ impl Waiting {
     }
 }
 
-/// Sessions that stand in line one after the other, each with its own name for a value.
+/// Adds the sessions to the lock queue in order. Each uses its session ID as the value.
 fn line<'a>(server: &Server, sessions: &[&'a str]) -> Result<Vec<(&'a str, Waiting)>> {
     let mut waiting = Vec::new();
     for (at, session) in sessions.iter().enumerate() {
@@ -298,7 +298,7 @@ fn a_line_survives_a_crash_for_sessions_that_ask_again() -> Result<()> {
         server.put(&format!("/v1/kv/l?release={first}"), "")?;
         assert!(again.answer()?.is_true());
         assert_eq!(server.get("/v1/kv/l")?.value()?, b"again");
-        // The other's client does not come back: its place lapses.
+        // The third session's client does not reconnect, so its waiter expires.
         await_line(server, &[])?;
         Ok(())
     })
@@ -334,7 +334,7 @@ fn of_many_in_line_a_release_wakes_one_for_one_log_entry() -> Result<()> {
 
         assert_eq!(lock(server)?["Session"], next);
         assert_eq!(applied()?, before + 1);
-        // Exactly one of them has an answer to read.
+        // Exactly one connection has a response to read.
         let answered = |stream: &TcpStream| -> Result<bool> {
             stream.set_nonblocking(true)?;
             let peeked = stream.peek(&mut [0; 1]);

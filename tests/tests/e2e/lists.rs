@@ -1,4 +1,4 @@
-//! `recurse`, `keys`, separators, and the index of a list.
+//! Prefix reads: `recurse`, `keys`, `separator`, and the index of a list.
 
 use anyhow::Result;
 use lictor_tests::Server;
@@ -62,7 +62,8 @@ fn nothing_below_a_prefix_is_404_but_the_empty_store_has_an_empty_key_list() -> 
     Ok(())
 }
 
-/// R10: keys that a separator folds away count too.
+/// A list's index covers the keys that the separator collapses, so that a blocking query notices changes to
+/// them.
 #[test]
 fn r10_the_index_of_a_folded_list_covers_the_folded_keys() -> Result<()> {
     let server = Server::start()?;
@@ -101,7 +102,8 @@ fn a_delete_raises_the_index_of_the_lists_above_it() -> Result<()> {
     Ok(())
 }
 
-/// R11, R12: a recursive delete shows at every prefix below it, which Consul forgets where an older mark lies.
+/// A prefix's index includes the prefix tombstones of all its ancestors. Otherwise a blocking query on a
+/// longer prefix would miss a recursive delete, as it does in Consul when that prefix has an older tombstone.
 #[test]
 fn r11_a_recursive_delete_raises_the_index_of_longer_prefixes() -> Result<()> {
     if lictor_tests::is_consul()? {

@@ -1,4 +1,4 @@
-//! `acquire`, `release`, lock-delay.
+//! KV locks: `acquire`, `release` and lock-delay.
 
 use std::time::{Duration, Instant};
 
@@ -97,7 +97,8 @@ fn a_plain_write_over_a_locked_key_keeps_the_holder() -> Result<()> {
     Ok(())
 }
 
-/// R13: a key stores the session as it was written.
+/// As in Consul, session lookup is case-insensitive, but a key stores the ID as the client wrote it, and a
+/// release must match it exactly.
 #[test]
 fn r13_a_session_is_found_in_any_case_and_stored_as_written() -> Result<()> {
     let server = Server::start()?;

@@ -1,4 +1,4 @@
-//! Logins: a token for whoever is known to somebody else, and none for anybody else.
+//! ACL auth methods (JWT, Kubernetes and OIDC): only a verified identity can log in and get a token.
 
 mod issuer;
 
@@ -17,7 +17,7 @@ use self::issuer::{Signer, Stub, now};
 use crate::access::{Guarded, LONG, MANAGEMENT};
 use crate::skip;
 
-/// The secret of a token.
+/// Returns the `SecretID` of a token.
 fn secret(answer: &Value) -> String {
     answer["SecretID"].as_str().unwrap_or_default().to_owned()
 }
@@ -38,7 +38,7 @@ impl Guarded {
         self.call("", "POST", "/v1/acl/login", &body.to_string())
     }
 
-    /// Runs a command against this server.
+    /// Runs a CLI command against this server.
     fn command(&self, args: &[&str]) -> Result<Output> {
         let server = self.server.http().to_string();
         Ok(Command::new(binary()?)
@@ -48,7 +48,7 @@ impl Guarded {
     }
 }
 
-/// What holds now.
+/// Returns JWT claims that are currently valid, extended or overridden by `overrides`.
 fn claims(more: &Value) -> Result<Value> {
     let mut claims =
         json!({ "iss": "issuer", "aud": "lictor", "sub": "bob", "exp": now()? + 600, "iat": now()? - 5 });
@@ -94,7 +94,7 @@ fn whoever_shows_a_signed_token_gets_what_the_binding_rules_give() -> Result<()>
     ensure!(guarded.call(&secret, "PUT", path, &register("bob-shop"))?.status == 200);
     ensure!(guarded.call(&secret, "PUT", path, &register("other"))?.status == 403);
 
-    // Others are known, and get nothing.
+    // A valid identity that matches no binding rule is denied.
     let bearer = signer.sign(&claims(&json!({ "sub": "eve", "groups": ["a"] }))?)?;
     let refused = guarded.login("sso", &bearer)?;
     ensure!(
@@ -164,7 +164,7 @@ fn nobody_gets_in_with_a_token_that_is_not_good_now() -> Result<()> {
     ensure!(unknown.status == 403 && unknown.text().contains("auth method \"nope\" not found"));
     let tokens = guarded.manage("GET", "/v1/acl/tokens?authmethod=sso", &Value::Null)?;
     ensure!(tokens.as_array().is_some_and(|all| all.len() == 1), "{tokens}");
-    // With the auth method go its tokens and its rules.
+    // Deleting an auth method also deletes its tokens and binding rules.
     guarded.manage("DELETE", "/v1/acl/auth-method/sso", &Value::Null)?;
     ensure!(
         guarded
@@ -205,7 +205,7 @@ fn keys_that_an_issuer_changes_count_at_once_and_without_it_nobody_gets_in() -> 
     ensure!(guarded.login("sso", &bearers[1])?.status == 500);
 
     publish(Some(1));
-    // Not more often than once a second is asked for keys.
+    // The server fetches the JWKS at most once per second.
     until("the new signing key to be accepted", LONG, || {
         Ok((guarded.login("sso", &bearers[1])?.status == 200).then_some(()))
     })?;
@@ -292,7 +292,7 @@ fn a_service_account_of_kubernetes_is_who_its_api_server_says() -> Result<()> {
         refused.text()
     );
 
-    // Somebody who only stands at its address is not asked.
+    // An API server whose certificate does not match `CACert` is not trusted.
     let other = Stub::with_tls(|_, _, _| (500, Value::Null))?;
     guarded.method("pods", "kubernetes", &config(&other.pem))?;
     let refused = guarded.login("pods", &pod)?;
@@ -343,7 +343,8 @@ fn commands_log_in_and_out() -> Result<()> {
     Ok(())
 }
 
-/// Logs in by `lictor login -type=oidc`; `browse` is the browser, which is sent to a page and ends at another.
+/// Runs `lictor login -type=oidc`. `browse` simulates the browser: it takes the authorization URL and returns
+/// the callback URL.
 fn by_browser(guarded: &Guarded, browse: impl FnOnce(&str) -> Result<String>) -> Result<(Output, String)> {
     let sink = guarded.server.temp_dir().join("token");
     let mut program = Command::new(binary()?)
@@ -382,7 +383,7 @@ fn by_browser(guarded: &Guarded, browse: impl FnOnce(&str) -> Result<String>) ->
     Ok((done, std::fs::read_to_string(&sink).unwrap_or_default()))
 }
 
-/// A field of a form, or of a URL.
+/// Returns a field from a form body or a URL's query string.
 fn field(text: &str, name: &str) -> String {
     let fields = text.rsplit('?').next().unwrap_or_default().split('&');
     let value = fields
@@ -392,7 +393,8 @@ fn field(text: &str, name: &str) -> String {
     value.replace("%3A", ":").replace("%2F", "/")
 }
 
-/// An issuer that knows bob. `nonce` is that of the login that its code is for.
+/// Starts a stub OIDC provider that authenticates the user `bob`. Its ID tokens carry the current value of
+/// `nonce`.
 fn page_of_bob(nonce: Arc<Mutex<String>>) -> Result<Stub> {
     let signer = Signer::new("k1")?;
     Stub::start(move |what, head, body| {
@@ -479,7 +481,7 @@ fn people_log_in_on_the_page_of_an_issuer() -> Result<()> {
     Ok(())
 }
 
-/// A real issuer: `npm install --prefix tests/oidc-provider` brings it.
+/// Uses a real OIDC provider. Install it with `npm install --prefix tests/oidc-provider`.
 #[test]
 fn people_log_in_on_the_page_of_a_real_issuer() -> Result<()> {
     let folder = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;
@@ -521,18 +523,18 @@ fn people_log_in_on_the_page_of_a_real_issuer() -> Result<()> {
     Ok(())
 }
 
-/// A process that ends with the test.
+/// An OIDC provider process, killed on drop.
 struct Issuer(Child);
 
 impl Drop for Issuer {
     fn drop(&mut self) {
-        // One that has ended by itself is gone, too.
+        // Ignore errors, because the process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Follows redirects, with cookies, until one leads away from the server at `address`.
+/// Follows redirects, with cookies, until one points away from the server at `address`. Returns that URL.
 fn follow(page: &str, address: SocketAddr) -> Result<String> {
     let own = format!("http://{address}");
     let mut cookies = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! End-to-end tests of the real binary, by part of the product. Each test starts a server of its own.
+//! End-to-end tests of the real binary, grouped by feature. Each test starts its own server.
 
 mod access;
 mod audit;
@@ -43,7 +43,7 @@ use std::io::Write as _;
 
 use anyhow::Result;
 
-/// Says why a test has nothing to prove here. A test that skips passes, but not in silence.
+/// Prints the reason why a test cannot run, and lets the test pass.
 fn skip(why: &str) -> Result<()> {
     writeln!(std::io::stderr(), "skipped: {why}")?;
     Ok(())

@@ -1,4 +1,5 @@
-//! From a real Consul into Lictor and back, by snapshots: access control, prepared queries, locks and all.
+//! Migration from a real Consul to Lictor and back with snapshots, including ACLs, prepared queries and
+//! locks.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,8 @@ use lictor_tests::{Options, Server, binary};
 use serde_json::{Value, json};
 
 const MANAGEMENT: &str = "c0ffee00-1111-4222-8333-444444444444";
-/// Sessions end with their node, so that all servers are one.
+/// Node ID shared by all servers in the test. Sessions are bound to a node, so a different ID would
+/// invalidate them.
 const NODE_ID: &str = "dd1e5ef4-0000-4000-8000-000000000001";
 
 fn secret(last: u8) -> String {
@@ -42,7 +44,7 @@ fn send(server: &Server, target: &str, body: &Value) -> Result<Value> {
     answer.json()
 }
 
-/// Tokens of each kind, and a way to log in.
+/// Creates a token of each kind, an auth method and a binding rule.
 fn fill_access(server: &Server) -> Result<()> {
     let put = |target: &str, body: Value| send(server, target, &body);
     let rules = r#"key_prefix "app/" { policy = "write" } session_prefix "" { policy = "write" }"#;
@@ -124,7 +126,7 @@ fn fill(server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// Without what each server reckons in its own way.
+/// Removes the fields that differ between implementations, and sorts token lists.
 fn plain(mut value: Value) -> Value {
     match &mut value {
         Value::Array(items) => {
@@ -135,7 +137,7 @@ fn plain(mut value: Value) -> Value {
         }
         Value::Object(fields) => {
             fields.remove("Hash");
-            // Later than 1.14.
+            // This field was added after Consul 1.14.
             fields.remove("SamenessGroup");
             fields.values_mut().for_each(|field| *field = plain(field.take()));
         }
@@ -144,7 +146,7 @@ fn plain(mut value: Value) -> Value {
     value
 }
 
-/// All that clients see, and what each token may do.
+/// Returns the state that clients can read, and the results of sample requests with each token.
 fn picture(server: &Server) -> Result<Value> {
     let mut all = Vec::new();
     for target in [
@@ -231,7 +233,7 @@ fn a_consul_moves_in_with_its_tokens_and_out_again() -> Result<()> {
 
     assert_same(&picture(&new)?, &then)?;
 
-    // What a Consul does not know is named.
+    // The export warns about features that Consul does not support.
     send(&new, "/v1/kv/short?ttl=1h", &"x".into())?;
     let template = json!({"SecretID": secret(5), "TemplatedPolicies":
         [{"TemplateName": "builtin/service", "TemplateVariables": {"Name": "db"}}]});
@@ -261,7 +263,7 @@ fn a_consul_moves_in_with_its_tokens_and_out_again() -> Result<()> {
     run(&consul, &["snapshot", "restore", archive], &back)?;
 
     let (mut now, mut then) = (picture(&back)?, then);
-    // The token with a templated policy has a policy instead.
+    // In the export, a token's templated policy becomes a regular policy.
     for picture in [&mut now, &mut then] {
         let tokens = picture[5][1]
             .as_array_mut()
@@ -275,7 +277,7 @@ fn a_consul_moves_in_with_its_tokens_and_out_again() -> Result<()> {
     Ok(())
 }
 
-/// Shows the parts that differ alone: both are long.
+/// Compares two states. Both are large, so the error shows only the parts that differ.
 fn assert_same(now: &Value, then: &Value) -> Result<()> {
     let parts = |all: &Value| all.as_array().cloned().unwrap_or_default();
     let pairs = parts(now).into_iter().zip(parts(then));
@@ -284,7 +286,7 @@ fn assert_same(now: &Value, then: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Nobody has the private one.
+/// JWT validation key. Its private key is not needed.
 const PUBLIC_KEY: &str = "-----BEGIN PUBLIC KEY-----
 MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAETmqgGfuLtAR/YlEbugHZt5KeIPkF
 NWdRX9HB8IywUWcAw397xBu1f29rj0ih3frbymWuoXmysPin/DcxqBLlCw==

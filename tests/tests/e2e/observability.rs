@@ -1,5 +1,5 @@
-//! What operators see: metrics in both forms, the log of slow operations, one write's way in the finest log, and that the
-//! documentation and the dashboard speak of what is there.
+//! Metrics in Prometheus and JSON format, the slow operation log and trace logging. Also checks that the
+//! documentation and the Grafana dashboard refer only to metrics that exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -12,12 +12,12 @@ use serde_json::Value;
 const LONG: Duration = Duration::from_secs(60);
 const PROMETHEUS: &str = "/v1/agent/metrics?format=prometheus";
 
-/// A page in the text format of Prometheus, checked against its rules.
+/// A parsed and validated response in the Prometheus text format.
 #[derive(Debug, Default)]
 struct Page {
-    /// Kind and help of each metric.
+    /// Type and help text of each metric family.
     families: BTreeMap<String, (String, String)>,
-    /// By name and labels as they stand there.
+    /// Value of each series, keyed by its name and labels as printed.
     series: BTreeMap<String, f64>,
 }
 
@@ -78,7 +78,7 @@ impl Page {
         Ok(page)
     }
 
-    /// The metric that a series belongs to.
+    /// Returns the metric family that a series belongs to.
     fn family_of<'a>(&self, series: &'a str) -> Option<&'a str> {
         if self.families.contains_key(series) {
             return Some(series);
@@ -95,7 +95,7 @@ impl Page {
         })
     }
 
-    /// Buckets grow with their bounds, and the last one has all values.
+    /// Checks that each histogram's buckets are cumulative, and that the `+Inf` bucket equals the count.
     fn check_histograms(&self) -> Result<()> {
         let mut buckets: BTreeMap<String, Vec<(f64, f64)>> = BTreeMap::new();
         for (series, count) in &self.series {
@@ -138,7 +138,7 @@ impl Page {
         Ok(())
     }
 
-    /// One series; 0 if it is not there.
+    /// Returns the value of a series, or 0 if it is absent.
     fn value(&self, series: &str) -> f64 {
         self.series.get(series).copied().unwrap_or_default()
     }
@@ -148,7 +148,7 @@ fn requests(method: &str, route: &str, status: &str) -> String {
     format!("lictor_http_requests_total{{method=\"{method}\",route=\"{route}\",status=\"{status}\"}}")
 }
 
-/// Servers of ours alone: the names are ours.
+/// Reports a skip and returns `true` if the binary under test is Consul, which has other metric names.
 fn skips() -> Result<bool> {
     let is_consul = lictor_tests::is_consul()?;
     if is_consul {
@@ -274,7 +274,7 @@ fn connections_that_are_refused_are_counted() -> Result<()> {
     let (mut held, mut refused) = (Vec::new(), 0_u32);
     for _ in 0..6 {
         let mut client = server.client();
-        // Whoever is refused may see the end of the connection before the answer.
+        // A rejected client may see the connection close before it reads the response.
         let is_in = client
             .get("/v1/status/leader")
             .is_ok_and(|answer| answer.status == 200);
@@ -291,7 +291,7 @@ fn connections_that_are_refused_are_counted() -> Result<()> {
     );
     drop(held);
 
-    // Their places come back when the server has noticed.
+    // The connection slots are freed once the server notices the disconnects.
     let page = until("a new connection to be accepted", LONG, || {
         let page = Page::of(&server).ok();
         refused += u32::from(page.is_none());
@@ -309,7 +309,7 @@ fn connections_that_are_refused_are_counted() -> Result<()> {
 fn the_json_has_the_shape_of_consuls() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/a", "v")?;
-    // Consul tells of the last ten seconds, and not at once.
+    // Consul reports the last complete 10 s interval, so the sample appears with a delay.
     until("the consul.kvs.apply sample to appear", LONG, || {
         let metrics = server.get("/v1/agent/metrics")?.json()?;
         let samples = metrics["Samples"].as_array().cloned().unwrap_or_default();
@@ -355,7 +355,7 @@ fn what_is_slow_is_told_within_bounds() -> Result<()> {
         ..Options::default()
     })?;
 
-    // Of many only some are told.
+    // The slow request log is rate-limited, so keep writing until a line appears.
     until("the request to be logged as slow", LONG, || {
         server.put("/v1/kv/slow/%22key", "v")?;
         Ok(server.log().contains("slow/").then_some(()))
@@ -374,7 +374,7 @@ fn what_is_slow_is_told_within_bounds() -> Result<()> {
     let requests = slow("a slow request");
     let told = requests.iter().find(|line| line.contains("slow/"));
     let told = told.with_context(|| format!("{requests:?}"))?;
-    // Quotes are escaped once for the key and once for the line.
+    // The quote in the key is escaped twice, so match the parts around it separately.
     for part in [
         "WARN",
         "PUT",
@@ -388,7 +388,7 @@ fn what_is_slow_is_told_within_bounds() -> Result<()> {
     ] {
         assert!(told.contains(part), "{part}: {told}");
     }
-    // Ten of a kind in ten seconds; a slow machine may need more than one span.
+    // The limit is 10 lines per kind in 10 s. A slow machine may need several intervals.
     assert!((1..=100).contains(&requests.len()), "{}", requests.len());
     assert!(!slow("a slow sync of the raft log").is_empty());
     assert!(!slow("a slow apply of entries").is_empty());
@@ -467,7 +467,7 @@ fn the_finest_log_shows_the_way_of_a_write() -> Result<()> {
     Ok(())
 }
 
-/// A file of the documentation.
+/// Reads a file from `docs/`.
 fn document(name: &str) -> Result<String> {
     let root = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;
     let path = PathBuf::from(root).join("../docs").join(name);
@@ -537,7 +537,7 @@ fn the_dashboard_and_the_alerts_ask_for_metrics_that_are_there() -> Result<()> {
     Ok(())
 }
 
-/// All that a dashboard asks of Prometheus.
+/// Collects all PromQL expressions of a Grafana dashboard.
 fn expressions(value: &Value, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {

@@ -1,4 +1,4 @@
-//! Pages of other origins, and further addresses.
+//! CORS, `Host` and `Origin` checks, and additional listen addresses.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! Prepared queries are as durable as keys, and go with their sessions.
+//! Prepared queries: they are as durable as keys, and are deleted with their session.
 
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::Server;
@@ -13,7 +13,7 @@ fn create(server: &Server, query: &str) -> Result<String> {
         .to_owned())
 }
 
-/// The nodes that a query answers with.
+/// Executes a prepared query and returns the sorted node names.
 fn nodes(server: &Server, name: &str) -> Result<Vec<String>> {
     let answer = server.get(&format!("/v1/query/{name}/execute"))?;
     ensure!(answer.status == 200, "{} {}", answer.status, answer.text());

@@ -1,4 +1,4 @@
-//! What `lictor recover` refuses: one clear line, exit code 1, nothing changed.
+//! Invalid uses of `lictor recover`. Each fails with a one-line error and exit code 1, and changes no files.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use crate::data_dir::{files, filled};
 
-/// Runs a recovery that is to be refused with these words.
+/// Runs `lictor recover` on `dirs`, and checks that it fails with an error that contains `expected`.
 fn refused(dirs: &[&Path], words: &str) -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul has no recover command");
@@ -31,7 +31,7 @@ fn refused(dirs: &[&Path], words: &str) -> Result<()> {
 #[test]
 fn a_recovery_of_a_running_server_is_refused() -> Result<()> {
     let server = Server::start()?;
-    // So that it changes no file itself.
+    // Pause the server, so that it does not modify any file itself.
     server.pause()?;
 
     refused(&[server.data_dir()], "in use")?;
@@ -75,10 +75,12 @@ fn a_recovery_from_a_damaged_directory_is_refused() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul's data directory has a different layout");
     }
-    // After a kill the write is in the log alone; a stop in order puts it into the state.
+    // After `SIGKILL` the write is only in the Raft log. A graceful shutdown also writes it to the
+    // checkpoint.
     for (signal, place) in [(Signal::KILL, "raft"), (Signal::TERM, "state")] {
         let mut server = Server::start()?;
-        // Damage in the last record would be taken for a torn write.
+        // Write more records after it, because corruption in the last record would be treated as a torn
+        // write.
         for (key, value) in [("a", TEXT), ("b", b""), ("c", b"")] {
             ensure!(server.put(&format!("/v1/kv/{key}"), value)?.is_true());
         }

@@ -1,4 +1,4 @@
-//! What a running agent takes over when its configuration is read again.
+//! Configuration reload in a running agent.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What was allowed once and is no more, and what was never to be allowed.
+//! Revocation of ACL permissions, and side effects of denied requests.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ fn a_query_that_waits_tells_no_secrets_when_that_right_is_gone() -> Result<()> {
     let answer = waits
         .join()
         .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
-    // It has lost the right to write, which it never asked for.
+    // The token lost `acl:write`. Listing needs only `acl:read`, so the query succeeds, but without secrets.
     ensure!(answer.status == 200, "{}", answer.text());
     ensure!(!answer.text().contains(MANAGEMENT), "{}", answer.text());
     Ok(())
@@ -76,7 +76,7 @@ fn the_first_token_stays_deleted() -> Result<()> {
             .call(&admin, "DELETE", &format!("/v1/acl/token/{accessor}"), "")?
             .is_true()
     );
-    // What the leader looks after it does once a second.
+    // The leader runs ACL initialization and token reaping once per second, so wait for several runs.
     let expires = json!({"ExpirationTTL": "1m", "Description": "passes by"}).to_string();
     let begun = std::time::Instant::now();
     until("the leader to run its periodic ACL maintenance", LONG, || {
@@ -112,7 +112,7 @@ fn what_is_refused_leaves_no_trace() -> Result<()> {
         let again = guarded.call("", "PUT", "/v1/acl/bootstrap", "")?;
         ensure!(again.status == 403, "{}", again.text());
     }
-    // A check of the node, whatever service it names.
+    // Without a `ServiceID` this is a node check, even though it has a `ServiceName`.
     let check =
         json!({"Node": "n1", "CheckID": "x", "Name": "x", "Status": "critical", "ServiceName": "web"});
     let txn = json!([{"Check": {"Verb": "set", "Check": check}}]).to_string();

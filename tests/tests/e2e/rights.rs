@@ -1,4 +1,5 @@
-//! Random requests against a simple model, while what the tokens may do changes among them.
+//! Model-based ACL test: random KV requests are compared with a simple model, while policies, roles and
+//! tokens change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +14,10 @@ use crate::skip;
 const STEPS: usize = 1500;
 const KEYS: [&str; 8] = ["a", "a/1", "a/b", "a/b/1", "a/c", "b", "b/1", "c"];
 const PREFIXES: [&str; 6] = ["", "a", "a/", "a/b", "b", "none"];
-/// The stronger the later.
+/// Access levels, in increasing order of precedence.
 const ACCESSES: [&str; 4] = ["read", "list", "write", "deny"];
 
-/// Numbers that a seed decides.
+/// A seeded linear congruential generator.
 struct Dice(u64);
 
 impl Dice {
@@ -37,24 +38,24 @@ impl Dice {
     }
 }
 
-/// Name and whether it stands for all that begins with it -> access.
+/// Maps a key name, and whether the rule is a prefix rule, to an access level.
 type Rules = BTreeMap<(&'static str, bool), &'static str>;
-/// Keys with their values, where these are shown.
+/// Keys, each with its value if the response includes values.
 type Rows = Vec<(String, Option<String>)>;
 
-/// What there is, and who may do what with it.
+/// The expected keys, policies, roles and tokens.
 #[derive(Default)]
 struct Model {
     keys: BTreeMap<&'static str, String>,
     policies: [Rules; 4],
-    /// Their policies.
+    /// The policies of each role.
     roles: [BTreeSet<usize>; 2],
-    /// Their policies and roles.
+    /// The policies and roles of each token.
     tokens: [(BTreeSet<usize>, BTreeSet<usize>); 3],
 }
 
 impl Model {
-    /// Of several rules for one name the strongest counts.
+    /// Merges a token's rules. Among rules for the same name, the one with the highest precedence wins.
     fn rules(&self, token: usize) -> Rules {
         let (own, roles) = &self.tokens[token];
         let policies = own.iter().chain(roles.iter().flat_map(|role| &self.roles[*role]));
@@ -69,7 +70,7 @@ impl Model {
         all
     }
 
-    /// The rule for the name itself counts, else that of its longest prefix.
+    /// Returns the access level of the exact rule for `key`, or else of the longest matching prefix rule.
     fn access(&self, token: usize, key: &str) -> &'static str {
         let rules = self.rules(token);
         let exact = rules
@@ -89,7 +90,7 @@ impl Model {
         self.access(token, key) == "write"
     }
 
-    /// Whether a token may write all that could be there.
+    /// Returns whether a token may write every possible key under `prefix`.
     fn writes_below(&self, token: usize, prefix: &str) -> bool {
         let rules = self.rules(token);
         let above = rules
@@ -109,7 +110,7 @@ impl Model {
             .collect()
     }
 
-    /// What a read of one key answers: a status, and the row.
+    /// Returns the expected status and rows for a read of one key.
     fn get(&self, token: usize, key: &str) -> (u16, Rows) {
         match self.keys.get(key) {
             _ if !self.reads(token, key) => (403, Rows::new()),
@@ -118,13 +119,13 @@ impl Model {
         }
     }
 
-    /// The same for a list.
+    /// Returns the expected status and rows for a recursive read.
     fn recurse(&self, token: usize, prefix: &str) -> (u16, Rows) {
         let rows = self.list(token, prefix);
         (if rows.is_empty() { 404 } else { 200 }, rows)
     }
 
-    /// All operations, or none of them.
+    /// Applies all operations of a transaction or none, and returns the expected status and rows.
     fn transact(&mut self, token: usize, ops: &[(&str, &'static str)], value: &str) -> (u16, Rows) {
         let before = self.keys.clone();
         let (mut is_good, mut rows) = (true, Rows::new());
@@ -153,7 +154,7 @@ impl Model {
     }
 }
 
-/// Status and rows of an answer.
+/// Returns the status and rows of a response.
 fn shown(answer: &Response) -> Result<(u16, Rows)> {
     if answer.status != 200 {
         return Ok((answer.status, Rows::new()));
@@ -183,7 +184,7 @@ fn shown(answer: &Response) -> Result<(u16, Rows)> {
     Ok((200, rows.iter().map(row).collect::<Result<_>>()?))
 }
 
-/// Operations of a transaction with their keys, and its body.
+/// Generates a random transaction. Returns its verbs and keys, and its JSON body.
 fn transaction(dice: &mut Dice, value: &str) -> (Vec<(&'static str, &'static str)>, String) {
     let verbs = ["get", "get-tree", "set", "set", "delete"];
     let ops: Vec<_> = (0..=dice.below(3))
@@ -195,13 +196,13 @@ fn transaction(dice: &mut Dice, value: &str) -> (Vec<(&'static str, &'static str
     (ops, body.to_string())
 }
 
-/// A server and the model of it.
+/// A server and its model.
 struct Pair {
     guarded: Guarded,
     model: Model,
     policies: Vec<String>,
     roles: Vec<String>,
-    /// Secret and accessor.
+    /// Secret ID and accessor ID of each token.
     tokens: Vec<(String, String)>,
 }
 
@@ -241,7 +242,7 @@ impl Pair {
         Ok((text("SecretID"), text("AccessorID")))
     }
 
-    /// Changes what some token may do.
+    /// Makes a random change to a policy, role or token.
     fn change(&mut self, dice: &mut Dice) -> Result<()> {
         let links = |ids: &[String], of: &BTreeSet<usize>| -> Vec<Value> {
             of.iter().map(|at| json!({"ID": ids[*at]})).collect()
@@ -271,7 +272,7 @@ impl Pair {
             kind => {
                 let at = dice.below(self.tokens.len());
                 if kind == 5 {
-                    // The old one means nothing from now on.
+                    // Replace the token, and check that the old secret is rejected.
                     let (secret, accessor) = std::mem::take(&mut self.tokens[at]);
                     self.guarded
                         .manage("DELETE", &format!("/v1/acl/token/{accessor}"), &Value::Null)?;
@@ -288,7 +289,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Asks for something and compares the answer with that of the model.
+    /// Sends a random request and compares the response with the model.
     fn ask(&mut self, dice: &mut Dice, value: &str) -> Result<()> {
         let (token, key, prefix) = (
             dice.below(self.tokens.len()),
@@ -332,7 +333,7 @@ impl Pair {
                 for (_, value) in &mut rows {
                     *value = None;
                 }
-                // Only the whole store is shown as an empty list.
+                // An empty `?keys` result is 200 only for the root prefix, and 404 otherwise.
                 let status = if prefix.is_empty() { 200 } else { status };
                 ("GET", format!("{below}?keys"), String::new(), (status, rows))
             }
@@ -360,7 +361,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Waits for a change with a token that may do something else when it comes.
+    /// Runs a blocking query whose token's permissions may change before the query wakes.
     fn wait(
         &mut self,
         dice: &mut Dice,
@@ -403,7 +404,7 @@ impl Pair {
         } else {
             self.model.get(token, key)
         };
-        // Its token may have been deleted.
+        // The query's token may have been deleted while it was blocked.
         let is_gone = found.0 == 403 && answer.text() == "ACL not found";
         ensure!(
             found == expected || is_gone,

@@ -1,4 +1,4 @@
-//! Sessions: create, read, renew, destroy, expiry.
+//! Sessions: create, read, renew, destroy and expiry.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +35,7 @@ fn a_chunked_body_is_read_when_its_type_is_named() -> Result<()> {
     for (content_type, name, ttl) in [
         ("Content-Type: application/json\r\n", "mine", "20s"),
         ("content-type: text/plain; charset=utf-8\r\n", "mine", "20s"),
-        // As recorded of Consul.
+        // Without a content type the body is ignored, as recorded from Consul.
         ("", "", ""),
     ] {
         let request = format!(
@@ -175,7 +175,8 @@ fn the_end_of_a_session_frees_or_deletes_its_keys_at_one_index() -> Result<()> {
     Ok(())
 }
 
-/// TTL sessions end after twice their TTL, never before the TTL; renewing one moves its end; watchers wake.
+/// A session expires after twice its TTL, and never before its TTL. A renewal extends the deadline, and
+/// expiry wakes blocking queries.
 #[test]
 fn a_session_that_is_not_renewed_expires_and_wakes_watchers() -> Result<()> {
     let server = Server::start()?;
@@ -191,7 +192,7 @@ fn a_session_that_is_not_renewed_expires_and_wakes_watchers() -> Result<()> {
     while !watch.is_finished() {
         let answer = client.put(&format!("/v1/session/renew/{renewed}"), "")?;
         assert_eq!(answer.status, 200);
-        // Often enough for a TTL of ten seconds.
+        // This interval is well within the 10 s TTL.
         std::thread::park_timeout(Duration::from_millis(200));
     }
 

@@ -1,4 +1,4 @@
-//! Snapshots: saved, restored, and what a crash makes of them.
+//! Snapshot save and restore, and the durability of a restore.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use lictor_tests::{Server, binary};
 use serde_json::{Value, json};
 
-/// All that a client can see of keys and sessions, with their indexes.
+/// Returns all keys and sessions that a client can read, with their indexes.
 fn picture(server: &Server) -> Result<Value> {
     let rows = server.get("/v1/kv/?recurse")?;
     let sessions = server.get("/v1/session/list")?;
@@ -108,7 +108,8 @@ fn the_command_line_saves_inspects_and_restores() -> Result<()> {
     Ok(())
 }
 
-/// Whoever moves from Consul saves there and restores here, and clients see what they saw.
+/// A migration saves a snapshot on Consul and restores it on Lictor. Clients must see the same state
+/// afterwards.
 #[test]
 fn a_snapshot_of_a_real_consul_is_restored() -> Result<()> {
     let Some(consul) = lictor_tests::consul()? else {

@@ -15,7 +15,7 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
 use tempfile::TempDir;
 
-/// A certificate and its key, as PEM.
+/// A certificate and its private key, in PEM format.
 struct Identity {
     cert: String,
     key: String,
@@ -91,12 +91,12 @@ fn start_with(more: &str) -> Result<Secure> {
 }
 
 impl Secure {
-    /// A GET of a client that trusts the server's authority, and shows this certificate if any.
+    /// Sends a GET over TLS, trusting the server's CA and presenting `client_cert` if given.
     fn get(&self, target: &str, own: Option<&Identity>) -> Result<Response> {
         self.get_over(rustls::ALL_VERSIONS, target, own)
     }
 
-    /// The same of a client that speaks these versions of TLS.
+    /// Like `get`, but offers only the given TLS versions.
     fn get_over(
         &self,
         versions: &[&'static SupportedProtocolVersion],

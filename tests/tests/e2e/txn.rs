@@ -1,4 +1,4 @@
-//! `/v1/txn`.
+//! KV transactions (`/v1/txn`).
 
 use anyhow::Result;
 use lictor_tests::Server;
@@ -55,7 +55,7 @@ fn one_failed_operation_undoes_all_and_is_named() -> Result<()> {
     Ok(())
 }
 
-/// R4: all reads of a transaction see one state.
+/// Every read of several keys uses one snapshot of the state, so it never sees part of a transaction.
 #[test]
 fn r4_a_reading_transaction_never_sees_half_of_a_writing_one() -> Result<()> {
     let server = Server::start()?;

@@ -103,7 +103,8 @@ fn a_lapsed_check_tells_its_last_words() {
     );
 }
 
-/// As a running Consul was seen to: what was said before the check was registered again are not its last words.
+/// Matches observed Consul behaviour: output from before a re-registration is not quoted in the expiry
+/// message.
 #[test]
 fn a_check_that_is_registered_again_has_said_nothing_yet() {
     let now = Instant::now();

@@ -7,7 +7,7 @@ use super::*;
 use crate::definition::{CheckDefinition, CheckKind, Health, OUTPUT_MAX_BYTES, ServiceDefinition};
 use crate::local::{Scripts, Source};
 
-/// A catalog that applies what is planned.
+/// An in-memory catalog that applies the computed commands.
 #[derive(Default)]
 struct Catalog {
     state: State,
@@ -25,7 +25,7 @@ impl Catalog {
         }
     }
 
-    /// Everything as the agent's full pass does it; answers how many commands that took.
+    /// Performs a full anti-entropy sync and returns the number of commands applied.
     fn reconcile(&mut self, local: &Local) -> usize {
         let registration = own_registration(&own(), &self.state);
         let mut count = registration.len();
@@ -98,7 +98,7 @@ fn put_check(local: &mut Local, id: &str, of: &str, status: Health) {
         .unwrap();
 }
 
-/// Two services, one with a check, and a check of the node.
+/// Builds a local state with two services, one service check and one node check.
 fn local() -> Local {
     let mut local = Local::new("n1", OUTPUT_MAX_BYTES, Scripts::default());
     local.put_service(&service("a"), Source::Api).unwrap();

@@ -1,4 +1,5 @@
-//! gRPC checks: one call of the standard health service (`grpc.health.v1.Health/Check`), in the clear or over TLS.
+//! gRPC checks: one call to the standard health service (`grpc.health.v1.Health/Check`), in plaintext or over
+//! TLS.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, TE, USER_AGENT};
@@ -13,17 +14,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{Finding, tls};
 use crate::definition::{Health, Target};
 
-/// Largest answer that is read; a status takes seven bytes.
+/// Maximum response size. A normal health response is 7 bytes.
 const ANSWER_MAX_BYTES: usize = 64 * 1024;
 
-/// What the health service is asked: how a service is, or the whole server if empty.
+/// The gRPC `HealthCheckRequest` message. An empty service name queries the whole server.
 #[derive(Clone, PartialEq, Message)]
 struct CheckRequest {
     #[prost(string, tag = "1")]
     service: String,
 }
 
-/// What it answers.
+/// The gRPC `HealthCheckResponse` message.
 #[derive(Clone, PartialEq, Message)]
 struct CheckResponse {
     #[prost(enumeration = "Status", tag = "1")]
@@ -39,7 +40,7 @@ enum Status {
     ServiceUnknown = 3,
 }
 
-/// Asks once. The target is `HOST:PORT` or `HOST:PORT/SERVICE`.
+/// Runs the check once. The target address is `HOST:PORT` or `HOST:PORT/SERVICE`.
 pub(super) async fn check(target: &Target) -> Finding {
     match ask(target).await {
         Ok(Status::Serving) => {
@@ -59,7 +60,7 @@ pub(super) async fn check(target: &Target) -> Finding {
     }
 }
 
-/// What a call says that took too long.
+/// Returns the check output for a call that timed out.
 pub(super) fn late() -> String {
     failed(4, "context deadline exceeded")
 }
@@ -87,7 +88,7 @@ fn build(target: &Target, server: &str, service: &str) -> Result<Request<Full<By
     let asked = CheckRequest {
         service: service.to_owned(),
     };
-    // Not compressed, and a length.
+    // gRPC message framing: a compression flag (0), then the message length.
     let mut body = BytesMut::new();
     body.put_u8(0);
     body.put_u32(u32::try_from(asked.encoded_len()).unwrap_or(u32::MAX));
@@ -108,12 +109,14 @@ where
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
         .await
         .map_err(text)?;
-    // The connection ends with the answer or with the sender; its errors show in the answer.
+    // The connection closes once the response and the sender are dropped. Its errors surface through the
+    // response.
     tokio::spawn(async move { drop(connection.await) });
     sender.send_request(message).await.map_err(text)
 }
 
-/// The status in an answer. An error comes in the trailers, or among the headers when there is nothing else.
+/// Extracts the serving status from a response. A gRPC error is in the trailers, or in the headers of a
+/// trailers-only response.
 async fn read(response: Response<Incoming>) -> Result<Status, String> {
     if response.status() != http::StatusCode::OK {
         let what = format!(
@@ -149,7 +152,7 @@ fn error_in(headers: &HeaderMap) -> Result<(), String> {
     }
 }
 
-/// An error in the words of Go's client.
+/// Formats a gRPC error as the Go client does.
 fn failed(code: usize, what: &str) -> String {
     const NAMES: [&str; 17] = [
         "OK",

@@ -1,4 +1,4 @@
-//! H2PING checks: an HTTP/2 connection and one ping on it.
+//! H2PING checks: open an HTTP/2 connection and send one ping.
 
 use h2::{Ping, client};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -6,7 +6,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{Finding, tls};
 use crate::definition::{Health, Target};
 
-/// Pings once.
+/// Runs the check once.
 pub(super) async fn ping(target: &Target) -> Finding {
     match connect_and_ping(target).await {
         Ok(()) => Finding::new(Health::Passing, "HTTP2 ping was successful"),
@@ -44,7 +44,7 @@ where
     };
     let result = tokio::select! {
         pong = pong => pong,
-        // It only ends before the answer when it fails.
+        // If the connection ends before the pong arrives, the ping has failed.
         ended = &mut connection => ended.and(Err(h2::Reason::INTERNAL_ERROR.into())),
     };
     drop(sender);

@@ -1,5 +1,5 @@
-//! HTTP checks: a connection of its own for each run, redirects followed, the end of the body kept. And what else this
-//! server asks of others in the same way.
+//! HTTP checks. Each run opens a new connection, follows redirects and keeps the tail of the response body.
+//! ACL auth methods use the same client for their outbound requests.
 
 use bytes::Bytes;
 use http::header::{ACCEPT, CONNECTION, HOST, LOCATION, USER_AGENT};
@@ -12,31 +12,33 @@ use hyper_util::rt::TokioIo;
 use super::{Finding, tls};
 use crate::definition::{Health, HttpRequest};
 
-/// How many redirects are followed (Go's limit).
+/// Maximum number of redirects to follow, as in Go's HTTP client.
 const REDIRECTS_MAX: usize = 10;
-/// How much of a body is read at all, in bytes.
+/// Maximum number of response body bytes to read.
 const BODY_MAX_BYTES: usize = 1 << 20;
 
-/// An answer.
+/// The response to an outbound HTTP request.
 #[derive(Debug)]
 pub struct Answer {
-    /// Its status.
+    /// Response status code.
     pub status: StatusCode,
-    /// Its body, or the end of it.
+    /// Response body. For checks, only its tail.
     pub body: Vec<u8>,
 }
 
-/// One answer on the way.
+/// The outcome of one request in a redirect chain.
 enum Step {
     Answer(Answer),
     Redirect(Uri, StatusCode),
 }
 
-/// Asks a server whose certificate one of `authorities` has signed, which are PEM; without any, the system's count. The caller
-/// bounds the time.
+/// Sends a request and returns the response. The server's certificate is verified against the CA certificates
+/// in `ca_pem`, or against the system roots if `ca_pem` is empty. The caller must apply a timeout.
 ///
 /// # Errors
-/// In Go's words, as people know them from Consul; also for an answer of more than 1 MiB.
+///
+/// Returns a message in the format of Go's HTTP client if the request fails or the response body exceeds 1
+/// MiB.
 pub async fn ask(request: &HttpRequest, authorities: &str) -> Result<Answer, String> {
     let failed = |why: String| format!("{} {:?}: {why}", verb(request), request.url);
     let answer = follow(request, authorities, usize::MAX).await.map_err(failed)?;
@@ -46,15 +48,17 @@ pub async fn ask(request: &HttpRequest, authorities: &str) -> Result<Answer, Str
     Ok(answer)
 }
 
-/// Refuses what holds no certificate of an authority.
+/// Checks that `pem` contains at least one valid CA certificate.
 ///
 /// # Errors
-/// In Consul's words.
+///
+/// Returns Consul's error message if it contains none.
 pub fn check_authorities(pem: &str) -> Result<(), String> {
     tls::roots(pem).map(drop)
 }
 
-/// Asks once and judges the answer. Keeps at most `output_max_bytes` of the body.
+/// Runs the check once and maps the response status to a check status. Keeps at most `output_max_bytes` of
+/// the body.
 pub(super) async fn get(request: &HttpRequest, output_max_bytes: usize) -> Finding {
     match follow(request, "", output_max_bytes).await {
         Err(why) => Finding::new(
@@ -86,10 +90,10 @@ fn method(request: &HttpRequest) -> &str {
     }
 }
 
-/// The method as Go's client writes it in front of an error.
+/// Returns the method in title case (`Get`), as Go's HTTP client writes it in error messages.
 pub(super) fn verb(request: &HttpRequest) -> String {
     let mut chars = method(request).chars();
-    // Whoever registers a check may name anything.
+    // The method comes from the check definition and can contain any character.
     let first = chars.next().map(|first| first.to_ascii_uppercase());
     let rest = chars.map(|c| c.to_ascii_lowercase());
     first.into_iter().chain(rest).collect()
@@ -108,7 +112,7 @@ async fn follow(request: &HttpRequest, authorities: &str, keep: usize) -> Result
             Step::Answer(answer) => return Ok(answer),
             Step::Redirect(to, status) => {
                 uri = to;
-                // As browsers and Go do it: only 307 and 308 keep method and body.
+                // As in browsers and Go, only 307 and 308 preserve the method and body.
                 if !matches!(
                     status,
                     StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
@@ -218,12 +222,13 @@ where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
 {
     let (mut sender, connection) = http1::handshake(stream).await.map_err(text)?;
-    // The connection ends with the answer or with the sender; its errors show in the answer.
+    // The connection closes once the response and the sender are dropped. Its errors surface through the
+    // response.
     tokio::spawn(async move { drop(connection.await) });
     sender.send_request(message).await.map_err(text)
 }
 
-/// The last bytes of a body.
+/// Reads a body and returns its last `max_bytes` bytes.
 async fn read_end(mut body: Incoming, keep: usize) -> Result<Vec<u8>, String> {
     let mut end = Vec::new();
     let mut total = 0;
@@ -242,7 +247,7 @@ async fn read_end(mut body: Incoming, keep: usize) -> Result<Vec<u8>, String> {
     Ok(end)
 }
 
-/// Where a `Location` leads that may be relative.
+/// Resolves a `Location` header, which may be relative, against the request URI.
 fn resolve(from: &Uri, to: &str) -> Option<Uri> {
     if to.contains("://") {
         return to.parse().ok();

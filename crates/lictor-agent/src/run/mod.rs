@@ -1,4 +1,4 @@
-//! Runs checks: one short-lived task per run, nothing in between.
+//! Executes health checks. Each run is a short-lived task; no connection or state is kept between runs.
 
 mod grpc;
 mod h2ping;
@@ -14,7 +14,7 @@ use tokio::net::{TcpStream, UdpSocket};
 
 use crate::definition::{CheckDefinition, CheckKind, Health, Target};
 
-/// What a run found.
+/// The result of one check run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Finding {
     pub(crate) health: Health,
@@ -30,8 +30,8 @@ impl Finding {
     }
 }
 
-/// Runs a check once, within its timeout, and keeps so much of its output unless it says otherwise. Dropping the future
-/// ends the run.
+/// Runs a check once, within its timeout. The output is limited to `output_max_bytes`, or to the check's own
+/// limit if that is lower. Dropping the future cancels the run.
 pub(crate) async fn run(definition: &CheckDefinition, output_max_bytes: usize) -> Finding {
     let limit = definition.run_timeout();
     let keep = definition.output_max_bytes(output_max_bytes);
@@ -87,7 +87,8 @@ async fn tcp(target: &Target) -> Finding {
     }
 }
 
-/// An empty datagram: silence is well, and only a refusal is not.
+/// Sends an empty datagram. A reply or a timeout counts as passing; only a socket error, such as a refused
+/// connection, is critical.
 async fn udp(address: &str, limit: Duration) -> Finding {
     let refused = async {
         let target = tokio::net::lookup_host(address).await?.next();
@@ -110,10 +111,11 @@ async fn udp(address: &str, limit: Duration) -> Finding {
     }
 }
 
-/// Connects to `HOST:PORT`.
+/// Opens a TCP connection to `HOST:PORT`.
 ///
 /// # Errors
-/// In Go's words, as people know them from Consul.
+///
+/// Returns a message in the format of Go's `net` package, as Consul reports it.
 async fn dial(address: &str) -> Result<TcpStream, String> {
     TcpStream::connect(address)
         .await
@@ -123,7 +125,7 @@ async fn dial(address: &str) -> Result<TcpStream, String> {
         })
 }
 
-/// What Go calls an error of the network.
+/// Returns Go's message for a common network error.
 fn go_words(error: &std::io::Error) -> Option<&'static str> {
     Some(match error.kind() {
         std::io::ErrorKind::ConnectionRefused => "connection refused",

@@ -1,4 +1,4 @@
-//! Checks that run a program: its exit code is the health, and the end of what it prints is the output.
+//! Script checks. The exit code determines the status, and the tail of stdout and stderr becomes the output.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,13 +15,13 @@ use super::Finding;
 use crate::definition::Health;
 use crate::umask;
 
-/// Runs a program with its arguments, for at most `limit`.
+/// Runs a program with its arguments, and kills it after `timeout`.
 pub(super) async fn run(args: &[String], limit: Duration, keep: usize) -> Finding {
     let (mut child, mut output) = match start(args) {
         Ok(started) => started,
         Err(why) => return Finding::new(Health::Critical, why),
     };
-    // Killed with all that it started when the time is over or the run is dropped.
+    // The guard kills the whole process group on timeout or cancellation.
     let group = Group::of(&child);
     let mut end = End::new(keep);
     let ran = async {
@@ -48,7 +48,7 @@ pub(super) async fn run(args: &[String], limit: Duration, keep: usize) -> Findin
     }
 }
 
-/// Starts a program in a process group of its own. Both of its outputs go into one pipe.
+/// Spawns a program in its own process group, with stdout and stderr redirected to one pipe.
 fn start(args: &[String]) -> Result<(Child, pipe::Receiver), String> {
     let Some((program, args)) = args.split_first() else {
         return Err("need an executable to run".to_owned());
@@ -75,7 +75,7 @@ fn start(args: &[String]) -> Result<(Child, pipe::Receiver), String> {
     Ok((child, output))
 }
 
-/// 0 is passing, 1 is warning, and all else is critical.
+/// Maps an exit status to a check status: 0 is passing, 1 is warning, and anything else is critical.
 fn health(status: ExitStatus) -> Health {
     match status.code() {
         Some(0) => Health::Passing,
@@ -84,7 +84,7 @@ fn health(status: ExitStatus) -> Health {
     }
 }
 
-/// The processes of one run.
+/// Guard that kills the process group of a script run when dropped.
 struct Group(Option<Pid>);
 
 impl Group {
@@ -93,7 +93,7 @@ impl Group {
         Self(id.and_then(Pid::from_raw))
     }
 
-    /// The program ended by itself; what it left behind may stay.
+    /// Disarms the guard after the program has exited, so that its background processes keep running.
     fn forget(mut self) {
         self.0 = None;
     }
@@ -102,13 +102,13 @@ impl Group {
 impl Drop for Group {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // It may have ended meanwhile.
+            // The process group may have exited already.
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
 }
 
-/// The last bytes of an output.
+/// A buffer that retains the last bytes of a program's output.
 struct End {
     keep: usize,
     bytes: Vec<u8>,

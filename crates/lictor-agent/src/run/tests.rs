@@ -18,7 +18,7 @@ fn target(address: impl Into<String>) -> Target {
     }
 }
 
-/// Serves one canned answer per connection and hands back what was asked.
+/// Serves one canned response per connection. The task returns the requests that it received.
 async fn server(answers: Vec<String>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let base = format!("http://{}", listener.local_addr().unwrap());
@@ -295,7 +295,7 @@ async fn shell(script_text: &str) -> Finding {
     script(&["sh", "-c", script_text], Duration::from_secs(60), 4096).await
 }
 
-/// Exit codes and outputs as recorded with Consul.
+/// The expected statuses and outputs were recorded from Consul.
 #[tokio::test]
 async fn the_exit_code_of_a_program_is_the_health() {
     for (text, health, output) in [
@@ -339,14 +339,14 @@ async fn a_program_that_takes_too_long_is_killed_with_its_children() {
     let fifo = dir.path().join("held");
     let made = std::process::Command::new("mkfifo").arg(&fifo).status().unwrap();
     assert!(made.success());
-    // The child of the shell holds the pipe open for as long as it lives.
+    // The shell's child process holds the FIFO open until it is killed.
     let text = format!("exec 3<>{0}; (sleep 600) & echo begun; wait", fifo.display());
 
     let found = script(&["sh", "-c", &text], Duration::from_secs(3), 4096).await;
 
     let expected = "Timed out (3s) running check\n\nbegun\n";
     assert_eq!(found, Finding::new(Health::Critical, expected));
-    // Nobody reads: opening it for writing alone says so.
+    // A non-blocking, write-only open of a FIFO fails once no reader is left.
     let opened = || {
         use std::os::unix::fs::OpenOptionsExt as _;
         let nonblocking = rustix::fs::OFlags::NONBLOCK.bits().try_into().unwrap();
@@ -388,7 +388,7 @@ async fn silence_is_well_for_a_datagram_and_a_refusal_is_not() {
     );
 }
 
-/// Answers every call with these trailers and this message.
+/// Starts a gRPC server that responds to every call with the given `grpc-status` and message.
 async fn health_server(
     status: &'static str,
     message: &'static [u8],
@@ -422,7 +422,7 @@ async fn health_server(
                 Ok::<_, std::convert::Infallible>(hyper::Response::new(StreamBody::new(frames_of(frames))))
             }
         });
-        // The client goes when it has its answer.
+        // The client disconnects after receiving the response, so errors are ignored.
         let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
             .serve_connection(TokioIo::new(stream), service)
             .await;

@@ -1,4 +1,5 @@
-//! TLS to others: the system's certificate authorities, some that were named, or on request none at all.
+//! Outbound TLS. Certificates are verified against the system roots or a supplied CA bundle, unless
+//! verification is disabled.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,23 +11,23 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Where Linux systems keep their certificate authorities.
+/// Common locations of the system CA bundle on Linux.
 const ROOT_FILES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/cert.pem",
 ];
 
-/// What is spoken over a connection, as the handshake says it.
+/// The application protocol to offer through ALPN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
-    /// HTTP/1.1, or something that has no name.
+    /// No ALPN. Used for HTTP/1.1 and plain TCP.
     Unnamed,
-    /// HTTP/2.
+    /// HTTP/2 (`h2`).
     Http2,
 }
 
-/// Shakes hands as a client of the server of this name.
+/// Performs a TLS client handshake with the server `name`.
 pub(super) async fn connect(
     stream: TcpStream,
     name: &str,
@@ -36,7 +37,8 @@ pub(super) async fn connect(
     shake(stream, name, config(skip_verify, protocol)?).await
 }
 
-/// The same with a server whose certificate one of these authorities has signed. They are PEM; without any, the system's count.
+/// Performs a TLS client handshake, trusting the CA certificates in `ca_pem`, or the system roots if it is
+/// empty.
 pub(super) async fn connect_by(
     stream: TcpStream,
     name: &str,
@@ -66,7 +68,7 @@ async fn shake(
         .map_err(|error| format!("tls: {error}"))
 }
 
-/// The settings, made once for each of the four ways.
+/// Returns the client configuration, cached for each of the four combinations of arguments.
 fn config(skip_verify: bool, protocol: Protocol) -> Result<Arc<ClientConfig>, String> {
     static CONFIGS: [OnceLock<Result<Arc<ClientConfig>, String>>; 4] = [const { OnceLock::new() }; 4];
     let way = usize::from(skip_verify) + 2 * usize::from(protocol == Protocol::Http2);
@@ -97,10 +99,11 @@ fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Reads certificates of authorities.
+/// Parses PEM-encoded CA certificates into a root store.
 ///
 /// # Errors
-/// There is none in the text.
+///
+/// Returns an error if `pem` contains no valid certificate.
 pub(super) fn roots(pem: &str) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     let found = CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok);

@@ -1,4 +1,5 @@
-//! Access control and prepared queries. What a Consul knows by policies and roles is links here, too.
+//! Converts ACL objects and prepared queries between Consul's snapshot records and Lictor's rows. Both
+//! formats refer to policies and roles by ID.
 
 use bytes::Bytes;
 use lictor_proto::v1::{
@@ -9,11 +10,11 @@ use lictor_proto::v1::{
 use super::fields::{Fields, Form, Message, Part};
 use crate::msgpack::Value;
 
-/// The seconds from the first day of year 1, where Go's times begin, to 1970.
+/// Seconds from January 1 of year 1 (Go's zero time) to the Unix epoch.
 const UNIX_EPOCH_SECONDS: i64 = 62_135_596_800;
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// A token of the time before Consul 1.4: one that has rules of its own, or no accessor yet.
+/// Returns `true` for a legacy token from before Consul 1.4, which has inline rules or no accessor ID.
 pub(super) fn is_legacy(token: &Value) -> bool {
     let is_set = |field| token.field(field).bytes().is_some_and(|text| !text.is_empty());
     is_set("Rules") || !is_set("AccessorID")
@@ -61,7 +62,7 @@ impl Message for AclPolicyRow {
         fields.field("Description", &mut self.description)?;
         fields.field("Rules", &mut self.rules)?;
         fields.field("Datacenters", &mut self.datacenters)?;
-        // A Consul keeps the rules that it has read under it.
+        // Consul uses the hash as the key of its cache of parsed rules.
         fields.add_hash();
         fields.field("CreateIndex", &mut self.create_index)?;
         fields.field("ModifyIndex", &mut self.modify_index)
@@ -120,7 +121,7 @@ impl Message for AclTemplate {
     }
 }
 
-/// The parts of a query that are kept as JSON have the same names there.
+/// Fields of a prepared query that Lictor stores together as one JSON object, under Consul's field names.
 const DEFINITION: [&str; 4] = ["Token", "Template", "Service", "DNS"];
 
 impl Message for PreparedQueryRow {
@@ -145,7 +146,7 @@ impl Message for PreparedQueryRow {
     }
 }
 
-/// Ids of policies or roles, each in a map.
+/// Codec for a list of policy or role IDs. Consul wraps each ID in a map with an `ID` field.
 const LINKS: Form<Vec<Bytes>> = (
     |value| Some(Vec::<Link>::read(value)?.into_iter().map(|link| link.0).collect()),
     |ids| Value::List(ids.iter().map(|id| Link(id.clone()).write()).collect()),
@@ -205,7 +206,7 @@ impl Message for NodeIdentity {
     }
 }
 
-/// A map whose only variable is a name; nil without one.
+/// Codec for template variables: a map with the single key `Name`, or nil if the name is empty.
 const VARIABLES: Form<String> = (
     |value| String::read(value.field("Name")),
     |name| match name.as_str() {
@@ -214,14 +215,16 @@ const VARIABLES: Form<String> = (
     },
 );
 
-/// JSON as text here, and a value there.
+/// Codec for a field that Lictor stores as JSON text and Consul stores as a `MessagePack` value.
 const JSON: Form<String> = (
     |value| Some(value.to_json()?.to_string()),
     |text| serde_json::from_str(text).map_or(Value::Nil, |json| Value::from_json(&json)),
 );
 
-/// Nanoseconds since 1970 in Go's binary form: 1, seconds since year 1, nanoseconds, and the zone in minutes. 0 stands for no
-/// time, as nil and the first second of year 1 do there.
+/// Decodes Go's binary time format into nanoseconds since the Unix epoch.
+///
+/// The format is a version byte, seconds since year 1, nanoseconds, and the zone offset in minutes. Nil and
+/// Go's zero time decode to 0, which means "unset".
 fn read_time(value: &Value) -> Option<u64> {
     let bytes = value.bytes()?;
     if bytes.is_empty() {
@@ -230,7 +233,7 @@ fn read_time(value: &Value) -> Option<u64> {
     let (version, bytes) = bytes.split_first()?;
     let (seconds, bytes) = bytes.split_first_chunk()?;
     let (ns, zone) = bytes.split_first_chunk()?;
-    // The second version has a zone with seconds. The time is in UTC either way.
+    // Version 2 adds a byte for the seconds of the zone offset. The timestamp is in UTC in both versions.
     if !matches!((version, zone.len()), (1, 2) | (2, 3)) {
         return None;
     }
@@ -253,7 +256,7 @@ fn write_time(ns: u64) -> Value {
     let mut bytes = vec![1];
     bytes.extend_from_slice(&seconds.to_be_bytes());
     bytes.extend_from_slice(&nanos.to_be_bytes());
-    // UTC.
+    // A zone offset of -1 means UTC.
     bytes.extend_from_slice(&[0xff; 2]);
     Value::Bytes(bytes)
 }

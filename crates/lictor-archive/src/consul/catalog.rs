@@ -1,4 +1,5 @@
-//! Nodes, services and checks: each registration carries a node, and one service or check of it.
+//! Converts nodes, services and checks to and from Consul's `Register` records. Each record holds a node and
+//! at most one of its services or checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use serde_json::Value as Json;
 use super::fields::{Fields, Form, Message, Part};
 use crate::msgpack::Value;
 
-/// Rows by their names, since each node comes several times.
+/// Catalog rows collected during an import. Nodes are deduplicated by name, because every `Register` record
+/// repeats its node.
 #[derive(Default)]
 pub(super) struct Catalog {
     nodes: BTreeMap<Vec<u8>, NodeRow>,
@@ -21,7 +23,8 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// Takes a registration; `None` for one that makes no sense. What a peer cluster lent is left out.
+    /// Adds a `Register` record, skipping nodes imported through cluster peering. Returns `None` if the
+    /// record is malformed.
     pub(super) fn take(&mut self, value: &Value) -> Option<()> {
         if !value.field("PeerName").text()?.is_empty() {
             return Some(());
@@ -55,7 +58,7 @@ impl Catalog {
     }
 }
 
-/// The registrations that make the catalog: each node, then what is on it.
+/// Returns the catalog as `Register` records: each node, followed by its services and checks.
 pub(super) fn registrations(state: &State) -> impl Iterator<Item = Value> + '_ {
     state.nodes().flat_map(|node| {
         let with = |name: &str, value| match node.write() {
@@ -90,7 +93,7 @@ impl Message for NodeRow {
     }
 }
 
-/// A service as the catalog shows it; what belongs to the mesh is left out.
+/// Converts the catalog fields of a service. Service mesh fields are skipped.
 impl Message for ServiceRow {
     fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
         fields.field("Kind", &mut self.kind)?;
@@ -160,9 +163,10 @@ impl Message for CheckRow {
     }
 }
 
-/// How somebody outside, such as `consul-esm`, is to run a check: JSON here, without what is not set.
+/// Codec for the definition of a check that an external tool such as `consul-esm` runs. Lictor stores the
+/// definition as JSON and omits unset fields.
 const DEFINITION: Form<String> = (read_definition, |json| write_definition(json));
-/// Texts here, and nanoseconds there.
+/// Check definition fields that Lictor stores as duration strings and Consul stores as nanoseconds.
 const DURATIONS: [&str; 4] = ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"];
 
 fn read_definition(value: &Value) -> Option<String> {
@@ -203,7 +207,10 @@ fn write_definition(text: &str) -> Value {
     Value::Map(set.iter().filter_map(field).collect())
 }
 
-/// Clients are free in what they define: a Consul would refuse the whole archive for a value of another kind.
+/// Returns `true` if Consul knows the check definition field and the value has the expected type.
+///
+/// Lictor accepts arbitrary definitions from clients, but one value of the wrong type makes Consul reject the
+/// whole snapshot.
 fn is_known(name: &str, json: &Json) -> bool {
     let is_texts = |json: &Json| {
         json.as_array()

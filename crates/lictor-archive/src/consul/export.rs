@@ -1,4 +1,5 @@
-//! A state for a Consul 1.14, the last that is free software: rows as that one has them, and what it does not know.
+//! Exports the state as a snapshot for Consul 1.14, the last MPL-licensed release, and reports the data that
+//! this format cannot represent.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -21,10 +22,10 @@ use crate::msgpack::Value;
 use crate::write::{files, last_index};
 use crate::{Contents, Meta};
 
-/// A state as an archive that a Consul 1.14 inspects and restores.
+/// A snapshot export that Consul 1.14 can inspect and restore.
 ///
-/// Templated policies, which that one does not know, become policies with the same rules, and binding rules for them those of
-/// an identity.
+/// Consul 1.14 has no templated policies. They are exported as ordinary policies with the same rules, and
+/// binding rules that refer to them become service or node identity bindings.
 #[derive(Debug)]
 pub struct ForConsul {
     state: State,
@@ -32,10 +33,11 @@ pub struct ForConsul {
 }
 
 impl ForConsul {
-    /// Looks at all rows.
+    /// Prepares the export. Encodes all rows once to compute the size of `state.bin`.
     ///
     /// # Errors
-    /// When they are more than an archive can have.
+    ///
+    /// Returns an error if the size does not fit in an `i64`.
     pub fn new(contents: Contents) -> io::Result<Self> {
         let mut archive = Self {
             state: contents.state,
@@ -53,7 +55,8 @@ impl ForConsul {
         Ok(archive)
     }
 
-    /// What a Consul has no place for, with its number.
+    /// Returns a description and a count for each kind of data that the export omits because Consul cannot
+    /// represent it.
     pub fn left_out(&self) -> Vec<(&'static str, u64)> {
         let mut counts = BTreeMap::new();
         let mut add = |what, is_there| {
@@ -93,10 +96,11 @@ impl ForConsul {
         counts.into_iter().collect()
     }
 
-    /// Writes the archive.
+    /// Writes the snapshot file to `out`.
     ///
     /// # Errors
-    /// Those of `out`.
+    ///
+    /// Returns an error if writing to `out` fails.
     pub fn send(&self, out: impl Write) -> io::Result<()> {
         let mut out = GzEncoder::new(out, Compression::fast());
         files(&mut out, &self.meta, |out| {
@@ -110,7 +114,7 @@ impl ForConsul {
         out.finish()?.flush()
     }
 
-    /// Gives out `state.bin` piece by piece, in a Consul's order.
+    /// Passes the header and then each record of `state.bin` to `emit`, in the order that Consul writes them.
     fn records(&self, mut each: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let state = &self.state;
         each(&last_index(self.meta.index))?;
@@ -142,7 +146,7 @@ impl ForConsul {
             let index = *place(&mut indexes);
             put(INDEX, index_of(name, index))?;
             if matches!(name, "nodes" | "services" | "checks") {
-                // What belongs to no other cluster stands under this name.
+                // Consul keeps the index of local (non-peered) catalog data under this name.
                 put(INDEX, index_of(&format!("peer.~:{name}"), index))?;
             }
         }
@@ -200,7 +204,7 @@ impl ForConsul {
         Ok(())
     }
 
-    /// Those of keys and of what was below a prefix, which are the same there.
+    /// Returns key tombstones and prefix tombstones in one map, because Consul does not distinguish them.
     fn tombstones(&self) -> BTreeMap<Vec<u8>, u64> {
         let mut all = BTreeMap::new();
         let mut add = |mark: &Mark| {
@@ -244,8 +248,8 @@ fn index_of(table: &str, index: u64) -> Value {
     map([("Key", Value::from(table)), ("Value", Value::Uint(index))])
 }
 
-/// The policy that grants what a templated one does; the same for the same template. `None` for one that grants nothing here
-/// either.
+/// Expands a templated policy into an ordinary policy. The ID is derived from the template, so equal
+/// templates share one policy. Returns `None` for an unknown template, which grants nothing in Lictor either.
 fn policy(template: &AclTemplate) -> Option<AclPolicyRow> {
     let AclTemplate {
         template,
@@ -265,7 +269,7 @@ fn policy(template: &AclTemplate) -> Option<AclPolicyRow> {
     })
 }
 
-/// A binding rule in the terms of a Consul 1.14, if it has any for it.
+/// Converts a binding rule for Consul 1.14. Returns `None` if that version has no equivalent bind type.
 fn binding_rule(row: &AclBindingRuleRow) -> Option<AclBindingRuleRow> {
     let bind_type = match (row.bind_type.as_str(), row.bind_name.as_str()) {
         ("service" | "node" | "role", _) => return Some(row.clone()),

@@ -1,4 +1,5 @@
-//! Messages of a Consul, each described once for both ways: reading fills a row, writing takes it apart.
+//! Bidirectional mapping between Consul's `MessagePack` messages and Lictor's rows. Each message lists its
+//! fields once, and that list drives both decoding and encoding.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +9,18 @@ use lictor_proto::{SessionId, Sha256};
 
 use crate::msgpack::Value;
 
-/// The fields of a message on their way into a row, or out of it.
+/// Visits the fields of a message, either to decode them into a row or to encode them from a row.
 pub(super) enum Fields<'a> {
     Read(&'a Value),
     Write(Vec<(Value, Value)>),
 }
 
-/// How something is read and written that has another form there.
+/// A pair of decode and encode functions for a field that Consul represents differently from Lictor.
 pub(super) type Form<T> = (fn(&Value) -> Option<T>, fn(&T) -> Value);
 
 impl Fields<'_> {
-    /// The field `name` stands in `at`. `None` for a value that makes no sense.
+    /// Decodes the field `name` into `slot`, or encodes it from `slot`. Returns `None` if the decoded value
+    /// is malformed.
     pub(super) fn field<T: Part>(&mut self, name: &str, at: &mut T) -> Option<()> {
         self.formed(name, at, (T::read, T::write))
     }
@@ -31,7 +33,8 @@ impl Fields<'_> {
         Some(())
     }
 
-    /// A digest of the fields so far, where they are written. A Consul compares and never computes it.
+    /// When encoding, appends a `Hash` field with the SHA-256 of the preceding fields. Consul only compares
+    /// the hash after a restore and does not recompute it, so the algorithm need not match.
     pub(super) fn add_hash(&mut self) {
         if let Self::Write(fields) = self {
             let mut bytes = Vec::new();
@@ -43,7 +46,7 @@ impl Fields<'_> {
         }
     }
 
-    /// A field that may be nil, which is not the same as empty.
+    /// Visits a field for which nil and empty are distinct values.
     pub(super) fn nullable<T: Part + Default>(
         &mut self,
         name: &str,
@@ -58,12 +61,12 @@ impl Fields<'_> {
     }
 }
 
-/// A map with these fields.
+/// A type that Consul encodes as a map of named fields.
 pub(super) trait Message: Clone + Default {
     fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()>;
 }
 
-/// What a field can hold. Nil is the empty value, but for options.
+/// A type that can be the value of a field. Nil decodes to the empty value, or to `None` for an `Option`.
 pub(super) trait Part: Sized {
     fn read(value: &Value) -> Option<Self>;
     fn write(&self) -> Value;
@@ -81,7 +84,7 @@ impl<M: Message> Part for M {
 
     fn write(&self) -> Value {
         let mut fields = Fields::Write(Vec::new());
-        // Only reading finds faults.
+        // Only decoding can fail.
         let _ = self.clone().fields(&mut fields);
         match fields {
             Fields::Write(fields) => Value::Map(fields),
@@ -154,7 +157,7 @@ impl Part for u32 {
     }
 }
 
-/// An id, which is 16 bytes here and a text there.
+/// A UUID, which Lictor stores as 16 bytes and Consul stores as a string.
 impl Part for Bytes {
     fn read(value: &Value) -> Option<Self> {
         let id = SessionId::parse(value.text()?)?;

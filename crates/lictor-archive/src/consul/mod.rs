@@ -1,8 +1,9 @@
-//! Rows out of a Consul's archive, and an archive for one.
+//! Imports Consul snapshots and exports snapshots that Consul can restore.
 //!
-//! A record's type says what it is; a value's fields have the names that the API shows. Keys, sessions, nodes, services,
-//! checks, prepared queries and access control are taken over with their indexes. A tombstone there stands for a key or for all
-//! below a prefix, without saying which: here it becomes the mark of a recursive delete, which answers for both.
+//! Each record has a type byte and a value whose field names match the HTTP API. Keys, sessions, nodes,
+//! services, checks, prepared queries and ACL objects are imported with their indexes. A Consul tombstone
+//! does not say whether it covers one key or a whole prefix, so it is imported as a prefix tombstone, which
+//! covers both cases.
 
 mod acl;
 mod catalog;
@@ -25,7 +26,7 @@ use fields::{Fields, Form, Message, Part};
 pub(crate) const REGISTER: u8 = 0;
 pub(crate) const KVS: u8 = 2;
 const SESSION: u8 = 3;
-/// A token of before Consul 1.4.
+/// Record type of a legacy ACL token from before Consul 1.4.
 const LEGACY_TOKEN: u8 = 4;
 const TOMBSTONE: u8 = 5;
 const QUERY: u8 = 7;
@@ -37,7 +38,7 @@ const ROLE: u8 = 23;
 const BINDING_RULE: u8 = 25;
 const AUTH_METHOD: u8 = 27;
 
-/// The names of the types, as `consul snapshot inspect` shows them.
+/// Record type names as printed by `consul snapshot inspect`, indexed by type byte.
 const NAMES: [&str; 44] = [
     "Register",
     "Deregister",
@@ -85,7 +86,7 @@ const NAMES: [&str; 44] = [
     "UpdateManualVirtualIPRequestType",
 ];
 
-/// The name of a type.
+/// Returns the name of a record type.
 pub(crate) fn name(kind: u8) -> String {
     NAMES
         .get(usize::from(kind))
@@ -96,7 +97,7 @@ pub(crate) fn damaged(what: &str) -> ArchiveError {
     ArchiveError::Content(format!("state.bin is corrupt: {what}"))
 }
 
-/// Gathers rows.
+/// Builds a state from the records of a Consul snapshot.
 #[derive(Default)]
 pub(crate) struct Import {
     kv: Vec<KvRow>,
@@ -109,13 +110,13 @@ pub(crate) struct Import {
 }
 
 impl Import {
-    /// Takes one record.
+    /// Imports one record. Records of unsupported types are counted and skipped.
     pub(crate) fn take(&mut self, kind: u8, value: &Value) -> Result<(), ArchiveError> {
         let kind = match kind {
             TOKEN if acl::is_legacy(value) => LEGACY_TOKEN,
             kind => kind,
         };
-        // Rules would mean more here than within their namespace.
+        // Lictor has no namespaces, so importing a namespaced object would widen the access that it grants.
         let is_guarded = matches!(kind, QUERY | TOKEN | POLICY | ROLE | BINDING_RULE | AUTH_METHOD);
         if is_guarded && is_of_namespace(value) {
             self.leave_out(kind);
@@ -156,7 +157,7 @@ impl Import {
         Some(())
     }
 
-    /// Kinds that mean nothing here, with their number.
+    /// Returns the name and count of each record type that was skipped.
     pub(crate) fn left_out(&self) -> Vec<(String, u64)> {
         self.left_out
             .iter()
@@ -164,7 +165,7 @@ impl Import {
             .collect()
     }
 
-    /// The state, standing at `meta`.
+    /// Builds the state from the imported rows, at the applied index in `meta`.
     pub(crate) fn finish(mut self, meta: MetaRow) -> Result<State, ArchiveError> {
         let meta = MetaRow {
             indexes: Some(self.indexes),
@@ -196,12 +197,12 @@ impl Import {
     }
 }
 
-/// Among the indexes of tables stands that of the last bootstrap.
+/// Key under which Consul stores the index of the last ACL bootstrap, alongside the table indexes.
 const BOOTSTRAP_INDEX: &str = "acl-token-bootstrap";
 
 type Place = fn(&mut TableIndexes) -> &mut u64;
 
-/// The names of tables there, and where their indexes are. Some that are two there are one here.
+/// Maps Consul's table names to the fields of `TableIndexes`. Some Consul tables share one index in Lictor.
 const INDEXES: [(&str, Place); 12] = [
     ("kvs", |all| &mut all.kv),
     ("tombstones", |all| &mut all.tombstones),
@@ -217,7 +218,7 @@ const INDEXES: [(&str, Place); 12] = [
     ("acl-binding-rules", |all| &mut all.acl_methods),
 ];
 
-/// Whether it belongs to one of the namespaces or partitions that Consul's enterprise edition has.
+/// Returns `true` if the record belongs to a non-default Consul Enterprise namespace or partition.
 fn is_of_namespace(value: &Value) -> bool {
     ["Namespace", "Partition"]
         .iter()

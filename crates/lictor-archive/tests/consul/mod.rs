@@ -1,4 +1,5 @@
-//! Access control and prepared queries of a Consul 1.14.11, and archives for one.
+//! Tests for importing ACL objects and prepared queries from Consul 1.14.11, and for exporting snapshots to
+//! Consul.
 
 use lictor_archive::ForConsul;
 use lictor_proto::v1::{
@@ -11,14 +12,14 @@ use super::*;
 
 const WITH_ACL: &[u8] = include_bytes!("../data/consul-acl.tgz");
 
-/// What an archive of this state for a Consul holds.
+/// Exports `contents` in Consul's format and reads the export back.
 fn there_and_back(contents: Contents) -> Contents {
     let mut archive = Vec::new();
     ForConsul::new(contents).unwrap().send(&mut archive).unwrap();
     read(&archive[..]).unwrap()
 }
 
-/// An archive of these records, whose fields are short texts.
+/// Builds a Consul snapshot from records whose fields are short strings.
 fn records(records: &[(u8, &[(&str, &str)])]) -> Vec<u8> {
     let mut bytes = b"\x81\xa9LastIndex\x05".to_vec();
     let put = |text: &str, bytes: &mut Vec<u8>| {
@@ -66,7 +67,7 @@ fn tokens_and_what_they_may_do_are_taken_over() {
     let by_role = token(2);
     let day_ns = 24 * 60 * 60 * 1_000_000_000;
     assert!(by_role.local && by_role.expires_ns == by_role.created_ns + day_ns);
-    // Saved on that day.
+    // The fixture was saved on this day since the Unix epoch.
     assert_eq!(by_role.created_ns / day_ns, 20_807);
     let role = state.acl_role(&by_role.roles[0]).unwrap();
     assert_eq!(
@@ -209,7 +210,7 @@ fn an_archive_for_a_consul_holds_all_that_came_from_one() {
     }
 }
 
-/// The state of the archive with access control, and what these make of it.
+/// Loads the ACL fixture and applies `commands` to its state.
 fn after(commands: impl IntoIterator<Item = Command>) -> Contents {
     let mut contents = read(WITH_ACL).unwrap();
     let mut out = Effects::default();

@@ -1,4 +1,4 @@
-//! Flags of `acl`.
+//! Flags of the `acl` command.
 
 use clap::{Args, Subcommand};
 
@@ -14,39 +14,39 @@ pub(crate) use logins::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AclCommand {
-    /// Auth methods: who may say whom somebody is that logs in.
+    /// Manage auth methods, which authenticate logins with an external identity provider.
     #[command(subcommand)]
     AuthMethod(MethodCommand),
-    /// Binding rules: what those get who log in.
+    /// Manage binding rules, which assign permissions to the tokens created by logins.
     #[command(subcommand)]
     BindingRule(BindingCommand),
-    /// Make the first token, which may do everything. Works once.
+    /// Bootstrap the ACL system by creating the initial management token. Works only once.
     Bootstrap(BootstrapArgs),
-    /// Tell what a token may do, and by which rule.
+    /// Show whether a token has a permission, and which rule grants or denies it.
     Explain(Box<ExplainArgs>),
-    /// Policies: named sets of rules.
+    /// Manage ACL policies, which are named sets of rules.
     #[command(subcommand)]
     Policy(PolicyCommand),
-    /// Roles: named sets of policies and identities.
+    /// Manage ACL roles, which are named sets of policies and identities.
     #[command(subcommand)]
     Role(RoleCommand),
-    /// Give the agent one of the tokens that it uses itself.
+    /// Set one of the ACL tokens that the agent uses for its own requests.
     SetAgentToken(AgentTokenArgs),
-    /// Templated policies: rules for something whose name they are told.
+    /// Inspect templated policies, which generate rules from variables such as a service name.
     #[command(subcommand)]
     TemplatedPolicy(TemplateCommand),
-    /// Tokens: what requests show, and what they may do by that.
+    /// Manage ACL tokens, which authenticate requests and determine their permissions.
     #[command(subcommand)]
     Token(TokenCommand),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct AgentTokenArgs {
-    /// What the token is for.
+    /// Type of the agent token to set.
     #[arg(value_name = "TYPE")]
     #[arg(value_parser = ["default", "agent", "recovery", "replication", "config_file_service_registration", "dns"])]
     pub(crate) purpose: String,
-    /// Its secret; `@FILE` or `-` to read it from a file or from standard input.
+    /// Secret ID of the token. Use `@FILE` to read it from a file, or `-` for stdin.
     #[arg(value_name = "TOKEN")]
     pub(crate) secret: String,
     #[command(flatten)]
@@ -55,7 +55,7 @@ pub(crate) struct AgentTokenArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct BootstrapArgs {
-    /// File with the secret that the token is to have, a UUID; `-` for standard input. Made up when not given.
+    /// File containing the UUID to use as the token's secret ID, or `-` for stdin. Default: a generated UUID.
     #[arg(value_name = "FILE")]
     pub(crate) secret: Option<String>,
     #[command(flatten)]
@@ -64,62 +64,64 @@ pub(crate) struct BootstrapArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// What it would do: read, write, or with -key also list; read when not given.
+    /// Access level to check: read, write, or (with -key) list. Default: read.
     #[arg(long)]
     pub(crate) access: Option<String>,
     #[command(flatten)]
     pub(crate) about: AboutArgs,
-    /// Ask about everything that begins with the name.
+    /// Treat the resource name as a prefix, and check access to all resources under it.
     #[arg(long)]
     pub(crate) prefix: Option<bool>,
-    /// Accessor id of the token, or the beginning of it that no other has; the token in use when not given.
+    /// Accessor ID of the token to check, or a unique prefix of the ID. Default: the token used for this
+    /// request.
     #[arg(long, value_name = "ID")]
     pub(crate) accessor_id: Option<String>,
-    /// How to print it.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]
     pub(crate) format: Output,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
-/// The one thing that is asked about. All rules of the token are listed when none is given.
+/// The resource to check access to. If none is specified, all rules of the token are listed.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 pub(crate) struct AboutArgs {
-    /// A key.
+    /// Check access to this key.
     #[arg(long, value_name = "NAME")]
     key: Option<String>,
-    /// A service.
+    /// Check access to this service.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// A node.
+    /// Check access to this node.
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// The sessions of a node.
+    /// Check access to the sessions of this node.
     #[arg(long, value_name = "NODE")]
     session: Option<String>,
-    /// The agent of a node.
+    /// Check access to the agent API of this node.
     #[arg(long, value_name = "NODE")]
     agent: Option<String>,
-    /// User events.
+    /// Check access to user events with this name.
     #[arg(long, value_name = "NAME")]
     event: Option<String>,
-    /// A prepared query.
+    /// Check access to this prepared query.
     #[arg(long, value_name = "NAME")]
     query: Option<String>,
-    /// Tokens, policies, roles and snapshots.
+    /// Check the `acl` permission, which covers tokens, policies, roles and snapshots.
     #[arg(long)]
     acl: Option<bool>,
-    /// The cluster key.
+    /// Check the `keyring` permission, which covers the cluster encryption keys.
     #[arg(long)]
     keyring: Option<bool>,
-    /// The cluster itself.
+    /// Check the `operator` permission, which covers cluster administration.
     #[arg(long)]
     operator: Option<bool>,
 }
 
 impl AboutArgs {
-    /// What it is by the word that rules have for it, and its name if it has one.
+    /// Returns the selected resource type as spelled in ACL rules, with the resource name if the type has
+    /// one.
     pub(crate) fn given(self) -> Option<(&'static str, Option<String>)> {
         let named = [
             ("key", self.key),
@@ -141,13 +143,13 @@ impl AboutArgs {
     }
 }
 
-/// How the answer is printed, and how to reach the server.
+/// Output and connection flags of the commands that print ACL objects.
 #[derive(Debug, Args)]
 pub(crate) struct ShowArgs {
-    /// How to print it.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]
     pub(crate) format: Output,
-    /// Show the hash and the indexes as well.
+    /// Include metadata in the output: the content hash and the Raft indexes.
     #[arg(long)]
     pub(crate) meta: Option<bool>,
     #[command(flatten)]
@@ -156,39 +158,39 @@ pub(crate) struct ShowArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
-    /// Create a policy.
+    /// Create an ACL policy.
     Create(PolicyCreateArgs),
-    /// Delete a policy; tokens and roles lose it.
+    /// Delete an ACL policy and remove it from all tokens and roles.
     Delete(DeleteArgs),
-    /// List all policies.
+    /// List all ACL policies.
     List(ShowArgs),
-    /// Show a policy with its rules.
+    /// Show an ACL policy with its rules.
     Read(ReadArgs),
-    /// Change what is given of a policy.
+    /// Update the specified fields of an ACL policy.
     Update(PolicyUpdateArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RoleCommand {
-    /// Create a role.
+    /// Create an ACL role.
     Create(RoleCreateArgs),
-    /// Delete a role; tokens lose it.
+    /// Delete an ACL role and remove it from all tokens.
     Delete(DeleteArgs),
-    /// List all roles.
+    /// List all ACL roles.
     List(ShowArgs),
-    /// Show a role.
+    /// Show an ACL role.
     Read(ReadArgs),
-    /// Change a role. What it is given comes to what it has.
+    /// Update an ACL role. The specified policies and identities are added to the existing ones.
     Update(RoleUpdateArgs),
 }
 
-/// A policy or role.
+/// Selects a policy or role by ID or name.
 #[derive(Debug, Args)]
 pub(crate) struct WhichArgs {
-    /// Its id, or the beginning of it that no other has.
+    /// ID of the policy or role, or a unique prefix of the ID.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) id: String,
-    /// Its name. With -id, and where something is changed, the new name.
+    /// Name of the policy or role. In an update with -id, this is the new name.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
 }
@@ -209,23 +211,23 @@ pub(crate) struct DeleteArgs {
     pub(crate) client: ClientArgs,
 }
 
-/// What a policy says.
+/// The contents of a policy.
 #[derive(Debug, Args)]
 pub(crate) struct PolicyArgs {
-    /// A text for people.
+    /// Description of the policy.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
-    /// The rules; `@FILE` for a file, `-` for standard input.
+    /// Policy rules. Use `@FILE` to read them from a file, or `-` for stdin.
     #[arg(long, allow_hyphen_values = true)]
     pub(crate) rules: Option<String>,
-    /// A datacenter in which it holds; may be repeated. All when not given.
+    /// Datacenter in which the policy is valid; may be repeated. Default: all datacenters.
     #[arg(long, value_name = "NAME")]
     pub(crate) valid_datacenter: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct PolicyCreateArgs {
-    /// Its name.
+    /// Name of the new policy.
     #[arg(long)]
     pub(crate) name: String,
     #[command(flatten)]
@@ -238,7 +240,7 @@ pub(crate) struct PolicyCreateArgs {
 pub(crate) struct PolicyUpdateArgs {
     #[command(flatten)]
     pub(crate) which: WhichArgs,
-    /// Clear what is not given, but for the name.
+    /// Clear all fields that are not specified, except the name.
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]
@@ -247,40 +249,40 @@ pub(crate) struct PolicyUpdateArgs {
     pub(crate) show: ShowArgs,
 }
 
-/// What a token or role gets its rights by.
+/// The policies and identities that grant permissions to a token or role.
 #[derive(Debug, Default, Args)]
 pub(crate) struct GivenArgs {
-    /// A policy by its id, or the beginning of it; may be repeated.
+    /// ID of a policy to attach, or a unique prefix of the ID; may be repeated.
     #[arg(long, value_name = "ID")]
     pub(crate) policy_id: Vec<String>,
-    /// A policy by its name; may be repeated.
+    /// Name of a policy to attach; may be repeated.
     #[arg(long, value_name = "NAME")]
     pub(crate) policy_name: Vec<String>,
-    /// The rights that a service needs, in all datacenters or some; may be repeated.
+    /// Service identity to attach, optionally limited to some datacenters; may be repeated.
     #[arg(long, value_name = "SERVICE[:DC,DC...]")]
     pub(crate) service_identity: Vec<String>,
-    /// The rights that a node needs; may be repeated.
+    /// Node identity to attach; may be repeated.
     #[arg(long, value_name = "NODE:DC")]
     pub(crate) node_identity: Vec<String>,
 }
 
-/// The roles that a token has.
+/// The roles to attach to a token.
 #[derive(Debug, Default, Args)]
 pub(crate) struct RolesArgs {
-    /// A role by its id, or the beginning of it; may be repeated.
+    /// ID of a role to attach, or a unique prefix of the ID; may be repeated.
     #[arg(long, value_name = "ID")]
     pub(crate) role_id: Vec<String>,
-    /// A role by its name; may be repeated.
+    /// Name of a role to attach; may be repeated.
     #[arg(long, value_name = "NAME")]
     pub(crate) role_name: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RoleCreateArgs {
-    /// Its name.
+    /// Name of the new role.
     #[arg(long)]
     pub(crate) name: String,
-    /// A text for people.
+    /// Description of the role.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
     #[command(flatten)]
@@ -293,10 +295,10 @@ pub(crate) struct RoleCreateArgs {
 pub(crate) struct RoleUpdateArgs {
     #[command(flatten)]
     pub(crate) which: WhichArgs,
-    /// A text for people.
+    /// Description of the role.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
-    /// Clear what is not given, but for the name.
+    /// Clear all fields that are not specified, except the name.
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]
@@ -307,23 +309,23 @@ pub(crate) struct RoleUpdateArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Create a token with the rights of another.
+    /// Create an ACL token with the same permissions as an existing one.
     Clone(TokenCloneArgs),
-    /// Create a token.
+    /// Create an ACL token.
     Create(Box<TokenCreateArgs>),
-    /// Delete a token.
+    /// Delete an ACL token.
     Delete(TokenDeleteArgs),
-    /// List all tokens.
+    /// List all ACL tokens.
     List(ShowArgs),
-    /// Show a token.
+    /// Show an ACL token.
     Read(TokenReadArgs),
-    /// Change a token. What it is given takes the place of what it has of that kind.
+    /// Update an ACL token. Specified policies, roles or identities replace the existing ones of that kind.
     Update(Box<TokenUpdateArgs>),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenIdArgs {
-    /// Accessor id of the token, or the beginning of it that no other has; `anonymous` for that of requests without one.
+    /// Accessor ID of the token, or a unique prefix of the ID. Use `anonymous` for the anonymous token.
     #[arg(
         long,
         visible_alias = "accessor-id",
@@ -335,19 +337,19 @@ pub(crate) struct TokenIdArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenCreateArgs {
-    /// Its accessor id, a UUID; made up when not given.
+    /// Accessor ID of the new token, as a UUID. Default: a generated UUID.
     #[arg(long, value_name = "ID")]
     pub(crate) accessor: Option<String>,
-    /// Its secret, a UUID; made up when not given.
+    /// Secret ID of the new token, as a UUID. Default: a generated UUID.
     #[arg(long)]
     pub(crate) secret: Option<String>,
-    /// A text for people.
+    /// Description of the token.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
-    /// How long it holds, such as 8h (1m to 24h); for good when not given.
+    /// Token lifetime from 1m to 24h, such as 8h. Default: never expires.
     #[arg(long, value_name = "DURATION")]
     pub(crate) expires_ttl: Option<String>,
-    /// Have it hold in this datacenter only.
+    /// Create a local token, which is valid only in this datacenter.
     #[arg(long)]
     pub(crate) local: Option<bool>,
     #[command(flatten)]
@@ -362,7 +364,7 @@ pub(crate) struct TokenCreateArgs {
 pub(crate) struct TokenCloneArgs {
     #[command(flatten)]
     pub(crate) which: TokenIdArgs,
-    /// A text for people; that of the other when not given.
+    /// Description of the new token. Default: the description of the original token.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
     #[command(flatten)]
@@ -381,10 +383,10 @@ pub(crate) struct TokenDeleteArgs {
 pub(crate) struct TokenReadArgs {
     #[command(flatten)]
     pub(crate) which: TokenIdArgs,
-    /// Show the token that this request is made with.
+    /// Show the token that is used for this request.
     #[arg(long = "self")]
     pub(crate) own: Option<bool>,
-    /// Show the rules of its policies and what its roles are given, too.
+    /// Also show the rules of the token's policies and the contents of its roles.
     #[arg(long)]
     pub(crate) expanded: Option<bool>,
     #[command(flatten)]
@@ -395,7 +397,7 @@ pub(crate) struct TokenReadArgs {
 pub(crate) struct TokenUpdateArgs {
     #[command(flatten)]
     pub(crate) which: TokenIdArgs,
-    /// A text for people.
+    /// Description of the token.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
     #[command(flatten)]
@@ -404,45 +406,45 @@ pub(crate) struct TokenUpdateArgs {
     pub(crate) roles: RolesArgs,
     #[command(flatten)]
     pub(crate) append: AppendArgs,
-    /// Keep the policies that it has.
+    /// Add the specified policies to the token's existing ones instead of replacing them.
     #[arg(long)]
     pub(crate) merge_policies: Option<bool>,
-    /// Keep the roles that it has.
+    /// Add the specified roles to the token's existing ones instead of replacing them.
     #[arg(long)]
     pub(crate) merge_roles: Option<bool>,
-    /// Keep the service identities that it has.
+    /// Add the specified service identities to the token's existing ones instead of replacing them.
     #[arg(long)]
     pub(crate) merge_service_identities: Option<bool>,
-    /// Keep the node identities that it has.
+    /// Add the specified node identities to the token's existing ones instead of replacing them.
     #[arg(long)]
     pub(crate) merge_node_identities: Option<bool>,
     #[command(flatten)]
     pub(crate) show: ShowArgs,
 }
 
-/// What a token gets beside what it has.
+/// Policies, roles and identities to add to a token's existing ones.
 #[derive(Debug, Args)]
 pub(crate) struct AppendArgs {
-    /// One more policy, by its id; may be repeated.
+    /// ID of a policy to add to the token; may be repeated.
     #[arg(long = "append-policy-id", id = "append_policy_id", value_name = "ID")]
     policy_id: Vec<String>,
-    /// One more policy, by its name; may be repeated.
+    /// Name of a policy to add to the token; may be repeated.
     #[arg(long = "append-policy-name", id = "append_policy_name", value_name = "NAME")]
     policy_name: Vec<String>,
-    /// One more role, by its id; may be repeated.
+    /// ID of a role to add to the token; may be repeated.
     #[arg(long = "append-role-id", id = "append_role_id", value_name = "ID")]
     role_id: Vec<String>,
-    /// One more role, by its name; may be repeated.
+    /// Name of a role to add to the token; may be repeated.
     #[arg(long = "append-role-name", id = "append_role_name", value_name = "NAME")]
     role_name: Vec<String>,
-    /// One more service identity; may be repeated.
+    /// Service identity to add to the token; may be repeated.
     #[arg(
         long = "append-service-identity",
         id = "append_service_identity",
         value_name = "SERVICE[:DC,DC...]"
     )]
     service_identity: Vec<String>,
-    /// One more node identity; may be repeated.
+    /// Node identity to add to the token; may be repeated.
     #[arg(
         long = "append-node-identity",
         id = "append_node_identity",
@@ -452,7 +454,7 @@ pub(crate) struct AppendArgs {
 }
 
 impl AppendArgs {
-    /// The same without their prefix.
+    /// Converts the `-append-*` flags into the corresponding flags without the prefix.
     pub(crate) fn given(self) -> (GivenArgs, RolesArgs) {
         let given = GivenArgs {
             policy_id: self.policy_id,

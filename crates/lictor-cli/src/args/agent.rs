@@ -1,4 +1,5 @@
-//! Flags of `agent`. Each is a configuration key in another coat: flags become a configuration source like a file.
+//! Flags of the `agent` command. Each flag sets a configuration key, and the flags together form one
+//! configuration source, like a file.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use serde_json::{Map, Value, json};
 use crate::config::schema::{self, Key, Kind};
 use crate::config::{Format, Sources};
 
-/// The keys that have a flag, by their dotted names.
+/// Returns the configuration keys that have a flag, as (dotted name, key, flag name, value placeholder).
 fn flags() -> impl Iterator<Item = (String, &'static Key, &'static str, &'static str)> {
     schema::leaves().filter_map(|(name, key)| key.flag.map(|(flag, value)| (name, key, flag, value)))
 }
@@ -24,7 +25,8 @@ fn arg(key: &Key, flag: &'static str, value: &'static str) -> Arg {
     }
 }
 
-/// What the documentation says of a key, without its marks.
+/// Converts a key's Markdown documentation into help text: removes links and backticks, and capitalizes the
+/// first letter.
 fn help(text: &str) -> String {
     let mut plain = String::new();
     let mut rest = text;
@@ -40,7 +42,7 @@ fn help(text: &str) -> String {
     first.chain(letters.clone()).collect()
 }
 
-/// The flags that were given, under the names of their keys.
+/// Returns the values of the specified flags as a tree of configuration keys.
 fn given(matches: &ArgMatches) -> Result<Map<String, Value>, clap::Error> {
     let mut all = Map::new();
     for (name, key, flag, _) in flags() {
@@ -69,7 +71,7 @@ fn given(matches: &ArgMatches) -> Result<Map<String, Value>, clap::Error> {
     Ok(all)
 }
 
-/// All that `agent` is told: flags, and files and folders in the order in which they were named.
+/// Arguments of the `agent` command: flags, and configuration files and directories in command-line order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AgentArgs {
     dev: bool,
@@ -80,7 +82,7 @@ pub(crate) struct AgentArgs {
 }
 
 impl AgentArgs {
-    /// The configuration's sources.
+    /// Converts the arguments into configuration sources.
     pub(crate) fn into_sources(self) -> Sources {
         Sources {
             dev: self.dev,
@@ -100,7 +102,8 @@ const FOLDER: &str = "config-dir";
 const FORMAT: &str = "config-format";
 const FRAGMENT: &str = "hcl";
 
-// Written by hand, since derive would lose the order between -config-file and -config-dir, in which later wins.
+// Implemented by hand because the derive macro would lose the relative order of `-config-file` and
+// `-config-dir`, and later paths override earlier ones.
 impl FromArgMatches for AgentArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let all = |id: &str| -> Vec<(usize, PathBuf)> {
@@ -111,7 +114,7 @@ impl FromArgMatches for AgentArgs {
                 .map(PathBuf::from);
             matches.indices_of(id).into_iter().flatten().zip(paths).collect()
         };
-        // Either takes both, as in Consul.
+        // As in Consul, both flags accept both files and directories.
         let mut places: Vec<_> = all(FILE).into_iter().chain(all(FOLDER)).collect();
         places.sort_by_key(|(at, _)| *at);
         Ok(Self {
@@ -187,7 +190,8 @@ mod tests {
 
     use super::*;
 
-    /// The flags that `consul agent -h` lists (1.20.6), each with a value; an empty one for a switch.
+    /// The flags that `consul agent -h` lists in version 1.20.6, each with a sample value. The value is empty
+    /// for boolean flags.
     const CONSUL: &[(&str, &str)] = &[
         ("advertise", "127.0.0.1"),
         ("advertise-wan", "127.0.0.1"),
@@ -290,7 +294,7 @@ mod tests {
         let words: Vec<_> = CONSUL
             .iter()
             .filter(|(flag, _)| !["config-dir", "config-file", "config-format", "node-id"].contains(flag))
-            // Refused: whoever sets them relies on them.
+            // These flags are rejected, because ignoring them would weaken security.
             .filter(|(flag, _)| !flag.ends_with("allowed-cidrs"))
             .map(|(flag, value)| match *value {
                 "" => format!("-{flag}"),

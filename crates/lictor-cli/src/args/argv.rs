@@ -1,4 +1,5 @@
-//! Go's flags on clap's parser: `-name value`, `-name=value` and `-flag=false` besides the forms with two dashes.
+//! Adapts Go-style flags to clap: accepts `-name value`, `-name=value` and `-flag=false` as well as the forms
+//! with two dashes.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
@@ -9,8 +10,8 @@ use clap::{Arg, ArgAction, Command};
 
 use super::client::CONNECTION;
 
-/// Brings arguments into clap's form. Only flags that the chosen command knows gain a second dash; everything from
-/// `--` on, and what follows the key of `kv put`, is data and stays as it is.
+/// Rewrites Go-style arguments into the form that clap expects, by adding a second dash to long flags.
+/// Arguments after `--`, and from the key of `kv put` onward, are data and are not changed.
 pub(crate) fn normalise(command: &Command, args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut args = args.into_iter();
     let mut out: Vec<OsString> = args.next().into_iter().collect();
@@ -31,7 +32,7 @@ pub(crate) fn normalise(command: &Command, args: impl IntoIterator<Item = OsStri
             out.push(arg);
             break;
         } else if text.len() > 1 && text.starts_with('-') {
-            // As Go programs do, the program itself answers to -v and -version.
+            // Like Go programs, the top-level command accepts `-v` and `-version`.
             if std::ptr::eq(here, command) && ["v", "version"].contains(&text.trim_start_matches('-')) {
                 out.push("version".into());
                 break;
@@ -57,19 +58,21 @@ pub(crate) fn normalise(command: &Command, args: impl IntoIterator<Item = OsStri
     out
 }
 
-/// A value may look like a flag (`kv put count -1`), so nothing from the key on is one.
+/// Returns whether flag parsing stops at the command's first positional argument, because later values may
+/// look like flags (`kv put count -1`).
 fn data_follows(command: &Command) -> bool {
     command.get_positionals().any(Arg::is_allow_hyphen_values_set)
 }
 
-/// Whether an empty value of a flag is none: of all that name a file, or say how to reach the server. Others clear something.
+/// Returns whether an empty value is equivalent to omitting the flag. This holds for path flags and
+/// connection flags. For other flags, an empty value clears a setting.
 fn is_nothing_if_empty(flag: &Arg) -> bool {
     let kind = flag.get_value_parser().type_id();
     let is_text = kind == TypeId::of::<String>() && flag.get_help_heading() == Some(CONNECTION);
     (is_text || kind == TypeId::of::<PathBuf>()) && matches!(flag.get_action(), ArgAction::Set)
 }
 
-/// The flag in clap's form, and what is known of it if its value may be the next argument.
+/// Returns the flag in clap's form, and its definition if it can take the next argument as its value.
 fn flag<'c>(command: &'c Command, text: &str) -> (String, Option<&'c Arg>) {
     let bare = text
         .strip_prefix("--")
@@ -86,14 +89,15 @@ fn flag<'c>(command: &'c Command, text: &str) -> (String, Option<&'c Arg>) {
             (format!("--{bare}"), next.then_some(*arg))
         }
         None if name == "h" || name == "help" => ("--help".to_owned(), None),
-        // The parser would take the first letter for a short flag, and complain of that letter alone.
+        // With one dash, clap would parse the first letter as a short flag and report only that letter in its
+        // error.
         None if name.len() > 1 && name.starts_with(char::is_alphabetic) => (format!("--{bare}"), None),
         None => (text.to_owned(), None),
     }
 }
 
-/// Lets every switch (an argument that holds a `bool`) also be written `-flag=false`, and every flag be repeated, as
-/// Go's can.
+/// Configures clap to behave like Go's flag package: boolean flags accept `-flag=false`, integers accept Go's
+/// literal forms, and every flag may be repeated.
 pub(crate) fn with_go_switches(command: Command) -> Command {
     let command = command.mut_args(|arg| {
         let kind = arg.get_value_parser().type_id();
@@ -111,11 +115,12 @@ pub(crate) fn with_go_switches(command: Command) -> Command {
             .hide_possible_values(true)
             .value_name("BOOL")
     });
-    // Of a repeated flag the last one counts; those that take several values collect them as before.
+    // If a flag is repeated, the last value wins. Multi-value flags still collect all values.
     command.args_override_self(true).mut_subcommands(with_go_switches)
 }
 
-/// A whole number in any of Go's forms: `10`, `0x1f`, `0b11`, `0o17` or `017`, with `_` between digits.
+/// Parses an integer in any of Go's forms: `10`, `0x1f`, `0b11`, `0o17` or `017`, with optional `_` between
+/// digits.
 fn number(text: &str) -> Result<u64, std::num::ParseIntError> {
     let digits = text.replace('_', "");
     let lower = digits.to_ascii_lowercase();

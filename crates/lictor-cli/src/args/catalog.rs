@@ -1,4 +1,4 @@
-//! Flags of `catalog`.
+//! Flags of the `catalog` command.
 
 use clap::{Args, Subcommand};
 
@@ -6,17 +6,17 @@ use super::client::ClientArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CatalogCommand {
-    /// List the datacenters.
+    /// List all known datacenters.
     Datacenters(DatacentersArgs),
-    /// List the nodes.
+    /// List the nodes in the catalog.
     Nodes(NodesArgs),
-    /// List the services.
+    /// List the services in the catalog.
     Services(ServicesArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DatacentersArgs {
-    /// None is taken.
+    /// Positional arguments, which this command rejects.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]
@@ -25,22 +25,22 @@ pub(crate) struct DatacentersArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct NodesArgs {
-    /// None is taken.
+    /// Positional arguments, which this command rejects.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
-    /// Print whole ids, addresses and metadata.
+    /// Print full node IDs, tagged addresses and metadata.
     #[arg(long)]
     pub(crate) detailed: Option<bool>,
-    /// Print only nodes that this expression holds for.
+    /// Print only the nodes that match this filter expression.
     #[arg(long, value_name = "EXPRESSION")]
     pub(crate) filter: Option<String>,
-    /// Begin with the nodes that are near to this one; `_agent` is the agent's own.
+    /// Sort nodes by estimated round-trip time from this node. Use `_agent` for the agent's own node.
     #[arg(long, value_name = "NODE")]
     pub(crate) near: Option<String>,
-    /// Print only nodes with this metadata; may be repeated.
+    /// Print only the nodes with this metadata; may be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) node_meta: Vec<(String, String)>,
-    /// Print only nodes that this service runs on.
+    /// Print only the nodes that provide this service.
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
     #[command(flatten)]
@@ -49,26 +49,27 @@ pub(crate) struct NodesArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ServicesArgs {
-    /// None is taken.
+    /// Positional arguments, which this command rejects.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
-    /// Print only services of this node.
+    /// Print only the services on this node.
     #[arg(long, value_name = "NODE")]
     pub(crate) node: Option<String>,
-    /// Print only services of nodes with this metadata; may be repeated.
+    /// Print only the services on nodes with this metadata; may be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) node_meta: Vec<(String, String)>,
-    /// Print tags as well.
+    /// Also print the tags of each service.
     #[arg(long)]
     pub(crate) tags: Option<bool>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
-/// `KEY=VALUE`.
+/// Parses a `KEY=VALUE` argument.
 ///
 /// # Errors
-/// Without the sign between them.
+///
+/// Returns Consul's error message if the argument contains no `=`.
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) => Ok((name.to_owned(), value.to_owned())),

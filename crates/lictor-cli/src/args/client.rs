@@ -1,48 +1,49 @@
-//! Flags of every command that talks to a server.
+//! Connection flags shared by all commands that use the HTTP API.
 
 use std::path::PathBuf;
 
-/// The heading of these flags.
+/// The help heading of the connection flags.
 pub(super) const CONNECTION: &str = "Connection";
 
-/// How to reach the server. What is not given comes from the environment, see `docs/configuration.md`.
+/// Flags for connecting to the agent. Unset flags fall back to environment variables; see
+/// `docs/configuration.md`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
 #[command(next_help_heading = CONNECTION)]
 pub(crate) struct ClientArgs {
-    /// Address of the server: host:port, http://..., https://... or `unix://PATH`.
+    /// HTTP address of the agent: host:port, http://..., https://... or `unix://PATH`.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) http_addr: Option<String>,
-    /// ACL token.
+    /// ACL token to use for requests.
     #[arg(long)]
     pub(crate) token: Option<String>,
-    /// File with the ACL token.
+    /// File containing the ACL token to use for requests.
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// PEM file of authorities to trust.
+    /// PEM file of CA certificates for verifying the agent's TLS certificate.
     #[arg(long, value_name = "FILE")]
     pub(crate) ca_file: Option<PathBuf>,
-    /// Folder of PEM files of authorities to trust.
+    /// Directory of PEM files with CA certificates for verifying the agent's TLS certificate.
     #[arg(long, value_name = "DIR")]
     pub(crate) ca_path: Option<PathBuf>,
-    /// PEM file of the certificate to present.
+    /// PEM file of the client certificate for mutual TLS.
     #[arg(long, value_name = "FILE")]
     pub(crate) client_cert: Option<PathBuf>,
-    /// PEM file of the key to the certificate.
+    /// PEM file of the private key for -client-cert.
     #[arg(long, value_name = "FILE")]
     pub(crate) client_key: Option<PathBuf>,
-    /// Name that the server's certificate must have.
+    /// Server name to verify the agent's TLS certificate against.
     #[arg(long, value_name = "NAME")]
     pub(crate) tls_server_name: Option<String>,
-    /// Datacenter to ask; the server's own when not given.
+    /// Datacenter to query. Default: the agent's datacenter.
     #[arg(long, value_name = "NAME")]
     pub(crate) datacenter: Option<String>,
-    /// Let any server answer, even with old data.
+    /// Allow any server to respond to reads, even if its data is stale.
     #[arg(long)]
     pub(crate) stale: Option<bool>,
-    /// Only the default namespace is there.
+    /// Consul Enterprise namespace. Only the default namespace is supported.
     #[arg(long, value_name = "NAME", hide = true)]
     pub(crate) namespace: Option<String>,
-    /// Only the default partition is there.
+    /// Consul Enterprise admin partition. Only the default partition is supported.
     #[arg(long, value_name = "NAME", hide = true)]
     pub(crate) partition: Option<String>,
 }

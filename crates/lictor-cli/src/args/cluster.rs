@@ -1,4 +1,4 @@
-//! Flags of the commands about the cluster: `members`, `join`, `leave`, `force-leave`, `rtt`, `event`.
+//! Flags of the cluster commands: `members`, `join`, `leave`, `force-leave`, `rtt` and `event`.
 
 use clap::Args;
 
@@ -6,22 +6,22 @@ use super::client::ClientArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct MembersArgs {
-    /// Print every tag of every member.
+    /// Print all tags of each member.
     #[arg(long)]
     pub(crate) detailed: Option<bool>,
-    /// Print only members that this expression holds for.
+    /// Print only the members that match this filter expression.
     #[arg(long, value_name = "EXPRESSION")]
     pub(crate) filter: Option<String>,
-    /// Segments are not available; accepted.
+    /// Accepted for compatibility with Consul and ignored: network segments are not supported.
     #[arg(long, hide = true)]
     pub(crate) segment: Option<String>,
-    /// Print only members whose status matches this regular expression; exit code 2 if there is none.
+    /// Print only the members whose status matches this regular expression. Exits with code 2 if none match.
     #[arg(long, value_name = "REGEX", default_value = ".*", hide_default_value = true)]
     pub(crate) status: String,
-    /// Print the servers of all datacenters.
+    /// Print the WAN members: the servers of all datacenters.
     #[arg(long)]
     pub(crate) wan: Option<bool>,
-    /// Arguments have no meaning here, and never had one.
+    /// Positional arguments, which are ignored, as in Consul.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]
@@ -30,10 +30,10 @@ pub(crate) struct MembersArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct JoinArgs {
-    /// Addresses of members to join.
+    /// Addresses of existing cluster members to join.
     #[arg(value_name = "ADDRESS")]
     pub(crate) addresses: Vec<String>,
-    /// Join the servers of another datacenter.
+    /// Join the servers of another datacenter over the WAN.
     #[arg(long)]
     pub(crate) wan: Option<bool>,
     #[command(flatten)]
@@ -42,7 +42,7 @@ pub(crate) struct JoinArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LeaveArgs {
-    /// None is taken.
+    /// Positional arguments, which this command rejects.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]
@@ -51,13 +51,13 @@ pub(crate) struct LeaveArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ForceLeaveArgs {
-    /// Name of the member that is gone.
+    /// Node name of the failed member.
     #[arg(value_name = "NAME")]
     pub(crate) name: Vec<String>,
-    /// Take the member off the list at once.
+    /// Also remove the member from the member list immediately.
     #[arg(long)]
     pub(crate) prune: Option<bool>,
-    /// Only as a server of another datacenter.
+    /// Remove the member only from the WAN members (the servers of other datacenters).
     #[arg(long)]
     pub(crate) wan: Option<bool>,
     #[command(flatten)]
@@ -66,10 +66,10 @@ pub(crate) struct ForceLeaveArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct RttArgs {
-    /// One node or two; the second is the agent's own when not given.
+    /// One or two node names. The second defaults to the agent's own node.
     #[arg(value_name = "NODE")]
     pub(crate) nodes: Vec<String>,
-    /// Between servers of datacenters, named NODE.DATACENTER.
+    /// Estimate the round-trip time between servers across datacenters. Name each node as NODE.DATACENTER.
     #[arg(long)]
     pub(crate) wan: Option<bool>,
     #[command(flatten)]
@@ -78,19 +78,20 @@ pub(crate) struct RttArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct EventArgs {
-    /// Data to send along.
+    /// Payload of the event.
     #[arg(value_name = "PAYLOAD")]
     pub(crate) payload: Vec<String>,
     /// Name of the event.
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// Only for nodes whose names match.
+    /// Deliver the event only to nodes whose name matches this regular expression.
     #[arg(long, value_name = "REGEX")]
     pub(crate) node: Option<String>,
-    /// Only for nodes with a service whose name matches.
+    /// Deliver the event only to nodes with a service whose name matches this regular expression.
     #[arg(long, value_name = "REGEX")]
     pub(crate) service: Option<String>,
-    /// Only for nodes with such a service that has a tag which matches; needs -service.
+    /// Deliver the event only to nodes whose matching service has a tag that matches this regular expression.
+    /// Requires -service.
     #[arg(long, value_name = "REGEX")]
     pub(crate) tag: Option<String>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Flags of `demo`.
+//! Flags of the `demo` command.
 
 use clap::Args;
 
@@ -7,10 +7,10 @@ use super::lock::{Signed, duration};
 
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// How long to go on; until a signal when 0.
+    /// How long to run the demo. With 0, the demo runs until interrupted.
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     pub(crate) duration: Option<Signed>,
-    /// Also on a server that holds keys of others; they are left alone.
+    /// Run even if the server already has other keys. The demo does not modify them.
     #[arg(long)]
     pub(crate) force: Option<bool>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Flags of `init` and `doctor`.
+//! Flags of the `init` and `doctor` commands.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use super::client::ClientArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
-    /// The address of each server, with commas between them; it makes as many servers.
+    /// Comma-separated IP addresses of the servers. One server configuration is generated per address.
     #[arg(
         long,
         value_name = "ADDRESS,...",
@@ -18,29 +18,29 @@ pub(crate) struct InitArgs {
         default_value = "127.0.0.1"
     )]
     pub(crate) bind: Vec<IpAddr>,
-    /// The datacenter.
+    /// Name of the datacenter.
     #[arg(long, default_value = "dc1")]
     pub(crate) dc: String,
-    /// A name that clients call the servers by, besides their addresses; may be repeated.
+    /// Additional DNS name to include in the servers' certificates; may be repeated.
     #[arg(long, value_name = "NAME")]
     pub(crate) dnsname: Vec<String>,
-    /// How many days the servers' certificates are valid.
+    /// Validity period of the servers' certificates, in days.
     #[arg(long, default_value_t = 365)]
     pub(crate) days: u32,
-    /// Run the servers on this host, out of the folders as they are written.
+    /// Configure the servers to run on this host, directly from the generated directories.
     #[arg(long)]
     pub(crate) in_place: Option<bool>,
-    /// The folder to make; it must not be there.
+    /// Output directory. It must not exist yet.
     #[arg(long, value_name = "DIR", default_value = "cluster")]
     pub(crate) out: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Configuration files or folders to look into, instead of a running cluster.
+    /// Configuration files or directories to check instead of a running cluster.
     #[arg(value_name = "PATH")]
     pub(crate) places: Vec<PathBuf>,
-    /// How to print it.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]
     pub(crate) format: Output,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Flags of `kv`.
+//! Flags of the `kv` command.
 
 use clap::{Args, Subcommand};
 
@@ -8,34 +8,34 @@ use super::client::ClientArgs;
 pub(crate) enum KvCommand {
     /// Print the value of a key, or list keys.
     Get(GetArgs),
-    /// Write a key, or acquire or release the lock on it.
+    /// Write a key, or acquire or release its lock.
     Put(PutArgs),
-    /// Remove a key, or all keys with a prefix.
+    /// Delete a key, or all keys with a prefix.
     Delete(DeleteArgs),
-    /// Print all keys with a prefix as a JSON array, to be read by import.
+    /// Export all keys with a prefix as JSON, for use with `kv import`.
     Export(ExportArgs),
-    /// Write the keys of a JSON array made by export.
+    /// Import keys from JSON produced by `kv export`.
     Import(ImportArgs),
 }
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct GetArgs {
-    /// Key, or prefix with -keys and -recurse.
+    /// Key to read, or the prefix to list with -keys or -recurse.
     #[arg(value_name = "KEY_OR_PREFIX")]
     pub(crate) key: Vec<String>,
-    /// Print values in base64.
+    /// Encode values in base64.
     #[arg(long)]
     pub(crate) base64: Option<bool>,
-    /// Print indexes, flags and session as well.
+    /// Also print the indexes, flags and session of each key.
     #[arg(long)]
     pub(crate) detailed: Option<bool>,
-    /// Print the names of the keys that begin with the prefix.
+    /// List the names of the keys with the prefix, without their values.
     #[arg(long)]
     pub(crate) keys: Option<bool>,
-    /// Print all keys that begin with the prefix, with their values.
+    /// List all keys with the prefix, with their values.
     #[arg(long)]
     pub(crate) recurse: Option<bool>,
-    /// Where -keys folds names; an empty one folds nothing.
+    /// With -keys, list key names only up to this separator. An empty separator lists full names.
     #[arg(long, default_value = "/", value_name = "TEXT")]
     pub(crate) separator: String,
     #[command(flatten)]
@@ -44,28 +44,30 @@ pub(crate) struct GetArgs {
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct PutArgs {
-    /// Key, then the value: text, @FILE, or - for standard input. Without a value the key becomes empty.
+    /// Key and value to write. The value is literal text, @FILE, or - for stdin. If omitted, the value is
+    /// empty.
     #[arg(value_name = "KEY [VALUE]", allow_hyphen_values = true)]
     pub(crate) key_and_value: Vec<String>,
-    /// The value is given in base64.
+    /// Decode the value from base64 before writing it.
     #[arg(long)]
     pub(crate) base64: Option<bool>,
-    /// Write only if -modify-index is the key's; 0, the default, stands for a key that does not exist.
+    /// Check-and-set: write only if the key's ModifyIndex equals -modify-index. With index 0, the key must
+    /// not exist.
     #[arg(long)]
     pub(crate) cas: Option<bool>,
-    /// ModifyIndex for -cas.
+    /// Expected ModifyIndex of the key, for -cas.
     #[arg(long, default_value_t = 0, value_name = "INDEX")]
     pub(crate) modify_index: u64,
-    /// A number to keep beside the value.
+    /// Unsigned integer to store with the key, for use by applications.
     #[arg(long, default_value_t = 0, value_name = "NUMBER")]
     pub(crate) flags: u64,
-    /// Acquire the lock on the key for -session.
+    /// Acquire the key's lock with the session in -session.
     #[arg(long)]
     pub(crate) acquire: Option<bool>,
-    /// Release the lock on the key that -session holds.
+    /// Release the key's lock, which the session in -session must hold.
     #[arg(long)]
     pub(crate) release: Option<bool>,
-    /// Session for -acquire and -release.
+    /// Session ID for -acquire and -release.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ID")]
     pub(crate) session: String,
     #[command(flatten)]
@@ -74,16 +76,16 @@ pub(crate) struct PutArgs {
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct DeleteArgs {
-    /// Key, or prefix with -recurse.
+    /// Key to delete, or the prefix to delete with -recurse.
     #[arg(value_name = "KEY_OR_PREFIX")]
     pub(crate) key: Vec<String>,
-    /// Delete only if -modify-index is the key's.
+    /// Check-and-set: delete only if the key's ModifyIndex equals -modify-index.
     #[arg(long)]
     pub(crate) cas: Option<bool>,
-    /// ModifyIndex for -cas.
+    /// Expected ModifyIndex of the key, for -cas.
     #[arg(long, default_value_t = 0, value_name = "INDEX")]
     pub(crate) modify_index: u64,
-    /// Delete every key that begins with the prefix; without a prefix, all keys.
+    /// Delete all keys with the prefix. Without a prefix, this deletes every key.
     #[arg(long)]
     pub(crate) recurse: Option<bool>,
     #[command(flatten)]
@@ -92,7 +94,7 @@ pub(crate) struct DeleteArgs {
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct ExportArgs {
-    /// Prefix of the keys; all keys when not given.
+    /// Prefix of the keys to export. Default: all keys.
     pub(crate) prefix: Vec<String>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
@@ -100,9 +102,9 @@ pub(crate) struct ExportArgs {
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct ImportArgs {
-    /// The JSON array itself, @FILE, or - for standard input.
+    /// JSON array to import: literal text, @FILE, or - for stdin.
     pub(crate) data: Vec<String>,
-    /// The folder to put all keys into.
+    /// Prefix under which to store the imported keys.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) prefix: String,
     #[command(flatten)]

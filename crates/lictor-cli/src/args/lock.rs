@@ -1,4 +1,4 @@
-//! Flags of `lock`.
+//! Flags of the `lock` command.
 
 use std::time::Duration;
 
@@ -9,13 +9,14 @@ use lictor_proto::go;
 
 #[derive(Debug, Args)]
 pub(crate) struct LockArgs {
-    /// Where the lock is kept, then the command to run while it is held. Flags stand before both.
+    /// Key prefix of the lock, followed by the command to run while the lock is held. Flags must come before
+    /// both.
     #[arg(value_name = "PREFIX COMMAND", allow_hyphen_values = true)]
     pub(crate) prefix_and_child: Vec<String>,
-    /// End with 2 if the command fails; otherwise its failure is printed only.
+    /// Exit with code 2 if the child command fails. By default, the failure is only printed.
     #[arg(long)]
     pub(crate) child_exit_code: Option<bool>,
-    /// How many holders there may be at a time.
+    /// Maximum number of concurrent lock holders. A value above 1 uses a semaphore.
     #[arg(
         long,
         default_value_t = 1,
@@ -23,10 +24,11 @@ pub(crate) struct LockArgs {
         allow_negative_numbers = true
     )]
     pub(crate) n: i64,
-    /// Name of the session; made from the command when not given.
+    /// Name of the lock's session. Default: a name derived from the command.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
-    /// How often a server that answers with an error is asked again, a second apart, before the lock counts as lost.
+    /// Number of retries, one second apart, after a server error while monitoring the lock. The lock is then
+    /// considered lost.
     #[arg(
         long,
         default_value_t = 3,
@@ -34,31 +36,32 @@ pub(crate) struct LockArgs {
         allow_negative_numbers = true
     )]
     pub(crate) monitor_retry: i64,
-    /// Let the command read standard input.
+    /// Pass stdin to the child command.
     #[arg(long)]
     pub(crate) pass_stdin: Option<bool>,
-    /// Run the command by the shell in $SHELL; with false, as a program and its arguments.
+    /// Run the command with the shell in $SHELL. With -shell=false, execute it directly.
     #[arg(long)]
     pub(crate) shell: Option<bool>,
-    /// How long to wait for the lock; without end when 0.
+    /// Maximum time to wait for the lock. With 0, wait indefinitely.
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     pub(crate) timeout: Option<Signed>,
-    /// The same under its old name.
+    /// Deprecated alias of -timeout.
     #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
     pub(crate) r#try: Option<Signed>,
-    /// Tell each step.
+    /// Print progress messages.
     #[arg(long)]
     pub(crate) verbose: Option<bool>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
-/// A duration as Go has it: it may be below zero, which the command refuses in its own words.
+/// A Go duration in nanoseconds. It may be negative, so that the command can reject it with its own error
+/// message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Signed(i64);
 
 impl Signed {
-    /// The duration, unless it is below zero.
+    /// Returns the duration, or `None` if it is negative.
     pub(crate) fn positive(self) -> Option<Duration> {
         u64::try_from(self.0).ok().map(Duration::from_nanos)
     }

@@ -1,4 +1,4 @@
-//! Flags of `login` and `logout`.
+//! Flags of the `login` and `logout` commands.
 
 use std::path::PathBuf;
 
@@ -8,19 +8,19 @@ use super::client::ClientArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct LoginArgs {
-    /// The auth method.
+    /// Name of the auth method to log in with.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub(crate) method: String,
-    /// File with the token that it knows.
+    /// File containing the bearer token to present to the auth method.
     #[arg(long, value_name = "FILE")]
     pub(crate) bearer_token_file: Option<PathBuf>,
-    /// File to write the new token to.
+    /// File to which the new ACL token is written.
     #[arg(long, value_name = "FILE")]
     pub(crate) token_sink_file: Option<PathBuf>,
-    /// What to say of the token in its description; may be repeated.
+    /// Metadata to record in the new token's description; may be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) meta: Vec<String>,
-    /// `oidc` to log in with a browser; any other has a bearer token.
+    /// Type of the auth method. Use `oidc` to log in with a browser; all other types use a bearer token.
     #[arg(
         long = "type",
         value_name = "TYPE",
@@ -28,7 +28,7 @@ pub(crate) struct LoginArgs {
         hide_default_value = true
     )]
     pub(crate) kind: String,
-    /// Where to wait for the browser to come back.
+    /// Address to listen on for the OIDC callback from the browser.
     #[arg(long, value_name = "ADDRESS", default_value = "localhost:8550")]
     pub(crate) oidc_callback_listen_addr: String,
     #[command(flatten)]

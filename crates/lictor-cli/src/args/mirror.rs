@@ -1,4 +1,4 @@
-//! Flags of `mirror`.
+//! Flags of the `mirror` command.
 
 use std::path::PathBuf;
 
@@ -7,64 +7,67 @@ use serde::{Deserialize, Serialize};
 
 use super::client::ClientArgs;
 
-/// What can be copied beside keys.
+/// A kind of data that `mirror` can copy in addition to keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 pub(crate) enum Part {
-    /// Nodes, services and checks of the catalog.
+    /// Nodes, services and checks in the catalog.
     Services,
-    /// Sessions and the locks that they hold, at the switch; with the catalog, which they are bound to.
+    /// Sessions and their locks, copied at cutover. Implies services, because sessions depend on the catalog.
     Sessions,
     /// Prepared queries.
     Queries,
-    /// Tokens, policies, roles, auth methods and binding rules.
+    /// ACL tokens, policies, roles, auth methods and binding rules.
     Tokens,
-    /// All of these.
+    /// Services, sessions, queries and tokens.
     All,
 }
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct MirrorArgs {
-    /// Address of the Consul to copy from, or of another Lictor. The flags under "Connection" name the store to copy into.
+    /// Address of the source Consul or Lictor agent. The flags under "Connection" specify the target.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) from: String,
-    /// ACL token for the source, which must be allowed to read all of the keys.
+    /// ACL token for the source. It needs read access to all keys to copy.
     #[arg(long, value_name = "TOKEN")]
     pub(crate) from_token: Option<String>,
-    /// File with that token.
+    /// File containing the ACL token for the source.
     #[arg(long, value_name = "FILE")]
     pub(crate) from_token_file: Option<PathBuf>,
-    /// PEM file of authorities to trust for the source; those for the target if not given.
+    /// PEM file of CA certificates for verifying the source. Default: the CA certificates of the target.
     #[arg(long, value_name = "FILE")]
     pub(crate) from_ca_file: Option<PathBuf>,
-    /// Copy only keys that begin so. The copies have what -to-prefix says in its place.
+    /// Copy only the keys with this prefix. In the target, the prefix is replaced with -to-prefix.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "PREFIX")]
     pub(crate) from_prefix: String,
-    /// What stands before the copies' names.
+    /// Prefix under which the copied keys are stored in the target.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "PREFIX")]
     pub(crate) to_prefix: String,
-    /// Leave out keys of the source that begin so, and do not touch their like in the target. Can be repeated.
+    /// Skip source keys with this prefix, and leave the corresponding target keys unchanged; may be repeated.
     #[arg(long, value_name = "PREFIX")]
     pub(crate) exclude: Vec<String>,
-    /// Copy these too, with commas between them. The tokens of both sides must be allowed to do everything.
+    /// Comma-separated kinds of data to copy in addition to keys. Requires management tokens for both source
+    /// and target.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
     pub(crate) include: Vec<Part>,
-    /// Serve clients at this address, over plain HTTP: by the source until the switch, by the target from then on. Nothing that
-    /// they write is lost on the way.
+    /// Proxy client requests on this address over plain HTTP: to the source until cutover, then to the
+    /// target. No proxied write is lost during cutover.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<String>,
-    /// Serve metrics for Prometheus at this address, over plain HTTP.
+    /// Serve Prometheus metrics on this address over plain HTTP.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) metrics_addr: Option<String>,
-    /// Tell what would be written and deleted, and do nothing.
+    /// Print the writes and deletions that would be made, without changing the target.
     #[arg(long)]
     pub(crate) dry_run: Option<bool>,
-    /// Compare both sides key by key. The exit code is 1 if they differ.
+    /// Compare source and target key by key. Exits with code 1 if they differ.
     #[arg(long)]
     pub(crate) verify: Option<bool>,
-    /// Copy what is still missing, then end for good: another mirror into the same place ends too, and none begins again.
+    /// Cut over: copy the remaining changes and stop mirroring permanently. Other mirrors to the same target
+    /// also stop, and none can start again.
     #[arg(long)]
     pub(crate) switch: Option<bool>,
-    /// Copy into a store that has keys of its own there, and delete those that the source does not have.
+    /// Copy even if the target already has keys under the prefix, and delete the keys that the source does
+    /// not have.
     #[arg(long)]
     pub(crate) force: Option<bool>,
     #[command(flatten)]

@@ -1,5 +1,5 @@
-//! The command line as clap sees it. Flags are Consul's; `argv` lets them be written with one dash, as Go
-//! programs have them.
+//! Command-line definitions for clap. The flags are Consul's, and the `argv` module lets them be written with
+//! a single dash, as in Go programs.
 
 pub(crate) mod acl;
 pub(crate) mod agent;
@@ -26,7 +26,7 @@ pub(crate) mod watch;
 
 use clap::{Parser, Subcommand};
 
-/// A durable key-value, lock and session server that speaks Consul's HTTP API.
+/// A durable key-value, lock and session server compatible with Consul's HTTP API.
 #[derive(Debug, Parser)]
 #[command(
     name = "lictor",
@@ -41,123 +41,123 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Manage tokens, and the policies and roles that say what they may do.
+    /// Manage ACL tokens, policies, roles and auth methods.
     #[command(subcommand)]
     Acl(acl::AclCommand),
-    /// Run the server in the foreground.
+    /// Run the Lictor agent in the foreground.
     Agent(Box<agent::AgentArgs>),
-    /// Look into the catalog.
+    /// List the datacenters, nodes and services in the catalog.
     #[command(subcommand)]
     Catalog(catalog::CatalogCommand),
-    /// Print a completion script for a shell.
+    /// Print a shell completion script.
     Completion(CompletionArgs),
-    /// Gather what is needed to look into a problem, over some time, into an archive.
+    /// Capture logs, metrics and cluster state over a period of time into a debug archive.
     Debug(Box<node::DebugArgs>),
-    /// Fill a fresh server with something to look at, until a signal.
+    /// Populate an empty server with changing sample data until interrupted.
     Demo(demo::DemoArgs),
-    /// Say what is open, expired, readable by others or about to run out, worst first.
+    /// Check a cluster or its configuration for security and health problems, most severe first.
     Doctor(Box<init::DoctorArgs>),
-    /// Fire an event.
+    /// Fire a user event.
     Event(cluster::EventArgs),
-    /// Not available: running commands on other hosts is left to other tools.
+    /// Not supported: Lictor does not execute commands on remote nodes.
     Exec(ExecArgs),
-    /// Take a member that is gone for good off the cluster.
+    /// Remove a permanently failed member from the cluster.
     ForceLeave(cluster::ForceLeaveArgs),
-    /// Print what the agent knows of itself.
+    /// Print the agent's status and statistics.
     Info(node::PlainArgs),
-    /// Write all that a secure cluster needs, a folder for each server.
+    /// Generate configuration and certificates for a secure cluster, one directory per server.
     Init(init::InitArgs),
     /// Join the agent to a cluster.
     Join(cluster::JoinArgs),
-    /// Make a new cluster key.
+    /// Generate a new cluster encryption key.
     Keygen,
-    /// List and change the cluster keys.
+    /// List and change the cluster encryption keys.
     Keyring(Box<operator::KeyringArgs>),
     /// Read and write the key-value store.
     #[command(subcommand)]
     Kv(kv::KvCommand),
-    /// Leave the cluster and stop the agent.
+    /// Gracefully leave the cluster and shut down the agent.
     Leave(cluster::LeaveArgs),
     /// Run a command while holding a lock.
     Lock(Box<lock::LockArgs>),
-    /// Get a token by an auth method.
+    /// Log in with an auth method to obtain an ACL token.
     Login(Box<login::LoginArgs>),
-    /// Delete the token that a login gave.
+    /// Delete an ACL token that was created by `login`.
     Logout(login::LogoutArgs),
-    /// Begin or end maintenance of the node or a service.
+    /// Enable or disable maintenance mode for the node or a service.
     Maint(node::MaintArgs),
-    /// Write the manual pages into a folder.
+    /// Write the man pages to a directory.
     #[command(hide = true)]
     Man(ManArgs),
     /// List the members of the cluster.
     Members(cluster::MembersArgs),
-    /// Copy the keys of a running Consul, and follow it, to move in without a stop.
+    /// Continuously copy keys from a running Consul cluster, to migrate without downtime.
     Mirror(Box<mirror::MirrorArgs>),
-    /// Print the agent's log as it is written.
+    /// Stream the agent's log.
     Monitor(node::MonitorArgs),
-    /// Tools for those who run the cluster.
+    /// Manage Raft peers and autopilot, and inspect cluster usage and versions.
     #[command(subcommand)]
     Operator(operator::OperatorCommand),
-    /// Run a node of Raft-KV-Demo in the foreground.
+    /// Run a node that is compatible with Raft-KV-Demo in the foreground.
     RaftKvDemo(Box<raft_kv_demo::DemoArgs>),
-    /// Have a cluster that lost most of its servers for good go on from one that is left.
+    /// Recover from permanent quorum loss, using one surviving server.
     Recover(recover::RecoverArgs),
-    /// Have the agent read its configuration again.
+    /// Reload the agent's configuration files.
     Reload(node::PlainArgs),
-    /// Estimate the round trip time between two nodes.
+    /// Estimate the network round-trip time between two nodes.
     Rtt(cluster::RttArgs),
-    /// Register and remove services of the agent.
+    /// Register and deregister services with the local agent.
     #[command(subcommand)]
     Services(services::ServicesCommand),
-    /// Create, renew, show and end sessions.
+    /// Create, renew, inspect and destroy sessions.
     #[command(subcommand)]
     Session(session::SessionCommand),
-    /// Save, restore and look into the whole state.
+    /// Save, restore and inspect snapshots of the cluster state.
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Make an authority and certificates for TLS.
+    /// Create a certificate authority (CA) and TLS certificates.
     #[command(subcommand)]
     Tls(tls::TlsCommand),
-    /// Print the version.
+    /// Print the Lictor version.
     Version(VersionArgs),
-    /// Check configuration files without starting an agent.
+    /// Validate configuration files without starting an agent.
     Validate(node::ValidateArgs),
-    /// Run a command whenever something changes.
+    /// Run a command whenever a key, service, node, check or event changes.
     Watch(Box<watch::WatchArgs>),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CompletionArgs {
-    /// The shell.
+    /// Shell to generate the completion script for.
     #[arg(value_enum)]
     pub(crate) shell: clap_complete::Shell,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ManArgs {
-    /// The folder.
+    /// Output directory for the man pages.
     pub(crate) folder: std::path::PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ExecArgs {
-    /// Whatever is asked for, the answer is the same.
+    /// Positional arguments and flags, which are ignored because the command always fails.
     #[arg(hide = true, allow_hyphen_values = true)]
     pub(crate) rest: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct VersionArgs {
-    /// How to print it.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]
     pub(crate) format: Output,
 }
 
-/// How results are printed.
+/// The output format of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Output {
-    /// For people.
+    /// Human-readable text.
     Pretty,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
 }

@@ -1,4 +1,5 @@
-//! Flags of the commands about one agent: `info`, `reload`, `maint`, `monitor`, `debug`, `validate`.
+//! Flags of the commands that act on a single agent: `info`, `reload`, `maint`, `monitor`, `debug` and
+//! `validate`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,10 +9,10 @@ use clap::Args;
 use super::client::ClientArgs;
 use crate::config::{Format, parse_duration};
 
-/// Of commands that ask the agent one thing. Arguments are let through, as Consul lets them.
+/// Arguments of commands that have only connection flags. Positional arguments are accepted, as in Consul.
 #[derive(Debug, Args)]
 pub(crate) struct PlainArgs {
-    /// No argument has a meaning.
+    /// Positional arguments, which are ignored.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]
@@ -20,19 +21,19 @@ pub(crate) struct PlainArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct MaintArgs {
-    /// Begin maintenance.
+    /// Enable maintenance mode.
     #[arg(long)]
     pub(crate) enable: Option<bool>,
-    /// End maintenance.
+    /// Disable maintenance mode.
     #[arg(long)]
     pub(crate) disable: Option<bool>,
-    /// Why, for those who look.
+    /// Reason for the maintenance, shown in the maintenance health check.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
-    /// Id of a service; without it, the whole node.
+    /// ID of the service whose maintenance mode is changed. Default: the whole node.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     pub(crate) service: String,
-    /// Arguments have no meaning here, and never had one.
+    /// Positional arguments, which are ignored, as in Consul.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]
@@ -41,10 +42,11 @@ pub(crate) struct MaintArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct MonitorArgs {
-    /// trace, debug, info, warn or err; may be finer than what the agent writes itself.
+    /// Minimum log level to stream: trace, debug, info, warn or err. May be more verbose than the agent's own
+    /// log level.
     #[arg(long, value_name = "LEVEL")]
     pub(crate) log_level: Option<String>,
-    /// One JSON object a line.
+    /// Print each log line as a JSON object.
     #[arg(long)]
     pub(crate) log_json: Option<bool>,
     #[command(flatten)]
@@ -53,22 +55,22 @@ pub(crate) struct MonitorArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct DebugArgs {
-    /// None is taken.
+    /// Positional arguments, which this command rejects.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
-    /// Pack the folder into PATH.tar.gz at the end; true when not given.
+    /// Compress the output directory into PATH.tar.gz when the capture ends. Default: true.
     #[arg(long)]
     pub(crate) archive: Option<bool>,
-    /// What to gather: agent, host, members, metrics, logs, raft; may be repeated. All of them when not given.
+    /// Data to capture: agent, host, members, metrics, logs or raft; may be repeated. Default: all.
     #[arg(long, value_name = "TARGET")]
     pub(crate) capture: Vec<String>,
-    /// How long to gather; 10s at least.
+    /// Total duration of the capture, at least 10s.
     #[arg(long, default_value = "5m", value_parser = parse_duration)]
     pub(crate) duration: Duration,
-    /// Pause between two readings of what changes; 5s at least.
+    /// Interval between samples of changing data such as metrics, at least 5s.
     #[arg(long, default_value = "30s", value_parser = parse_duration)]
     pub(crate) interval: Duration,
-    /// Folder to gather into, and name of the archive; must not exist yet.
+    /// Output directory, which also names the archive. It must not exist yet.
     #[arg(long, value_name = "PATH")]
     pub(crate) output: Option<PathBuf>,
     #[command(flatten)]
@@ -77,13 +79,13 @@ pub(crate) struct DebugArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ValidateArgs {
-    /// Files and folders that make up the whole configuration.
+    /// Files and directories that together form the complete configuration.
     #[arg(value_name = "FILE_OR_DIRECTORY")]
     pub(crate) places: Vec<PathBuf>,
-    /// The format of all files, whatever their names say.
+    /// Parse all configuration files in this format, regardless of their extensions.
     #[arg(long, value_enum)]
     pub(crate) config_format: Option<Format>,
-    /// Print nothing when it is valid.
+    /// Print nothing if the configuration is valid.
     #[arg(long)]
     pub(crate) quiet: Option<bool>,
 }

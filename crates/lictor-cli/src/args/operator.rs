@@ -1,4 +1,4 @@
-//! Flags of `operator`.
+//! Flags of the `operator` and `keyring` commands.
 
 use std::time::Duration;
 
@@ -11,54 +11,54 @@ use crate::config::parse_duration;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperatorCommand {
-    /// Show and change the settings of the automatic care for servers.
+    /// Inspect and configure autopilot, which promotes new servers and removes dead ones.
     #[command(subcommand)]
     Autopilot(AutopilotCommand),
-    /// Show and change who takes part in Raft.
+    /// Inspect and change the Raft peer configuration.
     #[command(subcommand)]
     Raft(RaftCommand),
-    /// Show how much is registered.
+    /// Show the number of registered nodes and services.
     #[command(subcommand)]
     Usage(UsageCommand),
-    /// Show which release each server runs, and what all of them can read.
+    /// Show the version of each server and the cluster version that all of them support.
     Version(PlainArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AutopilotCommand {
-    /// Show the settings.
+    /// Show the autopilot configuration.
     GetConfig(PlainArgs),
-    /// Change settings.
+    /// Update the autopilot configuration.
     SetConfig(SetConfigArgs),
-    /// Show the health of all servers.
+    /// Show the health of all servers, as seen by autopilot.
     State(StateArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct SetConfigArgs {
-    /// Whether dead servers are removed when new ones have come.
-    // A pair of Options: the flag needs its value, unlike switches.
+    /// Whether to remove dead servers automatically when replacements join.
+    // A string rather than a `bool`, because this flag requires a value.
     #[arg(long, value_name = "BOOL", value_parser = ["true", "false"])]
     pub(crate) cleanup_dead_servers: Option<String>,
-    /// Accepted; there are no upgrade migrations.
+    /// Accepted for compatibility with Consul. Upgrade migrations are not supported.
     #[arg(long, value_name = "BOOL", value_parser = ["true", "false"])]
     pub(crate) disable_upgrade_migration: Option<String>,
-    /// How long a server may be without contact and still count as healthy.
+    /// Maximum time without contact with the leader before a server is considered unhealthy.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) last_contact_threshold: Option<Duration>,
-    /// How many entries a server may be behind and still count as healthy.
+    /// Maximum number of log entries that a server may lag behind before it is considered unhealthy.
     #[arg(long, value_name = "COUNT")]
     pub(crate) max_trailing_logs: Option<u64>,
-    /// With fewer servers than this none is removed.
+    /// Minimum number of servers. Autopilot does not remove dead servers below this number.
     #[arg(long, value_name = "COUNT")]
     pub(crate) min_quorum: Option<u64>,
-    /// Accepted; there are no redundancy zones.
+    /// Accepted for compatibility with Consul. Redundancy zones are not supported.
     #[arg(long, value_name = "TAG")]
     pub(crate) redundancy_zone_tag: Option<String>,
-    /// How long a new server must be healthy before it gets a vote.
+    /// Time for which a new server must be healthy before it is promoted to voter.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) server_stabilization_time: Option<Duration>,
-    /// Accepted; there are no upgrade migrations.
+    /// Accepted for compatibility with Consul. Upgrade migrations are not supported.
     #[arg(long, value_name = "TAG")]
     pub(crate) upgrade_version_tag: Option<String>,
     #[command(flatten)]
@@ -67,7 +67,7 @@ pub(crate) struct SetConfigArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct StateArgs {
-    /// How to print it.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]
     pub(crate) format: Output,
     #[command(flatten)]
@@ -76,20 +76,20 @@ pub(crate) struct StateArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RaftCommand {
-    /// List the servers that take part.
+    /// List the servers in the Raft configuration.
     ListPeers(PlainArgs),
-    /// Remove a server that will not come back.
+    /// Remove a permanently failed server from the Raft configuration.
     RemovePeer(RemovePeerArgs),
-    /// Hand leadership to another server.
+    /// Transfer leadership to another server.
     TransferLeader(TransferLeaderArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RemovePeerArgs {
-    /// Address of the server.
+    /// Address of the server to remove.
     #[arg(long, value_name = "HOST:PORT", default_value = "", hide_default_value = true)]
     pub(crate) address: String,
-    /// Id of the server.
+    /// Node ID of the server to remove.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) id: String,
     #[command(flatten)]
@@ -98,7 +98,7 @@ pub(crate) struct RemovePeerArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct TransferLeaderArgs {
-    /// Id of the server that is to lead; any when not given.
+    /// Node ID of the server that should become the leader. Default: the leader chooses one.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) id: String,
     #[command(flatten)]
@@ -107,19 +107,19 @@ pub(crate) struct TransferLeaderArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UsageCommand {
-    /// Count nodes, services and their instances.
+    /// Count nodes, services and service instances.
     Instances(InstancesArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct InstancesArgs {
-    /// Of every datacenter.
+    /// Report the counts of all datacenters.
     #[arg(long)]
     pub(crate) all_datacenters: Option<bool>,
-    /// Without the service mesh.
+    /// Report only billable service instances, which excludes the service mesh.
     #[arg(long)]
     pub(crate) billable: Option<bool>,
-    /// Of the service mesh only.
+    /// Report only service mesh instances.
     #[arg(long)]
     pub(crate) connect: Option<bool>,
     #[command(flatten)]
@@ -128,25 +128,25 @@ pub(crate) struct InstancesArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct KeyringArgs {
-    /// Accept a key on all servers, beside the others.
+    /// Install a new encryption key on all servers, in addition to the existing keys.
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     pub(crate) install: String,
-    /// List the keys, and how many nodes have each.
+    /// List the encryption keys and the number of nodes that have each.
     #[arg(long)]
     pub(crate) list: Option<bool>,
-    /// List the primary keys, and how many nodes have each.
+    /// List the primary encryption keys and the number of nodes that use each.
     #[arg(long)]
     pub(crate) list_primary: Option<bool>,
-    /// Leave other datacenters out when listing.
+    /// List only the keys of the local datacenter.
     #[arg(long)]
     pub(crate) local_only: Option<bool>,
-    /// From 0 to 5; accepted, since nothing is relayed.
+    /// Accepted for compatibility with Consul (0 to 5). Has no effect, because responses are not relayed.
     #[arg(long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     pub(crate) relay_factor: i64,
-    /// Accept a key no more; not the primary one.
+    /// Remove an encryption key from all servers. The primary key cannot be removed.
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     pub(crate) remove: String,
-    /// Make a key, which is installed, the one that servers show.
+    /// Make an installed encryption key the primary key, which servers use to authenticate.
     #[arg(
         long = "use",
         value_name = "KEY",
@@ -154,7 +154,7 @@ pub(crate) struct KeyringArgs {
         hide_default_value = true
     )]
     pub(crate) make_primary: String,
-    /// Arguments have no meaning here, and never had one.
+    /// Positional arguments, which are ignored, as in Consul.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]

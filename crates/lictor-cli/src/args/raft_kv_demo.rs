@@ -1,4 +1,4 @@
-//! Flags of `raft-kv-demo`. They are few, and become a configuration of the agent.
+//! Flags of the `raft-kv-demo` command, and their translation into an agent configuration.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use serde_json::{Map, json};
 
 use crate::config::{ConfigError, Demo, Sources, find, parse_duration, parse_host_port};
 
-/// Longest name of a node, in bytes, without a folder of its own for its data; and with one.
+/// Maximum length of a node name in bytes: the first value applies without `-data-dir`, the second with it.
 const NAME_MAX_BYTES: (usize, usize) = (60, 512);
 
 #[derive(Debug, Clone, clap::Args)]
@@ -16,37 +16,38 @@ pub(crate) struct DemoArgs {
     /// Name of this node.
     #[arg(long, value_name = "NAME", default_value = "node1")]
     id: String,
-    /// Address for other nodes.
+    /// Raft address on which this node accepts connections from other nodes.
     #[arg(long, value_name = "HOST:PORT", default_value = "localhost:8080")]
     raddr: String,
-    /// Address for clients (HTTP).
+    /// HTTP address on which this node serves clients.
     #[arg(long, value_name = "HOST:PORT", default_value = "localhost:8079")]
     haddr: String,
-    /// Form a cluster of this node alone, unless it has data already.
+    /// Bootstrap a single-node cluster, unless the node already has data.
     #[arg(long)]
     bootstrap: Option<bool>,
-    /// Join the cluster of which a member serves clients at this address.
+    /// HTTP address of a member of the cluster to join.
     #[arg(long, value_name = "HOST:PORT")]
     join: Option<String>,
-    /// How long to try.
+    /// Maximum time to keep retrying -join.
     #[arg(long, value_name = "DURATION", default_value = "60s")]
     join_timeout: String,
-    /// Folder for everything durable; raft-kv-demo-NAME in the current one when not given.
+    /// Data directory. Default: raft-kv-demo-NAME in the current directory.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Origins whose pages may read answers, separated by commas; * for all.
+    /// Comma-separated origins that may make cross-origin (CORS) requests, or * for all.
     #[arg(long, value_name = "ORIGINS")]
     cors: Vec<String>,
-    /// trace, debug, info, warn, err or off.
+    /// Log level: trace, debug, info, warn, err or off.
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     log_level: String,
 }
 
 impl DemoArgs {
-    /// The agent's configuration, and what it does not know.
+    /// Converts the flags into agent configuration sources and the settings specific to Raft-KV-Demo.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    ///
+    /// Returns [`ConfigError::Invalid`] for the first invalid flag.
     pub(crate) fn into_sources(self) -> Result<(Sources, Demo), ConfigError> {
         self.resolve().map_err(ConfigError::Invalid)
     }
@@ -87,7 +88,8 @@ impl DemoArgs {
             "bind_addr": bind.ip().to_string(),
             "client_addr": serve.ip().to_string(),
             "ports": {"server": raddr.port, "http": haddr.port, "serf_lan": -1},
-            // Members come and go by /join and /remove, and a node that joins votes as soon as it is caught up.
+            // Membership changes only through `/join` and `/remove`, and a joining node becomes a voter as
+            // soon as it has caught up.
             "autopilot": {"cleanup_dead_servers": false, "server_stabilization_time": "0s"},
             "cors": self.cors,
             "log_level": self.log_level,
@@ -114,7 +116,8 @@ impl DemoArgs {
     }
 }
 
-/// Two nodes that are started in one folder have their data apart.
+/// Returns the default data directory. Its name contains the escaped node name, so that nodes started in the
+/// same directory do not share data.
 fn own_folder(name: &str) -> Result<PathBuf, String> {
     if name.len() > NAME_MAX_BYTES.0 {
         let most = NAME_MAX_BYTES.0;

@@ -1,14 +1,14 @@
-//! Flags of `recover`.
+//! Flags of the `recover` command.
 
 use std::path::PathBuf;
 
-/// What `lictor recover` is to do.
+/// Arguments of `lictor recover`.
 #[derive(Debug, clap::Args)]
 pub struct RecoverArgs {
-    /// Only say what would be done.
+    /// Print the recovery plan without changing any data.
     #[arg(long)]
     pub dry_run: Option<bool>,
-    /// The data directory of each server that is left; all stopped.
+    /// Data directories of all surviving servers. The servers must be stopped.
     #[arg(required = true, value_name = "DATA_DIR")]
     pub data_dirs: Vec<PathBuf>,
 }

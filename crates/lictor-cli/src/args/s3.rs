@@ -1,70 +1,74 @@
-//! Flags for a bucket of an S3-compatible store. They and their names in a file are those of Consul's `snapshot agent`.
+//! Flags for S3-compatible object storage. The flags and their configuration file keys match those of
+//! Consul's `snapshot agent`.
 
 use serde::Deserialize;
 
 use crate::client::s3::Secret;
 
-/// How to reach a store. What is not given comes from the environment.
+/// Connection settings for an S3-compatible service. Unset flags fall back to environment variables.
 #[derive(Debug, Clone, Default, clap::Args, Deserialize)]
 #[command(next_help_heading = "S3-compatible storage")]
 #[serde(default)]
 pub(crate) struct StoreArgs {
-    /// Region of the bucket; `AWS_REGION` if not given.
+    /// AWS region of the bucket. Default: `AWS_REGION`.
     #[arg(long = "aws-s3-region", value_name = "REGION")]
     #[serde(rename = "s3_region")]
     pub(crate) region: Option<String>,
-    /// Address of the store, as in `https://minio.example:9000`; `AWS_S3_ENDPOINT` if not given, and Amazon's without that.
+    /// URL of the S3-compatible service, such as `https://minio.example:9000`. Default: `AWS_S3_ENDPOINT`, or
+    /// Amazon S3 if that is unset.
     #[arg(long = "aws-s3-endpoint", value_name = "ADDRESS")]
     #[serde(rename = "s3_endpoint")]
     pub(crate) endpoint: Option<String>,
-    /// Name the bucket in the path and not in the host's name. Done by itself where the address is a number.
+    /// Use path-style bucket URLs instead of virtual-hosted ones. Always enabled if the endpoint is an IP
+    /// address.
     #[arg(long = "aws-s3-force-path-style")]
     #[serde(rename = "s3_force_path_style")]
     pub(crate) path_style: Option<bool>,
-    /// `AWS_ACCESS_KEY_ID` if not given.
+    /// AWS access key ID. Default: `AWS_ACCESS_KEY_ID`.
     #[arg(long = "aws-access-key-id", value_name = "ID")]
     pub(crate) access_key_id: Option<String>,
-    /// `AWS_SECRET_ACCESS_KEY` if not given, which other users of this machine cannot see.
+    /// AWS secret access key. Default: `AWS_SECRET_ACCESS_KEY`, which is safer because other users can see
+    /// command-line flags.
     #[arg(long = "aws-secret-access-key", value_name = "KEY")]
     pub(crate) secret_access_key: Option<Secret>,
-    /// Of temporary credentials; `AWS_SESSION_TOKEN` if not given.
+    /// AWS session token for temporary credentials. Default: `AWS_SESSION_TOKEN`.
     #[arg(long = "aws-session-token", value_name = "TOKEN")]
     pub(crate) session_token: Option<Secret>,
 }
 
-/// What is put into a store, and under what names.
+/// The bucket, object names and encryption settings for uploaded snapshots.
 #[derive(Debug, Clone, Default, clap::Args, Deserialize)]
 #[command(next_help_heading = "S3-compatible storage")]
 #[serde(default)]
 pub(crate) struct BucketArgs {
-    /// The bucket that archives go to, in the place of a folder.
+    /// S3 bucket to store snapshots in, instead of a local directory.
     #[arg(long = "aws-s3-bucket", value_name = "NAME")]
     #[serde(rename = "s3_bucket")]
     pub(crate) bucket: Option<String>,
-    /// What their keys begin with, before a slash; `lictor-snapshot` if not given.
+    /// Key prefix of the snapshot objects, without the trailing slash. Default: `lictor-snapshot`.
     #[arg(long = "aws-s3-key-prefix", value_name = "PREFIX")]
     #[serde(rename = "s3_key_prefix")]
     pub(crate) key_prefix: Option<String>,
-    /// Save under this key each time, and leave older versions to the store.
+    /// Save every snapshot under this object key, and rely on bucket versioning to keep older ones.
     #[arg(long = "aws-s3-static-snapshot-name", value_name = "KEY")]
     #[serde(rename = "s3_static_snapshot_name")]
     pub(crate) static_name: Option<String>,
-    /// Have the store encrypt with keys of its own.
+    /// Enable server-side encryption with keys managed by the storage service.
     #[arg(long = "aws-s3-server-side-encryption")]
     #[serde(rename = "s3_server_side_encryption")]
     pub(crate) encryption: Option<bool>,
-    /// Have the store encrypt with a key of Amazon's KMS.
+    /// Enable server-side encryption with an AWS KMS key.
     #[arg(long = "aws-s3-enable-kms")]
     #[serde(rename = "s3_enable_kms")]
     pub(crate) enable_kms: Option<bool>,
-    /// That key; the account's own if not given.
+    /// ID of the AWS KMS key for -aws-s3-enable-kms. Default: the account's default key.
     #[arg(long = "aws-s3-kms-key", value_name = "ID")]
     #[serde(rename = "s3_kms_key")]
     pub(crate) kms_key: Option<String>,
 }
 
 impl StoreArgs {
-    /// What is not given is taken from `other`.
+    /// Fills unset fields from `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         Self {
             region: self.region.or(other.region),
@@ -78,7 +82,7 @@ impl StoreArgs {
 }
 
 impl BucketArgs {
-    /// What is not given is taken from `other`.
+    /// Fills unset fields from `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         Self {
             bucket: self.bucket.or(other.bucket),

@@ -1,4 +1,4 @@
-//! Flags of `services`.
+//! Flags of the `services` command.
 
 use std::path::PathBuf;
 
@@ -9,44 +9,44 @@ use super::client::ClientArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServicesCommand {
-    /// Register services with the agent.
+    /// Register services with the local agent.
     Register(Box<RegisterArgs>),
-    /// Remove services from the agent.
+    /// Deregister services from the local agent.
     Deregister(DeregisterArgs),
-    /// Let other clusters see a service.
+    /// Export a service to peered clusters.
     Export(ExportArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RegisterArgs {
-    /// Configuration files with services.
+    /// Configuration files that define the services to register.
     #[arg(value_name = "FILE")]
     pub(crate) files: Vec<PathBuf>,
-    /// Name of the one service to register without a file.
+    /// Name of the service to register, as an alternative to a configuration file.
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// Its id; the name when not given.
+    /// ID of the service. Default: the service name.
     #[arg(long)]
     pub(crate) id: Option<String>,
-    /// Its address; the node's when not given.
+    /// Address of the service. Default: the node's address.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) address: Option<String>,
-    /// Its port.
+    /// Port of the service.
     #[arg(long)]
     pub(crate) port: Option<u16>,
-    /// Its Unix socket.
+    /// Path of the service's Unix socket.
     #[arg(long, value_name = "PATH")]
     pub(crate) socket: Option<String>,
-    /// A tag; may be repeated.
+    /// Tag to add to the service; may be repeated.
     #[arg(long)]
     pub(crate) tag: Vec<String>,
-    /// Metadata; may be repeated.
+    /// Metadata to add to the service; may be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) meta: Vec<(String, String)>,
-    /// An address under a name, as in wan=HOST:PORT; may be repeated.
+    /// Tagged address of the service, such as wan=HOST:PORT; may be repeated.
     #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
     pub(crate) tagged_address: Vec<(String, String)>,
-    /// Its kind, for the service mesh.
+    /// Service mesh kind of the service.
     #[arg(long)]
     pub(crate) kind: Option<String>,
     #[command(flatten)]
@@ -55,10 +55,10 @@ pub(crate) struct RegisterArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct DeregisterArgs {
-    /// Configuration files with services.
+    /// Configuration files that define the services to deregister.
     #[arg(value_name = "FILE")]
     pub(crate) files: Vec<PathBuf>,
-    /// Id of the one service to remove without a file.
+    /// ID of the service to deregister, as an alternative to a configuration file.
     #[arg(long)]
     pub(crate) id: Option<String>,
     #[command(flatten)]
@@ -67,13 +67,13 @@ pub(crate) struct DeregisterArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// Name of the service.
+    /// Name of the service to export.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
-    /// Clusters that may see it, separated by commas.
+    /// Comma-separated names of the peered clusters to export the service to.
     #[arg(long, value_name = "NAMES", default_value = "", hide_default_value = true)]
     pub(crate) consumer_peers: String,
-    /// Partitions that may see it, separated by commas; not available.
+    /// Comma-separated admin partitions to export the service to (Consul Enterprise only; not supported).
     #[arg(long, value_name = "NAMES", default_value = "", hide_default_value = true)]
     pub(crate) consumer_partitions: String,
     #[command(flatten)]

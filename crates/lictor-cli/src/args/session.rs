@@ -1,4 +1,4 @@
-//! Flags of `session`.
+//! Flags of the `session` command.
 
 use clap::{Args, Subcommand};
 
@@ -7,44 +7,45 @@ use super::client::ClientArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SessionCommand {
-    /// Create a session and print its id.
+    /// Create a session and print its ID.
     Create(CreateArgs),
-    /// End a session; its locks are released or deleted, as its behavior says.
+    /// Destroy a session. Its locked keys are released or deleted, depending on the session's behavior.
     Destroy(OneArgs),
-    /// Show one session.
+    /// Show a session.
     Info(OneArgs),
-    /// Show all sessions.
+    /// List all sessions.
     List(ListArgs),
-    /// Show the sessions of a node.
+    /// List the sessions of a node.
     Node(NodeArgs),
-    /// Renew a session that has a TTL.
+    /// Renew a session's TTL.
     Renew(OneArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// A name for people; need not be unique.
+    /// Human-readable name of the session. It does not have to be unique.
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// The node it belongs to; the agent's own when not given.
+    /// Node that owns the session. Default: the agent's node.
     #[arg(long)]
     pub(crate) node: Option<String>,
-    /// Ends the session when it is not renewed in time, such as 30s (10s to 24h).
+    /// Session TTL from 10s to 24h, such as 30s. The session expires unless it is renewed.
     #[arg(long)]
     pub(crate) ttl: Option<String>,
-    /// How long a lock stays closed after its holder is lost, such as 15s.
+    /// Time during which the session's locks cannot be acquired after the session is invalidated, such as
+    /// 15s.
     #[arg(long, value_name = "DURATION")]
     pub(crate) lock_delay: Option<String>,
-    /// What happens to the locked keys at the end.
+    /// Whether to release or delete the locked keys when the session is invalidated.
     #[arg(long, value_parser = ["release", "delete"])]
     pub(crate) behavior: Option<String>,
-    /// A check of the node that ends the session when it fails; may be repeated. Give "" for none at all.
+    /// Node health check whose failure invalidates the session; may be repeated. Use "" for no checks.
     #[arg(long, value_name = "CHECK")]
     pub(crate) node_check: Option<Vec<String>>,
-    /// A check of a service that ends the session when it fails; may be repeated.
+    /// Service health check whose failure invalidates the session; may be repeated.
     #[arg(long, value_name = "CHECK")]
     pub(crate) service_check: Vec<String>,
-    /// How to print it.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]
     pub(crate) format: Output,
     #[command(flatten)]
@@ -53,10 +54,10 @@ pub(crate) struct CreateArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct OneArgs {
-    /// Id of the session.
+    /// ID of the session.
     #[arg(value_name = "SESSION")]
     pub(crate) id: String,
-    /// How to print it.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]
     pub(crate) format: Output,
     #[command(flatten)]
@@ -65,7 +66,7 @@ pub(crate) struct OneArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
-    /// How to print it.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]
     pub(crate) format: Output,
     #[command(flatten)]
@@ -74,9 +75,9 @@ pub(crate) struct ListArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
-    /// Name of the node.
+    /// Name of the node whose sessions are listed.
     pub(crate) node: String,
-    /// How to print it.
+    /// Output format.
     #[arg(long, value_enum, default_value_t = Output::Pretty)]
     pub(crate) format: Output,
     #[command(flatten)]

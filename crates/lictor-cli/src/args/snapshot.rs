@@ -1,4 +1,4 @@
-//! Flags of `snapshot`.
+//! Flags of the `snapshot` command.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,28 +13,28 @@ use crate::config::parse_duration;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Save the whole state at intervals, until a signal.
+    /// Save snapshots periodically until interrupted.
     Agent(Box<AgentArgs>),
-    /// Save the whole state to a file, and check the file.
+    /// Save a snapshot of the cluster state to a file and verify the file.
     Save(SaveArgs),
-    /// Put the state of a file in the place of the whole state.
+    /// Replace the entire cluster state with the contents of a snapshot.
     Restore(RestoreArgs),
-    /// Show what a file holds.
+    /// Show the metadata and contents summary of a snapshot file.
     Inspect(InspectArgs),
 }
 
-/// Flags win over files, and later files over earlier ones.
+/// Arguments of `snapshot agent`. Flags override configuration files, and later files override earlier ones.
 #[derive(Debug, Default, Args)]
 pub(crate) struct AgentArgs {
     #[command(flatten)]
     pub(crate) plan: PlanArgs,
-    /// The folder that archives are written to; this one if not given.
+    /// Directory to store snapshots in. Default: the current directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) local_path: Option<PathBuf>,
-    /// A JSON file with these settings, in the form of Consul's. Can be repeated.
+    /// JSON configuration file in the format of Consul's snapshot agent; may be repeated.
     #[arg(long, value_name = "FILE")]
     pub(crate) config_file: Vec<PathBuf>,
-    /// A folder of such files, whose names end with .json. Can be repeated.
+    /// Directory of configuration files with the extension .json; may be repeated.
     #[arg(long, value_name = "DIR")]
     pub(crate) config_dir: Vec<PathBuf>,
     #[command(flatten)]
@@ -45,33 +45,34 @@ pub(crate) struct AgentArgs {
     pub(crate) client: ClientArgs,
 }
 
-/// When archives are saved, and how many are kept.
+/// The schedule and retention settings of the snapshot agent.
 #[derive(Debug, Clone, Default, Args, Deserialize)]
 #[serde(default)]
 pub(crate) struct PlanArgs {
-    /// The pause between two archives, 1h if not given; with 0 one is saved, and that is all.
+    /// Interval between snapshots. With 0, save one snapshot and exit. Default: 1h.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     #[serde(deserialize_with = "duration")]
     pub(crate) interval: Option<Duration>,
-    /// How many archives are kept, 30 if not given; all with 0.
+    /// Number of snapshots to keep, or 0 to keep all. Default: 30.
     #[arg(long, value_name = "COUNT")]
     pub(crate) retain: Option<usize>,
-    /// Of several agents with the same key one saves, and another goes on when it ends; `lictor-snapshot/lock` if not given.
+    /// Key used for leader election among snapshot agents. Only the lock holder saves snapshots, and the
+    /// others stand by. Default: `lictor-snapshot/lock`.
     #[arg(long, value_name = "KEY")]
     pub(crate) lock_key: Option<String>,
-    /// After more failures in a row the agent ends with an error; 3 if not given.
+    /// Number of consecutive failures to tolerate before the snapshot agent exits with an error. Default: 3.
     #[arg(long, value_name = "COUNT")]
     pub(crate) max_failures: Option<u32>,
-    /// Keep the log beside the archives, so that `restore -at` brings back any moment.
+    /// Also save the Raft log continuously, to allow point-in-time restores with `restore -at`.
     #[arg(long)]
     pub(crate) log: Option<bool>,
-    /// The folder for archives on their way to a bucket; that for temporary files if not given.
+    /// Directory for snapshots before they are uploaded to S3. Default: the system's temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) local_scratch_path: Option<PathBuf>,
 }
 
 impl PlanArgs {
-    /// What is not given is taken from `other`.
+    /// Fills unset fields from `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         Self {
             interval: self.interval.or(other.interval),
@@ -91,33 +92,34 @@ fn duration<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Duration>, D::
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct SaveArgs {
-    /// The file to write.
+    /// Path of the snapshot file to write.
     pub(crate) file: Vec<String>,
-    /// What to put into the file's name: version, dc, or both with a comma.
+    /// Values to append to the file name: version, dc, or both separated by a comma.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES")]
     pub(crate) append_filename: String,
-    /// `consul` for a file that a Consul 1.14 restores. What that one does not know is told.
+    /// Snapshot file format. Use `consul` for a file that Consul 1.14 can restore; data that Consul does not
+    /// support is reported.
     #[arg(long)]
     pub(crate) format: Option<Format>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
-/// Who can restore an archive.
+/// The format of a snapshot file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Lictor.
+    /// Lictor's native format.
     Lictor,
-    /// A Consul, and Lictor.
+    /// Consul's format, which both Consul and Lictor can restore.
     Consul,
 }
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct RestoreArgs {
-    /// The file to read: one that Lictor saved, or a Consul; `s3://BUCKET/KEY` for one in a store.
+    /// Snapshot file saved by Lictor or Consul, or `s3://BUCKET/KEY` for a snapshot in S3.
     pub(crate) file: Vec<String>,
-    /// Of the folder that is named in the place of a file, or `s3://BUCKET/PREFIX`, restore the state as it was after the entry
-    /// of this index or at this time, as in 2026-12-20T14:05:00Z. `snapshot agent -log` keeps what that takes.
+    /// Restore the state as of this log index or time, such as 2026-12-20T14:05:00Z. FILE must then be the
+    /// directory or `s3://BUCKET/PREFIX` that `snapshot agent -log` writes to.
     #[arg(long, value_name = "TIME|INDEX")]
     pub(crate) at: Option<String>,
     #[command(flatten)]
@@ -128,18 +130,18 @@ pub(crate) struct RestoreArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
-    /// The file to read; `s3://BUCKET/KEY` for one in a store.
+    /// Snapshot file to inspect, or `s3://BUCKET/KEY` for a snapshot in S3.
     pub(crate) file: Vec<String>,
-    /// How to print it: pretty or json.
+    /// Output format: pretty or json.
     #[arg(long, default_value = "pretty")]
     pub(crate) format: String,
-    /// Show how much room keys take, by their first names.
+    /// Show the size of the KV data, grouped by key prefix.
     #[arg(long)]
     pub(crate) kvdetails: Option<bool>,
-    /// How many names of a key, divided by slashes, -kvdetails tells apart.
+    /// Number of slash-separated key segments that -kvdetails groups by.
     #[arg(long, default_value_t = 2, value_name = "NUMBER")]
     pub(crate) kvdepth: usize,
-    /// Only keys that begin so count for -kvdetails.
+    /// Include only the keys with this prefix in -kvdetails.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "PREFIX")]
     pub(crate) kvfilter: String,
     #[command(flatten)]

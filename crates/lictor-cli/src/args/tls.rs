@@ -1,4 +1,4 @@
-//! Flags of `tls`.
+//! Flags of the `tls` command.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -7,78 +7,81 @@ use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TlsCommand {
-    /// Authorities that issue certificates.
+    /// Create a certificate authority (CA).
     #[command(subcommand)]
     Ca(CaCommand),
-    /// Certificates of servers and clients.
+    /// Create TLS certificates for servers and clients.
     #[command(subcommand)]
     Cert(CertCommand),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CaCommand {
-    /// Make an authority, and write it to <DOMAIN>-agent-ca.pem and <DOMAIN>-agent-ca-key.pem here.
+    /// Create a CA and write it to <DOMAIN>-agent-ca.pem and <DOMAIN>-agent-ca-key.pem in the current
+    /// directory.
     Create(CaArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertCommand {
-    /// Issue a certificate, and write it to <DC>-server-<DOMAIN>-<N>.pem and <DC>-server-<DOMAIN>-<N>-key.pem here.
+    /// Issue a certificate and write it to the current directory, for a server as
+    /// <DC>-server-<DOMAIN>-<N>.pem and <DC>-server-<DOMAIN>-<N>-key.pem.
     Create(CertArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CaArgs {
-    /// The domain of the cluster; names the files.
+    /// Domain of the cluster, used in the file names.
     #[arg(long, default_value = "lictor")]
     pub(crate) domain: String,
-    /// How many days the authority is valid.
+    /// Validity period of the CA certificate, in days.
     #[arg(long, default_value_t = 1825)]
     pub(crate) days: u32,
-    /// The name of the authority; a number follows it.
+    /// Common name of the CA. A number is appended to it.
     #[arg(long, default_value = "Lictor Agent CA")]
     pub(crate) common_name: String,
-    /// Lets the authority issue names below the domain and localhost only.
+    /// Restrict the CA to issuing certificates for localhost and names under the domain.
     #[arg(long)]
     pub(crate) name_constraint: Option<bool>,
-    /// One more domain that -name-constraint allows; may be repeated. Nothing without it.
+    /// Additional domain that the CA may issue certificates for; may be repeated. Has no effect without
+    /// -name-constraint.
     #[arg(long, value_name = "DOMAIN")]
     pub(crate) additional_name_constraint: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CertArgs {
-    /// Issue a certificate of a server.
+    /// Issue a server certificate.
     #[arg(long)]
     pub(crate) server: Option<bool>,
-    /// Issue a certificate of a client.
+    /// Issue a client agent certificate.
     #[arg(long)]
     pub(crate) client: Option<bool>,
-    /// Issue a certificate for the command line.
+    /// Issue a certificate for CLI commands.
     #[arg(long)]
     pub(crate) cli: Option<bool>,
-    /// The datacenter of the server.
+    /// Datacenter to issue the certificate for.
     #[arg(long, default_value = "dc1")]
     pub(crate) dc: String,
-    /// The domain of the cluster.
+    /// Domain of the cluster.
     #[arg(long, default_value = "lictor")]
     pub(crate) domain: String,
-    /// The name of the node, with -server, which becomes one more name of the certificate.
+    /// Node name to add to a server certificate as a subject alternative name. Requires -server.
     #[arg(long)]
     pub(crate) node: Option<String>,
-    /// How many days the certificate is valid.
+    /// Validity period of the certificate, in days.
     #[arg(long, default_value_t = 365)]
     pub(crate) days: u32,
-    /// The certificate of the authority [default: <DOMAIN>-agent-ca.pem].
+    /// Path of the CA certificate [default: <DOMAIN>-agent-ca.pem].
     #[arg(long, value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
-    /// The key of the authority [default: <DOMAIN>-agent-ca-key.pem].
+    /// Path of the CA's private key [default: <DOMAIN>-agent-ca-key.pem].
     #[arg(long, value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
-    /// One more name besides localhost; may be repeated.
+    /// DNS name to include in the certificate in addition to localhost; may be repeated.
     #[arg(long, value_name = "NAME")]
     pub(crate) additional_dnsname: Vec<String>,
-    /// One more address besides 127.0.0.1; may be repeated.
+    /// IP address to include in the certificate in addition to 127.0.0.1; may be repeated.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) additional_ipaddress: Vec<IpAddr>,
 }

@@ -1,4 +1,4 @@
-//! Flags of `watch`.
+//! Flags of the `watch` command.
 
 use clap::Args;
 
@@ -6,11 +6,11 @@ use super::client::ClientArgs;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(crate) struct WatchArgs {
-    /// Command to run at each change, with the new state as JSON on its standard input. Without one the state is
-    /// printed once.
+    /// Command to run on each change. It receives the new state as JSON on stdin. If omitted, the current
+    /// state is printed once.
     #[arg(value_name = "COMMAND", allow_hyphen_values = true)]
     pub(crate) child: Vec<String>,
-    /// key, keyprefix, services, nodes, service, checks or event.
+    /// Watch type: key, keyprefix, services, nodes, service, checks or event.
     #[arg(
         long = "type",
         value_name = "TYPE",
@@ -18,28 +18,28 @@ pub(crate) struct WatchArgs {
         hide_default_value = true
     )]
     pub(crate) kind: String,
-    /// Key, for key.
+    /// Key to watch (type key).
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) key: String,
-    /// Prefix, for keyprefix.
+    /// Key prefix to watch (type keyprefix).
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) prefix: String,
-    /// Service, for service and checks.
+    /// Service to watch (types service and checks).
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) service: String,
-    /// Tag that the service must have, for service; may be repeated.
+    /// Include only service instances with this tag (type service); may be repeated.
     #[arg(long)]
     pub(crate) tag: Vec<String>,
-    /// true for instances without a failing check only, for service.
+    /// If true, include only service instances whose checks are all passing (type service).
     #[arg(long, value_name = "BOOL", default_value = "", hide_default_value = true)]
     pub(crate) passingonly: String,
-    /// State of the checks, for checks.
+    /// Include only checks in this state (type checks).
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) state: String,
-    /// Name of the event, for event.
+    /// Name of the event to watch (type event).
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
-    /// Expression that must hold, for the types of the catalog.
+    /// Filter expression for the results (types services, nodes, service and checks).
     #[arg(
         long,
         value_name = "EXPRESSION",
@@ -47,7 +47,7 @@ pub(crate) struct WatchArgs {
         hide_default_value = true
     )]
     pub(crate) filter: String,
-    /// Run the command by the shell in $SHELL; with false, as a program and its arguments.
+    /// Run the command with the shell in $SHELL. With -shell=false, execute it directly.
     #[arg(long)]
     pub(crate) shell: Option<bool>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Connections over TCP, TLS or a Unix socket, and requests over one that is kept.
+//! Opens HTTP connections over TCP, TLS or a Unix socket, and sends requests over reusable connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +20,12 @@ use super::transfer::Sent;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sends over the kept connection, or over another one when that is closed. What may have been on its way is never sent
-/// again.
+/// Sends a request over the `idle` connection, or over a new one if that is missing or closed. A request that
+/// may have reached the server is never resent.
 ///
 /// # Errors
-/// Why there is no answer, as text.
+///
+/// Returns a description of the connection or transport failure.
 pub(super) async fn send(
     kept: Option<SendRequest<Sent>>,
     mut request: Request<Sent>,
@@ -35,7 +36,7 @@ pub(super) async fn send(
     {
         match kept.try_send_request(request).await {
             Ok(response) => return Ok((response, kept)),
-            // It comes back if nothing of it was written.
+            // hyper returns the request only if none of it was written, so it is safe to resend.
             Err(mut error) => match error.take_message() {
                 Some(unsent) => request = unsent,
                 None => return Err(error.into_error().to_string()),
@@ -47,16 +48,18 @@ pub(super) async fn send(
     Ok((response.map_err(|error| error.to_string())?, connection))
 }
 
-/// Connects, with TLS if that is given. `name` is what the server's certificate must say; the host if nothing is.
+/// Connects to `address`, using TLS if `tls` is set. The server's certificate is verified against `name`, or
+/// against the host if `name` is `None`.
 ///
 /// # Errors
-/// Why it cannot, as text.
+///
+/// Returns a description of the connection or handshake failure.
 pub(super) async fn dial(
     address: &Address,
     tls: Option<&Arc<ClientConfig>>,
     name: Option<&str>,
 ) -> Result<SendRequest<Sent>, String> {
-    // A handshake is large, and would be part of every future that sends something.
+    // The handshake future is large. Box it so that it does not enlarge every future that sends a request.
     let connecting = Box::pin(async {
         match address {
             Address::Unix(path) => {
@@ -76,10 +79,11 @@ pub(super) async fn dial(
     in_time(connecting).await
 }
 
-/// The certificate (DER) that a server shows.
+/// Connects to a server and returns its TLS certificate in DER form.
 ///
 /// # Errors
-/// Why there is none, as text.
+///
+/// Returns a description of the connection or handshake failure.
 pub(super) async fn certificate(
     (host, port): (&str, u16),
     tls: &Arc<ClientConfig>,
@@ -124,7 +128,7 @@ where
     let (sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| error.to_string())?;
-    // Its errors come out of the request that meets them.
+    // Connection errors are reported by the request that encounters them.
     tokio::spawn(connection);
     Ok(sender)
 }

@@ -1,4 +1,4 @@
-//! Where the server is and how it is spoken to, from flags and environment.
+//! Resolves the agent's address, credentials and TLS settings from flags and environment variables.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -9,36 +9,36 @@ use crate::args::client::ClientArgs;
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
 
-/// The way to the server.
+/// The network address of an HTTP server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Address {
-    /// Host and port; with TLS or without.
+    /// A TCP host and port, with or without TLS.
     Tcp { host: String, port: u16, tls: bool },
     /// A Unix domain socket.
     Unix(PathBuf),
 }
 
-/// Everything a client needs to know.
+/// The address, credentials and default query parameters of an API client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     pub(crate) address: Address,
-    /// What stands before `/v1`, without a slash at the end.
+    /// Path prefix before `/v1`, without a trailing slash.
     pub(crate) base_path: String,
     pub(crate) token: Option<String>,
-    /// Name and password for a proxy in front of the server, as `name:password`.
+    /// HTTP Basic credentials for a proxy in front of the agent, as `name:password`.
     pub(crate) basic_auth: Option<String>,
     pub(crate) datacenter: Option<String>,
-    /// A namespace other than the default one, for the server to refuse.
+    /// A non-default namespace. It is sent so that the server can reject it.
     pub(crate) namespace: Option<String>,
-    /// A partition other than the default one, likewise.
+    /// A non-default admin partition. It is sent so that the server can reject it.
     pub(crate) partition: Option<String>,
     pub(crate) stale: bool,
     pub(crate) tls: TlsSettings,
-    /// Variables that could not be read and count for nothing, a line each.
+    /// One warning for each environment variable that was ignored because it is invalid.
     pub(crate) warnings: Vec<String>,
 }
 
-/// How the server's certificate is checked and what certificate is presented.
+/// Settings for verifying the server's certificate and presenting a client certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct TlsSettings {
     pub(crate) ca_file: Option<PathBuf>,
@@ -50,7 +50,7 @@ pub(crate) struct TlsSettings {
 }
 
 impl TlsSettings {
-    /// Whether any file or folder is named.
+    /// Returns whether any certificate or key path is set.
     pub(crate) fn name_files(&self) -> bool {
         [&self.ca_file, &self.ca_path, &self.client_cert, &self.client_key]
             .iter()
@@ -66,17 +66,18 @@ impl fmt::Display for Address {
                 let (open, close) = if host.contains(':') { ("[", "]") } else { ("", "") };
                 write!(f, "{scheme}://{open}{host}{close}:{port}")
             }
-            // The host's name in a request over a socket says nothing.
+            // The host name is irrelevant for a request over a Unix socket.
             Self::Unix(_) => f.write_str("http://localhost"),
         }
     }
 }
 
 impl Endpoint {
-    /// Flags win over `LICTOR_*`, those over `CONSUL_*`.
+    /// Resolves the endpoint. Flags override `LICTOR_*` variables, which override `CONSUL_*` variables.
     ///
     /// # Errors
-    /// When an address or the token file cannot be read.
+    ///
+    /// Returns [`ClientError::Setup`] if the address is invalid or the token file cannot be read.
     pub(crate) fn resolve(
         args: &ClientArgs,
         env: &dyn Fn(&str) -> Option<OsString>,
@@ -102,7 +103,7 @@ impl Endpoint {
         let skip_verify = switch("HTTP_SSL_VERIFY") == Some(false);
         let address = args.http_addr.clone().or_else(|| text("HTTP_ADDR"));
         let mut address = address.unwrap_or_else(|| DEFAULT_ADDRESS.to_owned());
-        // Whoever asks for TLS gets nothing less.
+        // If `HTTP_SSL` is true, use TLS even for an `http://` address.
         if let Some(rest) = address.strip_prefix("http://").filter(|_| tls_by_default) {
             address = format!("https://{rest}");
         }
@@ -134,12 +135,12 @@ impl Endpoint {
     }
 }
 
-/// What everything is in anyway need not be said.
+/// Returns `None` for an empty or default name, which does not have to be sent.
 fn not_default(name: Option<String>) -> Option<String> {
     name.filter(|name| !name.is_empty() && name != "default")
 }
 
-/// Go's spellings of a truth value.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
@@ -159,10 +160,11 @@ fn read_token(file: &std::path::Path) -> Result<String, ClientError> {
     }
 }
 
-/// Reads an address, and the path behind it.
+/// Parses an address and returns it with its base path.
 ///
 /// # Errors
-/// [`ClientError::Setup`] for what is none.
+///
+/// Returns [`ClientError::Setup`] if `text` is not a valid address.
 pub(super) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address, String), ClientError> {
     let refuse = || {
         ClientError::Setup(format!(
@@ -188,7 +190,7 @@ pub(super) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address
             None => (authority, None),
         },
     };
-    // As Go reads `:8500`.
+    // As in Go, `:8500` means port 8500 on localhost.
     let host = if host.is_empty() && port.is_some() {
         "localhost"
     } else {

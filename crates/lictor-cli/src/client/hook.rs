@@ -1,4 +1,4 @@
-//! One request to whoever wants to be told of a change.
+//! The HTTP handler of a watch: sends one request for each change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,24 +9,25 @@ use hyper::{Method, Request, Uri};
 use super::endpoint::{Address, TlsSettings, parse_address};
 use super::{dial, tls};
 
-/// How somebody is told.
+/// The settings of a watch's HTTP handler.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Hook {
-    /// With scheme and host.
+    /// Absolute URL of the handler.
     pub(crate) url: Uri,
     pub(crate) method: Method,
     pub(crate) headers: HeaderMap,
-    /// For all of it.
+    /// Timeout for connecting, sending the request and receiving the response headers.
     pub(crate) timeout: Duration,
-    /// Whether any certificate will do.
+    /// Whether to skip verification of the handler's TLS certificate.
     pub(crate) skip_verify: bool,
 }
 
 impl Hook {
-    /// Tells it the state that there is at an index.
+    /// Sends `state` to the handler, with `index` in the `X-Consul-Index` header.
     ///
     /// # Errors
-    /// Why it may not have been heard.
+    ///
+    /// Returns a description of the failure if the request fails, times out or gets a non-2xx response.
     pub(crate) async fn tell(&self, state: String, index: u64) -> Result<(), String> {
         let (address, _) = parse_address(&self.url.to_string(), false).map_err(|error| error.to_string())?;
         let settings = TlsSettings {

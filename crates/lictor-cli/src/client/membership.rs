@@ -1,4 +1,5 @@
-//! How a node of Raft-KV-Demo asks to be taken into a cluster: `GET /join` at any member, redirected to the leader.
+//! Joins a Raft-KV-Demo node to a cluster by sending `GET /join` to any member, which redirects to the
+//! leader.
 
 use http_body_util::Empty;
 use hyper::client::conn::http1;
@@ -10,14 +11,15 @@ use tokio::net::TcpStream;
 
 use super::{PLAIN, os_error};
 
-/// A follower redirects once; more happen while the leadership changes.
+/// A follower redirects once, but more redirects are possible during a leadership change.
 const REDIRECTS_MAX: usize = 5;
 
-/// Asks a member, and whoever it redirects to, to take in the node `name` that other nodes reach at `raddr`. Returns when
-/// it votes. How long that may take is for the caller to bound.
+/// Sends a join request for the node `name` with Raft address `raddr` to `member`, following redirects.
+/// Returns once the node is a voter. The caller must apply a timeout.
 ///
 /// # Errors
-/// Why it is none, in one line.
+///
+/// Returns a one-line description if the request fails or is rejected.
 pub async fn ask_to_join(member: &HostPort, name: &str, raddr: &HostPort) -> Result<(), String> {
     let mut target = format!(
         "http://{member}/join?id={}&addr={}",
@@ -51,7 +53,7 @@ async fn get(uri: &Uri) -> Result<hyper::Response<hyper::body::Incoming>, String
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| error.to_string())?;
-    // Its errors come out of the request; it ends with it.
+    // Connection errors are reported by the request, and the task ends with the request.
     tokio::spawn(connection);
     let target = uri.path_and_query().map_or("/", |target| target.as_str());
     let request = Request::get(target).header(header::HOST, address);

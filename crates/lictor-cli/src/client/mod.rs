@@ -1,4 +1,4 @@
-//! The HTTP client of the commands: one connection, kept between requests, over TCP, TLS or a Unix socket.
+//! The HTTP client of the CLI commands. It reuses one connection over TCP, TLS or a Unix socket.
 
 mod dial;
 pub(crate) mod endpoint;
@@ -24,42 +24,43 @@ use rustls::pki_types::CertificateDer;
 use endpoint::{Address, Endpoint};
 use transfer::Sent;
 
-/// A server redirects once, to the cleaned path of a key.
+/// Maximum number of redirects to follow. A server normally redirects at most once, to the cleaned path of a
+/// key.
 const REDIRECTS_MAX: usize = 3;
 
-/// What stands for itself in a name of a path, and in a value of a query.
+/// The characters to percent-encode in path segments and query values: all except the unreserved characters
+/// of RFC 3986.
 const PLAIN: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
 
-/// Why there is no answer, or not the one that was asked for. Texts follow those of Consul's client, which scripts
-/// look for.
+/// The error of an API request. Messages follow those of Consul's client, because scripts match on them.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
-    /// A flag, variable or file is not usable.
+    /// A flag, environment variable or file is invalid.
     #[error("{0}")]
     Setup(String),
-    /// The server could not be reached or broke off.
+    /// The server was unreachable or the connection failed.
     #[error("{method} \"{url}\": {reason}")]
     Transport {
-        /// The method as Go's client spells it.
+        /// The HTTP method, capitalized as in Go's client errors (`Get`, `Put`).
         method: String,
-        /// The whole address.
+        /// The full request URL.
         url: String,
-        /// Why.
+        /// The cause of the failure.
         reason: String,
     },
-    /// The server refused.
+    /// The server responded with an error status.
     #[error("Unexpected response code: {} ({body})", status.as_u16())]
     Refused {
-        /// Its status.
+        /// The response status.
         status: StatusCode,
-        /// Its words.
+        /// The response body.
         body: String,
     },
-    /// The answer is not what the API promises.
+    /// The response is malformed or incomplete.
     #[error("Unexpected response: {0}")]
     Answer(String),
 }
@@ -72,7 +73,7 @@ impl ClientError {
         }
     }
 
-    /// Whether the same question may be answered in a moment: the server could not be reached, or is not able to.
+    /// Returns whether a retry may succeed: the server was unreachable or responded with a 5xx status.
     pub(crate) fn may_pass(&self) -> bool {
         match self {
             Self::Transport { .. } => true,
@@ -82,35 +83,37 @@ impl ClientError {
     }
 }
 
-/// An answer with status 200, or 404 to a GET, which means "nothing there".
+/// A response with status 200, or status 404 for a GET of a missing resource.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
-    /// `X-Consul-Index`; what a blocking query waits beyond.
+    /// Value of `X-Consul-Index`, for use as the `index` of the next blocking query.
     pub(crate) index: Option<u64>,
-    /// Whether the token may not see all of it.
+    /// Whether ACLs filtered some results out of the response.
     pub(crate) is_filtered: bool,
     pub(crate) body: Bytes,
 }
 
 impl Answer {
-    /// Whether a conditional write was done.
+    /// Returns whether the body is `true`, which means that a conditional write succeeded.
     pub(crate) fn is_true(&self) -> bool {
         self.body.trim_ascii() == b"true"
     }
 
-    /// The body as JSON.
+    /// Deserializes the body as JSON.
     ///
     /// # Errors
-    /// When it is something else.
+    ///
+    /// Returns [`ClientError::InvalidResponse`] if the body is not valid JSON of the expected shape.
     pub(crate) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, ClientError> {
         serde_json::from_slice(&self.body).map_err(|error| ClientError::Answer(error.to_string()))
     }
 
-    /// Nothing there is an error where something must be.
+    /// Turns a 404 response into an error.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with the server's words.
+    ///
+    /// Returns [`ClientError::Status`] with the response body if the status is not 200.
     pub(crate) fn found(self) -> Result<Self, ClientError> {
         if self.status == StatusCode::OK {
             return Ok(self);
@@ -119,13 +122,13 @@ impl Answer {
     }
 }
 
-/// One request in the making.
+/// A builder for an API request.
 #[derive(Debug)]
 pub(crate) struct Call<'a> {
     pub(crate) method: Method,
-    /// Below `/v1/`; not escaped.
+    /// Path relative to `/v1/`, not percent-encoded.
     pub(crate) path: &'a str,
-    /// Names and values, not escaped; a value that is empty is left out.
+    /// Query parameters, not percent-encoded. A parameter with an empty value is sent without `=`.
     pub(crate) query: Vec<(&'a str, String)>,
     pub(crate) body: Sent,
     pub(crate) is_anonymous: bool,
@@ -158,7 +161,7 @@ impl<'a> Call<'a> {
         Self::new(Method::DELETE, path)
     }
 
-    /// As from somebody who has no token.
+    /// Omits the ACL token from the request.
     pub(crate) fn anonymous(mut self) -> Self {
         self.is_anonymous = true;
         self
@@ -174,7 +177,7 @@ impl<'a> Call<'a> {
         self
     }
 
-    /// With a value that may be absent.
+    /// Adds a query parameter if `value` is `Some`.
     pub(crate) fn with_some(self, name: &'a str, value: Option<impl Into<String>>) -> Self {
         match value {
             Some(value) => self.with(name, value),
@@ -182,7 +185,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// With a name that counts by being there.
+    /// Adds the query parameter `name=1` if `enabled` is `Some(true)`.
     pub(crate) fn with_flag(self, name: &'a str, given: Option<bool>) -> Self {
         if given == Some(true) {
             self.with(name, "1")
@@ -194,21 +197,22 @@ impl<'a> Call<'a> {
 
 type Opened = (Response<Incoming>, SendRequest<Sent>, String);
 
-/// The body of an answer that comes in pieces.
+/// A response body that is read in chunks.
 #[derive(Debug)]
 pub(crate) struct Stream {
-    /// Whether the token may not see all of it.
+    /// Whether ACLs filtered some results out of the response.
     pub(crate) is_filtered: bool,
     body: Incoming,
-    /// Closes when dropped.
+    /// Keeps the connection open until the stream is dropped.
     _connection: SendRequest<Sent>,
 }
 
 impl Stream {
-    /// The next piece; `None` at the end. May be dropped and called again.
+    /// Returns the next chunk, or `None` at the end of the body. Cancel safe.
     ///
     /// # Errors
-    /// When the server breaks off.
+    ///
+    /// Returns [`ClientError::InvalidResponse`] if the connection fails before the body ends.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         while let Some(frame) = self.body.frame().await {
             let frame = frame.map_err(|error| ClientError::Answer(error.to_string()))?;
@@ -220,7 +224,7 @@ impl Stream {
     }
 }
 
-/// A client of one server. Requests go one after the other.
+/// An API client for one agent. Requests are sent sequentially.
 #[derive(Debug)]
 pub(crate) struct Client {
     endpoint: Endpoint,
@@ -229,14 +233,15 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Prepares; nothing is sent yet.
+    /// Creates a client without connecting.
     ///
     /// # Errors
-    /// When a certificate or key is not usable.
+    ///
+    /// Returns [`ClientError::Setup`] if a certificate or key cannot be loaded.
     pub(crate) fn new(endpoint: Endpoint) -> Result<Self, ClientError> {
         let tls = match &endpoint.address {
             Address::Tcp { tls: true, .. } => Some(Arc::new(tls::config(&endpoint.tls)?)),
-            // Not needed, but a wrong path shows at once rather than with the first server that has a certificate.
+            // TLS is not used here, but load the files anyway so that a wrong path is reported immediately.
             _ if endpoint.tls.name_files() => tls::config(&endpoint.tls).map(|_| None)?,
             _ => None,
         };
@@ -247,12 +252,12 @@ impl Client {
         })
     }
 
-    /// Where the server is.
+    /// Returns the agent's address.
     pub(crate) fn address(&self) -> &Address {
         &self.endpoint.address
     }
 
-    /// Another connection to the same server.
+    /// Returns a client for the same agent that uses its own connection.
     pub(crate) fn another(&self) -> Self {
         Self {
             endpoint: self.endpoint.clone(),
@@ -261,7 +266,7 @@ impl Client {
         }
     }
 
-    /// The certificate (DER) that the server shows, if it has one.
+    /// Returns the agent's TLS certificate in DER form, or `None` if TLS is not used or the handshake fails.
     pub(crate) async fn certificate(&self) -> Option<CertificateDer<'static>> {
         let Address::Tcp { host, port, .. } = &self.endpoint.address else {
             return None;
@@ -273,10 +278,11 @@ impl Client {
             .flatten()
     }
 
-    /// GETs what must be there and reads it as JSON.
+    /// Sends a request and deserializes the JSON response.
     ///
     /// # Errors
-    /// As for [`Self::send`]; 404 is an error, too.
+    ///
+    /// Returns the errors of [`Self::send`], and also an error for status 404 or invalid JSON.
     pub(crate) async fn fetch<T: serde::de::DeserializeOwned>(
         &mut self,
         call: Call<'_>,
@@ -284,10 +290,12 @@ impl Client {
         self.send(call).await?.found()?.json()
     }
 
-    /// Sends, and reads the whole answer.
+    /// Sends a request and reads the whole response.
     ///
     /// # Errors
-    /// All of [`ClientError`]; a status other than 200, and 404 to a GET, is [`ClientError::Refused`].
+    ///
+    /// Returns [`ClientError::Status`] for any status other than 200 (or 404 for a GET), and
+    /// [`ClientError::Transport`] if the connection fails.
     pub(crate) async fn send(&mut self, call: Call<'_>) -> Result<Answer, ClientError> {
         let (response, connection, target) = self.open(&call).await?;
         let status = response.status();
@@ -298,7 +306,8 @@ impl Client {
         let body = body
             .map_err(|error| self.failed(&call, &target, &error))?
             .to_bytes();
-        // Kept only now: a connection with an answer half read takes no other request.
+        // Reuse the connection only now: it cannot take another request until the response has been read
+        // completely.
         self.connection = Some(connection);
         match status {
             StatusCode::OK => {}
@@ -313,10 +322,12 @@ impl Client {
         })
     }
 
-    /// Sends, and answers the body piece by piece; for answers without an end.
+    /// Sends a request and returns the response body as a stream, for large or unbounded responses.
     ///
     /// # Errors
-    /// All of [`ClientError`]; a status other than 200 is [`ClientError::Refused`].
+    ///
+    /// Returns [`ClientError::Status`] for any status other than 200, and [`ClientError::Transport`] if the
+    /// connection fails.
     pub(crate) async fn stream(&mut self, call: Call<'_>) -> Result<Stream, ClientError> {
         let (response, connection, target) = self.open(&call).await?;
         if response.status() == StatusCode::OK {
@@ -334,10 +345,12 @@ impl Client {
         Err(ClientError::refused(status, &body))
     }
 
-    /// Sends somebody else's request, for a path with its query, with that one's headers.
+    /// Forwards another client's request with its original path, query and headers. Only `Host` and the base
+    /// path are changed.
     ///
     /// # Errors
-    /// Why there is no answer, as text.
+    ///
+    /// Returns a description of the failure if no response is received.
     pub(crate) async fn pass(&mut self, mut request: Request<Sent>) -> Result<Response<Incoming>, String> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let target = format!("{}{path}", self.endpoint.base_path);
@@ -351,7 +364,7 @@ impl Client {
         request.headers_mut().insert(header::HOST, host);
         let kept = self.connection.take();
         let (response, connection) = dial::send(kept, request, self.connect()).await?;
-        // It is ready again when the answer was read.
+        // The connection becomes ready again once the caller has read the response.
         self.connection = Some(connection);
         Ok(response)
     }
@@ -366,8 +379,8 @@ impl Client {
         }
     }
 
-    /// Sends, follows redirects, and answers the response with its body unread, the connection it comes over, and
-    /// what was asked for in the end.
+    /// Sends a request and follows redirects. Returns the response with its body unread, its connection, and
+    /// the final request target.
     async fn open(&mut self, call: &Call<'_>) -> Result<Opened, ClientError> {
         let mut target = self.target(call);
         for _ in 0..=REDIRECTS_MAX {
@@ -380,7 +393,7 @@ impl Client {
                 Some(location) => target = location,
                 None => return Ok((response, connection, target)),
             }
-            // The redirect's own body is of no interest, but lies before the next answer.
+            // Drain the redirect's body so that the connection can be reused.
             if response.into_body().collect().await.is_ok() {
                 self.connection = Some(connection);
             }
@@ -413,7 +426,7 @@ impl Client {
         target
     }
 
-    /// The value of `Host`.
+    /// Returns the value of the `Host` header.
     fn host(&self) -> String {
         match &self.endpoint.address {
             Address::Unix(_) => "localhost".to_owned(),
@@ -436,7 +449,7 @@ impl Client {
             request = request.header("X-Consul-Token", token);
         }
         if let Some(auth) = &self.endpoint.basic_auth {
-            // Without a password the name alone is sent, as Go's client does it.
+            // Like Go's client, send an empty password if only a user name is set.
             let auth = if auth.contains(':') {
                 auth.clone()
             } else {
@@ -455,7 +468,8 @@ impl Client {
     }
 }
 
-/// A path whose names arrive as they are: of `//`, `/./` and `/../` a server would make another path.
+/// Percent-encodes a path. Also encodes `//`, `/./` and `/../`, which the server would otherwise normalize to
+/// a different path.
 fn escaped(path: &str) -> String {
     let mut escaped = String::with_capacity(path.len());
     let mut before = None;
@@ -475,7 +489,7 @@ fn escaped(path: &str) -> String {
     escaped
 }
 
-/// The system's words for an error as Go prints them: in lower case and without the number.
+/// Formats an OS error as Go does: starting in lower case and without the error number.
 pub(crate) fn os_error(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
@@ -493,7 +507,8 @@ fn is_filtered(response: &Response<Incoming>) -> bool {
     filtered.is_some_and(|filtered| filtered == "true")
 }
 
-/// The path of a redirect to the same server; nothing else is followed, since a token goes with the request.
+/// Returns the target of a redirect to the same server. Other redirects are not followed, because the request
+/// carries an ACL token.
 fn local_target(response: &Response<Incoming>) -> Option<String> {
     let location = response.headers().get(header::LOCATION)?.to_str().ok()?;
     (location.starts_with('/') && !location.starts_with("//")).then(|| location.to_owned())
@@ -561,7 +576,8 @@ mod tests {
         assert_eq!(client(&args).target(&Call::get("kv/a")), "/v1/kv/a?dc=dc2&stale");
     }
 
-    /// Answers the first request on each connection, reads a second one, and closes. Tells how many requests came.
+    /// On each connection, responds to the first request, reads a second one and closes without responding.
+    /// Returns the number of requests received.
     fn serve_one_each(listener: &std::net::TcpListener, connections: usize) -> usize {
         let mut requests = 0;
         for _ in 0..connections {

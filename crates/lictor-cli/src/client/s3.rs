@@ -1,9 +1,9 @@
-//! A bucket of an S3-compatible store.
+//! A client for one bucket of an S3-compatible service.
 //!
-//! Requests are signed by `rusty-s3`, in their query, and sent over connections like those to a server. So a URL is as good as a
-//! password for as long as it is valid, and is never shown.
+//! `rusty-s3` presigns each request in its query string, and the request is sent with the same connection
+//! code as API requests. A presigned URL grants access until it expires, so URLs are never logged or printed.
 //!
-//! The store checks what it is sent against its MD5, a part at a time (`Content-MD5`), which every such store can do.
+//! Each uploaded part carries a `Content-MD5` header, a checksum that all S3-compatible services verify.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -29,60 +29,60 @@ use super::endpoint::{Address, TlsSettings, parse_address};
 use super::tls;
 use super::transfer::Sent;
 
-/// A file that is longer goes in parts of this length: a broken connection costs one part. The largest archive has a thousand
-/// of them, and a store takes ten thousand.
+/// Part size of multipart uploads, which are used for larger files. A broken connection loses at most one
+/// part. The largest snapshot needs about 1,000 parts, and S3 allows 10,000.
 const PART_BYTES: u64 = 16 << 20;
-/// For how long a signed request may be sent.
+/// Validity period of a presigned request.
 const SIGNED_FOR: Duration = Duration::from_secs(3600);
-/// How often a request is sent to a store that cannot be reached or is overloaded, and the pause after the first attempt,
-/// which doubles.
+/// Maximum number of attempts if the service is unreachable or overloaded. The backoff starts at
+/// `INITIAL_BACKOFF` and doubles after each attempt.
 const ATTEMPTS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(250);
-/// The longest answer that is no object: a page of a list.
+/// Maximum size of a response that is not an object, such as one page of a listing.
 const ANSWER_MAX_BYTES: usize = 8 << 20;
-/// Where a store is when nobody says.
+/// Region used for signing if an endpoint is set without a region.
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// Why the store did not do something; one line that says what to do.
+/// The error of an S3 operation. Each message is one line and suggests a remedy where possible.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum S3Error {
-    /// A setting is missing or makes no sense.
+    /// A setting is missing or invalid.
     #[error("{0}")]
     Setup(String),
-    /// Nobody answers there.
+    /// The service is unreachable or the connection failed.
     #[error("failed to reach the S3 endpoint {address}: {reason}")]
     Unreachable {
-        /// Scheme, host and port.
+        /// Scheme, host and port of the endpoint.
         address: String,
-        /// Why.
+        /// The cause of the failure.
         reason: String,
     },
-    /// The store refuses.
+    /// The service rejected the request or sent an invalid response.
     #[error("{0}")]
     Refused(String),
-    /// A file on this side.
+    /// Reading or writing a local file failed.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
 
-/// Where a bucket is, and who asks.
+/// The location and credentials of a bucket.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Settings {
     pub(crate) bucket: String,
-    /// A region, unless an endpoint is given.
+    /// Required unless `endpoint` is set.
     pub(crate) region: Option<String>,
-    /// `http://` or `https://`, host and port; Amazon's for the region if there is none.
+    /// Scheme, host and port of the service. Defaults to the Amazon S3 endpoint of the region.
     pub(crate) endpoint: Option<String>,
     pub(crate) access_key_id: String,
     pub(crate) secret_access_key: Secret,
     pub(crate) session_token: Option<Secret>,
-    /// The bucket's name is in the path, and not in the host's name.
+    /// Whether to put the bucket name in the URL path instead of the host name.
     pub(crate) path_style: bool,
-    /// Headers for new objects, that say how they are encrypted there.
+    /// Server-side encryption headers for new objects.
     pub(crate) encryption: Vec<(&'static str, String)>,
 }
 
-/// A text that is not shown.
+/// A string that is redacted in `Debug` output.
 #[derive(Clone, Default, serde::Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Secret(pub(crate) String);
@@ -99,7 +99,7 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// See the [module](self). Requests go one after the other.
+/// A client for one bucket; see the [module documentation](self). Requests are sent sequentially.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     place: rusty_s3::Bucket,
@@ -109,7 +109,7 @@ pub(crate) struct Bucket {
     line: Line,
 }
 
-/// The way to the store.
+/// The connection to the S3 service.
 #[derive(Debug)]
 struct Line {
     address: Address,
@@ -117,20 +117,21 @@ struct Line {
     connection: Option<SendRequest<Sent>>,
 }
 
-/// What is asked of a store, for the text of a refusal.
+/// Describes an S3 operation for error messages.
 #[derive(Debug, Clone, Copy)]
 struct Wanted<'a> {
-    /// What Amazon calls the permission.
+    /// Name of the required IAM action, without the `s3:` prefix.
     permission: &'static str,
     bucket: &'a str,
     key: &'a str,
 }
 
 impl Bucket {
-    /// Prepares; nothing is sent yet.
+    /// Creates the client without connecting.
     ///
     /// # Errors
-    /// [`S3Error::Setup`].
+    ///
+    /// Returns [`S3Error::Setup`] if the region or endpoint is missing or invalid.
     pub(crate) fn new(settings: Settings) -> Result<Self, S3Error> {
         let region = match (settings.region, &settings.endpoint) {
             (Some(region), _) => region,
@@ -160,7 +161,8 @@ impl Bucket {
         } else {
             format!("https://{endpoint}")
         };
-        // A name below an address is none, and a certificate is for one name below the endpoint's.
+        // Virtual-hosted URLs do not work with an IP address, nor with a dot in the bucket name, because a
+        // wildcard certificate covers only one label.
         let in_path = settings.path_style || is_ip || settings.bucket.contains('.');
         let style = if in_path {
             UrlStyle::Path
@@ -201,7 +203,7 @@ impl Bucket {
         })
     }
 
-    /// The same bucket, over a connection of its own.
+    /// Returns a client for the same bucket that uses its own connection.
     pub(crate) fn another(&self) -> Self {
         Self {
             place: self.place.clone(),
@@ -216,15 +218,16 @@ impl Bucket {
         }
     }
 
-    /// The bucket's name.
+    /// Returns the bucket's name.
     pub(crate) fn name(&self) -> &str {
         self.place.name()
     }
 
-    /// Stores a whole file under a key, in the place of what was there. Either all of it is there then, or nothing has changed.
+    /// Uploads a file to `key`, replacing any existing object atomically.
     ///
     /// # Errors
-    /// See [`S3Error`].
+    ///
+    /// Returns an [`S3Error`] if the file cannot be read or the upload fails.
     pub(crate) async fn put(&mut self, key: &str, file: File, bar: &ProgressBar) -> Result<(), S3Error> {
         let len_bytes = file.metadata()?.len();
         let file = Arc::new(file);
@@ -250,7 +253,8 @@ impl Bucket {
                 .place
                 .abort_multipart_upload(Some(&self.credentials), key, upload);
             let wanted = wanted("PutObject", &self.place, key);
-            // What went wrong before is told. Parts that stay are cleared away by a rule of the bucket, if it has one.
+            // Return the original error even if the abort fails. A lifecycle rule of the bucket, if it has
+            // one, removes leftover parts.
             let _ = self.line.ask(action, [], Sent::default(), wanted).await;
         }
         done
@@ -295,7 +299,7 @@ impl Bucket {
             .complete_multipart_upload(Some(&self.credentials), key, upload, etags);
         let body = action.clone().body();
         let answer = self.line.ask(action, [], body.into(), wanted).await?;
-        // It may fail after it has said 200.
+        // S3 can report a failure to complete the upload in the body of a 200 response.
         match element(&answer, "Code") {
             Some(code) => Err(S3Error::Refused(format!(
                 "failed to complete the S3 multipart upload: {code}"
@@ -304,10 +308,11 @@ impl Bucket {
         }
     }
 
-    /// Writes an object into a file.
+    /// Downloads an object into a file.
     ///
     /// # Errors
-    /// See [`S3Error`].
+    ///
+    /// Returns an [`S3Error`] if the download fails or the file cannot be written.
     pub(crate) async fn get(&mut self, key: &str, out: &mut File, bar: &ProgressBar) -> Result<(), S3Error> {
         let action = self.place.get_object(Some(&self.credentials), key);
         let wanted = wanted("GetObject", &self.place, key);
@@ -322,10 +327,11 @@ impl Bucket {
         Ok(())
     }
 
-    /// The keys that begin so, in their order.
+    /// Returns the keys of all objects with `prefix`, in lexicographic order.
     ///
     /// # Errors
-    /// See [`S3Error`].
+    ///
+    /// Returns an [`S3Error`] if a request fails.
     pub(crate) async fn list(&mut self, prefix: &str) -> Result<Vec<String>, S3Error> {
         let mut found = Vec::new();
         let mut next: Option<String> = None;
@@ -346,10 +352,11 @@ impl Bucket {
         }
     }
 
-    /// Removes an object; one that is not there is no error.
+    /// Deletes an object. Deleting a missing object is not an error.
     ///
     /// # Errors
-    /// See [`S3Error`].
+    ///
+    /// Returns an [`S3Error`] if the request fails.
     pub(crate) async fn delete(&mut self, key: &str) -> Result<(), S3Error> {
         let action = self.place.delete_object(Some(&self.credentials), key);
         let wanted = wanted("DeleteObject", &self.place, key);
@@ -368,7 +375,7 @@ fn wanted<'a>(permission: &'static str, place: &'a rusty_s3::Bucket, key: &'a st
 }
 
 impl Line {
-    /// Sends, and answers the answer's text.
+    /// Sends a request and returns the response body as text.
     async fn ask<'a, A: S3Action<'a>>(
         &mut self,
         action: A,
@@ -386,7 +393,8 @@ impl Line {
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
-    /// Sends, again if the store cannot be reached or has no time, and answers what is no refusal.
+    /// Sends a request, retrying if the service is unreachable or overloaded. Returns the response if its
+    /// status is 2xx.
     async fn send<'a, A: S3Action<'a>>(
         &mut self,
         mut action: A,
@@ -455,7 +463,7 @@ impl Line {
         }
     }
 
-    /// What a refusal means, and what to do.
+    /// Converts an error response into an error message with a remedy.
     async fn refused(&self, answer: Response<Incoming>, wanted: Wanted<'_>) -> S3Error {
         let status = answer.status();
         let region = answer.headers().get("x-amz-bucket-region");
@@ -515,7 +523,7 @@ impl Line {
     }
 }
 
-/// Whether the same may be answered in a moment.
+/// Returns whether a request that failed with `status` may succeed if retried.
 fn is_busy(status: StatusCode) -> bool {
     status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
         || status == StatusCode::TOO_MANY_REQUESTS
@@ -525,14 +533,14 @@ fn senseless(what: &dyn std::fmt::Display) -> S3Error {
     S3Error::Refused(format!("invalid response from the S3 service: {what}"))
 }
 
-/// The text of the first such element of an answer.
+/// Returns the text of the first XML element called `name`.
 fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, from) = xml.split_once(&format!("<{name}>"))?;
     let (text, _) = from.split_once("</")?;
     Some(text)
 }
 
-/// A part of a file, and its MD5 in Base64.
+/// Returns a byte range of a file as a request body, with its base64-encoded MD5 digest.
 fn part(file: &Arc<File>, span: std::ops::Range<u64>, bar: &ProgressBar) -> io::Result<(Sent, String)> {
     let mut digest = Md5::new();
     let mut piece = vec![0; 128 << 10];

@@ -1,4 +1,4 @@
-//! TLS towards the server.
+//! TLS configuration of the HTTP client.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,10 +12,11 @@ use rustls::{ClientConfig, RootCertStore};
 use super::ClientError;
 use super::endpoint::TlsSettings;
 
-/// Builds the settings into what rustls takes.
+/// Builds a rustls client configuration from the settings.
 ///
 /// # Errors
-/// When a file cannot be read or does not hold what it should.
+///
+/// Returns [`ClientError::Setup`] if a certificate or key file is unreadable or invalid.
 pub(crate) fn config(settings: &TlsSettings) -> Result<ClientConfig, ClientError> {
     let provider = Arc::new(ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -62,7 +63,7 @@ fn roots(settings: &TlsSettings) -> Result<RootCertStore, ClientError> {
         }
     }
     if files.is_empty() {
-        // Certificates of the system that cannot be read are left out, as every client does.
+        // Like other clients, skip system certificates that cannot be parsed.
         store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         return Ok(store);
     }
@@ -100,7 +101,8 @@ mod tests {
     use crate::client::endpoint::{Address, Endpoint};
     use crate::client::{Call, Client};
 
-    /// A certificate for `localhost` that vouches for itself, and its PEM file.
+    /// Creates a self-signed certificate for `localhost`. Returns the server configuration and the path of
+    /// the PEM file.
     fn certificate(folder: &TempDir) -> (rustls::ServerConfig, PathBuf) {
         let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])
             .expect("failed to generate a certificate");
@@ -116,7 +118,7 @@ mod tests {
         (config, file)
     }
 
-    /// Asks a TLS server that answers one request; the answer's body, or the error's text.
+    /// Starts a TLS server and sends it one request. Returns the response body or the error message.
     fn ask(server: rustls::ServerConfig, settings: TlsSettings) -> Result<String, String> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -132,7 +134,7 @@ mod tests {
                 .port();
             tokio::spawn(async move {
                 let (stream, _) = listener.accept().await.expect("failed to accept a connection");
-                // A client that does not trust the certificate breaks off here.
+                // The handshake fails here if the client does not trust the certificate.
                 let Ok(mut stream) = TlsAcceptor::from(Arc::new(server)).accept(stream).await else {
                     return;
                 };

@@ -1,4 +1,4 @@
-//! Files as bodies: neither way is a whole file in memory.
+//! Request bodies. Files are streamed, so a whole file is never held in memory.
 
 use std::fs::File;
 use std::io;
@@ -12,15 +12,15 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use indicatif::ProgressBar;
 
-/// What is read from the file at a time.
+/// Number of bytes read from a file at a time.
 const PIECE_BYTES: usize = 128 * 1024;
 
-/// The body of a request.
+/// The body of an HTTP request.
 #[derive(Debug, Clone)]
 pub(crate) enum Sent {
-    /// All of it at once.
+    /// A body held in memory.
     Whole(Bytes),
-    /// A file, read as it is sent.
+    /// A byte range of a file, read while it is sent.
     File {
         file: Arc<File>,
         at: u64,
@@ -42,13 +42,13 @@ impl<B: Into<Bytes>> From<B> for Sent {
 }
 
 impl Sent {
-    /// All of a file; the bar shows how far it went.
+    /// Returns a body that streams the whole file and reports its progress to `bar`.
     pub(crate) fn file(file: File, bar: ProgressBar) -> io::Result<Self> {
         let len_bytes = file.metadata()?.len();
         Ok(Self::part(&Arc::new(file), 0..len_bytes, bar))
     }
 
-    /// What lies between two places of a file, which must reach that far.
+    /// Returns a body that streams a byte range of a file. The range must be within the file.
     pub(crate) fn part(file: &Arc<File>, span: Range<u64>, bar: ProgressBar) -> Self {
         Self::File {
             file: Arc::clone(file),
@@ -70,7 +70,8 @@ impl Body for Sent {
     type Data = Bytes;
     type Error = io::Error;
 
-    /// Reads a file on the spot. Other tasks go on meanwhile: a session is renewed while the disk stands still.
+    /// Reads the next chunk with `block_in_place`, so that other tasks, such as session renewal, keep running
+    /// if the disk stalls.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,

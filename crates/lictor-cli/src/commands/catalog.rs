@@ -1,4 +1,4 @@
-//! `catalog`.
+//! Implements the `catalog` subcommands, which list datacenters, nodes and services.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,9 @@ use super::{Failure, Outcome, Ui, no_arguments, table};
 use crate::args::catalog::{CatalogCommand, DatacentersArgs, NodesArgs, ServicesArgs};
 use crate::client::Call;
 
-/// How much of a node's id is shown to people.
+/// Number of characters of a node ID that are printed without `-detailed`.
 const SHORT_ID_CHARS: usize = 8;
-/// Blanks between a service and its tags.
+/// Minimum number of spaces between a service name and its tags.
 const TAGS_GAP: usize = 6;
 
 #[derive(Debug, Deserialize)]
@@ -25,7 +25,7 @@ struct Node {
     datacenter: String,
     #[serde(default)]
     tagged_addresses: Option<BTreeMap<String, String>>,
-    // A row of a service carries its node's metadata under another name.
+    // The service endpoint returns the node's metadata as `NodeMeta`.
     #[serde(default, alias = "NodeMeta")]
     meta: Option<BTreeMap<String, String>>,
 }
@@ -74,7 +74,7 @@ async fn nodes(args: &NodesArgs, ui: &mut Ui<'_>) -> Outcome {
         .with_some("filter", args.filter.as_deref());
     let found: Result<Vec<Node>, _> = ui.client(&args.client)?.fetch(call).await;
     let mut found = found.map_err(|error| Failure(format!("Error {doing}: {error}")))?;
-    // Several instances of a service on a node are one node.
+    // List a node only once, even if it runs several instances of the service.
     let mut seen = std::collections::BTreeSet::new();
     found.retain(|node| seen.insert(node.name.clone()));
     if found.is_empty() {

@@ -1,4 +1,4 @@
-//! `join`, `leave` and `force-leave`.
+//! Implements the `join`, `leave` and `force-leave` commands.
 
 use super::{Failure, Outcome, Ui};
 use crate::args::cluster::{ForceLeaveArgs, JoinArgs, LeaveArgs};

@@ -1,4 +1,4 @@
-//! `completion`.
+//! Implements `completion`, which prints a shell completion script.
 
 use std::io::Write as _;
 
@@ -7,7 +7,7 @@ use clap::CommandFactory as _;
 use super::{Outcome, Ui};
 use crate::args::{Cli, CompletionArgs};
 
-/// The names that the program is started by.
+/// Names under which the binary can be invoked.
 const NAMES: [&str; 2] = ["lictor", "consul"];
 
 pub(crate) fn run(args: &CompletionArgs, ui: &mut Ui<'_>) -> Outcome {
@@ -17,7 +17,7 @@ pub(crate) fn run(args: &CompletionArgs, ui: &mut Ui<'_>) -> Outcome {
         .into_iter()
         .find(|name| started_as.is_some_and(|started| started == *name));
     let mut command = crate::args::argv::with_go_switches(Cli::command());
-    // Into memory first: the generator panics when it cannot write.
+    // Generate into a buffer, because `clap_complete` panics on write errors.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, name.unwrap_or(NAMES[0]), &mut script);
     ui.out.write_all(&script)?;

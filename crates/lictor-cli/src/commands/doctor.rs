@@ -1,5 +1,5 @@
-//! `doctor`: what is open, expired, readable by others or about to run out, worst first. Of a running cluster, or of
-//! configuration files before they are used.
+//! Implements `doctor`, which checks a running cluster or a set of configuration files for insecure settings,
+//! expiring credentials and availability risks. Findings are printed in order of severity.
 
 mod cluster;
 mod files;
@@ -12,24 +12,24 @@ use super::{Exit, Ui, json};
 use crate::args::Output;
 use crate::args::init::DoctorArgs;
 
-/// The exit code when something is to be done.
+/// Exit code when there is at least one critical finding or warning.
 const FOUND: u8 = 1;
-/// What ends within this time is told of.
+/// Certificates and tokens that expire within this many days are reported.
 const SOON_DAYS: i64 = 30;
 
-/// How bad it is, the worst first.
+/// Severity of a finding. The most severe variant sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Severity {
-    /// Strangers can get in, or it does not work.
+    /// Unauthorized access is possible, or the cluster does not work correctly.
     Critical,
-    /// It will not work soon, or help strangers who got halfway.
+    /// A failure is likely soon, or an attacker with partial access could gain more.
     Warning,
-    /// Good to know; the exit code is 0.
+    /// Informational. Does not affect the exit code.
     Note,
 }
 
-/// One sentence on what is wrong, and one on what to do.
+/// A problem that `doctor` found. The text describes the problem and its remedy.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Finding {
@@ -37,7 +37,7 @@ struct Finding {
     text: String,
 }
 
-/// What was found, in the order in which it was looked for.
+/// Findings in the order in which the checks ran.
 #[derive(Debug, Default)]
 struct Findings(Vec<Finding>);
 
@@ -47,7 +47,8 @@ impl Findings {
         self.0.push(Finding { severity, text });
     }
 
-    /// Tells of a certificate (DER) that has ended or soon will.
+    /// Adds a finding if a DER-encoded certificate is unparsable, has expired or expires soon. `now` is Unix
+    /// time in seconds.
     fn certificate(&mut self, name: &str, certificate: &[u8], now: i64) {
         let renew = "Renew it with `lictor tls cert create` and reload the agent";
         let Some(end) = lictor_peer::certs::expires_at(certificate) else {

@@ -1,4 +1,4 @@
-//! `event`.
+//! Implements `event`, which fires a user event.
 
 use regex::Regex;
 use serde::Deserialize;

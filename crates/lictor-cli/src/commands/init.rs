@@ -1,9 +1,10 @@
-//! `init`: a folder for each server of a new cluster that is closed to strangers from its first start.
+//! Implements `init`, which generates a configuration directory for each server of a new cluster, with TLS
+//! and ACLs enabled from the first start.
 //!
 //! ```text
-//! cluster/ca.pem             what clients trust
-//! cluster/authority/         makes further certificates; belongs on no server
-//! cluster/server-1/          /etc/lictor of the first server: lictor.hcl, its certificate, a drop-in for its unit
+//! cluster/ca.pem             CA certificate for clients
+//! cluster/authority/         CA certificate and private key; must not be copied to servers
+//! cluster/server-1/          /etc/lictor of the first server: lictor.hcl, its certificate, a systemd drop-in
 //! ```
 
 use std::fs::DirBuilder;
@@ -22,12 +23,13 @@ use crate::config::Sources;
 
 const CONFIG_DIR: &str = "/etc/lictor";
 const DATA_DIR: &str = "/var/lib/lictor";
-/// Consul's port of HTTPS.
+/// Consul's conventional HTTPS port.
 const HTTPS_PORT: u16 = 8501;
-/// How long the authority is valid.
+/// Validity period of the generated CA certificate.
 const AUTHORITY_DAYS: u32 = 3650;
 
-/// What is copied to a host belongs to root; the server reads it as a user of its own.
+/// A systemd drop-in that grants the `lictor` group access to the configuration. Files copied to the host are
+/// owned by root, but the server runs as its own user.
 const DROP_IN: &str = "\
 # Lets the service read what root has put into /etc/lictor, and nobody else. Copy this folder to /etc/systemd/system.
 [Service]
@@ -39,7 +41,7 @@ ExecReload=/bin/kill -HUP $MAINPID
 LimitCORE=0
 ";
 
-/// What all servers share.
+/// Settings and secrets shared by all servers of the new cluster.
 struct Cluster<'a> {
     args: &'a InitArgs,
     authority: Pair,
@@ -47,7 +49,7 @@ struct Cluster<'a> {
     token: String,
 }
 
-/// A file to be written: its place below the folder, its text, its mode.
+/// A file to generate: its path relative to the output directory, its contents, and its Unix mode.
 type Planned = (PathBuf, String, u32);
 
 pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> Outcome {
@@ -66,7 +68,7 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> Outcome {
     };
     let mut files: Vec<Planned> = vec![
         ("ca.pem".into(), cluster.authority.certificate.clone(), 0o644),
-        // The names that `tls cert create` looks for.
+        // These are the file names that `tls cert create` uses by default.
         (
             "authority/lictor-agent-ca.pem".into(),
             cluster.authority.certificate.clone(),
@@ -84,7 +86,7 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> Outcome {
             fragments: vec![server[0].1.clone()],
             ..Sources::default()
         };
-        // The name of a datacenter may be none.
+        // Validate the generated configuration, because the datacenter name may be invalid.
         sources.load().map_err(|error| Failure(error.to_string()))?;
         files.extend(server);
     }
@@ -93,7 +95,7 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// Writes all files into a folder that was not there.
+/// Creates the output directory, which must not exist yet, and writes all files into it.
 fn write(out: &Path, files: &[Planned]) -> Outcome {
     let failed = |path: &Path, error| {
         let reason = os_error(&error);
@@ -113,7 +115,7 @@ fn write(out: &Path, files: &[Planned]) -> Outcome {
 }
 
 impl Cluster<'_> {
-    /// The files of one server, its configuration first.
+    /// Generates the files of one server. The configuration file is the first element.
     fn server(&self, number: usize, address: IpAddr, out: &Path) -> Result<Vec<Planned>, CertificateError> {
         let name = format!("server-{number}");
         let dc = &self.args.dc;
@@ -223,12 +225,12 @@ encrypt = {cluster_key}
     }
 }
 
-/// A string of HCL. Its escapes are JSON's.
+/// Quotes `text` as an HCL string literal. HCL uses the same escapes as JSON.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// Says what to do next.
+/// Prints instructions for starting the cluster and connecting to it.
 fn tell(cluster: &Cluster<'_>, ui: &mut Ui<'_>) -> std::io::Result<()> {
     let args = cluster.args;
     let out = args.out.display();
@@ -265,7 +267,7 @@ fn tell(cluster: &Cluster<'_>, ui: &mut Ui<'_>) -> std::io::Result<()> {
     ))
 }
 
-/// An address as it stands before a port.
+/// Formats an IP address for use before a port, with brackets around an IPv6 address.
 fn host(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => address.to_string(),

@@ -1,11 +1,11 @@
-//! `keygen`.
+//! Implements `keygen`, which generates a key for the `encrypt` setting.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::{Failure, Outcome, Ui};
 
-/// Length of a cluster key.
+/// Length of an encryption key, in bytes.
 const KEY_BYTES: usize = 32;
 
 pub(crate) fn run(ui: &mut Ui<'_>) -> Outcome {
@@ -13,7 +13,7 @@ pub(crate) fn run(ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// A cluster key that nobody has yet.
+/// Generates a random encryption key and returns it Base64-encoded.
 pub(super) fn new_key() -> Result<String, Failure> {
     let mut key = [0; KEY_BYTES];
     rustls::crypto::ring::default_provider()

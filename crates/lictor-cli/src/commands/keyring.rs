@@ -1,4 +1,4 @@
-//! `keyring`.
+//! Implements `keyring`, which lists, installs, activates and removes encryption keys.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! `login` and `logout`: a token for whoever is known elsewhere.
+//! Implements `login`, which exchanges an external credential for an ACL token through an auth method, and
+//! `logout`, which destroys that token.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -16,9 +17,9 @@ use super::{Failure, Outcome, Ui};
 use crate::args::login::{LoginArgs, LogoutArgs};
 use crate::client::{Call, Client, os_error};
 
-/// What is read of a browser's request.
+/// Maximum size of the request line and headers of an OIDC callback, in bytes.
 const HEAD_MAX_BYTES: u64 = 64 * 1024;
-/// How long a connection may say nothing: browsers open some that they do not need.
+/// Timeout for reading a callback request. Browsers open speculative connections that never send a request.
 const BROWSER_PATIENCE: Duration = Duration::from_secs(2);
 
 pub(crate) async fn login(args: &LoginArgs, ui: &mut Ui<'_>) -> Outcome {
@@ -76,7 +77,7 @@ async fn ask(path: &str, body: &Value, client: &mut Client) -> Result<Value, Fai
     answer.map_err(|error| Failure(format!("Error logging in: {error}")))
 }
 
-/// Writes the whole file or nothing of it, for its owner alone.
+/// Writes the token to `file` atomically, readable only by the owner.
 fn save(file: &Path, secret: &str) -> std::io::Result<()> {
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
     let mut new = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
@@ -85,7 +86,8 @@ fn save(file: &Path, secret: &str) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Has somebody log in on the issuer's page, from where the browser comes back to this program.
+/// Runs the OIDC authorization code flow: prints the provider's login URL and waits for the browser's
+/// redirect to a local listener.
 async fn by_browser(
     args: &LoginArgs,
     meta: &BTreeMap<&str, &str>,
@@ -122,7 +124,7 @@ async fn by_browser(
         let read = timeout(BROWSER_PATIENCE, read(&mut browser)).await;
         match read.ok().flatten() {
             Some(back) => break (browser, back),
-            // Browsers ask for icons, and open connections that they do not need.
+            // Browsers also request favicons and open speculative connections.
             None => answer(&mut browser, "404 Not Found", "Not found.").await,
         }
     };
@@ -146,7 +148,8 @@ async fn by_browser(
     token
 }
 
-/// The fields that a browser brings back; `None` if it wants something else.
+/// Reads one HTTP request and returns its query parameters. Returns `None` unless it is a request for the
+/// OIDC callback.
 async fn read(browser: &mut TcpStream) -> Option<BTreeMap<String, String>> {
     let mut lines = BufReader::new(browser.take(HEAD_MAX_BYTES)).lines();
     let first = lines.next_line().await.ok()??;
@@ -176,7 +179,7 @@ async fn answer(browser: &mut TcpStream, status: &str, text: &str) {
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close"
     );
-    // A browser that went away has nobody who reads it.
+    // Ignore write errors: the browser may have closed the connection.
     let _ = browser
         .write_all(format!("{head}\r\n\r\n{text}").as_bytes())
         .await;

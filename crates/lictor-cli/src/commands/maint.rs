@@ -1,4 +1,4 @@
-//! `maint`.
+//! Implements `maint`, which shows or toggles maintenance mode for the node or a service.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,9 @@ use super::{Failure, Outcome, Ui, query_failed};
 use crate::args::node::MaintArgs;
 use crate::client::{Call, Client};
 
-/// The check that a node in maintenance has.
+/// ID of the check that marks a node as being in maintenance mode.
 const NODE_CHECK: &str = "_node_maintenance";
-/// What the ids of such checks of services begin with.
+/// ID prefix of the checks that mark a service as being in maintenance mode.
 const SERVICE_CHECK: &str = "_service_maintenance:";
 
 #[derive(Debug, Deserialize)]
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: &MaintArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// Prints what is under maintenance; nothing if nothing is.
+/// Prints the node and services that are in maintenance mode, if any.
 async fn show(client: &mut Client, ui: &mut Ui<'_>) -> Outcome {
     let checks: BTreeMap<String, Check> = client
         .fetch(Call::get("agent/checks"))

@@ -1,11 +1,11 @@
-//! `man`: the manual pages, for those who make packages.
+//! Implements `man`, which generates man pages for packaging.
 
 use clap::CommandFactory as _;
 
 use super::{Failure, Outcome};
 use crate::args::{Cli, ManArgs};
 
-/// Writes a page for the program and one for each command into a folder that exists.
+/// Writes one man page for the binary and one for each subcommand into an existing directory.
 pub(crate) fn run(args: &ManArgs) -> Outcome {
     let command = crate::args::argv::with_go_switches(Cli::command()).disable_help_subcommand(true);
     clap_mangen::generate_to(command, &args.folder).map_err(|error| {

@@ -1,4 +1,4 @@
-//! `members`.
+//! Implements `members`, which lists the members of the cluster.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::{Exit, Failure, Ui, table};
 use crate::args::cluster::MembersArgs;
 use crate::client::Call;
 
-/// The exit code when no member is left to print.
+/// Exit code when no member matches the filters.
 const NONE: u8 = 2;
 
 #[derive(Debug, Deserialize)]
@@ -39,7 +39,7 @@ impl Member {
         }
     }
 
-    /// The gossip library's numbers for states.
+    /// Returns the name of the member's numeric Serf status.
     fn status(&self) -> &'static str {
         match self.status {
             1 => "alive",
@@ -50,7 +50,7 @@ impl Member {
         }
     }
 
-    /// Fills in what everybody is in where only the default is there.
+    /// Fills in the default `segment` and `ap` (admin partition) tags for display.
     fn complete(mut self) -> Self {
         let segment = match self.tag("role") {
             Some("consul") => Some("<all>"),
@@ -72,7 +72,7 @@ impl Member {
             Some("consul") => "server",
             _ => "unknown",
         };
-        // A build may carry a revision behind a colon.
+        // The `build` tag can have the form `VERSION:REVISION`.
         let build = self.tag("build").unwrap_or("unknown");
         let build = build.split(':').next().unwrap_or_default();
         let or_unknown = |name| self.tag(name).unwrap_or("unknown");

@@ -1,4 +1,5 @@
-//! What the commands do. Each takes its arguments and a [`Ui`] and answers an exit code.
+//! Implementations of the CLI subcommands. Each takes its parsed arguments and a [`Ui`], and returns an exit
+//! code or an error.
 
 pub(crate) mod acl;
 pub(crate) mod catalog;
@@ -39,12 +40,12 @@ use crate::client::endpoint::Endpoint;
 use crate::client::{Client, ClientError, os_error};
 use crate::config::Definitions;
 
-/// What went wrong, as the line that goes to standard error. The exit code is 1.
+/// A command failure. The message is printed to standard error, and the process exits with code 1.
 #[derive(Debug)]
 pub(crate) struct Failure(pub(crate) String);
 
 impl Failure {
-    /// With the word that Consul puts before most of its errors.
+    /// Creates an error with the `Error! ` prefix that Consul uses for most CLI errors.
     pub(crate) fn error(text: impl Display) -> Self {
         Self(format!("Error! {text}"))
     }
@@ -58,41 +59,41 @@ impl From<io::Error> for Failure {
 
 pub(crate) type Outcome = Result<(), Failure>;
 
-/// Of commands that can also end with another code than 0 without having failed.
+/// Result of a command that can return a nonzero exit code without an error message.
 pub(crate) type Exit = Result<u8, Failure>;
 
-/// The outside of a command: streams and environment. Tests put their own in.
+/// The standard streams and environment of a command. Tests substitute their own.
 pub(crate) struct Ui<'a> {
     pub(crate) out: BufWriter<&'a mut dyn Write>,
-    /// For what is said beside the result. Not buffered.
+    /// Standard error, for warnings and diagnostics. Unbuffered.
     pub(crate) err: &'a mut dyn Write,
     pub(crate) input: &'a mut dyn Read,
     pub(crate) env: &'a dyn Fn(&str) -> Option<std::ffi::OsString>,
-    /// Whether somebody watches standard error.
+    /// Whether standard error is a terminal.
     pub(crate) interactive: bool,
-    /// By whom definitions of services and checks are read.
+    /// Parser for the service and check definitions in configuration files.
     pub(crate) definitions: Option<Definitions>,
 }
 
 impl Ui<'_> {
-    /// Writes one line.
+    /// Writes one line to buffered standard output.
     pub(crate) fn line(&mut self, text: impl Display) -> io::Result<()> {
         writeln!(self.out, "{text}")
     }
 
-    /// Writes one line to standard error, behind all that was written to standard output.
+    /// Writes one line to standard error, after flushing standard output to preserve the order.
     pub(crate) fn warn(&mut self, text: impl Display) -> io::Result<()> {
         self.out.flush()?;
         writeln!(self.err, "{text}")
     }
 
-    /// Writes one line to standard output at once.
+    /// Writes one line to standard output and flushes it.
     pub(crate) fn tell(&mut self, text: impl Display) -> io::Result<()> {
         self.line(text)?;
         self.out.flush()
     }
 
-    /// A client as flags and environment say.
+    /// Creates an HTTP API client from the flags and environment, and prints any configuration warnings.
     pub(crate) fn client(&mut self, args: &ClientArgs) -> Result<Client, Failure> {
         let endpoint = Endpoint::resolve(args, self.env).map_err(cannot_connect)?;
         for warning in &endpoint.warnings {
@@ -101,7 +102,7 @@ impl Ui<'_> {
         Client::new(endpoint).map_err(cannot_connect)
     }
 
-    /// Text that is given itself, as `@FILE`, or as `-` for standard input.
+    /// Reads a data argument that is a literal, `@FILE`, or `-` for standard input.
     pub(crate) fn data(&mut self, argument: &str) -> Result<Vec<u8>, Failure> {
         let mut bytes = Vec::new();
         match argument.strip_prefix('@') {
@@ -128,7 +129,7 @@ fn cannot_connect(error: ClientError) -> Failure {
     Failure(format!("Error connecting to Consul agent: {error}"))
 }
 
-/// Consul's words for a read that failed.
+/// Wraps the error of a failed query in Consul's message.
 #[expect(
     clippy::needless_pass_by_value,
     reason = "passed to `map_err`, which provides the error by value"
@@ -137,7 +138,7 @@ pub(crate) fn query_failed(error: ClientError) -> Failure {
     Failure(format!("Error querying Consul agent: {error}"))
 }
 
-/// Prints JSON as Consul's commands do, indented by four blanks.
+/// Prints JSON indented by four spaces, as Consul's CLI does.
 pub(crate) fn json(ui: &mut Ui<'_>, value: &impl serde::Serialize) -> Outcome {
     let four = serde_json::ser::PrettyFormatter::with_indent(b"    ");
     value
@@ -147,7 +148,7 @@ pub(crate) fn json(ui: &mut Ui<'_>, value: &impl serde::Serialize) -> Outcome {
     Ok(())
 }
 
-/// No argument is wanted, in the words that most commands have for it.
+/// Fails with Consul's usual message if there are any positional arguments.
 pub(crate) fn no_arguments(rest: &[String]) -> Outcome {
     if rest.is_empty() {
         return Ok(());
@@ -158,7 +159,7 @@ pub(crate) fn no_arguments(rest: &[String]) -> Outcome {
     )))
 }
 
-/// Prints rows in columns, each as wide as its widest cell.
+/// Prints rows as a table in which each column is as wide as its widest cell.
 pub(crate) fn table<const N: usize>(ui: &mut Ui<'_>, rows: &[[String; N]]) -> io::Result<()> {
     let width = |column: usize| {
         rows.iter()

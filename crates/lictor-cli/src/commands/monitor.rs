@@ -1,4 +1,4 @@
-//! `monitor`.
+//! Implements `monitor`, which streams an agent's log to standard output.
 
 use std::io::Write as _;
 

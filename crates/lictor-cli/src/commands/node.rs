@@ -1,4 +1,4 @@
-//! `info` and `reload`; and `exec`, which is not there.
+//! Implements the `info` and `reload` commands, and a stub for the unsupported `exec` command.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ pub(crate) async fn reload(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// Commands on other hosts are nothing that a lock service should run.
+/// Always fails. Lictor deliberately does not support remote command execution.
 pub(crate) fn exec() -> Outcome {
     Err(Failure(
         "exec is not supported: Lictor does not run commands on other hosts".to_owned(),

@@ -1,4 +1,5 @@
-//! Child processes of `lock` and `watch`: how they are started, told to end, and spoken of.
+//! Starts and signals the child processes of `lock` and `watch`, formats their exit status, and handles
+//! shutdown signals.
 
 use std::ffi::OsString;
 use std::io;
@@ -12,10 +13,11 @@ use tokio::signal::unix::{self, SignalKind, signal};
 
 use crate::client::os_error;
 
-/// How long a child may take to end after it was asked to.
+/// Time that a child process has to exit after it is signalled, before it is killed.
 pub(crate) const GRACE: Duration = Duration::from_secs(5);
 
-/// A command from its words: one line for the user's shell, or a program and its arguments.
+/// Builds a command from `argv`. With `shell`, the arguments are joined and passed to the user's shell.
+/// Otherwise the first one is the program.
 pub(crate) fn command(words: &[String], shell: bool, env: &dyn Fn(&str) -> Option<OsString>) -> Command {
     if shell {
         let program = env("SHELL").filter(|shell| !shell.is_empty());
@@ -29,7 +31,7 @@ pub(crate) fn command(words: &[String], shell: bool, env: &dyn Fn(&str) -> Optio
     command
 }
 
-/// Go's words for a program that cannot be started.
+/// Formats a failure to start a program as Go's `os/exec` does.
 pub(crate) fn start_error(program: &str, error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::NotFound && !program.contains('/') {
         format!("exec: {program:?}: executable file not found in $PATH")
@@ -38,7 +40,7 @@ pub(crate) fn start_error(program: &str, error: &io::Error) -> String {
     }
 }
 
-/// Go's words for the end of a process that failed; `None` for one that did not.
+/// Formats an unsuccessful exit status as Go's `os/exec` does. Returns `None` for success.
 pub(crate) fn failure(status: ExitStatus) -> Option<String> {
     if let Some(number) = status.signal() {
         let name = match number {
@@ -60,19 +62,20 @@ pub(crate) fn failure(status: ExitStatus) -> Option<String> {
     }
 }
 
-/// Sends a signal to a child that was not waited for yet.
+/// Sends a signal to a child process that has not been reaped yet.
 pub(crate) fn send(child: &Child, signal: Signal) {
     let pid = child
         .id()
         .and_then(|id| i32::try_from(id).ok())
         .and_then(Pid::from_raw);
     if let Some(pid) = pid {
-        // It may have ended in this moment.
+        // Ignore errors: the child may have just exited.
         let _ = kill_process(pid, signal);
     }
 }
 
-/// The signals that ask this process to end. Once made, they no longer end it by themselves.
+/// Listens for SIGINT, SIGTERM and SIGHUP. Once this is created, those signals no longer terminate the
+/// process.
 #[derive(Debug)]
 pub(crate) struct Stops {
     interrupt: unix::Signal,
@@ -81,8 +84,11 @@ pub(crate) struct Stops {
 }
 
 impl Stops {
+    /// Installs the signal handlers.
+    ///
     /// # Errors
-    /// When the system refuses.
+    ///
+    /// Returns an error if the operating system fails to register a handler.
     pub(crate) fn new() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -91,7 +97,7 @@ impl Stops {
         })
     }
 
-    /// The next of them. May be dropped and called again.
+    /// Waits for the next signal. This method is cancel safe.
     pub(crate) async fn next(&mut self) -> Signal {
         tokio::select! {
             _ = self.interrupt.recv() => Signal::INT,

@@ -1,4 +1,4 @@
-//! `rtt`: the distance between two network coordinates.
+//! Implements `rtt`, which estimates the round-trip time between two nodes from their network coordinates.
 
 use serde::Deserialize;
 
@@ -6,7 +6,8 @@ use super::{Failure, Outcome, Ui};
 use crate::args::cluster::RttArgs;
 use crate::client::{Call, Client};
 
-/// A place in the network: a point, a height above the plane for the access link, and a correction. All in seconds.
+/// A Vivaldi network coordinate: a Euclidean position, a height that models the access link, and an
+/// adjustment term. All values are in seconds.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Coordinate {
@@ -16,7 +17,7 @@ struct Coordinate {
 }
 
 impl Coordinate {
-    /// The estimated time there and back, in seconds.
+    /// Returns the estimated round-trip time to `other`, in seconds.
     fn distance(&self, other: &Self) -> f64 {
         let squares = self.vec.iter().zip(&other.vec).map(|(a, b)| (a - b) * (a - b));
         let raw = squares.sum::<f64>().sqrt() + self.height + other.height;

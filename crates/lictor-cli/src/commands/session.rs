@@ -1,4 +1,5 @@
-//! `session`: Consul has no such command; ours follows the habits of its others.
+//! Implements the `session` subcommands. Consul has no such command, so they follow the conventions of its
+//! other commands.
 
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
@@ -92,7 +93,8 @@ fn failed(doing: &str, error: impl std::fmt::Display) -> Failure {
 
 async fn sessions(call: Call<'_>, args: &ClientArgs, ui: &mut Ui<'_>) -> Result<Vec<Value>, Failure> {
     let answer = match ui.client(args)?.send(call).await {
-        // A renewal of a session that has ended; the caller says so.
+        // Renewing a session that no longer exists returns 404. The caller reports the empty list as "no such
+        // session".
         Err(ClientError::Refused {
             status: StatusCode::NOT_FOUND,
             ..
@@ -142,7 +144,7 @@ fn show_all(found: &[Value], format: Output, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// A field as a cell; durations, which come as nanoseconds, in seconds.
+/// Formats a session field as a table cell. `LockDelay` is converted from nanoseconds to seconds.
 fn field(session: &Value, name: &str) -> String {
     match session.get(name) {
         Some(Value::String(text)) if !text.is_empty() => text.clone(),

@@ -1,4 +1,4 @@
-//! `snapshot`: archives of the whole state, saved, looked into, and restored.
+//! Implements the `snapshot` subcommands, which save, inspect and restore snapshots of the cluster's state.
 
 mod agent;
 mod log;
@@ -23,9 +23,9 @@ use crate::client::transfer::Sent;
 use crate::client::{Call, Client, os_error};
 use crate::commands::version::CONSUL_VERSION;
 
-/// What the name of a file begins with that is in a store.
+/// URL scheme of snapshot locations in an S3-compatible object store.
 const IN_STORE: &str = "s3://";
-/// Pieces of an archive that wait to be checked.
+/// Maximum number of downloaded chunks that wait for the verification thread.
 const PIECES_MAX: usize = 64;
 
 pub(crate) async fn run(command: SnapshotCommand, ui: &mut Ui<'_>) -> Outcome {
@@ -57,14 +57,16 @@ async fn save(args: SaveArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// Saves an archive and answers its index. The file only gets its name once it is whole and right.
+/// Saves a snapshot to `file` and returns its index. The file appears under that name only after it has been
+/// verified.
 async fn save_to(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<u64, Failure> {
     let (half, index) = fetch(client, file, ui).await?;
     half.keep(file)?;
     Ok(index)
 }
 
-/// Fetches an archive that is to be `file`, and checks it as it comes. Answers the index that it stands at.
+/// Downloads a snapshot into a temporary file next to `file`, verifying it as it streams. Returns the
+/// temporary file and the snapshot's index.
 async fn fetch(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<(Half, u64), Failure> {
     let failed = |error| Failure(format!("Error saving snapshot: {error}"));
     let unverified = format!("{file}.unverified.tmp{}", std::process::id());
@@ -86,30 +88,30 @@ async fn fetch(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<(Half, u6
         out.write_all(&piece).await.map_err(|error| unwritten(&error))?;
         bar.inc(piece.len() as u64);
         if passed.send(piece).await.is_err() {
-            // It has found a fault, and says so below.
+            // The verifier has stopped on an error, which is returned below.
             break;
         }
     }
     drop(passed);
-    // Only this tells whether the last write failed.
+    // Tokio writes files in the background, so only a flush reports the result of the last write.
     out.flush().await.map_err(|error| unwritten(&error))?;
     out.sync_all().await.map_err(|error| unwritten(&error))?;
     bar.finish_and_clear();
     Ok((half, verified.await.map_err(Failure::error)??))
 }
 
-/// Checks all of an archive; answers the index that it stands at.
+/// Verifies a complete snapshot file and returns its index.
 fn verify(archive: impl Read) -> Result<u64, Failure> {
     let found = lictor_archive::inspect(archive, None);
     let found = found.map_err(|error| Failure(format!("Error verifying snapshot file: {error}")))?;
     Ok(found.meta.index)
 }
 
-/// What comes through a channel, and the rest of its last piece.
+/// A blocking reader over a channel of chunks. The second field is the unread part of the current chunk.
 struct Pieces(mpsc::Receiver<Bytes>, Bytes);
 
 impl Read for Pieces {
-    /// Fills the buffer unless the end comes first, as a file does.
+    /// Fills the whole buffer unless the stream ends, as a read from a file does.
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let mut filled = 0;
         loop {
@@ -122,8 +124,8 @@ impl Read for Pieces {
     }
 }
 
-/// Puts an archive for a Consul in the place of Lictor's own, and tells before what does not go along. One that a Consul
-/// saved stays.
+/// Converts the downloaded snapshot to Consul's format in place, and warns about data that the conversion
+/// omits. A snapshot that is already in Consul's format is left unchanged.
 fn make_consuls(half: &Half, ui: &mut Ui<'_>) -> Outcome {
     let failed = |error: &dyn std::fmt::Display| Failure(format!("Error converting snapshot: {error}"));
     let file = File::open(&half.0).map_err(|error| failed(&error))?;
@@ -151,11 +153,11 @@ fn make_consuls(half: &Half, ui: &mut Ui<'_>) -> Outcome {
     verify(File::open(&half.0).map_err(|error| failed(&error))?).map(drop)
 }
 
-/// The name of a file that is not finished yet. The file goes unless it is kept.
+/// Path of a temporary snapshot file. The file is deleted on drop unless it has been persisted.
 struct Half(String);
 
 impl Half {
-    /// Gives it its name.
+    /// Renames the temporary file to its final name.
     fn keep(self, file: &str) -> Result<(), Failure> {
         let unverified = &self.0;
         fs::rename(unverified, file).map_err(|error| {
@@ -169,12 +171,12 @@ impl Half {
 
 impl Drop for Half {
     fn drop(&mut self) {
-        // It is of no use; why it was not finished is told already.
+        // Best-effort cleanup. The error that interrupted the save is reported separately.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// `backup.snap` with `version,dc` is `backup-1.20.6-dc1.snap`.
+/// Applies `-append-filename`. For example, `backup.snap` with `version,dc` becomes `backup-1.20.6-dc1.snap`.
 fn with_names(file: &str, names: &str, datacenter: Option<&str>) -> String {
     let mut appended = String::new();
     for name in names.split(',') {
@@ -263,7 +265,7 @@ fn one(files: &[String]) -> Result<&str, Failure> {
     }
 }
 
-/// Opens a file, or fetches one from a store.
+/// Opens a local snapshot file, or downloads one from an `s3://` URL.
 async fn open(files: &[String], store: StoreArgs, ui: &Ui<'_>) -> Result<File, Failure> {
     let name = one(files)?;
     if !name.starts_with(IN_STORE) {
@@ -282,7 +284,8 @@ async fn open(files: &[String], store: StoreArgs, ui: &Ui<'_>) -> Result<File, F
     }
 }
 
-/// On a terminal only, and on standard error. How much comes is not known before.
+/// Creates a progress bar for a transfer, or a spinner if the size is unknown. It is drawn only on a
+/// terminal, to standard error.
 fn progress(ui: &Ui<'_>, total_bytes: Option<u64>) -> ProgressBar {
     if !ui.interactive {
         return ProgressBar::hidden();

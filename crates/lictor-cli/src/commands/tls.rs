@@ -1,4 +1,5 @@
-//! `tls`: an authority and certificates as files, with Consul's names. Nothing here talks to a server.
+//! Implements the `tls` subcommands, which create a CA and certificates as local files named as in Consul.
+//! They do not contact a server.
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write as _};
@@ -12,7 +13,7 @@ use super::{Failure, Outcome, Ui};
 use crate::args::tls::{CaArgs, CaCommand, CertArgs, CertCommand, TlsCommand};
 use crate::client::os_error;
 
-/// Files are made, and looked for, in `folder`.
+/// Runs a `tls` subcommand, reading and writing files relative to `dir`.
 pub(crate) fn run(command: TlsCommand, folder: &Path, ui: &mut Ui<'_>) -> Outcome {
     match command {
         TlsCommand::Ca(CaCommand::Create(args)) => create_authority(args, folder, ui),
@@ -110,15 +111,16 @@ fn read(folder: &Path, file: &Path, what: &str) -> Result<String, Failure> {
     })
 }
 
-/// The names of a certificate's file and of its key's.
+/// Returns the file names of a certificate and its private key.
 fn files(name: &str) -> [String; 2] {
     [format!("{name}.pem"), format!("{name}-key.pem")]
 }
 
-/// Writes both files; neither may be there. Only their owner may read the key.
+/// Writes a certificate and its private key, neither of which may exist yet. The key is readable only by its
+/// owner.
 fn save(folder: &Path, name: &str, pair: &Pair, ui: &mut Ui<'_>) -> Outcome {
     let [certificate, key] = files(name);
-    // Looked at first, so that nothing is written when one of the two cannot be.
+    // Check both files first, so that a conflict does not leave one of them written.
     if let Some(there) = [&certificate, &key]
         .into_iter()
         .find(|file| folder.join(file).exists())
@@ -135,7 +137,7 @@ fn save(folder: &Path, name: &str, pair: &Pair, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// Writes a file that was not there, for those whom the mode names.
+/// Creates a new file with the given Unix mode. Fails if the file exists.
 pub(super) fn create(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
     let mut options = OpenOptions::new();
     let mut file = options.write(true).create_new(true).mode(mode).open(path)?;
@@ -153,7 +155,7 @@ mod tests {
     use super::*;
     use crate::args::Command;
 
-    /// Runs a command line in `folder`; its output, or its error.
+    /// Runs a command line in `dir` and returns its output or its error message.
     fn tls(folder: &Path, line: &str) -> Result<String, String> {
         let words = line.split(' ').map(OsString::from);
         let Command::Tls(command) = crate::parse(words)

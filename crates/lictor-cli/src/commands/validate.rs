@@ -1,4 +1,4 @@
-//! `validate`.
+//! Implements `validate`, which checks agent configuration files without starting an agent.
 
 use super::{Failure, Outcome, Ui};
 use crate::args::node::ValidateArgs;

@@ -1,15 +1,17 @@
-//! `version`.
+//! Implements `version`, which prints Lictor's version and the Consul version that it is compatible with.
 
 use serde_json::json;
 
 use super::{Outcome, Ui};
 use crate::args::{Output, VersionArgs};
 
-/// Lictor's own version.
+/// Version of this Lictor build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The release of Consul whose HTTP API Lictor answers like. Programs that start a server binary read this from
-/// `version -format=json` to decide what they may ask of it, so it is what the field `Version` says there.
+/// The Consul release whose HTTP API Lictor implements.
+///
+/// `version -format=json` reports it in the `Version` field, because tools that launch a Consul binary read
+/// that field to decide which features they can use.
 pub const CONSUL_VERSION: &str = "1.20.6";
 
 pub(crate) fn run(args: &VersionArgs, ui: &mut Ui<'_>) -> Outcome {

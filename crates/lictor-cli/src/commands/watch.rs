@@ -1,4 +1,5 @@
-//! `watch`: waits for changes with blocking queries and hands each new state to a command.
+//! Implements `watch`, which detects changes with blocking queries and passes each new result to a handler
+//! command.
 
 use std::ffi::OsString;
 use std::process::Stdio;
@@ -15,11 +16,11 @@ use crate::args::watch::WatchArgs;
 use crate::client::endpoint::parse_bool;
 use crate::client::{Answer, Call, Client, ClientError};
 
-/// Pause after the first failure; it grows with the square of their number.
+/// Retry delay after the first failure. It grows with the square of the number of consecutive failures.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(180);
 
-/// What is asked for again and again.
+/// The API request that a watch repeats as a blocking query.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Query {
     path: String,
@@ -27,16 +28,16 @@ pub(crate) struct Query {
     shape: Shape,
 }
 
-/// What comes back.
+/// How the response body of a watch is interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shape {
-    /// A list of one entry or none.
+    /// A list with at most one KV entry.
     Key,
-    /// A list of entries, or none.
+    /// A list of KV entries, or 404 if there are none.
     Prefix,
-    /// The newest events, of which those are passed on that were not before.
+    /// A list of recent user events, of which only the new ones are delivered.
     Events,
-    /// JSON, passed on as it is.
+    /// Any other JSON, delivered unchanged.
     Any,
 }
 
@@ -85,7 +86,7 @@ fn pause_after(failures: u32) -> Duration {
         .min(RETRY_PAUSE_MAX)
 }
 
-/// The path and parameters of a watch, or what is wrong with it.
+/// Builds the query for a watch. Returns an error message if the arguments are invalid.
 pub(crate) fn query(args: &WatchArgs) -> Result<Query, String> {
     if args.kind.is_empty() {
         return Err("Watch type must be specified".to_owned());
@@ -197,19 +198,22 @@ async fn ask(client: &mut Client, query: &Query, index: u64) -> Result<Answer, C
     }
 }
 
-/// What is watched, from one state to the next.
+/// A running watch, which yields each new result of its query.
 #[derive(Debug)]
 pub(crate) struct Watched {
     client: Client,
     query: Query,
     seen: Seen,
-    /// In a row.
+    /// Number of consecutive failed queries.
     failures: u32,
 }
 
 impl Watched {
+    /// Creates a watch without sending a request.
+    ///
     /// # Errors
-    /// What is wrong with the watch.
+    ///
+    /// Returns a message if the watch arguments are invalid.
     pub(crate) fn new(client: Client, args: &WatchArgs) -> Result<Self, String> {
         Ok(Self {
             client,
@@ -219,10 +223,11 @@ impl Watched {
         })
     }
 
-    /// Waits for the next new state. May be dropped and called again.
+    /// Waits for the next changed result. This method is cancel safe.
     ///
     /// # Errors
-    /// Why there is none, and how long to leave the server alone.
+    ///
+    /// Returns the query's error and the delay that the caller should wait before retrying.
     pub(crate) async fn next(&mut self) -> Result<Value, (ClientError, Duration)> {
         loop {
             let answer = ask(&mut self.client, &self.query, self.seen.index).await;
@@ -242,29 +247,30 @@ impl Watched {
         }
     }
 
-    /// That of the last state.
+    /// Returns the index of the last result.
     pub(crate) fn index(&self) -> u64 {
         self.seen.index
     }
 }
 
-/// What was seen last.
+/// The last result of a watch, used to detect changes.
 #[derive(Debug, Default)]
 struct Seen {
     index: u64,
     value: Option<Value>,
-    /// The newest event that was passed on.
+    /// ID of the newest event that was delivered.
     event: Option<String>,
 }
 
 impl Seen {
-    /// Takes an answer in; answers the new state if there is one.
+    /// Processes a response. Returns the new result if it differs from the previous one.
     fn change(&mut self, answer: &Answer, shape: Shape) -> Result<Option<Value>, ClientError> {
         let index = answer.index.unwrap_or(0);
         if index == self.index && self.value.is_some() {
             return Ok(None);
         }
-        // After a restore or a rebuilt server indexes can be lower; then waiting begins anew. Those of events have no order.
+        // The index can go backwards after a restore or a server rebuild, so reset it to 0. Event indexes are
+        // not ordered and are exempt.
         let begins_anew = index < self.index && shape != Shape::Events;
         self.index = if begins_anew { 0 } else { index };
         let value = match shape {
@@ -290,7 +296,8 @@ impl Seen {
         Ok(Some(value))
     }
 
-    /// Those after the newest that was passed on, or all if it is not remembered any more; `None` if there are no others.
+    /// Returns the events after the last delivered one, or all events if that one is no longer in the list.
+    /// Returns `None` if there is nothing new.
     fn new_events(&mut self, mut events: Vec<Value>) -> Option<Vec<Value>> {
         let id = |event: &Value| event["ID"].as_str().map(str::to_owned);
         let seen = self.event.as_ref();
@@ -307,7 +314,8 @@ impl Seen {
     }
 }
 
-/// An entry with its fields in the order in which Consul's watches have them, and an empty session for none.
+/// Reorders the fields of a KV entry to match Consul's watch output, with an empty `Session` if there is
+/// none.
 fn entry(mut found: Map<String, Value>) -> Value {
     let mut ordered = Map::new();
     for name in ["Key", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Value"] {
@@ -321,7 +329,8 @@ fn entry(mut found: Map<String, Value>) -> Value {
     Value::Object(ordered)
 }
 
-/// Starts the command of a watch. What is answered beside it passes the state to its standard input.
+/// Spawns the handler of a watch. Returns the child process and a future that writes the result to its
+/// standard input.
 pub(crate) fn start(
     args: &WatchArgs,
     value: &Value,
@@ -341,15 +350,15 @@ pub(crate) fn start(
     let text = format!("{value}\n");
     let fed = async move {
         if let Some(mut input) = input {
-            // A command need not read.
+            // Ignore write errors: the handler need not read its input.
             let _ = input.write_all(text.as_bytes()).await;
         }
     };
     Ok((child, fed))
 }
 
-/// Runs the command, and answers whether this process was asked to end meanwhile: the command is then asked as well, and this
-/// process ends after it.
+/// Runs the handler to completion. A shutdown signal is forwarded to the handler, and makes this function
+/// return `true` once the handler has exited.
 async fn handle(
     args: &WatchArgs,
     value: &Value,
@@ -374,14 +383,14 @@ async fn handle(
     };
     let ((), status) = tokio::join!(feed, ended);
     let status = status?;
-    // Asked to end, it may well end by the signal.
+    // The handler may have been killed by the forwarded signal, which is not a failure.
     if stopped {
         return Ok(true);
     }
     check(status).map(|()| false)
 }
 
-/// A command that fails ends the watch.
+/// Returns an error if the handler failed, which ends the watch.
 fn check(status: std::process::ExitStatus) -> Outcome {
     match process::failure(status) {
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! The block `acl`, and the older names of its keys.
+//! Resolves the `acl` block and the legacy `acl_*` keys.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use super::given::Given;
 use super::resolve::{Result, invalid};
 use super::runtime::{Access, DownPolicy};
 
-/// How access is controlled, if it is.
+/// Returns the ACL settings, or `None` if ACLs are disabled.
 pub(super) fn control(given: &Given) -> Result<Option<Access>> {
-    // As in Consul, naming the datacenter of the rules turns them on.
+    // As in Consul, setting `acl_datacenter` enables ACLs by default.
     let named = given.text("acl_datacenter").is_some();
     if !given.flag("acl.enabled").unwrap_or(named) {
         return Ok(None);
@@ -73,7 +73,8 @@ pub(super) fn control(given: &Given) -> Result<Option<Access>> {
     }))
 }
 
-/// Tokens of another datacenter would be unknown, and whoever comes first could make one that may do everything.
+/// Rejects a primary datacenter other than the local one. ACLs are not replicated, so the primary's tokens
+/// would be unknown here, and any client could bootstrap a management token.
 fn refuse_foreign_tokens(given: &Given) -> Result<()> {
     let Some(primary) = given.text("primary_datacenter").or(given.text("acl_datacenter")) else {
         return Ok(());
@@ -88,8 +89,8 @@ fn refuse_foreign_tokens(given: &Given) -> Result<()> {
     ))
 }
 
-/// How long an agent goes by what it was told. It asks for a token with all that it has, and no part of that gets older than
-/// it may.
+/// Returns how long a client agent caches a resolved token. A token is cached together with its policies and
+/// roles, so the shortest configured TTL applies.
 fn known_for(given: &Given) -> Result<Duration> {
     let token_ttl = match given.text("acl_ttl") {
         Some(_) => "acl_ttl",

@@ -1,4 +1,4 @@
-//! Addresses to listen on and to advertise.
+//! Parses and resolves listen and advertise addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -6,10 +6,10 @@ use std::path::PathBuf;
 
 use lictor_proto::{HostPort, NoHostPort};
 
-/// One place where HTTP is served.
+/// An address on which HTTP is served.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Listen {
-    /// An address and port.
+    /// A TCP address and port.
     Tcp(SocketAddr),
     /// A Unix domain socket.
     Unix(PathBuf),
@@ -24,19 +24,21 @@ impl fmt::Display for Listen {
     }
 }
 
-/// Reads `HOST:PORT`.
+/// Parses `HOST:PORT`.
 ///
 /// # Errors
-/// A text that names the key and the entry.
+///
+/// Returns a message that names the configuration key and the invalid value.
 pub(crate) fn parse_host_port(key: &str, text: &str) -> Result<HostPort, String> {
     text.parse()
         .map_err(|error: NoHostPort| format!("{key}: {text:?} is {error}"))
 }
 
-/// Where to listen: the first address of the host's name, IPv4 before IPv6.
+/// Resolves a host name to a listen address, preferring IPv4. An empty host means all IPv4 interfaces.
 ///
 /// # Errors
-/// A text that names the key, for a name without an address.
+///
+/// Returns a message that names the configuration key if the host cannot be resolved.
 pub(crate) fn find(key: &str, place: &HostPort) -> Result<SocketAddr, String> {
     if place.host.is_empty() {
         return Ok(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), place.port));
@@ -50,10 +52,11 @@ pub(crate) fn find(key: &str, place: &HostPort) -> Result<SocketAddr, String> {
     first.ok_or_else(|| format!("{key}: failed to resolve {place}: no addresses found"))
 }
 
-/// Reads a list of addresses separated by spaces, each an IP address or `unix://PATH`.
+/// Parses a space-separated list of IP addresses and `unix://PATH` entries.
 ///
 /// # Errors
-/// A text that names the key and the entry.
+///
+/// Returns a message that names the configuration key and the invalid entry.
 pub(crate) fn parse_listen(key: &str, text: &str, port: u16) -> Result<Vec<Listen>, String> {
     text.split_ascii_whitespace()
         .map(|entry| match entry.strip_prefix("unix://") {
@@ -64,10 +67,11 @@ pub(crate) fn parse_listen(key: &str, text: &str, port: u16) -> Result<Vec<Liste
         .collect()
 }
 
-/// Reads one IP address.
+/// Parses one IP address.
 ///
 /// # Errors
-/// A text that names the key and the entry.
+///
+/// Returns a message that names the configuration key and the invalid value.
 pub(crate) fn parse_ip(key: &str, text: &str) -> Result<IpAddr, String> {
     if text.contains("{{") {
         return Err(format!(
@@ -82,17 +86,19 @@ pub(crate) fn parse_ip(key: &str, text: &str) -> Result<IpAddr, String> {
         .map_err(|_| format!("{key}: {text:?} is not an IP address"))
 }
 
-/// The address that others reach this host at, as its routing table has it; nothing is sent. `None` on a host
-/// without a route.
+/// Returns the source address of this host's default route, or `None` if there is no such route. Sends no
+/// packets.
 pub(crate) fn outward_ip() -> Option<IpAddr> {
-    // Connecting a UDP socket only looks up the route. The target is from the range kept for documentation.
+    // Connecting a UDP socket only looks up the route. The target is in the range reserved for documentation
+    // (RFC 5737).
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     let ip = socket.local_addr().ok()?.ip();
     (!ip.is_unspecified()).then_some(ip)
 }
 
-/// An address that listens everywhere is reached through loopback.
+/// Returns an address at which a local client can reach a listener: replaces a wildcard IP address with
+/// loopback.
 pub(crate) fn within_reach(address: SocketAddr) -> SocketAddr {
     match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => (Ipv4Addr::LOCALHOST, address.port()).into(),

@@ -1,4 +1,4 @@
-//! The block `audit`.
+//! Resolves the `audit` block.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use super::given::Given;
 use super::resolve::{Result, invalid, mode};
 use super::runtime::{Audit, FileSettings};
 
-/// The audit log, if there is to be one.
+/// Returns the audit log settings, or `None` if audit logging is disabled.
 pub(super) fn log(given: &Given) -> Result<Option<Audit>> {
     if !given.is_on("audit.enabled") {
         return Ok(None);
@@ -50,7 +50,7 @@ pub(super) fn log(given: &Given) -> Result<Option<Audit>> {
     }))
 }
 
-/// A file with its rotation, which the keys that begin with `prefix` tell.
+/// Returns the settings of a log file, with rotation configured by the `rotate_*` keys under `prefix`.
 pub(super) fn file(given: &Given, prefix: &str, path: PathBuf, mode: u32) -> Result<FileSettings> {
     let key = |name: &str| format!("{prefix}rotate_{name}");
     let bytes: u64 = given.number(&key("bytes"), (0, u64::MAX))?;
@@ -105,7 +105,7 @@ mod tests {
             has_reads: false,
         };
 
-        // As JSON has it, and as HCL gives it.
+        // The same block as parsed from JSON and from HCL.
         for audit in [
             json!({"enabled": true, "sink": {"My sink": sink}}),
             json!([{"enabled": true, "sink": [{"My sink": [sink]}]}]),

@@ -1,5 +1,7 @@
-//! Holds one source of configuration against the table of keys, and merges sources. Values are read as loosely as Consul
-//! reads them, here and nowhere else: a list of one stands for the one, numbers lose their fraction, `null` is nothing.
+//! Validates one configuration source against the schema, and merges sources.
+//!
+//! This is the only place that applies Consul's weak typing: a one-element list is accepted for a scalar,
+//! fractions are truncated for integer keys, and `null` means unset.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,30 +16,31 @@ use super::load::Definitions;
 use super::schema::{Key, Kind, ROOT, Use, closest};
 use super::{duration, hcl};
 
-/// Characters of a value in the wrong place that are shown: enough to find it, too few to give a token away.
+/// Number of characters of a mistyped value to show in an error: enough to locate the value, but too few to
+/// leak a token.
 const SHOWN_MAX: usize = 16;
 
-/// What is to be remembered of the sources beside their settings.
+/// Warnings and source locations collected while the sources are checked.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
-    /// Keys of parts that are not here.
+    /// Keys that were set but belong to features that Lictor does not implement.
     pub(crate) absent: Vec<String>,
-    /// What is overlooked for other reasons, a line each.
+    /// Other warnings, one line each.
     pub(crate) warnings: Vec<String>,
-    /// A key that lets in all of IPv4 and not all of IPv6.
+    /// An `*_allowed_cidrs` key that allows all of IPv4 but not all of IPv6.
     pub(crate) ipv4_only: Option<String>,
-    /// Where keys were set last, by their dotted names.
+    /// The location where each key was last set, by dotted name.
     places: BTreeMap<String, Spot>,
 }
 
 impl Notes {
-    /// The complaint with the place of the key that it begins with, if that is in a file.
+    /// Adds a file location to an error whose message starts with the name of a key that was set in a file.
     pub(crate) fn with_place(&self, error: ConfigError) -> ConfigError {
         let ConfigError::Invalid(why) = error else {
             return error;
         };
         let key = why.split([':', ' ']).next().unwrap_or_default();
-        // Certificates are spoken of without their section.
+        // Errors about TLS keys omit the section, so also match the last components of a name.
         let is_of = |name: &str| {
             name.strip_suffix(key)
                 .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
@@ -52,8 +55,8 @@ impl Notes {
     }
 }
 
-/// Checks one source and brings it into the form that [`merge`] takes: names as in the table, `service` and `check` under
-/// their plural names and in the form of the API, repeated HCL blocks joined.
+/// Validates one source and normalizes it for [`merge`]: keys get their schema names, `service` and `check`
+/// move to their plural keys in API format, and repeated HCL blocks are combined.
 pub(crate) fn check(
     origin: &str,
     value: Value,
@@ -69,7 +72,8 @@ pub(crate) fn check(
     checker.object(value, ROOT, "")
 }
 
-/// Lays `over` on `base`: lists are joined, maps are merged, all else is replaced.
+/// Merges `over` into `base`. Lists are concatenated, maps are merged recursively, and other values are
+/// replaced.
 pub(crate) fn merge(base: &mut Map<String, Json>, over: Map<String, Json>) {
     for (name, new) in over {
         match (base.get_mut(&name), new) {
@@ -85,7 +89,7 @@ pub(crate) fn merge(base: &mut Map<String, Json>, over: Map<String, Json>) {
 struct Checker<'a> {
     origin: Arc<str>,
     definitions: Option<Definitions>,
-    /// Whether the present object belongs to a service or check.
+    /// Whether the current object is part of a service or check definition.
     is_definition: bool,
     notes: &'a mut Notes,
 }
@@ -98,7 +102,7 @@ impl Checker<'_> {
         let settings = match value.kind {
             Given::Null => Vec::new(),
             Given::Object(settings) => settings,
-            // The blocks of a list are one object written in pieces.
+            // A list of blocks is one object that was written in several parts.
             Given::List(parts) => {
                 for part in parts {
                     merge(&mut checked, self.object(part, keys, path)?);
@@ -114,7 +118,7 @@ impl Checker<'_> {
                 None => return Err(self.unknown(&setting, keys, path)),
             }
         }
-        // Not in the order of the text, since Consul does not know it.
+        // Process keys in schema order rather than source order, because Consul ignores the source order.
         known.sort_by_key(|(at, _)| *at);
         for (at, setting) in known {
             self.entry(&keys[at], setting.value, path, &mut checked)?;
@@ -141,7 +145,7 @@ impl Checker<'_> {
             Use::Absent | Use::Refused(_) => {
                 let at = value.at;
                 let value = hcl::json(value.kind);
-                // A list of networks that has all of them keeps nobody out.
+                // An allowlist that contains all networks restricts nothing, so it is safe to ignore.
                 let has = |network: &str| {
                     value == network
                         || value
@@ -253,7 +257,7 @@ impl Checker<'_> {
         })
     }
 
-    /// A service or check, in the form of the API, which the agent can make something of.
+    /// Converts a service or check definition to API format, and validates it if validators are set.
     fn definition(&mut self, value: Value, plural: &str, keys: &'static [Key], path: &str) -> Result<Json> {
         let at = value.at;
         self.is_definition = true;
@@ -323,7 +327,7 @@ fn dotted(path: &str, name: &str) -> String {
     }
 }
 
-/// One value, or those of a list, without those that are nothing.
+/// Iterates over a single value or the items of a list, skipping nulls.
 fn objects(at: Position, given: Given) -> impl Iterator<Item = Value> {
     let all = match given {
         Given::List(items) => items,
@@ -332,7 +336,7 @@ fn objects(at: Position, given: Given) -> impl Iterator<Item = Value> {
     all.into_iter().filter(|value| value.kind != Given::Null)
 }
 
-/// `enable_tag_override` is `EnableTagOverride` in the API.
+/// Converts a configuration key to its API field name: `enable_tag_override` becomes `EnableTagOverride`.
 fn api_name(name: &str) -> String {
     let word = |word: &str| match word {
         "ai" | "grpc" | "http" | "id" | "os" | "tcp" | "tls" | "ttl" | "udp" => word.to_ascii_uppercase(),
@@ -341,8 +345,8 @@ fn api_name(name: &str) -> String {
     name.split('_').map(word).collect()
 }
 
-/// Whether a value of a part that is not here asks for anything: `null`, `false`, an empty text, list or object and
-/// a port of -1 do not.
+/// Returns whether a value tries to enable an unsupported feature. `null`, `false`, numbers below 1 (such as
+/// port -1) and empty strings, lists and objects do not.
 fn asks_for_something(value: &Json) -> bool {
     match value {
         Json::Null => false,

@@ -1,12 +1,13 @@
-//! Origins whose pages may read answers (CORS).
+//! Parses the origins that may make cross-origin (CORS) requests.
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
 
-/// Reads lists of origins, each separated by commas: `*`, `null`, or `SCHEME://HOST[:PORT]`.
+/// Parses comma-separated lists of origins. Each origin is `*`, `null` or `SCHEME://HOST[:PORT]`.
 ///
 /// # Errors
-/// A text that names the first entry that is none of these.
+///
+/// Returns a message that names the first invalid entry.
 pub(crate) fn origins(lists: &[String]) -> Result<Vec<HeaderValue>, String> {
     let entries = lists.iter().flat_map(|list| list.split(','));
     let entries = entries.map(str::trim).filter(|entry| !entry.is_empty());
@@ -23,7 +24,8 @@ fn origin(text: &str) -> Result<HeaderValue, String> {
     })
 }
 
-/// Whether a browser may call a page's origin so. It never sends a path, nor a name.
+/// Returns whether `text` is `*` or a value that a browser could send in `Origin`. An origin has no path and
+/// no user name.
 fn is_origin(text: &str) -> bool {
     if text == "*" || text == "null" {
         return true;
@@ -35,7 +37,7 @@ fn is_origin(text: &str) -> bool {
     let has_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic()) && scheme.chars().all(plain);
     let has_host = |uri: Uri| {
         let authority = uri.authority()?;
-        // A port that is none is not looked at before it is asked for.
+        // `Uri` does not validate the port when parsing, so check it here.
         let port = text.rsplit_once(']').map_or(authority.as_str(), |(_, rest)| rest);
         let has_port = port
             .split_once(':')

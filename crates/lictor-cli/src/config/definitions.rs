@@ -1,5 +1,5 @@
-//! The keys of what configuration files define: services, checks and watches. These are rows of the same kind as those of
-//! the [table](super::schema), but none has a flag, a default or a line in the documentation.
+//! The schema of service, check and watch definitions. It uses the same `Key` type as the main
+//! [schema](super::schema), but these keys have no flags and no documentation.
 
 use super::schema::Kind::{self, Any, Bool, Duration, Int, Map, Object, Objects, Service, Text, Texts};
 use super::schema::{Key, key};
@@ -8,7 +8,8 @@ const fn plain(name: &'static str, kind: Kind) -> Key {
     key(name, kind, "")
 }
 
-/// Of two names for one thing the lower one counts, and comes last in a list.
+/// Keys of a service definition. If two aliases are both set, the one listed later wins, and its items come
+/// last in a list.
 #[rustfmt::skip]
 pub(super) const SERVICE: &[Key] = &[
     plain("name", Text),

@@ -1,13 +1,14 @@
-//! Durations as Consul's files and flags have them, in Go's form: `10s`, `1h30m`, `1.5h`.
+//! Parses durations in Go's syntax, which Consul's files and flags use: `10s`, `1h30m`, `1.5h`.
 
 use std::time::Duration;
 
 use lictor_proto::go;
 
-/// Reads a duration; negative ones are refused, since none of ours may be.
+/// Parses a duration. Negative durations are rejected, because no setting allows them.
 ///
 /// # Errors
-/// A text that names the value and how to write it.
+///
+/// Returns a message with the invalid value and examples of valid ones.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     go::parse_duration(text)
         .ok()
@@ -16,7 +17,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| is_none(text))
 }
 
-/// What to say of a text that is no duration.
+/// Returns the error message for an invalid duration.
 pub(super) fn is_none(text: &str) -> String {
     format!("{text:?} is not a valid duration (examples: 10s, 1m30s, 1.5h)")
 }

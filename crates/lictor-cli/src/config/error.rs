@@ -1,4 +1,4 @@
-//! What can be wrong with a configuration, each as one line that names the place and what to do.
+//! Configuration errors. Each message is one line that names the location and, where possible, the remedy.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use lictor_hcl::Position;
 
-/// Where something is written: in which file or flag, and there.
+/// The location of a setting: a file or flag, and a position within it.
 #[derive(Debug, Clone)]
 pub struct Spot {
-    /// The file or flag.
+    /// The file path or flag name.
     pub origin: Arc<str>,
-    /// The place in its text, if that was read here.
+    /// The line and column, if the source was parsed from text.
     pub at: Option<Position>,
 }
 
@@ -25,37 +25,38 @@ impl fmt::Display for Spot {
     }
 }
 
-/// A configuration that cannot be used. The text is meant for the operator.
+/// An error in the configuration. The message is written for the operator.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// A file or folder could not be read.
+    /// A file or directory could not be read.
     #[error("failed to read {path}: {cause}")]
     Read {
-        /// The file or folder.
+        /// The path of the file or directory.
         path: PathBuf,
-        /// Why not; part of the text, so not told again as a source.
+        /// The I/O error. It is included in the message, so it is not also exposed as the error's source.
         cause: std::io::Error,
     },
-    /// A file is larger than any configuration should be.
+    /// A configuration file exceeds the size limit.
     #[error("configuration file {path} is too large: {bytes} bytes, limit {limit}")]
     TooLarge {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Its size.
+        /// The size of the file in bytes.
         bytes: u64,
-        /// The bound.
+        /// The size limit in bytes.
         limit: u64,
     },
-    /// Something in a file or flag that cannot be as it is written.
+    /// A setting at a known location in a file or flag is invalid.
     #[error("{spot}: {why}")]
     Written {
-        /// Where it is.
+        /// The location of the setting.
         spot: Spot,
-        /// What is wrong with it.
+        /// A description of the problem.
         why: String,
     },
-    /// A value, or several together, that make no sense. The text begins with the name of the key, if it is about one.
+    /// A value or a combination of values is invalid. If the error concerns one key, the message starts with
+    /// that key's name.
     #[error("{0}")]
     Invalid(String),
 }

@@ -1,11 +1,13 @@
-//! Files that the agent makes: where its log is, and whose its sockets are.
+//! Resolves the settings of files that the agent creates: the log file's path and the ownership of Unix
+//! sockets.
 
 use super::audit;
 use super::given::Given;
 use super::resolve::{Result, invalid};
 use super::runtime::FileSettings;
 
-/// Where the log goes beside standard error. A folder gets a file that is named as Consul's, since that is what is looked for.
+/// Returns the log file settings, if `log_file` is set. If the path is a directory, the file is named
+/// `consul.log`, which is the name that existing tooling expects.
 pub(super) fn log(given: &Given) -> Result<Option<FileSettings>> {
     let Some(mut path) = given.path("log_file") else {
         return Ok(None);
@@ -16,7 +18,7 @@ pub(super) fn log(given: &Given) -> Result<Option<FileSettings>> {
     audit::file(given, "log_", path, 0o640).map(Some)
 }
 
-/// User and group of sockets, where they are not those of the process.
+/// Returns the UID and GID for Unix sockets. `None` keeps the process's own.
 pub(super) fn socket_owner(given: &Given) -> Result<[Option<u32>; 2]> {
     Ok([
         account(given, "unix_sockets.user", "/etc/passwd")?,
@@ -24,7 +26,8 @@ pub(super) fn socket_owner(given: &Given) -> Result<[Option<u32>; 2]> {
     ])
 }
 
-/// The number of a user or group, if one is given. `table` has a line `NAME:...:NUMBER:...` for each.
+/// Resolves the user or group in `key` to a numeric ID, if the key is set. `table` is a file in the format of
+/// `/etc/passwd`.
 fn account(given: &Given, key: &str, table: &str) -> Result<Option<u32>> {
     let Some(wanted) = given.text(key) else {
         return Ok(None);

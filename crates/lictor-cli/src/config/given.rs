@@ -1,4 +1,4 @@
-//! The keys as they come out of the merge, read by their dotted names, with the defaults of the table beneath.
+//! Typed access to the merged configuration by dotted key name, with defaults from the schema.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -11,7 +11,7 @@ use super::duration::parse_duration;
 use super::error::ConfigError;
 use super::schema::{self, Kind};
 
-/// What is given. The kinds of all values were checked.
+/// The merged configuration sources with defaults applied. The types of all values have already been checked.
 #[derive(Debug, Clone)]
 pub(super) struct Given(Map<String, Value>);
 
@@ -21,7 +21,7 @@ impl Given {
         for (name, key) in schema::leaves() {
             let Some(default) = key.default else { continue };
             let current = given.value(&name);
-            // An empty text is none.
+            // An empty string counts as unset.
             if current.is_none_or(|value| value == "") {
                 let value = match key.kind {
                     Kind::Bool | Kind::Int | Kind::Number => {
@@ -49,7 +49,7 @@ impl Given {
         self.value(name)?.as_bool()
     }
 
-    /// Whether a switch is on; one without a default is off.
+    /// Returns a boolean key, or `false` if it is unset and has no default.
     pub(super) fn is_on(&self, name: &str) -> bool {
         self.flag(name).unwrap_or(false)
     }
@@ -58,12 +58,12 @@ impl Given {
         self.value(name)?.as_i64()
     }
 
-    /// Events a second; none below 0, which stands for no limit.
+    /// Returns a rate per second, or `None` for a negative value, which means unlimited.
     pub(super) fn rate(&self, name: &str) -> Option<f64> {
         self.value(name)?.as_f64().filter(|rate| *rate >= 0.0)
     }
 
-    /// A text; an empty one is none.
+    /// Returns a string key, or `None` if it is unset or empty.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
         self.value(name)?.as_str().filter(|text| !text.is_empty())
     }
@@ -92,13 +92,14 @@ impl Given {
             .unwrap_or_default()
     }
 
-    /// A duration; zero without a default.
+    /// Returns a duration key, or zero if it is unset and has no default.
     pub(super) fn duration(&self, name: &str) -> Result<Duration, ConfigError> {
         let text = self.text(name).unwrap_or("0s");
         parse_duration(text).map_err(|why| ConfigError::Invalid(format!("{name}: {why}")))
     }
 
-    /// A number within bounds, both included; `N`'s own nothing without a default.
+    /// Returns an integer key after checking that it is in the inclusive range. Returns zero if it is unset
+    /// and has no default.
     pub(super) fn number<N>(&self, name: &str, (least, most): (N, N)) -> Result<N, ConfigError>
     where
         N: TryFrom<i64> + PartialOrd + Display + Default,

@@ -1,20 +1,22 @@
-//! Text as settings with their places, and what is not looked into as JSON has it.
+//! Parses HCL and JSON text into values with source positions, and converts between those values and plain
+//! JSON.
 
 use lictor_hcl::{Kind, Position, Setting, Value};
 use serde_json::{Map, Value as Json};
 
 use super::Format;
 
-/// Reads text in either format.
+/// Parses configuration text in the given format.
 ///
 /// # Errors
-/// The place of the first mistake, what stands there and what could.
+///
+/// Returns the position of the first syntax error, and a message with the expected and the actual token.
 pub(crate) fn parse(text: &str, format: Format) -> Result<Value, (Position, String)> {
     let settings = lictor_hcl::parse(text).map_err(|error| {
         let why = format!("expected {}, found {}", error.expected, error.found);
         (error.at, why)
     })?;
-    // HCL allows more than JSON does.
+    // The HCL parser accepts more than strict JSON, so validate JSON separately.
     if format == Format::Json
         && let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text)
     {
@@ -32,7 +34,7 @@ pub(crate) fn parse(text: &str, format: Format) -> Result<Value, (Position, Stri
     })
 }
 
-/// What did not come as text, and so has no place in any.
+/// Converts JSON that was not parsed from text, such as flag values, into a value without source positions.
 pub(crate) fn placeless(json: Json) -> Value {
     let at = Position { line: 0, column: 0 };
     let kind = match json {
@@ -56,8 +58,8 @@ pub(crate) fn placeless(json: Json) -> Value {
     Value { at, kind }
 }
 
-/// A value of any kind, as Consul reads it: a list of one is that one. Of a name that is repeated all blocks and lists
-/// count, as one list; of single values the last.
+/// Converts an untyped value to JSON by Consul's rules: a one-element list becomes its element, repeated
+/// blocks and lists are concatenated, and the last of repeated scalars wins.
 pub(crate) fn json(kind: Kind) -> Json {
     match kind {
         Kind::Null => Json::Null,

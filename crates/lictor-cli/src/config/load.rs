@@ -1,4 +1,4 @@
-//! Where a configuration comes from: files, folders, flags and fragments, read in this order and merged.
+//! Loads and merges the configuration sources in order: files and directories, flags, then `-hcl` fragments.
 
 use std::path::{Path, PathBuf};
 
@@ -9,52 +9,56 @@ use super::error::{ConfigError, Spot};
 use super::runtime::RuntimeConfig;
 use super::{hcl, resolve};
 
-/// A configuration is written by people; a file above this is a mistake.
+/// Maximum size of a configuration file. A larger file is almost certainly the wrong file.
 const FILE_MAX_BYTES: u64 = 32 * 1024 * 1024;
 
-/// How configuration text is written.
+/// The syntax of a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// JSON.
+    /// JSON syntax.
     Json,
-    /// HCL 1, as Consul reads it.
+    /// HCL version 1 syntax, as used by Consul.
     Hcl,
 }
 
-/// Who reads the definitions of services and checks, and says what is wrong with one. The agent does; here they are data.
+/// Functions that validate service and check definitions. The binary supplies them, because this crate treats
+/// definitions as opaque JSON.
 #[derive(Debug, Clone, Copy)]
 pub struct Definitions {
-    /// Reads a service.
+    /// Validates a service definition.
     pub service: fn(&Value) -> Result<(), String>,
-    /// Reads a check.
+    /// Validates a check definition.
     pub check: fn(&Value) -> Result<(), String>,
 }
 
-/// Everything a configuration is made from. Kept for the life of the process, so that a reload reads it again.
+/// All sources of a configuration. They are kept for the life of the process so that a reload can read them
+/// again.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
-    /// Files, and folders of them, in the order of the command line. Of a folder the `.json` and `.hcl` files are read, by
-    /// name; folders inside are not looked into.
+    /// Configuration files and directories in command-line order. The `.json` and `.hcl` files of a directory
+    /// are read in alphabetical order; subdirectories are ignored.
     pub places: Vec<PathBuf>,
-    /// The format of all files, whatever their names say.
+    /// The format of all files, overriding their extensions.
     pub format: Option<Format>,
-    /// What the flags say, under the names of the configuration keys.
+    /// Values of command-line flags, keyed by configuration key.
     pub flags: Map<String, Value>,
-    /// What environment variables say, under the names of the configuration keys; everything else wins over it.
+    /// Values of environment variables, keyed by configuration key. All other sources override them.
     pub environment: Map<String, Value>,
-    /// Fragments given with `-hcl`; they win over flags and files.
+    /// Fragments from `-hcl`, which override flags and files.
     pub fragments: Vec<String>,
-    /// Development mode: other defaults, and a data directory that goes with the process.
+    /// Development mode, which changes some defaults and uses a temporary data directory.
     pub dev: bool,
-    /// By whom definitions are read; `None` leaves them unread.
+    /// Validators for service and check definitions. If `None`, definitions are only checked against the
+    /// schema.
     pub definitions: Option<Definitions>,
 }
 
 impl Sources {
-    /// Reads, merges, fills in defaults and validates.
+    /// Reads and merges all sources, applies defaults and validates the result.
     ///
     /// # Errors
-    /// The first thing that is wrong, see [`ConfigError`].
+    ///
+    /// Returns the first [`ConfigError`] found.
     pub fn load(&self) -> Result<RuntimeConfig, ConfigError> {
         let mut notes = Notes::default();
         let mut merged = self.merged(&mut notes)?;
@@ -84,10 +88,12 @@ impl Sources {
         }
     }
 
-    /// The services that the files define, in the form of the API, whether or not these make up a whole configuration.
+    /// Returns the service definitions in the files, in API format. The files do not have to form a complete
+    /// configuration.
     ///
     /// # Errors
-    /// As for [`Self::load`], but for what is missing.
+    ///
+    /// Returns a [`ConfigError`] if a file cannot be read or does not match the schema.
     pub(crate) fn services(&self) -> Result<Vec<Value>, ConfigError> {
         let mut merged = self.merged(&mut Notes::default())?;
         match merged.remove("services") {
@@ -96,7 +102,7 @@ impl Sources {
         }
     }
 
-    /// What the files say.
+    /// Reads and merges the configuration files.
     fn merged(&self, notes: &mut Notes) -> Result<Map<String, Value>, ConfigError> {
         let mut merged = Map::new();
         for path in self.files()? {
@@ -121,7 +127,7 @@ impl Sources {
         format: Format,
         notes: &mut Notes,
     ) -> Result<(), ConfigError> {
-        // A file may be created empty and filled before a reload.
+        // Accept empty files: a file may be created empty and filled in before a reload.
         if text.trim().is_empty() {
             return Ok(());
         }
@@ -136,10 +142,11 @@ impl Sources {
         Ok(())
     }
 
-    /// The files of all places, in the order in which they are read.
+    /// Returns all configuration files in load order, with directories expanded.
     ///
     /// # Errors
-    /// A folder that cannot be read.
+    ///
+    /// Returns [`ConfigError::Read`] if a directory cannot be read.
     pub(crate) fn files(&self) -> Result<Vec<PathBuf>, ConfigError> {
         let mut files = Vec::new();
         for place in &self.places {
@@ -297,7 +304,7 @@ mod tests {
                 r#"{"nope": 1}"#,
                 "c.json: line 1, column 2: unknown configuration key \"nope\"",
             ),
-            // These are found when all is put together.
+            // These errors are detected only after the sources are merged.
             (
                 "d.hcl",
                 "\nlog_level = \"loud\"",
@@ -390,7 +397,7 @@ mod tests {
         );
     }
 
-    /// The agent shows an error with its sources behind it.
+    /// The agent prints an error followed by its sources, so the cause must not appear in both.
     #[test]
     fn the_cause_is_told_once() {
         let error = anyhow::Error::from(

@@ -1,8 +1,8 @@
-//! Configuration: from files, flags and fragments to one plain, validated [`RuntimeConfig`].
+//! Builds a validated [`RuntimeConfig`] from configuration files, flags and `-hcl` fragments.
 //!
 //! ```text
-//! files, folders ─┐
-//! flags ──────────┼─> check (known names, right kinds) ─> merge ─> resolve (defaults, validation) ─> RuntimeConfig
+//! files, dirs ────┐
+//! flags ──────────┼─> check (known keys, value types) ─> merge ─> resolve (defaults, validation) ─> RuntimeConfig
 //! -hcl fragments ─┘
 //! ```
 

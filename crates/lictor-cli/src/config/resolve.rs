@@ -1,4 +1,4 @@
-//! From merged keys to a configuration with every default filled in and every value validated.
+//! Converts the merged keys into a `RuntimeConfig`, applying defaults and validating every value.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -23,10 +23,10 @@ use super::tls;
 use super::watches::Watch;
 use super::{access, audit, cors, files};
 
-/// Bounds an operator may not leave, so that one setting cannot make every request a threat to memory. A value goes
-/// into a log entry, which has a bound of its own.
+/// Upper bound for the configurable size limits, so that one setting cannot let requests exhaust memory. A
+/// value must also fit in a log entry, which has its own limit.
 const VALUE_MAX_BYTES: usize = limits::ENTRY_MAX_BYTES / 2;
-/// The same for the operations of a transaction, all of which are one step of the state.
+/// Upper bound for `limits.txn_max_ops`, because all operations of a transaction are applied in one step.
 const TXN_OPS_MOST: usize = 8192;
 const NODE_META_MAX: usize = 64;
 
@@ -40,7 +40,7 @@ fn plain<T>(result: std::result::Result<T, String>) -> Result<T> {
     result.map_err(ConfigError::Invalid)
 }
 
-/// Fills in defaults and validates.
+/// Applies defaults and validates the merged keys.
 pub(crate) fn resolve(
     merged: Map<String, Value>,
     absent_keys: Vec<String>,
@@ -128,7 +128,7 @@ fn log(given: &Given) -> Result<LogSettings> {
     })
 }
 
-/// The cluster key, if there is one.
+/// Returns the cluster encryption key, if one is set.
 fn encrypt(given: &Given) -> Result<Option<String>> {
     let Some(key) = given.text("encrypt") else {
         return Ok(None);
@@ -143,13 +143,14 @@ fn encrypt(given: &Given) -> Result<Option<String>> {
     }
 }
 
-/// Consul serves its page when asked to; ours costs nothing until it is looked at.
+/// Returns whether the web UI is enabled. Unlike in Consul, it is enabled by default, because it costs
+/// nothing until it is used.
 fn has_page(given: &Given) -> bool {
     let flag = given.flag("ui_config.enabled").or(given.flag("ui"));
     flag.unwrap_or(true)
 }
 
-/// Where the web page is, if that is told.
+/// Returns the URL path of the web UI, if one is configured.
 fn ui_path(given: &Given) -> Result<Option<String>> {
     let text = given
         .text("ui_config.content_path")
@@ -225,7 +226,7 @@ fn ports(given: &Given) -> Result<Ports> {
     })
 }
 
-/// Zero and below is off, as in Consul.
+/// Returns a port setting. As in Consul, zero or a negative value disables the port.
 fn port(given: &Given, key: &str) -> Result<Option<u16>> {
     match given.int(key) {
         None | Some(..=0) => Ok(None),
@@ -238,7 +239,8 @@ fn port(given: &Given, key: &str) -> Result<Option<u16>> {
     }
 }
 
-/// Where one protocol is served: its own addresses, else those of all clients.
+/// Returns the listen addresses of one protocol: those in `key` if it is set, otherwise those in
+/// `client_addr`.
 fn listeners(given: &Given, own: &str, port: Option<u16>) -> Result<Vec<Listen>> {
     let Some(port) = port else { return Ok(Vec::new()) };
     let name = if given.text(own).is_some() {
@@ -249,7 +251,8 @@ fn listeners(given: &Given, own: &str, port: Option<u16>) -> Result<Vec<Listen>>
     plain(parse_listen(name, given.text(name).unwrap_or_default(), port))
 }
 
-/// Where HTTPS is served; a warning when it was asked for in vain.
+/// Returns the HTTPS listen addresses. If a port is set without a certificate, adds a warning and returns
+/// none.
 fn https(
     given: &Given,
     ports: Ports,
@@ -260,14 +263,14 @@ fn https(
     if has_certificate || listeners.is_empty() {
         return Ok(listeners);
     }
-    // Consul's test suites name a port for HTTPS and no certificate, so this is no error.
+    // This is not an error, because Consul's test suites set an HTTPS port without a certificate.
     let warning =
         "ports.https: HTTPS is disabled because no certificate is configured; set cert_file and key_file";
     warnings.push(warning.to_owned());
     Ok(Vec::new())
 }
 
-/// Where plain HTTP is served beside that.
+/// Returns the additional HTTP listen addresses from the `addr` key.
 fn more_listeners(texts: &[String]) -> Result<Vec<Listen>> {
     let texts = texts.iter().filter(|text| !text.is_empty());
     let listen = texts.map(|text| {
@@ -281,7 +284,8 @@ fn retry_join(given: &Given) -> Result<RetryJoin> {
     let mut addresses = given.texts("retry_join");
     addresses.extend(given.texts("start_join"));
     addresses.retain(|address| !address.is_empty());
-    // What Consul asks a cloud for its servers with; taken for a name, it would be looked up for ever.
+    // Reject Consul's cloud auto-join syntax. It would otherwise be treated as a host name and retried
+    // forever.
     if let Some(asked) = addresses.iter().find(|address| address.contains("provider=")) {
         return invalid(format!(
             "retry_join: {asked:?}: cloud auto-join is not supported; list the server addresses, or \
@@ -301,7 +305,7 @@ fn limits(given: &Given) -> Result<Limits> {
     if session_ttl_min > limits::SESSION_TTL_MAX {
         return invalid("session_ttl_min: must not exceed the maximum session TTL of 24h");
     }
-    // Consul takes 0 for no limit. Here every wait has one.
+    // In Consul, 0 disables the timeout. Lictor bounds every wait, so it uses 60 seconds instead.
     let https_handshake_timeout = or(
         given.duration("limits.https_handshake_timeout")?,
         Duration::from_secs(60),
@@ -310,7 +314,7 @@ fn limits(given: &Given) -> Result<Limits> {
     let kv_max_value_size = bytes("limits.kv_max_value_size")?;
     let conns = given.int("limits.http_max_conns_per_client").unwrap_or_default();
     Ok(Limits {
-        // Nothing and less than nothing mean no limit, as in Consul.
+        // As in Consul, zero or a negative value means no limit.
         http_max_conns_per_client: usize::try_from(conns).unwrap_or(0),
         request_limits: RequestLimits {
             mode: request_mode(given)?,
@@ -359,7 +363,7 @@ fn networks(texts: &[String]) -> Result<Vec<IpNet>> {
     parsed.collect()
 }
 
-/// Headers that frame a message are not the operator's to set.
+/// Parses `http_config.response_headers`. Rejects headers that control message framing or the connection.
 fn response_headers(raw: &BTreeMap<String, String>) -> Result<HeaderMap> {
     const OF_THE_MESSAGE: [HeaderName; 5] = [
         header::CONNECTION,
@@ -385,7 +389,8 @@ fn response_headers(raw: &BTreeMap<String, String>) -> Result<HeaderMap> {
     Ok(headers)
 }
 
-/// An empty prefix would block everything, which nobody means.
+/// Validates `http_config.block_endpoints`. Each prefix must start with `/`; an empty prefix would block
+/// every endpoint.
 fn block_endpoints(prefixes: Vec<String>) -> Result<Vec<String>> {
     match prefixes.iter().find(|prefix| !prefix.starts_with('/')) {
         Some(odd) => invalid(format!(
@@ -396,7 +401,8 @@ fn block_endpoints(prefixes: Vec<String>) -> Result<Vec<String>> {
     }
 }
 
-/// Names as clients call a server by, without a port; `*` may stand for what is before a dot, or for all.
+/// Validates `http_config.allowed_hosts`. Each entry is a host name without a port, optionally starting with
+/// `*.`, or `*` for any host.
 fn allowed_hosts(names: Vec<String>) -> Result<Vec<String>> {
     let is_plain = |name: &str| {
         let name = name.strip_prefix("*.").unwrap_or(name);
@@ -465,7 +471,7 @@ fn watches(given: &Given) -> Result<Vec<Watch>> {
     )
 }
 
-/// A datacenter's name, if it is given.
+/// Returns the datacenter name in `key` in lower case, if the key is set.
 fn datacenter(given: &Given, key: &str) -> Result<Option<String>> {
     let Some(name) = given.text(key).map(str::to_ascii_lowercase) else {
         return Ok(None);
@@ -503,7 +509,7 @@ fn checked_meta(meta: BTreeMap<String, String>) -> Result<BTreeMap<String, Strin
     Ok(meta)
 }
 
-/// Permission bits, if they are given.
+/// Parses the octal file mode in `key`, if the key is set.
 pub(super) fn mode(given: &Given, key: &str) -> Result<Option<u32>> {
     let Some(text) = given.text(key) else {
         return Ok(None);
@@ -514,7 +520,7 @@ pub(super) fn mode(given: &Given, key: &str) -> Result<Option<u32>> {
     }
 }
 
-/// Consul's level names, and what Rust programmers would write.
+/// Parses a log level. Accepts Consul's names and the aliases `warning` and `error`.
 fn log_level(text: &str) -> Result<LevelFilter> {
     Ok(match text.to_ascii_lowercase().as_str() {
         "trace" => LevelFilter::TRACE,
@@ -569,7 +575,7 @@ mod tests {
         assert!(!config.node_name.is_empty());
     }
 
-    /// Mistakes, and how the line on each begins.
+    /// Asserts that each configuration is rejected with a one-line error that has the expected prefix.
     fn are_one_line_that_names_the_key(mistakes: &[(Value, &str)]) {
         for (value, wanted) in mistakes {
             let error = durable(value).expect_err(wanted);

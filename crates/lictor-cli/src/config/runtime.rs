@@ -1,4 +1,4 @@
-//! The configuration as the rest of the program sees it.
+//! The resolved configuration types that the rest of the binary uses.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,119 +17,122 @@ use super::given::Given;
 use super::schema::{self, Use};
 use super::watches::Watch;
 
-/// The configuration of one agent, complete and valid.
+/// The complete, validated configuration of an agent.
 #[derive(Debug, Clone)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "each bool is an independent key in Consul's configuration"
 )]
 pub struct RuntimeConfig {
-    /// Development mode.
+    /// Whether the agent runs in development mode (`-dev`).
     pub dev: bool,
     /// Whether this agent is a server.
     pub server: bool,
-    /// Whether this server may form a cluster of its own.
+    /// Whether this server may bootstrap a single-server cluster.
     pub bootstrap: bool,
-    /// How many servers form the cluster; 0 when not given, 1 with [`Self::bootstrap`].
+    /// Number of servers required to bootstrap the cluster: 0 if unset, and 1 if [`Self::bootstrap`] is set.
     pub bootstrap_expect: u32,
     /// The node's name.
     pub node_name: String,
-    /// The node's id, a uuid in lower case; `None`: the one kept in the data directory, or a new one.
+    /// The node ID, as a lower-case UUID. If `None`, the ID stored in the data directory is used, or a new
+    /// one is generated.
     pub node_id: Option<String>,
-    /// Free key-value pairs of the node.
+    /// Arbitrary key-value metadata of the node.
     pub node_meta: BTreeMap<String, String>,
     /// The datacenter's name, in lower case.
     pub datacenter: String,
-    /// The datacenter that ACLs come from; [`Self::datacenter`] unless given.
+    /// The authoritative datacenter for ACLs. Defaults to [`Self::datacenter`].
     pub primary_datacenter: String,
-    /// Where everything durable lives.
+    /// The directory for all persistent data.
     pub data_dir: DataDir,
-    /// Where peers are listened for.
+    /// The IP address that the server RPC port binds to.
     pub bind_addr: IpAddr,
-    /// The same for those who join at `ports.serf_lan`, and at `ports.serf_wan`.
+    /// The IP addresses that `ports.serf_lan` and `ports.serf_wan` bind to, in that order.
     pub join_addrs: [IpAddr; 2],
-    /// What peers and clients are told to reach this node at.
+    /// The IP address advertised to other agents and to clients.
     pub advertise_addr: IpAddr,
-    /// Where plain HTTP is served.
+    /// Listen addresses for plain HTTP.
     pub http: Vec<Listen>,
-    /// Where HTTPS is served.
+    /// Listen addresses for HTTPS.
     pub https: Vec<Listen>,
-    /// All ports.
+    /// The port numbers.
     pub ports: Ports,
-    /// Permission bits of Unix sockets, `None` for what the umask gives.
+    /// File mode of Unix sockets. If `None`, the umask applies.
     pub unix_socket_mode: Option<u32>,
-    /// Owner and group of Unix sockets, where they are not those of the process.
+    /// UID and GID of Unix sockets. `None` keeps the process's own.
     pub unix_socket_owner: [Option<u32>; 2],
-    /// Certificate and key of HTTPS; present whenever [`Self::https`] is not empty.
+    /// TLS settings of the HTTPS listener. Always present if [`Self::https`] is not empty.
     pub tls: Option<TlsFiles>,
-    /// How servers prove to each other what they are, if by certificates.
+    /// Mutual TLS settings for connections between agents, if enabled.
     pub peer_tls: Option<PeerTls>,
-    /// Headers of every HTTP answer.
+    /// Headers added to every HTTP response.
     pub response_headers: HeaderMap,
-    /// Paths that begin with one of these are refused.
+    /// Path prefixes of the endpoints that are blocked.
     pub block_endpoints: Vec<String>,
-    /// Networks that may write over HTTP; an empty list means all.
+    /// Networks that may send HTTP write requests. An empty list allows all.
     pub allow_write_http_from: Vec<IpNet>,
-    /// Further names that clients on loopback may call this server by; `*` stands for what is before a dot, or for all.
+    /// Additional `Host` header values accepted from loopback clients. `*.` matches subdomains, and `*`
+    /// matches any host.
     pub allowed_hosts: Vec<String>,
-    /// Origins whose pages may read answers; `*` stands for all.
+    /// Origins that may make cross-origin (CORS) requests. `*` allows all.
     pub cors: Vec<HeaderValue>,
-    /// Whether the web page is served.
+    /// Whether the web UI is served.
     pub ui: bool,
-    /// Where it is instead of at `/ui/`, with a slash at both ends.
+    /// URL path of the web UI, with leading and trailing slashes. If `None`, the path is `/ui/`.
     pub ui_path: Option<String>,
-    /// Whether paths may have control characters in them.
+    /// Whether request paths may contain non-printable characters.
     pub unprintable_paths: bool,
-    /// How access is controlled; none while it is not.
+    /// ACL settings, or `None` if ACLs are disabled.
     pub access: Option<Access>,
-    /// Where who did what is told, if anywhere.
+    /// Audit log settings, or `None` if audit logging is disabled.
     pub audit: Option<Audit>,
-    /// Whether who wrote a key, and when, is noted with it.
+    /// Whether each key records the author and time of its last write (`audit.modified_by`).
     pub notes_authors: bool,
-    /// Set for a node of Raft-KV-Demo; no configuration key says so.
+    /// Settings of a Raft-KV-Demo node. Set only by the `raft-kv-demo` command, not by a configuration key.
     pub demo: Option<Demo>,
-    /// Bounds.
+    /// Size, rate and time limits.
     pub limits: Limits,
-    /// 1 to 10; stretches the consensus timeouts.
+    /// Factor from 1 to 10 by which the Raft timeouts are multiplied.
     pub raft_multiplier: u32,
-    /// Health of the group of servers.
+    /// Autopilot settings.
     pub autopilot: Autopilot,
-    /// Servers to join.
+    /// The addresses to join and the retry policy.
     pub retry_join: RetryJoin,
-    /// Cluster key in base64.
+    /// The cluster encryption key in base64.
     pub encrypt: Option<String>,
-    /// Whether cluster keys that are changed outlive a restart.
+    /// Whether changes to the keyring are persisted across restarts.
     pub keeps_cluster_keys: bool,
-    /// Whether checks registered over HTTP may run scripts.
+    /// Whether checks registered through the HTTP API may run scripts.
     pub enable_script_checks: bool,
-    /// Whether checks from configuration files may run scripts; true with [`Self::enable_script_checks`].
+    /// Whether checks from configuration files may run scripts. Implied by [`Self::enable_script_checks`].
     pub enable_local_script_checks: bool,
-    /// Whether the output of checks is forgotten.
+    /// Whether the output of health checks is discarded.
     pub discard_check_output: bool,
-    /// SIGINT stops without leaving the cluster. Default: true for servers.
+    /// Whether SIGINT shuts the agent down without leaving the cluster. Defaults to `true` on servers.
     pub skip_leave_on_interrupt: bool,
-    /// SIGTERM leaves the cluster before it stops. Default: false for servers.
+    /// Whether SIGTERM makes the agent leave the cluster before it shuts down. Defaults to `false` on
+    /// servers.
     pub leave_on_terminate: bool,
-    /// Service definitions, as written.
+    /// Service definitions in API format.
     pub services: Vec<Value>,
-    /// Check definitions, as written.
+    /// Check definitions in API format.
     pub checks: Vec<Value>,
-    /// What is run when something changes.
+    /// Watch definitions.
     pub(crate) watches: Vec<Watch>,
-    /// Logging.
+    /// Log settings.
     pub log: LogSettings,
-    /// Where the process id is written.
+    /// Path of the PID file.
     pub pid_file: Option<PathBuf>,
-    /// Keys that were set but belong to parts that Lictor does not have.
+    /// Keys that were set but belong to features that Lictor does not implement.
     pub absent_keys: Vec<String>,
-    /// What was asked for and is not done for another reason, each in one line for the log.
+    /// Other warnings about ignored settings, one log line each.
     pub warnings: Vec<String>,
-    /// What all this was made from.
+    /// The merged keys from which this configuration was resolved.
     pub(super) given: Given,
 }
 
 impl RuntimeConfig {
-    /// The keys that are others in `new` and that no reload takes over.
+    /// Returns the keys that differ in `new` and take effect only after a restart.
     pub fn needs_restart(&self, new: &Self) -> Vec<String> {
         let keys = schema::leaves().filter(|(name, key)| {
             key.usage == Use::Acted && !key.is_reloaded && self.given.value(name) != new.given.value(name)
@@ -138,95 +141,96 @@ impl RuntimeConfig {
     }
 }
 
-/// Where everything durable lives.
+/// The location of the agent's persistent data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DataDir {
-    /// A folder that outlives the process.
+    /// A directory that outlives the process.
     Kept(PathBuf),
-    /// A new folder under the system's temporary one, removed at the end (development mode).
+    /// A temporary directory that is removed at shutdown (development mode).
     Temporary,
 }
 
-/// Ports; `None` is off.
+/// Port numbers. `None` means that the port is disabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ports {
-    /// Plain HTTP.
+    /// The HTTP API port.
     pub http: Option<u16>,
-    /// HTTPS.
+    /// The HTTPS API port.
     pub https: Option<u16>,
-    /// What peers and clients know the servers by.
+    /// The server RPC port. Other agents and clients identify a server by its address with this port.
     pub server: u16,
-    /// Consul's gossip port; other servers' configurations name it in `retry_join`.
+    /// Consul's LAN gossip port, which other agents list in `retry_join`.
     pub serf_lan: Option<u16>,
-    /// Where servers of other datacenters may join this one; nothing is configured at first.
+    /// The port on which servers of other datacenters can join. Disabled by default.
     pub serf_wan: Option<u16>,
 }
 
-/// PEM files of the HTTPS listener.
+/// TLS settings of the HTTPS listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// Certificate chain.
+    /// PEM file of the certificate chain.
     pub cert_file: PathBuf,
-    /// Private key.
+    /// PEM file of the private key.
     pub key_file: PathBuf,
-    /// Authorities that client certificates are checked against: a file, or a folder of files.
+    /// PEM file, or directory of PEM files, with the CA certificates for verifying clients.
     pub ca_file: Option<PathBuf>,
     /// Whether clients must present a certificate.
     pub verify_incoming: bool,
-    /// Whether TLS 1.2 is refused.
+    /// Whether TLS 1.3 is required.
     pub needs_tls13: bool,
-    /// What may be agreed on.
+    /// The cipher suites that may be negotiated.
     pub cipher_suites: Vec<CipherSuite>,
 }
 
-/// PEM files of the connections between servers, all of which show a certificate and check the other's.
+/// Mutual TLS settings for connections between agents. Each side presents a certificate and verifies the
+/// other's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTls {
-    /// Authorities that the servers' certificates come from: a file, or a folder of files.
+    /// PEM file, or directory of PEM files, with the CA certificates for verifying other agents.
     pub ca_file: PathBuf,
-    /// This server's certificate chain.
+    /// PEM file of this agent's certificate chain.
     pub cert_file: PathBuf,
-    /// Its private key.
+    /// PEM file of this agent's private key.
     pub key_file: PathBuf,
-    /// What servers' certificates are named below: each must have the name `server.<datacenter>.<domain>`.
+    /// The cluster's domain. A server certificate must have the name `server.<datacenter>.<domain>`.
     pub domain: String,
 }
 
-/// How access is controlled (Consul: `acl`).
+/// ACL settings (the `acl` block).
 #[derive(Clone, Default)]
 pub struct Access {
-    /// Whether what no rule speaks of is allowed.
+    /// Whether a request that matches no rule is allowed.
     pub allows_by_default: bool,
-    /// Whether lists of keys take the right to `list`.
+    /// Whether listing keys requires the `list` permission.
     pub guards_lists: bool,
-    /// The secret of a token that may do everything and is made at the start; empty for none.
+    /// Secret ID of the management token that is created at startup, or empty for none.
     pub initial_management: String,
-    /// The secrets of this agent's own tokens, by what they are for.
+    /// Secret IDs of the agent's own tokens, by token kind.
     pub tokens: BTreeMap<&'static str, String>,
-    /// Whether those that are set while it runs are kept.
+    /// Whether tokens set through the API are persisted across restarts.
     pub keeps_tokens: bool,
-    /// How long a client agent goes by what a server said of a token.
+    /// How long a client agent caches a resolved token.
     pub known_for: Duration,
-    /// What tokens may do at a client agent that no server answers.
+    /// How a client agent authorizes requests while no server is reachable.
     pub when_down: DownPolicy,
 }
 
-/// What holds while no server tells what a token may do.
+/// How a client agent authorizes requests while it cannot resolve tokens (`acl.down_policy`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DownPolicy {
-    /// Everything is allowed.
+    /// Allows all requests.
     Allow,
-    /// Nothing is.
+    /// Denies all requests.
     Deny,
-    /// What was known last.
+    /// Uses cached tokens even after their TTL has expired.
     #[default]
     ExtendCache,
-    /// The same, at once.
+    /// Like `ExtendCache`, but uses an expired cached token immediately instead of waiting for a server.
     AsyncCache,
 }
 
 impl fmt::Debug for Access {
-    /// Without secrets.
+    /// Omits the token secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AclConfig")
             .field("default_allow", &self.allows_by_default)
@@ -234,133 +238,133 @@ impl fmt::Debug for Access {
     }
 }
 
-/// The audit log (Consul: `audit`).
+/// Audit log settings (the `audit` block).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Audit {
-    /// The file; none for standard output.
+    /// The audit log file, or `None` for stdout.
     pub file: Option<FileSettings>,
-    /// Whether requests are refused that cannot be told of.
+    /// Whether a request is rejected if its audit record cannot be written.
     pub is_enforced: bool,
-    /// Whether it tells of reads, too.
+    /// Whether read requests are logged too.
     pub has_reads: bool,
 }
 
-/// A file of lines.
+/// The path, mode and rotation settings of a log file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileSettings {
-    /// Where it is.
+    /// Path of the active log file.
     pub path: PathBuf,
-    /// Permission bits of new files.
+    /// File mode of new files.
     pub mode: u32,
-    /// A file that would grow beyond it is put aside.
+    /// Size in bytes above which the file is rotated.
     pub rotate_bytes: Option<u64>,
-    /// So is one that is older.
+    /// Age at which the file is rotated.
     pub rotate_after: Option<Duration>,
-    /// Files put aside that are kept; none for all.
+    /// Number of rotated files to keep, or `None` to keep all.
     pub files_max: Option<usize>,
 }
 
-/// How often this server may be asked (Consul: `limits.request_limits`).
+/// Request rate limits of this server (`limits.request_limits`).
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RequestLimits {
-    /// What happens above the rates.
+    /// How requests above the rate limits are handled.
     pub mode: RequestMode,
-    /// Reads a second; `None` for no limit.
+    /// Maximum reads per second, or `None` for no limit.
     pub read_rate: Option<f64>,
-    /// Writes a second; `None` for no limit.
+    /// Maximum writes per second, or `None` for no limit.
     pub write_rate: Option<f64>,
 }
 
-/// What happens to requests above the rates.
+/// How requests above the rate limits are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestMode {
-    /// Nothing; they are not counted either.
+    /// Rates are neither measured nor limited.
     Disabled,
-    /// They are served, and the log tells of them.
+    /// Excess requests are served and logged.
     Permissive,
-    /// They are refused, and the log tells of them.
+    /// Excess requests are rejected and logged.
     Enforcing,
 }
 
-/// Bounds that an operator may move.
+/// Configurable size, rate and time limits.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Limits {
-    /// HTTP connections of one client address; 0 for no limit.
+    /// Maximum number of HTTP connections per client address, or 0 for no limit.
     pub http_max_conns_per_client: usize,
-    /// Requests a second, of all clients together.
+    /// Rate limits for the requests of all clients combined.
     pub request_limits: RequestLimits,
-    /// How long a TLS handshake may take.
+    /// Timeout of a TLS handshake.
     pub https_handshake_timeout: Duration,
-    /// Bytes of one value.
+    /// Maximum size of a KV value in bytes.
     pub kv_max_value_size: usize,
-    /// Operations of a transaction.
+    /// Maximum number of operations in a transaction.
     pub txn_max_ops: usize,
-    /// Bytes of a transaction's body.
+    /// Maximum size of a transaction's request body in bytes.
     pub txn_max_req_len: usize,
-    /// How long requests may take to finish when the server stops.
+    /// Time that in-flight requests get to finish during shutdown.
     pub leave_drain_time: Duration,
-    /// Bytes of a request's head; `None` for the server's default.
+    /// Maximum size of a request's headers in bytes, or `None` for the HTTP server's default.
     pub max_header_bytes: Option<usize>,
-    /// Shortest session TTL.
+    /// Minimum session TTL.
     pub session_ttl_min: Duration,
-    /// How long a blocking query waits that does not say.
+    /// Timeout of a blocking query that has no `wait` parameter.
     pub default_query_time: Duration,
-    /// How long a blocking query waits at most.
+    /// Maximum timeout of a blocking query.
     pub max_query_time: Duration,
-    /// Bytes of a check's output that are kept.
+    /// Maximum size of a check's output in bytes. Longer output is truncated.
     pub check_output_max_size: usize,
-    /// How long the catalog may lack a new output.
+    /// Maximum delay before a check's changed output is synced to the catalog while its status is unchanged.
     pub check_update_interval: Duration,
 }
 
-/// Health of the group of servers.
+/// Autopilot settings (the `autopilot` block).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Autopilot {
-    /// Whether failed servers are removed when a new one joins.
+    /// Whether dead servers are removed when a new server joins.
     pub cleanup_dead_servers: bool,
-    /// Longest silence of a healthy server.
+    /// Maximum time without contact with the leader before a server is unhealthy.
     pub last_contact_threshold: Duration,
-    /// Most entries that a healthy server lags.
+    /// Maximum number of log entries that a healthy server may lag behind.
     pub max_trailing_logs: u64,
-    /// Fewest servers that are left by removals.
+    /// Number of servers below which dead servers are not removed.
     pub min_quorum: u32,
-    /// How long a new server must be healthy before it votes.
+    /// Time for which a new server must be healthy before it is promoted to voter.
     pub server_stabilization_time: Duration,
 }
 
-/// How a node of Raft-KV-Demo finds other nodes, and they it.
+/// The addresses and join settings of a Raft-KV-Demo node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Demo {
-    /// Where other nodes reach this one.
+    /// The Raft address at which other nodes reach this node.
     pub raddr: HostPort,
-    /// Where clients reach it.
+    /// The HTTP address at which clients reach this node.
     pub haddr: HostPort,
-    /// Where clients reach a member of the cluster to join.
+    /// The HTTP address of a member of the cluster to join.
     pub join: Option<HostPort>,
-    /// How long to try.
+    /// Maximum time to keep retrying the join.
     pub join_timeout: Duration,
 }
 
-/// Servers to join.
+/// The addresses to join and the retry policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetryJoin {
-    /// `ADDRESS` or `ADDRESS:PORT`.
+    /// Addresses in the form `ADDRESS` or `ADDRESS:PORT`.
     pub addresses: Vec<String>,
-    /// Pause between two attempts, if one was asked for.
+    /// Interval between attempts, if configured.
     pub interval: Option<Duration>,
-    /// Most attempts without an answer of anybody; 0 is no end.
+    /// Maximum number of attempts in which no address responds, or 0 for no limit.
     pub max: u32,
 }
 
-/// Logging.
+/// Log settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSettings {
-    /// The lowest level that is written.
+    /// The minimum level that is logged.
     pub level: tracing::level_filters::LevelFilter,
-    /// One JSON object a line.
+    /// Whether each line is written as a JSON object.
     pub json: bool,
-    /// A file to append to, besides standard error.
+    /// A file that receives the log in addition to stderr.
     pub file: Option<FileSettings>,
-    /// Operations that take so long are told of; zero stands for none.
+    /// Operations that take longer than this are logged. Zero disables these messages.
     pub slow_after: Duration,
 }

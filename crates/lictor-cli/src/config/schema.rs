@@ -1,8 +1,9 @@
-//! The table of configuration keys: all that is said of a key is said here.
+//! The configuration schema, which is the single definition of every key.
 //!
-//! From it come the check of files and flags before they are merged, so that a mistake is reported with the file and the
-//! dotted name of the key; the flags of `lictor agent` with their help and completion; the defaults; the warnings for keys
-//! without effect; what a reload takes over; and the keys in `docs/configuration.md`.
+//! The schema drives the validation of files and flags before they are merged, so that errors name the file
+//! and the dotted key. It also generates the flags of `lictor agent` with their help and completion, the
+//! defaults, the warnings for ignored keys, the set of reloadable keys, and the table in
+//! `docs/configuration.md`.
 
 use std::sync::LazyLock;
 
@@ -10,70 +11,72 @@ use serde_json::{Map, Value};
 
 use super::definitions::{CHECK, SERVICE, WATCH};
 
-/// What a value must look like, and how values of several sources become one.
+/// The type of a key's value, which also determines how values from several sources are merged.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
-    /// `true` or `false`. As for all single values, the last one counts.
+    /// `true` or `false`. As for all scalars, the last value wins.
     Bool,
-    /// A whole number.
+    /// An integer.
     Int,
-    /// Any number.
+    /// An integer or floating-point number.
     Number,
-    /// Text.
+    /// A string.
     Text,
-    /// Text in Go's duration form, such as `1m30s`.
+    /// A string in Go's duration syntax, such as `1m30s`.
     Duration,
-    /// A list of texts; one text stands for a list of one. Lists are joined.
+    /// A list of strings, or a single string. Lists are concatenated.
     Texts,
-    /// Values of one kind by names that people choose. Maps are merged.
+    /// A map from user-chosen names to values of one type. Maps are merged.
     Map(&'static Kind),
-    /// One object or a list of them, kept under the given plural name. Lists are joined.
+    /// An object or a list of objects, stored under the given plural key. Lists are concatenated.
     Objects(&'static str, &'static [Key]),
-    /// The same of services or checks, which are kept in the form of the API.
+    /// Like `Objects`, for service and check definitions, which are converted to API format.
     Definitions(&'static str, &'static [Key]),
-    /// A service within another one.
+    /// A service definition nested in another one.
     Service,
-    /// An object with keys of its own.
+    /// An object with a fixed set of keys.
     Object(&'static [Key]),
-    /// The same with a name before it, as in `sink "NAME" { ... }`. There is one, and its name says nothing.
+    /// An object with a label, as in `sink "NAME" { ... }`. Only one is allowed, and the label is ignored.
     Named(&'static [Key]),
-    /// Not looked into.
+    /// Any value. It is not validated.
     Any,
 }
 
-/// What becomes of a key.
+/// The level of support for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Use {
-    /// Lictor acts on it.
+    /// Lictor implements the key.
     Acted,
-    /// It belongs to a part that Lictor does not have: accepted, and named in the log when it is set.
+    /// The key belongs to a feature that Lictor does not implement. It is accepted, and a warning is logged
+    /// if it is set.
     Absent,
-    /// The same, but nobody may rely on it in vain: refused when it is set, with these words.
+    /// The key is not implemented, and ignoring it would be unsafe. Setting it is an error with this message.
     Refused(&'static str),
-    /// It changes nothing here and is not worth a word in the log.
+    /// The key is irrelevant to Lictor and is ignored without a warning.
     Silent,
 }
 
-/// One row of the table.
+/// The definition of one configuration key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Key {
     pub(crate) name: &'static str,
     pub(crate) kind: Kind,
     pub(crate) usage: Use,
-    /// What it is for, in Markdown; the help of its flag.
+    /// Description in Markdown, used in the documentation and as the flag's help.
     pub(crate) text: &'static str,
-    /// The flag that says the same, and what follows it.
+    /// The name and value placeholder of the corresponding flag.
     pub(crate) flag: Option<(&'static str, &'static str)>,
-    /// What counts when nothing is given.
+    /// The default value.
     pub(crate) default: Option<&'static str>,
-    /// What counts then, in words.
+    /// A description of the default, for keys whose default is not a constant in the schema.
     pub(crate) otherwise: &'static str,
-    /// Whether a reload takes it over.
+    /// Whether a reload applies changes to the key.
     pub(crate) is_reloaded: bool,
 }
 
 impl Key {
-    /// Whether a name means this key. Case and underscores do not matter: `NodeName` is `node_name`.
+    /// Returns whether `name` refers to this key. Case and underscores are ignored, so `NodeName` matches
+    /// `node_name`.
     pub(super) fn is_called(&self, name: &str) -> bool {
         fn letters(name: &str) -> impl Iterator<Item = u8> {
             let letters = name.bytes().filter(|byte| *byte != b'_');
@@ -123,7 +126,7 @@ const fn absent(name: &'static str) -> Key {
     }
 }
 
-/// One that Consul has a flag for.
+/// Defines an ignored key for which Consul has a flag.
 const fn absent_flag(name: &'static str, flag: &'static str, kind: Kind) -> Key {
     Key {
         usage: Use::Absent,
@@ -131,7 +134,7 @@ const fn absent_flag(name: &'static str, flag: &'static str, kind: Kind) -> Key 
     }
 }
 
-/// One that would protect something.
+/// Marks an unimplemented key as an error, because operators rely on it for security.
 const fn refused(key: Key, why: &'static str) -> Key {
     Key {
         usage: Use::Refused(why),
@@ -151,7 +154,7 @@ use Kind::{Bool, Definitions, Duration, Int, Map as MapOf, Named, Number, Object
 pub(super) const WHO_MAY_JOIN: &str = "not supported, so agents from any network could still join; protect the cluster with an encryption \
  key (encrypt) or TLS certificates, restrict its ports with a firewall, and remove this key";
 
-/// The keys of the top level.
+/// The top-level keys.
 #[rustfmt::skip]
 pub(crate) const ROOT: &[Key] = &[
     key("acl", Object(ACL), ""),
@@ -370,7 +373,8 @@ pub(crate) const ROOT: &[Key] = &[
     absent_flag("ui_dir", "ui-dir", Text),
     absent("use_streaming_backend"),
     absent("xds"),
-    // Of no effect by their nature: Consul's update check, host id and the mark of a configuration's age.
+    // These keys are irrelevant to Lictor: they control Consul's update check, host-based node ID, reporting
+    // and version string.
     silent("disable_anonymous_signature"),
     Key { usage: Use::Silent, ..absent_flag("disable_host_node_id", "disable-host-node-id", Bool) },
     silent("disable_update_check"),
@@ -604,7 +608,7 @@ const TLS_LISTENER: &[Key] = &[
     key("tls_min_version", Text, "minimum TLS version: `TLSv1_2` or `TLSv1_3`; older versions are never used").otherwise("`TLSv1_2`").reloaded(),
 ];
 
-/// Between servers.
+/// The keys of `tls.internal_rpc`, which applies to connections between agents.
 #[rustfmt::skip]
 const TLS_INTERNAL_RPC: &[Key] = &[
     key("ca_file", Text,
@@ -619,7 +623,7 @@ const TLS_INTERNAL_RPC: &[Key] = &[
         .otherwise("false"),
     key("verify_outgoing", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").otherwise("`tls.defaults.verify_outgoing`"),
     key("verify_server_hostname", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").otherwise("`tls.defaults.verify_server_hostname`"),
-    // They speak TLS 1.3 alone.
+    // Connections between agents always use TLS 1.3.
     silent("tls_cipher_suites"),
     silent("tls_min_version"),
 ];
@@ -643,7 +647,7 @@ const UNIX_SOCKETS: &[Key] = &[
     key("user", Text, "user that owns Unix sockets, by name or numeric ID").otherwise("the process's user"),
 ];
 
-/// All keys that hold no other ones, by their dotted names.
+/// Returns all leaf keys with their dotted names.
 pub(crate) fn leaves() -> impl Iterator<Item = (String, &'static Key)> {
     fn below(keys: &'static [Key], path: &str, found: &mut Vec<(String, &'static Key)>) {
         for key in keys {
@@ -662,7 +666,7 @@ pub(crate) fn leaves() -> impl Iterator<Item = (String, &'static Key)> {
     LEAVES.iter().map(|(name, key)| (name.clone(), *key))
 }
 
-/// Puts a value where its dotted name says.
+/// Sets the value at a dotted name, creating intermediate objects as needed.
 pub(crate) fn set(map: &mut Map<String, Value>, name: &str, value: Value) {
     match name.split_once('.') {
         None => {
@@ -677,7 +681,7 @@ pub(crate) fn set(map: &mut Map<String, Value>, name: &str, value: Value) {
     }
 }
 
-/// Names close enough to a wrong one to be what was meant.
+/// Returns the key most similar to a misspelled name, if any is similar enough to suggest.
 pub(crate) fn closest(keys: &[Key], wrong: &str) -> Option<&'static str> {
     const ALIKE: f64 = 0.85;
     keys.iter()
@@ -691,7 +695,7 @@ pub(crate) fn closest(keys: &[Key], wrong: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    /// The table of keys as the documentation has it.
+    /// Renders the table of keys for `docs/configuration.md`.
     fn page() -> String {
         let mut page =
             "| key | flag | default | reload | meaning |\n| --- | --- | --- | --- | --- |\n".to_owned();
@@ -711,7 +715,7 @@ mod tests {
         page.replace("|  |", "| |").replace("|  |", "| |")
     }
 
-    /// `LICTOR_WRITE_DOCS=1 cargo test -p lictor-cli` writes the table anew.
+    /// Run `LICTOR_WRITE_DOCS=1 cargo test -p lictor-cli` to regenerate the table.
     #[test]
     fn the_page_on_configuration_has_this_table() {
         const BEGIN: &str = "<!-- From lictor-cli/src/config/schema.rs -->\n\n";

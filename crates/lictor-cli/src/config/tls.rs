@@ -1,7 +1,7 @@
-//! Certificates: of the HTTPS listener, and between servers.
+//! Resolves the TLS settings of the HTTPS listener and of connections between agents.
 //!
-//! Both take their files from their own section, what that leaves out from `tls.defaults`, and the rest from the older
-//! names at the top level.
+//! Each setting is taken from its own section if present, then from `tls.defaults`, then from the deprecated
+//! top-level key.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -13,9 +13,9 @@ use super::given::Given;
 use super::resolve::{Result, invalid};
 use super::runtime::{PeerTls, TlsFiles};
 
-/// The files of one section.
+/// The certificate and key paths of one `tls` section.
 struct Files {
-    /// A file or a folder of files.
+    /// A CA file or a directory of CA files.
     ca: Option<PathBuf>,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -32,14 +32,15 @@ impl Files {
     }
 }
 
-/// What the section says, else the defaults, else the older name.
+/// Returns a setting from the section, from `tls.defaults`, or from the deprecated top-level key, in that
+/// order.
 fn text<'a>(section: &str, given: &'a Given, name: &str) -> Option<&'a str> {
     let own = given.text(&format!("tls.{section}.{name}"));
     own.or_else(|| given.text(&format!("tls.defaults.{name}")))
         .or_else(|| given.text(name))
 }
 
-/// Whether clients must speak TLS 1.3.
+/// Returns whether HTTPS clients must use TLS 1.3.
 fn needs_tls13(given: &Given) -> Result<bool> {
     match text("https", given, "tls_min_version").unwrap_or_default() {
         "" | "TLS_AUTO" | "TLSv1_0" | "TLSv1_1" | "TLSv1_2" | "tls10" | "tls11" | "tls12" => Ok(false),
@@ -50,8 +51,8 @@ fn needs_tls13(given: &Given) -> Result<bool> {
     }
 }
 
-/// What may be agreed on. Those of TLS 1.3 are not to choose from, as in Consul; names of others that are not here are
-/// passed over, since old ones are often listed for old clients.
+/// Returns the allowed cipher suites. As in Consul, TLS 1.3 suites are not configurable. Unsupported names
+/// are ignored, because configurations often list old suites for old clients.
 fn cipher_suites(given: &Given) -> Result<Vec<CipherSuite>> {
     let named = text("https", given, "tls_cipher_suites");
     let named: Option<Vec<&str>> = named.map(|names| names.split(',').map(str::trim).collect());
@@ -72,12 +73,12 @@ fn cipher_suites(given: &Given) -> Result<Vec<CipherSuite>> {
     Ok(allowed.into_iter().map(SupportedCipherSuite::suite).collect())
 }
 
-/// The first switch that is given.
+/// Returns the value of the first boolean key in `names` that is set, or `false` if none is.
 fn first(given: &Given, names: &[&str]) -> bool {
     names.iter().find_map(|name| given.flag(name)).unwrap_or(false)
 }
 
-/// The HTTPS listener's, if there is a certificate.
+/// Returns the TLS settings of the HTTPS listener, or `None` if no certificate is configured.
 pub(super) fn https(given: &Given) -> Result<Option<TlsFiles>> {
     let files = Files::of("https", given);
     let verify_incoming = first(
@@ -89,14 +90,14 @@ pub(super) fn https(given: &Given) -> Result<Option<TlsFiles>> {
             "verify_incoming",
         ],
     );
-    // Overlooked, it would leave open what was to be closed.
+    // Ignoring `verify_incoming` here would accept clients that the operator meant to reject.
     if verify_incoming && (files.ca.is_none() || files.cert.is_none() || files.key.is_none()) {
         return invalid(
             "verify_incoming requires ca_file, cert_file and key_file: a CA to verify client \
              certificates, and the listener's own certificate and key",
         );
     }
-    // Also without a certificate: a slip would else show with the first one.
+    // Validate these even without a certificate, so that a typo does not stay hidden until one is added.
     let (needs_tls13, cipher_suites) = (needs_tls13(given)?, cipher_suites(given)?);
     match (files.cert, files.key) {
         (Some(cert_file), Some(key_file)) => Ok(Some(TlsFiles {
@@ -107,18 +108,21 @@ pub(super) fn https(given: &Given) -> Result<Option<TlsFiles>> {
             needs_tls13,
             cipher_suites,
         })),
-        // A key alone proves nothing; Consul overlooks it as well.
+        // Like Consul, ignore a key without a certificate.
         (None, _) => Ok(None),
         (Some(_), None) => invalid("cert_file is set without key_file"),
     }
 }
 
-/// Those between servers, if any kind of verification is asked for. There is only all of it: both sides show a
-/// certificate, and those of servers must have a server's name. So a client agent needs a certificate too, which Consul's
-/// may leave out or fetch from a server.
+/// Returns the TLS settings for connections between agents, if any verification setting is enabled.
+///
+/// Verification is all or nothing: both sides present a certificate, and a server's certificate must have a
+/// server name. A client agent therefore needs its own certificate, whereas in Consul it can omit one or
+/// obtain one from a server.
 pub(super) fn between_servers(given: &Given, server: bool) -> Result<Option<PeerTls>> {
     let is_asked_for = [
-        // The general `verify_incoming` is for clients: their certificates need not have the names of servers.
+        // The general `verify_incoming` applies only to HTTPS clients, whose certificates need no server
+        // name.
         &["tls.internal_rpc.verify_incoming", "verify_incoming_rpc"][..],
         &[
             "tls.internal_rpc.verify_outgoing",
@@ -159,7 +163,8 @@ pub(super) fn between_servers(given: &Given, server: bool) -> Result<Option<Peer
     }))
 }
 
-/// Refuses a server whose port for other servers is open to the network, although Consul would close it by the same settings.
+/// Rejects a configuration that would protect the server RPC port in Consul but leaves it unauthenticated in
+/// Lictor.
 pub(super) fn check_open_port(given: &Given) -> Result<()> {
     let names = [
         "tls.internal_rpc.verify_incoming",
@@ -177,10 +182,11 @@ pub(super) fn check_open_port(given: &Given) -> Result<()> {
     Ok(())
 }
 
-/// What a PEM file holds, or all files of a folder together.
+/// Reads a PEM file, or concatenates all files in a directory.
 ///
 /// # Errors
-/// When one cannot be read.
+///
+/// Returns the I/O error if the directory or a file cannot be read.
 pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
     if !path.is_dir() {
         return fs::read(path);

@@ -1,4 +1,4 @@
-//! The watches of a configuration: the same as `lictor watch`, in other words.
+//! Parses the `watches` key into the same arguments that `lictor watch` takes.
 
 use std::time::Duration;
 
@@ -14,20 +14,21 @@ use crate::commands::watch::query;
 
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One of them.
+/// A watch defined in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Watch {
-    /// What to wait for, and the program to run.
+    /// The data to watch and the command to run.
     pub(crate) args: WatchArgs,
-    /// Who is told by HTTP instead.
+    /// The HTTP handler to notify instead of running a command.
     pub(crate) hook: Option<Hook>,
 }
 
 impl Watch {
-    /// Reads one whose kinds of values were checked.
+    /// Parses a watch definition that has been checked against the schema.
     ///
     /// # Errors
-    /// What is wrong with it.
+    ///
+    /// Returns a message that describes the invalid setting.
     pub(super) fn read(value: &Value) -> Result<Self, String> {
         let text = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
         let some = |name: &str| Some(text(name)).filter(|text| !text.is_empty());

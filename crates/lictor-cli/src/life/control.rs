@@ -1,7 +1,7 @@
-//! How the process is told to stop or to read its configuration again: by signals and by HTTP.
+//! Delivers shutdown and reload requests to the agent, from signals and from the HTTP API.
 //!
 //! ```text
-//! SIGINT, SIGTERM, PUT /v1/agent/leave ──> stop    (a second signal exits at once)
+//! SIGINT, SIGTERM, PUT /v1/agent/leave ──> stop    (a second signal exits immediately)
 //! SIGHUP, PUT /v1/agent/reload ──────────> reload
 //! ```
 
@@ -12,28 +12,28 @@ use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
 use crate::config::{ConfigError, RuntimeConfig, Sources};
 
-/// Requests for a reload that may wait; more than a few at once say nothing new.
+/// Capacity of the reload queue. A small queue suffices, because concurrent reloads read the same files.
 const RELOADS_WAITING_MAX: usize = 8;
 
-/// Whether the cluster is left before the process stops.
+/// Whether the agent leaves the cluster before it shuts down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leave {
-    /// Stop; come back later as the same member.
+    /// Shut down but remain a member, to rejoin after a restart.
     No,
-    /// Leave, then stop.
+    /// Leave the cluster, then shut down.
     Yes,
 }
 
-/// A new configuration, and where to answer whether it could be taken over.
+/// A request to apply a new configuration.
 #[derive(Debug)]
 pub struct Reload {
-    /// The configuration as it is now on disk, complete and valid.
+    /// The new configuration, already loaded and validated.
     pub config: RuntimeConfig,
-    /// Takes the outcome; it reaches whoever asked over HTTP.
+    /// Receives the result of applying the configuration, which is reported to the requester.
     pub done: oneshot::Sender<Result<(), String>>,
 }
 
-/// What the agent listens to. Cheap to clone.
+/// The agent's receiver for shutdown and reload requests. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Control {
     stop: watch::Receiver<Option<Leave>>,
@@ -41,7 +41,7 @@ pub struct Control {
     handle: Handle,
 }
 
-/// Asks the agent to stop or reload. Cheap to clone.
+/// Sends shutdown and reload requests to the agent. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Handle {
     stop: Arc<watch::Sender<Option<Leave>>>,
@@ -50,7 +50,7 @@ pub struct Handle {
 }
 
 impl Control {
-    /// A control that nobody has asked anything yet.
+    /// Creates a receiver with no pending requests. Reloads read the configuration from `sources`.
     pub fn new(sources: Sources) -> Self {
         let (stop, stopped) = watch::channel(None);
         let (reload, reloads) = mpsc::channel(RELOADS_WAITING_MAX);
@@ -66,34 +66,33 @@ impl Control {
         }
     }
 
-    /// For those who ask.
+    /// Returns a handle for sending requests.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Waits until the agent is to stop. May be dropped and called again.
+    /// Waits until a shutdown is requested. Cancel safe.
     pub async fn stop_requested(&self) -> Leave {
         let mut stop = self.stop.clone();
         match stop.wait_for(Option::is_some).await.map(|leave| *leave) {
             Ok(leave) => leave.unwrap_or(Leave::No),
-            // This very value holds a sender.
+            // Unreachable: `self` holds a sender, so the channel cannot close.
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Waits for the next request to take over a new configuration. May be dropped and called again; one caller
-    /// at a time is served.
+    /// Waits for the next reload request. Cancel safe. Concurrent callers are served one at a time.
     pub async fn reload_requested(&self) -> Reload {
         match self.reloads.lock().await.recv().await {
             Some(reload) => reload,
-            // This very value holds a sender.
+            // Unreachable: `self` holds a sender, so the channel cannot close.
             None => std::future::pending().await,
         }
     }
 }
 
 impl Handle {
-    /// Asks the agent to stop. The first request counts.
+    /// Requests a shutdown. Only the first request takes effect.
     pub fn stop(&self, leave: Leave) {
         self.stop.send_if_modified(|stop| {
             let first = stop.is_none();
@@ -104,10 +103,12 @@ impl Handle {
         });
     }
 
-    /// Reads the configuration again, hands it to the agent, and waits for its answer.
+    /// Reloads the configuration from its sources, passes it to the agent and waits until it is applied.
     ///
     /// # Errors
-    /// What is wrong with the configuration, or why the agent did not take it over.
+    ///
+    /// Returns a [`ConfigError`] if the configuration is invalid, the agent fails to apply it, or the agent
+    /// is shutting down.
     pub async fn reload(&self) -> Result<(), ConfigError> {
         let sources = Arc::clone(&self.sources);
         let config = tokio::task::spawn_blocking(move || sources.load())
@@ -129,10 +130,11 @@ impl Handle {
     }
 }
 
-/// Turns signals into requests, until the process ends.
+/// Spawns tasks that turn SIGINT, SIGTERM and SIGHUP into shutdown and reload requests.
 ///
 /// # Errors
-/// When the system does not let signals be caught.
+///
+/// Returns an I/O error if a signal handler cannot be installed.
 pub(crate) fn watch_signals(handle: Handle, config: &RuntimeConfig) -> std::io::Result<()> {
     let interrupt = signal(SignalKind::interrupt())?;
     let terminate = signal(SignalKind::terminate())?;

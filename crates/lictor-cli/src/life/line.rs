@@ -1,4 +1,4 @@
-//! A line of the log, in the form of Consul's: people's scripts and collectors look for it.
+//! Formats log lines as Consul does, because existing scripts and log collectors parse that format.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
@@ -11,10 +11,11 @@ use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Bytes that are shown of one text in a line.
+/// Maximum length in bytes of a log message or string field. Longer values are truncated.
 pub(super) const TEXT_MAX: usize = 4096;
 
-/// Writes events as lines. What a span says, which must be kept as JSON, is said by each of its lines.
+/// Formats tracing events as log lines. Each line includes the fields of its enclosing spans, which must be
+/// recorded as JSON.
 pub(super) struct Lines {
     pub(super) is_json: bool,
 }
@@ -43,7 +44,7 @@ where
     }
 }
 
-/// The part of the program that a line is from, by the names that Consul has for its own.
+/// Maps a tracing target to a module name in the style of Consul's log.
 fn part(target: &str) -> String {
     let name = target.split("::").next().unwrap_or_default();
     match name.strip_prefix("lictor_").unwrap_or(name) {
@@ -55,7 +56,7 @@ fn part(target: &str) -> String {
     }
 }
 
-/// An event of the log.
+/// One log event with its fields.
 pub(super) struct Line {
     pub(super) level: Level,
     pub(super) target: &'static str,
@@ -75,12 +76,12 @@ impl Line {
         line
     }
 
-    /// With the time, and the end of the line.
+    /// Formats the record with the current time and a trailing newline.
     pub(super) fn shown(&self, is_json: bool) -> String {
         let mut time = String::new();
-        // Writing to a text does not fail.
+        // Writing to a String cannot fail.
         let _ = SystemTime.format_time(&mut Writer::new(&mut time));
-        // Consul has milliseconds.
+        // Consul's timestamps have millisecond precision.
         if let Some((seconds, fraction)) = time.split_once('.') {
             time = format!("{seconds}.{}Z", fraction.get(..3).unwrap_or("000"));
         }
@@ -105,13 +106,13 @@ impl Line {
         for (at, (name, value)) in self.fields.iter().enumerate() {
             let colon = if at == 0 { ":" } else { "" };
             let plain = value.as_str().filter(|text| !text.contains([' ', '"', '=']));
-            // Writing to a text does not fail.
+            // Writing to a String cannot fail.
             let _ = match plain {
                 Some(plain) => write!(text, "{colon} {name}={plain}"),
                 None => write!(text, "{colon} {name}={value}"),
             };
         }
-        // A line stays a line.
+        // Escape newlines so that each record stays on one line.
         text.replace('\n', "\\n")
     }
 

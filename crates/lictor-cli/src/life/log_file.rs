@@ -1,5 +1,5 @@
-//! A file that lines are appended to, and that makes room for another when it is full or old. It is opened for each write,
-//! so that it may be moved or deleted at any time.
+//! An append-only log file that is rotated by size or age. The file is reopened for each write, so it can be
+//! moved or deleted at any time.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
@@ -12,19 +12,20 @@ use rustix::fs::Access;
 
 use crate::config::FileSettings;
 
-/// Lines on their way to a file that others may follow.
+/// A log file with rotation.
 #[derive(Debug)]
 pub struct LogFile {
     settings: FileSettings,
-    /// Stands for the age of a file where the file system does not tell it.
+    /// Used as the file's creation time if the file system does not record one.
     started: SystemTime,
 }
 
 impl LogFile {
-    /// Makes sure that it can be written.
+    /// Creates the file if necessary and checks that it is writable.
     ///
     /// # Errors
-    /// When it cannot.
+    ///
+    /// Returns an I/O error if the path is not a regular file or cannot be opened for appending.
     pub fn open(settings: FileSettings) -> io::Result<Self> {
         if fs::metadata(&settings.path).is_ok_and(|found| !found.is_file()) {
             return Err(io::Error::other("not a regular file"));
@@ -37,19 +38,22 @@ impl LogFile {
         Ok(file)
     }
 
-    /// Makes sure that it can be followed by another.
+    /// Checks that the file can be rotated.
     ///
     /// # Errors
-    /// When its folder cannot be written.
+    ///
+    /// Returns an I/O error if the file's directory is not writable.
     pub fn may_rotate(&self) -> io::Result<()> {
         rustix::fs::access(folder(&self.settings.path), Access::WRITE_OK | Access::EXEC_OK)?;
         Ok(())
     }
 
-    /// Appends whole lines. They stay in the old file if there can be no other.
+    /// Appends complete lines, rotating the file first if it is due. If rotation fails, the lines are
+    /// appended to the current file.
     ///
     /// # Errors
-    /// The disk's.
+    ///
+    /// Returns an I/O error if the file cannot be opened or written.
     pub fn write(&self, text: &[u8]) -> io::Result<()> {
         if text.is_empty() {
             return Ok(());
@@ -60,15 +64,17 @@ impl LogFile {
             (file, found) = self.file()?;
         }
         file.write_all(text).inspect_err(|_| {
-            // Half a line would spoil the next one. What cannot be cut off stays.
+            // Remove a partly written line, which would corrupt the next one. If truncation also fails, the
+            // fragment stays.
             let _ = file.set_len(found.len());
         })
     }
 
-    /// Makes sure that there is room for so many bytes.
+    /// Checks that `bytes` more bytes can be written, by appending them and truncating the file again.
     ///
     /// # Errors
-    /// The disk's.
+    ///
+    /// Returns the I/O error of the trial write, for example if the disk is full.
     pub fn has_room(&self, bytes: usize) -> io::Result<()> {
         let (mut file, found) = self.file()?;
         let written = file.write_all(&vec![b'\n'; bytes]);
@@ -76,7 +82,7 @@ impl LogFile {
         written
     }
 
-    /// The file at its end, and what it was like before.
+    /// Opens the file for appending and returns it with its current metadata.
     fn file(&self) -> io::Result<(File, Metadata)> {
         let mode = self.settings.mode;
         let mut options = OpenOptions::new();
@@ -87,13 +93,13 @@ impl LogFile {
             .open(&self.settings.path)?;
         let found = file.metadata()?;
         if found.len() == 0 {
-            // Whatever the process leaves out for its other files.
+            // Set the mode explicitly so that the process's umask does not apply.
             file.set_permissions(Permissions::from_mode(mode))?;
         }
         Ok((file, found))
     }
 
-    /// Whether a file is to make room for another before so much is written.
+    /// Returns whether the file must be rotated before `len` more bytes are written.
     fn is_over(&self, found: &Metadata, more: usize) -> bool {
         let size = found.len();
         let since = found.created().unwrap_or(self.started);
@@ -106,7 +112,7 @@ impl LogFile {
                 || self.settings.rotate_after.is_some_and(|max| age >= max))
     }
 
-    /// Puts the file aside, under a name with the time in it, and removes the oldest ones beyond the limit.
+    /// Renames the file to a timestamped name and deletes the oldest rotated files beyond the limit.
     fn rotate(&self) -> io::Result<()> {
         let path = &self.settings.path;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -128,7 +134,8 @@ fn folder(path: &Path) -> &Path {
     folder.unwrap_or(Path::new("."))
 }
 
-/// `audit.json` becomes `audit-WORD.json`, and `audit` becomes `audit-WORD.log`.
+/// Returns the name of a rotated file: `audit.json` becomes `audit-SUFFIX.json`, and `audit` becomes
+/// `audit-SUFFIX.log`.
 fn beside(path: &Path, word: &str) -> PathBuf {
     let mut name = path.file_stem().unwrap_or_default().to_owned();
     name.push(format!("-{word}"));
@@ -137,7 +144,7 @@ fn beside(path: &Path, word: &str) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// The files that were put aside.
+/// Returns the paths of the rotated files.
 fn older(path: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder(path))? {

@@ -1,5 +1,5 @@
-//! The log: lines for people or JSON objects, on standard error and to a file if asked for, and to clients that watch.
-//! The level can be changed while the process runs; watchers name their own.
+//! Sets up logging as text or JSON to stderr, to an optional file and to `/v1/agent/monitor` clients. The log
+//! level can be changed at runtime, and each monitor client has its own level.
 
 use std::io;
 use std::sync::Arc;
@@ -15,22 +15,23 @@ use super::line::Lines;
 use super::{LogFile, Monitors};
 use crate::config::{ConfigError, LogSettings};
 
-/// Changes the level of the log.
+/// A handle for changing the log level at runtime.
 #[derive(Debug, Clone)]
 pub struct LevelHandle(reload::Handle<LevelFilter, Registry>);
 
 impl LevelHandle {
-    /// From now on nothing below `level` is written.
+    /// Sets the minimum level of the messages that are logged.
     pub fn set(&self, level: LevelFilter) {
-        // Fails only when the log is gone, at the end of the process.
+        // This fails only if the subscriber has been dropped, at process exit.
         let _ = self.0.modify(|current| *current = level);
     }
 }
 
-/// Starts the log of this process.
+/// Installs the global tracing subscriber.
 ///
 /// # Errors
-/// When the file cannot be opened, or a log was started before.
+///
+/// Returns [`ConfigError::Invalid`] if the log file cannot be opened or a subscriber is already installed.
 pub(crate) fn start(settings: &LogSettings, monitors: &Monitors) -> Result<LevelHandle, ConfigError> {
     let (level, handle) = reload::Layer::new(settings.level);
     let file = match settings.file.clone() {
@@ -58,7 +59,7 @@ pub(crate) fn start(settings: &LogSettings, monitors: &Monitors) -> Result<Level
     Ok(LevelHandle(handle))
 }
 
-/// One line on its way to the file.
+/// Adapts the shared `LogFile` to `io::Write`. Each write is one line.
 struct ToFile(Arc<Mutex<LogFile>>);
 
 impl io::Write for ToFile {

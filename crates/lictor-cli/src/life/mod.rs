@@ -1,4 +1,4 @@
-//! The life of the agent's process: logging, panics, signals, pid file, exit.
+//! The lifecycle of the agent process: logging, panic handling, signals, the PID file and configured watches.
 
 mod control;
 mod line;

@@ -1,7 +1,8 @@
-//! The log as clients watch it while the process runs (`/v1/agent/monitor`), in the form of Consul's log.
+//! Streams the log to clients of `/v1/agent/monitor`, in Consul's log format.
 //!
-//! Each watcher has a bounded queue. Logging never waits for a watcher: one that is slow misses lines, and is told how
-//! many. While nobody watches, nothing is made and no level is enabled for it.
+//! Each client has a bounded queue, and logging never waits for it. A slow client misses lines and then
+//! receives a warning with their number. While no client is connected, the filter is off and no lines are
+//! formatted.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,22 +18,23 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use super::line::Line;
 
-/// Most watchers at a time.
+/// Maximum number of concurrent monitor clients.
 const WATCHERS_MAX: usize = 32;
-/// Lines that wait for one watcher.
+/// Capacity of each client's queue, in lines.
 const QUEUE_LINES: usize = 512;
-/// Whose lines are shown. Others tell of the very connections that a watcher reads from, without end.
+/// The tracing targets that are streamed. Other crates log about the monitor's own connection, which would
+/// cause an endless feedback loop.
 const TARGETS: [&str; 2] = ["lictor", "raft"];
 
-/// Those who watch the log. Cloning shares them.
+/// The set of clients that stream the log. Clones share the same set.
 #[derive(Clone, Default)]
 pub struct Monitors(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// Held while one line is made and handed out.
+    /// The lock is held while one line is formatted and queued for all clients.
     watchers: Mutex<Vec<Watcher>>,
-    /// What is enabled for the most curious of them.
+    /// The filter, set to the most verbose level that any client requested.
     level: Mutex<Option<reload::Handle<Targets, Registry>>>,
 }
 
@@ -50,15 +52,15 @@ impl fmt::Debug for Monitors {
 }
 
 impl Monitors {
-    /// The part of the log that feeds them, with its filter.
+    /// Returns the filtered tracing layer that feeds the clients.
     pub(super) fn layer(&self) -> Box<dyn Layer<Registry> + Send + Sync> {
         let (filter, handle) = reload::Layer::new(targets(LevelFilter::OFF));
         *self.0.level.lock() = Some(handle);
         Tap(self.clone()).with_filter(filter).boxed()
     }
 
-    /// All lines from now on that are as grave as `level`, until the receiver is dropped. `None` when too many watch
-    /// already. Must be called within a tokio runtime.
+    /// Streams all future lines at `level` or above until the receiver is dropped. Returns `None` if the
+    /// client limit has been reached. Must be called within a tokio runtime.
     pub fn watch(&self, level: LevelFilter, is_json: bool) -> Option<mpsc::Receiver<Bytes>> {
         let (sender, receiver) = mpsc::channel(QUEUE_LINES);
         {
@@ -87,12 +89,12 @@ impl Monitors {
         Some(receiver)
     }
 
-    /// Enables what the most curious watcher wants to see.
+    /// Sets the filter to the most verbose level that any client requested.
     fn enable(&self) {
         let wanted = |watchers: &[Watcher]| watchers.iter().map(|watcher| watcher.level).max();
         let level = wanted(&self.0.watchers.lock()).unwrap_or(LevelFilter::OFF);
         if let Some(handle) = &*self.0.level.lock() {
-            // Fails only when the log is gone, at the end of the process.
+            // This fails only if the subscriber has been dropped, at process exit.
             let _ = handle.modify(|current| *current = targets(level));
         }
     }
@@ -102,7 +104,7 @@ fn targets(level: LevelFilter) -> Targets {
     TARGETS.iter().map(|target| (*target, level)).collect()
 }
 
-/// Hands events to the watchers.
+/// The tracing layer that forwards events to the clients.
 struct Tap(Monitors);
 
 impl<S: Subscriber> Layer<S> for Tap {
@@ -129,7 +131,7 @@ impl Watcher {
                 self.missed = 0;
             }
         }
-        // One that is closed is removed by the task that waits for that.
+        // A closed receiver is removed by the task that `watch` spawned for it.
         if self.missed > 0 || self.lines.try_send(line.shown(self.is_json).into()).is_err() {
             self.missed += 1;
         }
@@ -238,7 +240,7 @@ mod tests {
 
         all.pop();
 
-        // The task that waits for that has its turn.
+        // Yield so that the cleanup task can remove the closed client.
         while watch().is_none() {
             tokio::task::yield_now().await;
         }

@@ -1,4 +1,4 @@
-//! Tells systemd that the server is ready, for units with `Type=notify` (`man sd_notify`).
+//! Notifies systemd that the agent is ready, for units with `Type=notify` (see `man sd_notify`).
 
 use std::ffi::OsStr;
 use std::io;
@@ -6,10 +6,12 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Tells whoever listens at `socket`, the value of `NOTIFY_SOCKET`: a path, or `@` and an abstract name.
+/// Sends `READY=1` to `socket`, the value of `NOTIFY_SOCKET`: a path, or `@` followed by an abstract socket
+/// name.
 ///
 /// # Errors
-/// When nobody listens there.
+///
+/// Returns an I/O error if the address is invalid or the datagram cannot be sent.
 pub(crate) fn ready(socket: &OsStr) -> io::Result<()> {
     let address = match socket.as_bytes().split_first() {
         Some((b'@', name)) => SocketAddr::from_abstract_name(name)?,

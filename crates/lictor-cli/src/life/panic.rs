@@ -1,8 +1,9 @@
-//! A panic is a bug, and the state it leaves behind cannot be trusted: it is logged, and the process ends.
+//! Logs panics and aborts the process. A panic is a bug, and the state that it leaves behind cannot be
+//! trusted.
 
 use std::backtrace::Backtrace;
 
-/// Logs a panic of any thread and aborts.
+/// Installs a hook that logs a panic on any thread and aborts the process.
 pub(crate) fn abort_on_panic() {
     std::panic::set_hook(Box::new(|info| {
         let payload = info.payload();
@@ -13,7 +14,7 @@ pub(crate) fn abort_on_panic() {
         let place = info.location().map(ToString::to_string).unwrap_or_default();
         let backtrace = Backtrace::force_capture();
         tracing::error!(message, place, %backtrace, "panic: this is a bug, the process ends here");
-        // The log's own thread or lock may be what panicked.
+        // Also print to stderr directly, because the panic may have come from the logger itself.
         eprintln!("==> panic at {place}: {message}");
         std::process::abort();
     }));

@@ -1,15 +1,15 @@
-//! The pid file.
+//! The agent's PID file.
 
 use std::path::{Path, PathBuf};
 
 use crate::config::ConfigError;
 
-/// Removes its file when dropped.
+/// A PID file, which is removed when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct PidFile(PathBuf);
 
 impl PidFile {
-    /// Writes this process's id.
+    /// Writes the ID of this process to `path`.
     pub(crate) fn create(path: &Path) -> Result<Self, ConfigError> {
         std::fs::write(path, format!("{}\n", std::process::id())).map_err(|error| {
             ConfigError::Invalid(format!("pid_file: failed to write {}: {error}", path.display()))
@@ -20,7 +20,7 @@ impl PidFile {
 
 impl Drop for PidFile {
     fn drop(&mut self) {
-        // Nothing depends on it any more; at worst a stale number stays.
+        // Ignore the error: at worst, a stale PID file remains.
         let _ = std::fs::remove_file(&self.0);
     }
 }

@@ -1,5 +1,5 @@
-//! The watches of the configuration. Each asks this very agent, and runs its handler at every change for as long as HTTP is
-//! served.
+//! Runs the watches defined in the configuration. Each watch queries this agent's own HTTP API and runs its
+//! handler on every change.
 
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -11,13 +11,13 @@ use crate::commands::process;
 use crate::commands::watch::{Watched, start};
 use crate::config::{Listen, RuntimeConfig, Watch, within_reach};
 
-/// Those that run.
+/// The running watches and their definitions.
 #[derive(Debug, Default)]
 pub struct Watches(Mutex<(Vec<Watch>, JoinSet<()>)>);
 
 impl Watches {
-    /// Begins the watches of a configuration in the place of those that run, unless they are the same. They end when the agent
-    /// is to stop, and their programs with them. Must be called within a tokio runtime.
+    /// Replaces the running watches with those in `config`, unless they are unchanged. Watches and their
+    /// child processes stop when a shutdown is requested. Must be called within a tokio runtime.
     pub fn follow(&self, config: &RuntimeConfig, control: &Control) {
         let mut running = self.0.lock();
         if running.0 == config.watches {
@@ -44,7 +44,7 @@ impl Watches {
     }
 }
 
-/// A client of this agent.
+/// Creates an API client for this agent.
 fn client(config: &RuntimeConfig, watch: &Watch) -> Result<Client, ClientError> {
     let mut args = watch.args.client.clone();
     args.http_addr = match (config.http.first(), config.https.first()) {
@@ -62,13 +62,13 @@ fn client(config: &RuntimeConfig, watch: &Watch) -> Result<Client, ClientError> 
             ));
         }
     };
-    // Its own certificate need not have the name of a loopback address.
+    // Skip verification, because the agent's certificate does not have to be valid for a loopback address.
     let own = |name: &str| (name == "LICTOR_HTTP_SSL_VERIFY").then(|| "false".into());
     Client::new(Endpoint::resolve(&args, &own)?)
 }
 
 async fn run(client: Client, watch: Watch) {
-    // It was read when the configuration was.
+    // The arguments were validated when the configuration was loaded.
     let Ok(mut watched) = Watched::new(client, &watch.args) else {
         return;
     };

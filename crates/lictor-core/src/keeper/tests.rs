@@ -1,4 +1,4 @@
-//! Server 1 leads; 2 and 3 vote, 4 learns.
+//! Autopilot tests. Server 1 is the leader, servers 2 and 3 are voters, and server 4 is a learner.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use lictor_raft::{PeerStage, Status};
 use super::*;
 use crate::Nodes;
 
-/// Servers 2, 3 and 4 have been silent for so many seconds.
+/// Returns the leader's view when servers 2, 3 and 4 were last heard from the given numbers of seconds ago.
 fn survey(silences: [u64; 3]) -> Survey {
     let (now, index) = (1_000_000, LogIndex(7));
     let peer = |(id, silence): (u64, u64)| PeerProgress {
@@ -42,7 +42,7 @@ fn survey(silences: [u64; 3]) -> Survey {
     }
 }
 
-/// What follows from the last of some looks, at these seconds, which all see the same.
+/// Runs autopilot with the same input at each of the given times, in seconds, and returns the last plan.
 fn after(looks: impl Iterator<Item = u64>, silences: [u64; 3], nodes: Nodes) -> Plan {
     let voters = (1..=3).map(|raft_id| ServerRow {
         raft_id,
@@ -62,7 +62,7 @@ fn after(looks: impl Iterator<Item = u64>, silences: [u64; 3], nodes: Nodes) -> 
     })
 }
 
-/// What becomes of a node's health. Server 2 is silent.
+/// Returns the change that autopilot proposes for a node's health check while server 2 is unreachable.
 fn health(whose: Whose, before: &str, looks: impl Iterator<Item = u64>) -> String {
     let check = CheckRow {
         status: before.to_owned(),

@@ -1,4 +1,4 @@
-//! A leader and a follower whose actions are carried out at once, unless the test holds them back.
+//! Tests with a leader and a follower. Actions are executed immediately unless a test holds them back.
 
 use lictor_proto::v1::{MembersContext, NodeRow, Register, ServerRow, SessionCreate, SessionRow};
 use lictor_proto::{SessionId, Term};
@@ -14,11 +14,11 @@ struct Pair {
     servers: [(Server<MemReader>, MemWriter); 2],
     now: Duration,
     is_disk_full: bool,
-    /// What the leader finds when it arms its timers. Nothing is applied to it.
+    /// State from which the leader arms its timers. No entries are applied to it.
     state: State,
     holds: fn(&Action) -> bool,
     held: Vec<Action>,
-    /// All other actions of the leader, as text.
+    /// `Debug` output of the leader's remaining actions, which the harness records instead of executing.
     did: Vec<String>,
 }
 
@@ -32,7 +32,7 @@ fn row(raft_id: u64) -> ServerRow {
     }
 }
 
-/// With sessions that run out 2 s after the election.
+/// Returns a state with `sessions` sessions that expire 2 s after the election.
 fn state(sessions: u128) -> State {
     let (mut state, mut effects) = (State::default(), Effects::default());
     let node = Some(NodeRow {
@@ -250,7 +250,7 @@ fn r16_under_a_lease_an_expiry_needs_no_round() {
     assert_eq!(pair.count("SessionsExpired(1)"), 1);
 }
 
-/// Were a long round taken for a stall, a server under load would end sessions late.
+/// If a slow ReadIndex request counted as a stall, a loaded server would expire sessions late.
 #[test]
 fn r16_without_a_lease_an_expiry_waits_for_a_round_with_the_voters_however_long() {
     let mut pair = Pair::elected(1, nothing);
@@ -322,7 +322,7 @@ fn reads_gather_while_enough_rounds_of_their_proof_are_under_way() {
     );
 }
 
-/// To tell a member's new address makes it a member again, should it just have been removed.
+/// Proposing a member's new address would add the member back if it had just been removed.
 #[test]
 fn nothing_follows_from_signs_of_members_that_have_changed_since() {
     let mut pair = Pair::elected(0, nothing);
@@ -354,7 +354,7 @@ fn a_view_is_let_go_when_another_takes_its_place_when_nobody_comes_for_it_and_wi
     assert_eq!(pair.count("UnpinSnapshot(3)"), 1);
 }
 
-/// Each look takes long here, though not so long that the server stood still.
+/// Autopilot runs are far apart in this test, but not far enough to count as a stall.
 #[test]
 fn a_leader_with_a_full_disk_proposes_nothing_and_hands_over() {
     let mut pair = Pair::elected(1, nothing);

@@ -1,5 +1,5 @@
-// Prints texts and what the original library makes of them, in the form of ../recorded.json: ten thousand generated ones, and
-// the files that are named as arguments. `make hcl` compares.
+// Decodes 10,000 generated inputs, and the files given as arguments, with hashicorp/hcl. Prints the inputs and the results in
+// the format of ../recorded.json. `make hcl` compares the results with those of lictor-hcl.
 package main
 
 import (
@@ -16,8 +16,8 @@ var random = rand.New(rand.NewSource(1))
 
 func oneOf(choices ...string) string { return choices[random.Intn(len(choices))] }
 
-func some(most int, part func() string) (all string) {
-	for range random.Intn(most + 1) {
+func some(limit int, part func() string) (all string) {
+	for range random.Intn(limit + 1) {
 		all += part()
 	}
 	return all
@@ -27,7 +27,7 @@ func gap() string {
 	return oneOf(" ", " ", "\n", "\n", "\t", "\r\n", " # \"{\n", " // }\n", " /* = \n */ ")
 }
 
-func piece() string {
+func fragment() string {
 	return oneOf("a", " ", "é", "#", "//", "/*", "=", "'", "}", "$ ", "%{http_code}", "%%{x}", "${a}", "$${a}", `${f("x", "y")}`,
 		"${ {a} }", `${"\n"}`, `\"`, `\\`, `\n`, `\t`, `\a`, `\x41`, `\101`, `\u00e9`, `\U0001F600`)
 }
@@ -41,17 +41,17 @@ func value(depth int) string {
 	case kind < 55:
 		return oneOf("true", "false", "0")
 	case kind < 75:
-		lines := some(3, func() string { return oneOf("", "  ", "    ", "\t") + some(3, piece) + "\n" })
+		lines := some(3, func() string { return oneOf("", "  ", "    ", "\t") + some(3, fragment) + "\n" })
 		return fmt.Sprintf(oneOf("<<EOF\n%sEOF\n", "<<-END\n%s  END\n"), lines)
 	case kind < 105 && depth > 0:
 		return "[" + some(3, func() string { return value(0) + "," + gap() }) + oneOf("", value(0)) + "]"
 	case kind < 115 && depth > 0:
 		return "[" + some(2, func() string { return "{" + settings(depth-1) + "}," }) + "]"
 	}
-	return `"` + some(5, piece) + `"`
+	return `"` + some(5, fragment) + `"`
 }
 
-// Only blocks are named more than once, each with as many labels: the library makes no map of others.
+// Only block names repeat, always with the same number of labels: hashicorp/hcl cannot decode other repeats into a map.
 func settings(depth int) string {
 	count := 0
 	return some(5, func() string {

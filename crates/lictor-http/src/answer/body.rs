@@ -1,4 +1,4 @@
-//! The bodies of answers.
+//! HTTP response bodies.
 
 use std::io;
 use std::pin::Pin;
@@ -17,38 +17,40 @@ use super::list::List;
 use super::reply::Layout;
 use super::writers::Writers;
 
-/// The body of every response.
+/// The body type of all responses.
 pub(crate) enum Body {
-    /// All of it at once; its length is announced.
+    /// A complete in-memory body, sent with `Content-Length`.
     Whole(Full<Bytes>),
-    /// A long answer that nobody writes yet; see [`Self::begun`].
+    /// A large list that has not been handed to the writer pool yet. See [`Self::start_streaming`].
     Long(Box<List>, Layout),
-    /// The same, written as the client takes it.
+    /// A finite body that is produced chunk by chunk as the client reads it.
     Pieces(Flow),
-    /// What another task makes for as long as the client listens.
+    /// An open-ended stream that another task produces until the client disconnects.
     Flow(Flow),
-    /// What a server answers, on its way through a client agent.
+    /// An upstream server's response body that a client agent is proxying.
     Passed(UnsyncBoxBody<Bytes, io::Error>),
 }
 
-/// Pieces of a body that another task makes. A clone shares them, so that only one can be sent.
+/// Receives the body chunks that another task produces. Clones share one channel, so only one clone can be
+/// sent as a body.
 #[derive(Debug, Clone)]
 pub(crate) struct Flow(Arc<Mutex<mpsc::Receiver<io::Result<Bytes>>>>);
 
 impl Flow {
-    /// Ends when all senders are gone, or is broken off by the first error.
+    /// Wraps a channel. The body ends when all senders are dropped, and is aborted by the first error.
     pub(crate) fn new(pieces: mpsc::Receiver<io::Result<Bytes>>) -> Self {
         Self(Arc::new(Mutex::new(pieces)))
     }
 
-    /// The next piece.
+    /// Returns the next chunk, or `None` at the end of the body.
     pub(crate) async fn next(&self) -> Option<io::Result<Bytes>> {
         std::future::poll_fn(|cx| self.0.lock().poll_recv(cx)).await
     }
 }
 
 impl Body {
-    /// Has a long answer written. It is given up when its client takes nothing of it for `patience`.
+    /// Starts streaming a pending list on the writer pool; other bodies are returned unchanged. The stream is
+    /// aborted if the client reads nothing for `stall_timeout`.
     pub(crate) fn begun(self, writers: &Writers, patience: Duration) -> Self {
         match self {
             Self::Long(list, layout) => Self::Pieces(writers.write(*list, layout, patience)),

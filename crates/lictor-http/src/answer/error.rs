@@ -1,4 +1,4 @@
-//! What clients are told when a request fails: one place for statuses and Consul's texts.
+//! API errors. Maps internal errors to HTTP status codes and Consul-compatible messages in one place.
 
 use std::borrow::Cow;
 
@@ -8,12 +8,12 @@ use lictor_state::ApplyError;
 
 use crate::answer::reply::{Meta, Reply};
 
-/// A failed request: a status and a text for the client.
+/// An error response: a status code and a plain-text message for the client.
 #[derive(Debug)]
 pub(crate) struct ApiError {
     status: StatusCode,
     text: Cow<'static, str>,
-    /// Some reads carry index headers even when they fail.
+    /// Query metadata headers, which Consul sends even on some failed reads.
     meta: Option<Meta>,
 }
 
@@ -26,48 +26,48 @@ impl ApiError {
         }
     }
 
-    /// 400.
+    /// Creates a 400 Bad Request error.
     pub(crate) fn bad_request(text: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
-    /// 400 for a body that is not what the endpoint takes.
+    /// Creates a 400 error for a request body that cannot be decoded.
     pub(crate) fn decode(why: &str) -> Self {
         Self::bad_request(format!("Request decode failed: {why}"))
     }
 
-    /// 403.
+    /// Creates a 403 Forbidden error.
     pub(crate) fn forbidden(text: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::FORBIDDEN, text)
     }
 
-    /// 404.
+    /// Creates a 404 Not Found error.
     pub(crate) fn not_found(text: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::NOT_FOUND, text)
     }
 
-    /// 413.
+    /// Creates a 413 Payload Too Large error.
     pub(crate) fn too_large(text: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
     }
 
-    /// 500, which is Consul's status for most refusals.
+    /// Creates a 500 error. Consul uses this status for most rejected operations.
     pub(crate) fn internal(text: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
     }
 
-    /// 500 for a datacenter that is not this one.
+    /// Creates the 500 error for a request that targets another datacenter.
     pub(crate) fn no_path_to_datacenter() -> Self {
         Self::internal("No path to datacenter")
     }
 
-    /// The same error with the index headers that a failed session, catalog or health read carries.
+    /// Adds the index headers that Consul sends with a failed session, catalog or health read.
     pub(crate) fn with_failed_read_headers(mut self) -> Self {
         self.meta = Some(Meta::failed_read());
         self
     }
 
-    /// The same error with more before its text.
+    /// Prepends `prefix` to the error message.
     pub(crate) fn prefixed(mut self, before: std::fmt::Arguments<'_>) -> Self {
         self.text = format!("{before}{}", self.text).into();
         self

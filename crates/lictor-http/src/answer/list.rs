@@ -1,12 +1,14 @@
-//! Lists, written piece by piece.
+//! Incremental encoding of JSON lists.
 //!
 //! ```text
-//! rows of a snapshot ──a loop──> Writer ──a piece──> layout, gzip ──> the connection, once it took the last one
+//! rows of a state view ──loop──> ListWriter ──chunk──> indentation, gzip ──> connection, at the client's pace
 //! ```
-//! Whoever shows a list walks its rows in a plain loop and gives each to a [`Writer`]. The loop is a future that sleeps
-//! whenever a piece is full or it has worked for a while, so that no list is ever in memory as a whole, neither its text
-//! nor its rows. It begins where the request is served, and most lists end there: one buffer with its length. All others
-//! go on with the [`Writers`](super::writers::Writers).
+//!
+//! A handler iterates over its rows in a plain loop and passes each one to a [`ListWriter`]. The loop is a
+//! future that yields when a chunk is full or its time slice is used up, so neither the rows nor the JSON of
+//! a large list are ever buffered in full. Encoding starts on the request's thread. Most lists finish there
+//! and are sent as one buffer with `Content-Length`; the rest continue on the
+//! [`WriterPool`](super::writer_pool::WriterPool).
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,41 +23,42 @@ use parking_lot::Mutex;
 
 use super::reply::Reply;
 
-/// A list of up to so many bytes is one buffer.
+/// Maximum size of a list that is sent as a single buffer.
 const WHOLE_MAX_BYTES: usize = 256 * 1024;
-/// Of a longer one so many bytes go out at a time, and the rest of their last entry.
+/// Target chunk size of a streamed list. A chunk always ends at an entry boundary, so it can be larger.
 pub(crate) const PIECE_BYTES: usize = 128 * 1024;
-/// A list gives way to others after this time.
+/// How long encoding may run before it yields to other tasks.
 const TURN: Duration = Duration::from_millis(1);
-/// The clock is read once in so many rows.
+/// Number of rows between two clock reads.
 const ROWS_PER_LOOK: u32 = 16;
 
-/// Takes the entries of a list.
+/// Encodes the entries of a JSON list.
 pub(crate) struct Writer {
     text: Vec<u8>,
-    /// From so many bytes on it is handed over.
+    /// Buffer size at which the buffer is handed to the consumer.
     text_max_bytes: usize,
-    /// Where pieces of the text end.
+    /// Offsets of the chunk boundaries in the buffer.
     ends: Vec<usize>,
     has_entries: bool,
     rows: u32,
-    /// When the turn ends; unknown until the clock is read.
+    /// End of the current time slice. `None` until the clock is first read.
     until: Option<Instant>,
     handed_over: Arc<Mutex<Written>>,
 }
 
-/// A text, and where pieces of it end.
+/// Encoded JSON and the offsets of its chunk boundaries.
 type Written = (Vec<u8>, Vec<usize>);
 
 impl Writer {
-    /// Writes an entry as compact JSON, behind a comma if it is not the first. The answer must be awaited.
+    /// Appends an entry as compact JSON, preceded by a comma unless it is the first. The caller must await
+    /// the result.
     pub(crate) fn entry(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Pause {
         if std::mem::replace(&mut self.has_entries, true) {
             self.text.push(b',');
         }
         let written = self.text.len();
         if self.text.capacity() - written < written / 8 + 256 {
-            // Larger steps than usual: what is written is copied at each.
+            // Grow faster than `Vec` does by default, because each reallocation copies the buffer.
             self.text.reserve((3 * written + 1024).min(self.text_max_bytes));
         }
         write(&mut self.text);
@@ -74,18 +77,19 @@ impl Writer {
         Pause(true)
     }
 
-    /// An entry, if the row is shown.
+    /// Appends an entry if `is_visible` is set; otherwise counts the row as skipped.
     pub(crate) fn row(&mut self, is_shown: bool, write: impl FnOnce(&mut Vec<u8>)) -> Pause {
         if is_shown { self.entry(write) } else { self.pass() }
     }
 
-    /// Lets others have their turn before work that cannot be cut into pieces.
+    /// Yields unconditionally. Call it before work that cannot be split up.
     pub(crate) fn give_way(&mut self) -> Pause {
         self.until = None;
         Pause(true)
     }
 
-    /// To be awaited for each row that is looked at and not shown.
+    /// Counts a row that was examined but not written. The caller must await the result, so that long scans
+    /// also yield.
     pub(crate) fn pass(&mut self) -> Pause {
         self.rows = self.rows.wrapping_add(1);
         if !self.rows.is_multiple_of(ROWS_PER_LOOK) {
@@ -100,14 +104,14 @@ impl Writer {
     }
 }
 
-/// Whether a list gives way here.
+/// A future that yields once if the list encoder should pause here, and is ready immediately otherwise.
 #[must_use = "a list encoder that does not await its yield points starves other tasks"]
 pub(crate) struct Pause(bool);
 
 impl Future for Pause {
     type Output = ();
 
-    /// Nothing wakes it: whoever drives the list polls it when it is the list's turn.
+    /// Registers no waker: the driver polls again on its next call to [`ListEncoder::step`].
     fn poll(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
         if std::mem::take(&mut self.0) {
             Poll::Pending
@@ -117,13 +121,13 @@ impl Future for Pause {
     }
 }
 
-/// A list that is being written.
+/// A JSON list whose encoding is in progress.
 pub(crate) struct List {
-    /// Pieces that are written already.
+    /// Chunks that have been encoded but not yet consumed.
     first: VecDeque<Vec<u8>>,
     writing: Pin<Box<dyn Future<Output = ()> + Send>>,
     handed_over: Arc<Mutex<Written>>,
-    /// Lists of one name have the same text.
+    /// Key for the chunk cache. Lists with the same key must encode to the same bytes.
     pub(super) name: Option<Arc<str>>,
 }
 
@@ -133,15 +137,15 @@ impl fmt::Debug for List {
     }
 }
 
-/// What came of a turn.
+/// The result of one encoding step.
 pub(crate) enum Turn {
     Piece(Vec<u8>),
     Last(Vec<u8>),
-    /// Nothing yet; others should have theirs now.
+    /// The time slice ended before a chunk was complete. The caller should yield.
     Unfinished,
 }
 
-/// The answer with a JSON list, of which `walk` writes the entries.
+/// Returns a reply with a JSON array whose entries `walk` writes.
 pub(crate) fn of<F>(walk: impl FnOnce(Writer) -> F) -> Reply
 where
     F: Future<Output = Writer> + Send + 'static,
@@ -149,7 +153,8 @@ where
     within("[", "]", walk)
 }
 
-/// The same within a larger text: `head` ends in the bracket that opens the list, `tail` begins with the one that closes it.
+/// Returns a reply with a JSON array embedded in a larger document. `head` must end with the array's opening
+/// bracket, and `tail` must start with its closing bracket.
 pub(crate) fn within<F>(
     head: impl Into<Vec<u8>>,
     tail: impl Into<Bytes>,
@@ -195,11 +200,11 @@ impl List {
         }
     }
 
-    /// A text that is there already, in pieces.
+    /// Splits an already encoded body into chunks.
     pub(crate) fn of_text(text: Bytes) -> Self {
         Self::new(Vec::new(), Bytes::new(), async move |mut writer: Writer| {
             for piece in text.chunks(PIECE_BYTES) {
-                // They are no entries.
+                // These chunks are not list entries, so suppress the separating comma.
                 writer.has_entries = false;
                 writer.entry(|out| out.extend_from_slice(piece)).await;
             }
@@ -207,12 +212,13 @@ impl List {
         })
     }
 
-    /// The next piece, if it is there.
+    /// Returns the next chunk if it has been encoded already.
     pub(crate) fn written_already(&mut self) -> Option<Vec<u8>> {
         self.first.pop_front()
     }
 
-    /// The next piece, unless it takes longer than a turn. Not to be asked after the last one.
+    /// Encodes for at most one time slice and returns the next chunk, if any. Must not be called after
+    /// [`ListStep::Last`].
     pub(crate) fn turn(&mut self) -> Turn {
         if let Some(piece) = self.written_already() {
             return Turn::Piece(piece);
@@ -241,7 +247,7 @@ mod tests {
     use super::*;
     use crate::wire::json;
 
-    /// Entries of 10,000 bytes.
+    /// Builds a list of `count` entries of 10,000 bytes each.
     fn long(count: u8) -> Reply {
         within("{\"L\":[", "],\"E\":null}", async move |mut writer: Writer| {
             for byte in (b'a'..=b'z').cycle().take(count.into()) {

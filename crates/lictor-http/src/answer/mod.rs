@@ -1,4 +1,4 @@
-//! What goes back to a client: replies, refusals, and bodies that are written as they are taken.
+//! HTTP responses: handler replies, API errors, and bodies that are streamed at the client's pace.
 
 pub(crate) mod body;
 pub(crate) mod error;

@@ -1,7 +1,8 @@
-//! How a text goes to one client: laid out, and compressed.
+//! Indentation and gzip compression of response bodies.
 //!
-//! Each piece of a long text is compressed on its own, so that a list needs no compressor of its own while its client reads.
-//! What clients get who ask for the same at about the same time is written and compressed once.
+//! Each chunk of a streamed body is compressed independently, so a response does not hold a compressor while
+//! it waits for its client. Clients that request the same list at about the same time share the encoded
+//! chunks through a [`ChunkCache`].
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -14,15 +15,15 @@ use parking_lot::Mutex;
 use super::reply::{Indent, Layout};
 use crate::wire::json::Indenter;
 
-/// RFC 1952: deflate, no name and no time, quickly made, by an unknown system.
+/// Fixed gzip header (RFC 1952): deflate, no file name, no timestamp, fastest compression, unknown OS.
 const GZIP_HEAD: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 4, 0xff];
 
 thread_local! {
-    /// Some 300 KB, and slow to make.
+    /// One compressor per thread, because each takes about 300 KB and is slow to create.
     static DEFLATE: RefCell<Compress> = RefCell::new(Compress::new(Compression::fast(), false));
 }
 
-/// A text as a gzip file; quickly rather than well, since most texts go out once.
+/// Compresses a body in gzip format. Favours speed over ratio, because most bodies are sent only once.
 pub(crate) fn gzip(text: &[u8]) -> Vec<u8> {
     let mut sum = Crc::new();
     sum.update(text);
@@ -38,7 +39,7 @@ fn push_end(sum: &Crc, out: &mut Vec<u8>) {
     out.extend_from_slice(&sum.amount().to_le_bytes());
 }
 
-/// Whole blocks that refer to nothing before them and end with a byte.
+/// Appends deflate blocks that have no back-references to earlier input and that end on a byte boundary.
 fn deflate(text: &[u8], is_last: bool, out: &mut Vec<u8>) {
     let flush = if is_last {
         FlushCompress::Finish
@@ -51,7 +52,7 @@ fn deflate(text: &[u8], is_last: bool, out: &mut Vec<u8>) {
             out.reserve(text.len() / 4 + 64);
             let done = usize::try_from(deflate.total_in()).unwrap_or(usize::MAX);
             let left = text.get(done..).unwrap_or_default();
-            // It fails only if it is used on after an end.
+            // Compression fails only if the compressor is used after its stream has finished.
             let done = deflate.compress_vec(left, out, flush);
             if done.is_err() || out.len() < out.capacity() {
                 return;
@@ -60,11 +61,11 @@ fn deflate(text: &[u8], is_last: bool, out: &mut Vec<u8>) {
     });
 }
 
-/// Lays the pieces of one text out and compresses them.
+/// Indents and compresses the successive chunks of one response body.
 pub(crate) struct Packer {
     indenter: Option<Indenter>,
     ends_in_newline: bool,
-    /// The sum of what was compressed.
+    /// Running CRC of the uncompressed bytes. `None` if gzip is disabled.
     gzip: Option<Crc>,
     is_begun: bool,
 }
@@ -79,7 +80,7 @@ impl Packer {
         }
     }
 
-    /// The next piece as it goes out.
+    /// Encodes the next chunk for sending.
     pub(crate) fn pack(&mut self, text: Vec<u8>, is_last: bool) -> Vec<u8> {
         let is_first = !std::mem::replace(&mut self.is_begun, true);
         let text = self.laid_out(text, is_last);
@@ -96,7 +97,7 @@ impl Packer {
         out
     }
 
-    /// Takes note of a piece that went out already, and is not the last one.
+    /// Advances the indentation and CRC state past a non-final chunk that was served from the cache.
     pub(crate) fn pass_over(&mut self, text: Vec<u8>) {
         self.is_begun = true;
         let text = self.laid_out(text, false);
@@ -118,14 +119,14 @@ impl Packer {
     }
 }
 
-/// Pieces of long texts that went out lately, each with its place in the text.
+/// Bounded cache of recently encoded chunks of streamed lists.
 #[derive(Debug, Default)]
 pub(crate) struct Pieces {
-    /// Held for a look-up.
+    /// Locked only for lookups and inserts.
     kept: Mutex<Kept>,
 }
 
-/// The name of a text, how it is laid out, and which piece of it.
+/// Identifies a chunk by the list's cache key, the body format and the chunk number.
 type Place = (Arc<str>, Layout, usize);
 
 #[derive(Debug, Clone)]
@@ -137,7 +138,7 @@ pub(crate) struct Piece {
 #[derive(Debug, Default)]
 struct Kept {
     pieces: HashMap<Place, Piece>,
-    /// The oldest first.
+    /// Eviction order, oldest first.
     order: VecDeque<Place>,
     len_bytes: usize,
 }
@@ -164,9 +165,9 @@ impl Pieces {
         }
     }
 
-    /// Nobody is left who could ask for them.
+    /// Clears the cache. Called when no streamed response is left that could use it.
     pub(crate) fn forget(&self) {
-        // Freed without the lock.
+        // Move the contents out first, so that they are freed without holding the lock.
         drop(std::mem::take(&mut *self.kept.lock()));
     }
 }
@@ -185,7 +186,7 @@ mod tests {
         text
     }
 
-    /// Hard to compress.
+    /// Returns incompressible pseudo-random bytes.
     fn noise(len: usize) -> Vec<u8> {
         let mut seed = 1_u32;
         let mut next = || {

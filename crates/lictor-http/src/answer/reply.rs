@@ -1,4 +1,5 @@
-//! What a handler answers, and the one place that turns it into an HTTP response with its headers.
+//! [`Reply`], the value that handlers return, and its conversion to an HTTP response. The common response
+//! headers are set here.
 
 use std::sync::Arc;
 
@@ -14,9 +15,10 @@ use super::list::List;
 use super::pack;
 use crate::wire::json;
 
-/// Bodies below this many bytes are never compressed (Consul: gzip from 1400 bytes).
+/// Bodies smaller than this are never compressed, as in Consul.
 const GZIP_MIN_BYTES: usize = 1400;
-/// Larger ones are compressed piece by piece, beside the thread that serves the request.
+/// Bodies larger than this are compressed chunk by chunk on the writer pool instead of on the request's
+/// thread.
 const GZIP_AT_ONCE_BYTES: usize = 64 * 1024;
 
 const X_INDEX: HeaderName = HeaderName::from_static("x-consul-index");
@@ -29,25 +31,25 @@ const X_DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static("x-consul-defau
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
-/// What stored values are sent as; Consul names no encoding.
+/// Content type of raw KV values. Consul sends no charset for them.
 const RAW: HeaderValue = HeaderValue::from_static("text/plain");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// What a read says about the data it shows.
+/// The query metadata headers of a read response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Meta {
-    /// `X-Consul-Index`; absent where Consul sends none. Shown as at least 1.
+    /// Value of `X-Consul-Index`, sent as at least 1. `None` on endpoints where Consul omits the header.
     pub(crate) index: Option<u64>,
     pub(crate) known_leader: bool,
     pub(crate) last_contact_ms: u64,
-    /// Whether `X-Consul-Query-Backend` is sent; transactions do without.
+    /// Whether to send `X-Consul-Query-Backend`. Transactions omit it.
     pub(crate) query_backend: bool,
-    /// `X-Consul-Effective-Consistency`, which catalog and health reads send.
+    /// Value of `X-Consul-Effective-Consistency`, which only catalog and health reads send.
     pub(crate) effective_consistency: Option<&'static str>,
 }
 
 impl Meta {
-    /// The headers of an ordinary read.
+    /// Returns the headers of a successful read at `index`.
     pub(crate) fn new(index: u64, read: ReadMeta) -> Self {
         Self {
             index: Some(index),
@@ -58,7 +60,7 @@ impl Meta {
         }
     }
 
-    /// The headers of a read that failed before it saw any data.
+    /// Returns the headers of a read that failed before it accessed the state.
     pub(crate) fn failed_read() -> Self {
         Self::new(
             1,
@@ -70,48 +72,48 @@ impl Meta {
     }
 }
 
-/// The kinds of body that Consul's API knows.
+/// The kinds of response body that the API produces.
 #[derive(Debug, Clone)]
 enum Payload {
-    /// No body and no Content-Type.
+    /// No body and no `Content-Type`.
     Nothing,
-    /// Compact JSON, indented on the way out if asked for.
+    /// Compact JSON, which is indented later if the client requests it.
     Json(Bytes),
-    /// Text for people.
+    /// Plain text.
     Text(Bytes),
-    /// A page for a browser.
+    /// An HTML page.
     Html(Bytes),
-    /// A long list. A clone shares it, so that only one can be sent.
+    /// A list that is too large for one buffer. Clones share it, so only one clone can be sent.
     List(Arc<Mutex<Option<List>>>, Layout),
-    /// A file of the web page, with its Content-Type, compressed where it pays.
+    /// A web UI asset with its `Content-Type`, already compressed if that is worthwhile.
     File(HeaderValue, Bytes),
-    /// A stored value as it is, with headers that keep a browser from running it.
+    /// A raw KV value, sent with headers that stop a browser from executing it.
     Raw(Bytes),
-    /// What comes piece by piece, with a Content-Type of its own.
+    /// A finite chunked body. The handler sets the `Content-Type`.
     Pieces(Flow),
-    /// The same for as long as the client listens.
+    /// An open-ended stream that lasts until the client disconnects.
     Flow(Flow),
 }
 
-/// A body as one line of JSON.
+/// The body of a reply as compact, single-line JSON.
 pub(crate) enum Text {
-    /// There is none.
+    /// The reply has no body.
     Missing,
     Whole(Bytes),
     Long(Box<List>),
 }
 
-/// The answer of a handler.
+/// A handler's response, before formatting and the common headers are applied.
 #[derive(Debug, Clone)]
 pub(crate) struct Reply {
     status: StatusCode,
     payload: Payload,
     meta: Option<Meta>,
-    /// Headers beyond the common ones; rare.
+    /// Additional headers. Usually empty.
     extra: Vec<(HeaderName, HeaderValue)>,
-    /// The body is laid out and compressed already.
+    /// Whether indentation and compression have been applied or must be skipped.
     is_prepared: bool,
-    /// But for the compression of a body that is not long in coming but in being compressed.
+    /// Whether compression was deferred to the writer pool because the body is large.
     is_to_be_packed: bool,
 }
 
@@ -131,17 +133,17 @@ impl Reply {
         self.status
     }
 
-    /// 200 with a value as JSON.
+    /// Creates a 200 reply with `value` serialized as JSON.
     pub(crate) fn json<T: serde::Serialize + ?Sized>(value: &T) -> Self {
         Self::json_bytes(json::to_vec(value))
     }
 
-    /// 200 with JSON that is already written, compact.
+    /// Creates a 200 reply from already serialized, compact JSON.
     pub(crate) fn json_bytes(compact: impl Into<Bytes>) -> Self {
         Self::new(StatusCode::OK, Payload::Json(compact.into()))
     }
 
-    /// 200 with JSON that goes out byte by byte as it is, whatever layout the client asks for.
+    /// Creates a 200 reply with JSON that is sent verbatim, without indentation or compression.
     pub(crate) fn json_as_it_is(json: impl Into<Bytes>) -> Self {
         Self {
             is_prepared: true,
@@ -149,13 +151,14 @@ impl Reply {
         }
     }
 
-    /// 200 with a long list.
+    /// Creates a 200 reply with a streamed list.
     pub(crate) fn list(list: List) -> Self {
         let list = Arc::new(Mutex::new(Some(list)));
         Self::new(StatusCode::OK, Payload::List(list, Layout::default()))
     }
 
-    /// A list that is long shares its text with all others of this name.
+    /// Sets the chunk cache key of a streamed list, so that concurrent responses with the same key share
+    /// their encoded chunks.
     pub(crate) fn shared_as(self, name: impl FnOnce() -> String) -> Self {
         if let Payload::List(list, _) = &self.payload
             && let Some(list) = &mut *list.lock()
@@ -165,37 +168,38 @@ impl Reply {
         self
     }
 
-    /// 200 with `true` or `false`.
+    /// Creates a 200 reply with the body `true` or `false`.
     pub(crate) fn bool(value: bool) -> Self {
         Self::json_bytes(Bytes::from_static(if value { b"true" } else { b"false" }))
     }
 
-    /// Whether this is a `false`, before it was [`Self::prepared`]: the answer to a write that changed nothing.
+    /// Returns `true` if the body is `false`, the result of a write that changed nothing. Call it before
+    /// [`Self::formatted`].
     pub(crate) fn is_false(&self) -> bool {
         matches!(&self.payload, Payload::Json(body) if body == "false")
     }
 
-    /// A status with a text.
+    /// Creates a plain-text reply.
     pub(crate) fn text(status: StatusCode, text: impl Into<Bytes>) -> Self {
         Self::new(status, Payload::Text(text.into()))
     }
 
-    /// A status with a page.
+    /// Creates an HTML reply.
     pub(crate) fn html(status: StatusCode, page: impl Into<Bytes>) -> Self {
         Self::new(status, Payload::Html(page.into()))
     }
 
-    /// 200 with a file that is laid out and compressed already.
+    /// Creates a 200 reply with a static file, which is sent verbatim.
     pub(crate) fn file(content_type: HeaderValue, body: Bytes) -> Self {
         Self::new(StatusCode::OK, Payload::File(content_type, body))
     }
 
-    /// A status without a body or Content-Type.
+    /// Creates a reply with no body and no `Content-Type`.
     pub(crate) fn empty(status: StatusCode) -> Self {
         Self::new(status, Payload::Nothing)
     }
 
-    /// Stands for no answer, where a stream of events waits for a change and there is none.
+    /// Creates the placeholder reply that signals to an event stream that its wait ended without a change.
     pub(crate) fn unchanged() -> Self {
         Self::empty(StatusCode::NOT_MODIFIED)
     }
@@ -204,7 +208,7 @@ impl Reply {
         self.status == StatusCode::NOT_MODIFIED
     }
 
-    /// Whether this shows something, or that there is nothing, and is no failure.
+    /// Returns `true` for a completed read: status 200 or 404.
     pub(crate) fn is_read(&self) -> bool {
         matches!(self.status, StatusCode::OK | StatusCode::NOT_FOUND)
     }
@@ -213,7 +217,7 @@ impl Reply {
         self.meta
     }
 
-    /// The body as compact JSON, before it was [`Self::prepared`]; `None` for one that is none.
+    /// Returns the body as compact JSON, or `None` if it is not JSON. Call it before [`Self::formatted`].
     pub(crate) fn into_text(self) -> Option<Text> {
         match self.payload {
             Payload::Nothing => Some(Text::Missing),
@@ -223,28 +227,29 @@ impl Reply {
         }
     }
 
-    /// Neither laid out anew nor compressed.
+    /// Marks the body to be sent verbatim, without indentation or compression.
     pub(crate) fn laid_out_already(mut self) -> Self {
         self.is_prepared = true;
         self
     }
 
-    /// 200 with an empty body of Content-Type application/json, as many agent endpoints answer.
+    /// Creates a 200 reply with an empty body and `Content-Type: application/json`, as many of Consul's agent
+    /// endpoints return.
     pub(crate) fn empty_json() -> Self {
         Self::json_bytes(Bytes::new())
     }
 
-    /// 200 with a stored value as it is.
+    /// Creates a 200 reply with a raw KV value.
     pub(crate) fn raw(value: Bytes) -> Self {
         Self::new(StatusCode::OK, Payload::Raw(value))
     }
 
-    /// 200 with what comes piece by piece.
+    /// Creates a 200 reply with a finite chunked body.
     pub(crate) fn pieces(pieces: Flow) -> Self {
         Self::new(StatusCode::OK, Payload::Pieces(pieces))
     }
 
-    /// 200 with what comes for as long as the client listens.
+    /// Creates a 200 reply with an open-ended stream that lasts until the client disconnects.
     pub(crate) fn flow(pieces: Flow) -> Self {
         Self::new(StatusCode::OK, Payload::Flow(pieces))
     }
@@ -259,7 +264,7 @@ impl Reply {
         self
     }
 
-    /// Adds `X-Consul-Effective-Consistency` to the headers of a read.
+    /// Adds `X-Consul-Effective-Consistency` to the query metadata headers.
     pub(crate) fn with_effective_consistency(mut self, consistency: &'static str) -> Self {
         if let Some(meta) = &mut self.meta {
             meta.effective_consistency = Some(consistency);
@@ -272,7 +277,7 @@ impl Reply {
         self
     }
 
-    /// With the word that rows were left out which the token may not see.
+    /// Adds the header that reports that ACLs filtered out some results.
     pub(crate) fn filtered(self) -> Self {
         if self.has(&X_FILTERED) {
             return self;
@@ -280,12 +285,12 @@ impl Reply {
         self.with_header(X_FILTERED, HeaderValue::from_static("true"))
     }
 
-    /// Whether a header of that name was set.
+    /// Returns `true` if an additional header with this name has been set.
     pub(crate) fn has(&self, name: &HeaderName) -> bool {
         self.extra.iter().any(|(set, _)| set == name)
     }
 
-    /// How many bytes the body has as it stands; no bound of any holds for a long list.
+    /// Returns the current body length in bytes, or `usize::MAX` for a streamed body.
     pub(crate) fn body_len(&self) -> usize {
         match &self.payload {
             Payload::Nothing => 0,
@@ -298,7 +303,7 @@ impl Reply {
         }
     }
 
-    /// Applies layout and compression to the body, so that the reply can be kept and shared as it goes out.
+    /// Applies indentation and compression to the body. The result can be cached and shared between requests.
     pub(crate) fn prepared(mut self, layout: Layout) -> Self {
         if std::mem::replace(&mut self.is_prepared, true) {
             return self;
@@ -334,8 +339,8 @@ impl Reply {
         self
     }
 
-    /// The response. `reuse` is a header map whose allocation may be used again; its content is dropped.
-    /// `configured` are headers that the operator adds to every answer.
+    /// Converts the reply to an HTTP response. `reuse` is cleared and its allocation is reused for the
+    /// headers. `configured` holds the headers that the operator adds to every response.
     pub(crate) fn into_response(
         self,
         reuse: HeaderMap,
@@ -431,7 +436,8 @@ fn insert_meta(headers: &mut HeaderMap, meta: Meta) {
     }
 }
 
-/// What the API says itself wins, but for `Vary` (a recorded order).
+/// Adds the operator's headers. As observed in Consul, the API's own headers take precedence, except for
+/// `Vary`.
 fn insert_configured(headers: &mut HeaderMap, configured: &HeaderMap) {
     for (name, value) in configured {
         if name == header::VARY || !headers.contains_key(name) {
@@ -440,29 +446,29 @@ fn insert_configured(headers: &mut HeaderMap, configured: &HeaderMap) {
     }
 }
 
-/// How a body is laid out on its way to one client.
+/// The indentation and compression of a response body for one client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(crate) struct Layout {
     pub(crate) indent: Indent,
-    /// Whether the client takes gzip.
+    /// Whether the client accepts gzip.
     pub(crate) gzip: bool,
 }
 
-/// How JSON is indented.
+/// JSON indentation style.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(crate) enum Indent {
     #[default]
     None,
-    /// By four spaces, as everything is in development mode.
+    /// Four spaces. Used for all responses in development mode.
     Development,
-    /// By four spaces with a newline at the end: `?pretty`.
+    /// Four spaces and a trailing newline. Selected by `?pretty`.
     Pretty,
 }
 
-/// The default ACL policy as shown in a header, which only served endpoints send.
+/// Value of the `X-Consul-Default-ACL-Policy` header, which only API endpoints send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Policy {
-    /// Not an endpoint: neither `Vary` nor the policy is sent.
+    /// The path is not an API endpoint, so neither this header nor `Vary` is sent.
     Unserved,
     Allow,
     Deny,
@@ -490,7 +496,7 @@ mod tests {
     }
 
     impl Reply {
-        /// A long list, or else a body that is JSON in one piece.
+        /// Returns the streamed list, or the buffered JSON body as the error.
         pub(crate) fn into_list(self) -> Result<List, Bytes> {
             match self.payload {
                 Payload::List(list, _) => Ok(list.lock().take().unwrap()),
@@ -499,13 +505,13 @@ mod tests {
             }
         }
 
-        /// A header beyond the common ones.
+        /// Returns the value of an additional header.
         pub(crate) fn extra_header(&self, wanted: &HeaderName) -> Option<&HeaderValue> {
             let mut found = self.extra.iter().filter(|(name, _)| name == wanted);
             found.next().map(|(_, value)| value)
         }
 
-        /// A body that is JSON.
+        /// Returns the complete JSON body as a string.
         pub(crate) fn body_text(self) -> String {
             use crate::answer::list::Turn;
 

@@ -1,6 +1,7 @@
-//! The threads that write long answers, so that small requests do not wait for them.
+//! The thread pool that encodes large streamed responses, so that they do not delay small requests on the
+//! connection workers.
 //!
-//! Each answer writes one piece a turn, when its client has taken the one before.
+//! Each response encodes one chunk at a time, and only after its client has consumed the previous one.
 
 use std::io;
 use std::num::NonZero;
@@ -20,30 +21,31 @@ use super::list::{List, PIECE_BYTES, Turn};
 use super::pack::{Packer, Piece, Pieces};
 use super::reply::Layout;
 
-/// See the [module](self).
+/// A dedicated tokio runtime for encoding streamed responses and for other expensive request work.
 #[derive(Debug)]
 pub(crate) struct Writers {
-    /// `None` once it is dropped.
+    /// `None` only during drop.
     runtime: Option<Runtime>,
     load: Arc<Load>,
 }
 
-/// What long answers take at this moment.
+/// State shared by the streamed responses in flight.
 #[derive(Debug, Default)]
 pub(crate) struct Load {
-    /// Answers that are being written.
+    /// Number of streamed responses in flight.
     pub(crate) answers: AtomicUsize,
-    /// Bytes of them that are written and not sent.
+    /// Bytes that have been encoded but not yet sent.
     pub(crate) unsent_bytes: AtomicUsize,
-    /// What more than one of them may want.
+    /// Encoded chunks that several responses can share.
     pieces: Pieces,
 }
 
 impl Writers {
-    /// One thread for each processor.
+    /// Starts the pool with one thread per CPU.
     ///
     /// # Errors
-    /// When the operating system refuses a thread.
+    ///
+    /// Returns an error if a thread cannot be spawned.
     pub(crate) fn start() -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(thread::available_parallelism().map_or(1, NonZero::get))
@@ -60,9 +62,11 @@ impl Writers {
         &self.load
     }
 
-    /// Writes a list as its client takes it; given up if nothing is taken for `patience`.
+    /// Streams a list at the client's pace. The stream is aborted if the client reads nothing for
+    /// `stall_timeout`.
     pub(crate) fn write(&self, list: List, layout: Layout, patience: Duration) -> Flow {
-        // One place is kept for the error that ends a list early: without it the client would take it for whole.
+        // One channel slot is reserved for an abort error. Without the error, the client would mistake a
+        // truncated list for a complete one.
         let (pieces, taken) = mpsc::channel(2);
         let writing = Writing {
             list,
@@ -78,7 +82,8 @@ impl Writers {
         Flow::new(taken)
     }
 
-    /// Runs what may take long and is no list. It ends when nobody waits for it.
+    /// Runs an expensive future on the pool. Dropping the returned future cancels the work. Returns `None` if
+    /// the pool is shutting down.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -89,7 +94,7 @@ impl Writers {
 }
 
 impl Writers {
-    /// Runs what blocks a thread for a while.
+    /// Runs a blocking function on the pool's blocking threads.
     pub(crate) async fn block<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -97,8 +102,8 @@ impl Writers {
         self.runtime.as_ref()?.spawn_blocking(work).await.ok()
     }
 
-    /// Has an answer written that cannot stop in between: on a thread of its own, as its client takes it; given up if
-    /// nothing is taken for `patience`.
+    /// Streams a body from a synchronous writer, which runs on its own blocking thread at the client's pace.
+    /// The stream is aborted if the client reads nothing for `stall_timeout`.
     pub(crate) fn pour(
         &self,
         patience: Duration,
@@ -115,7 +120,8 @@ impl Writers {
             };
             runtime.spawn_blocking(move || {
                 if let Err(error) = write(&mut pipe) {
-                    // The client sees that something is missing; if it is gone itself, nobody has to.
+                    // Abort the body so that the client sees the truncation. Sending fails only if the client
+                    // has disconnected.
                     let _ = pipe.pieces.try_send(Err(error));
                 }
             });
@@ -127,13 +133,13 @@ impl Writers {
 impl Drop for Writers {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // This may be a thread of another runtime, which must not wait.
+            // The pool may be dropped on a thread of another runtime, which must not block.
             runtime.shutdown_background();
         }
     }
 }
 
-/// Counts an answer while it is written.
+/// Guard that counts one streamed response as in flight.
 #[derive(Debug)]
 struct UnderWay(Arc<Load>);
 
@@ -156,9 +162,9 @@ struct Writing {
     list: List,
     layout: Layout,
     packer: Packer,
-    /// Pieces that `list` has written.
+    /// Number of chunks that `list` has produced.
     written: usize,
-    /// Pieces that the client has got, some of them perhaps from another who asked for the same.
+    /// Number of chunks sent to the client, including those taken from the chunk cache.
     sent: usize,
     under_way: UnderWay,
 }
@@ -177,7 +183,7 @@ impl Writing {
                         return;
                     }
                 }
-                // The client is gone.
+                // The client has disconnected.
                 Ok(Err(_)) => return,
                 Err(_) => {
                     for_an_error.send(Err(io::ErrorKind::TimedOut.into()));
@@ -194,7 +200,8 @@ impl Writing {
         let place = name.map(|name| (name, self.layout, self.sent));
         if let Some(piece) = place.as_ref().and_then(|place| load.pieces.get(place)) {
             self.sent += 1;
-            // What the list has written already need not be kept while a client stalls.
+            // Discard this list's own copy of the chunk, so that it is not held in memory if the client
+            // stalls.
             if let Some(text) = self.list.written_already() {
                 self.written += 1;
                 self.packer.pass_over(text);
@@ -218,7 +225,7 @@ impl Writing {
             }
             self.sent += 1;
             let bytes = counted(self.packer.pack(text, is_last), &load);
-            // Whoever is alone shares with nobody.
+            // Cache the chunk only if another response is in flight that could use it.
             if let Some(place) = place.filter(|_| load.answers.load(Ordering::Relaxed) > 1) {
                 let bytes = bytes.clone();
                 load.pieces.keep(place, Piece { bytes, is_last });
@@ -228,7 +235,7 @@ impl Writing {
     }
 }
 
-/// Makes pieces of what is written, and waits for the client to take them.
+/// An `io::Write` adapter that splits its input into chunks and blocks until the client has read them.
 pub(crate) struct Pipe {
     runtime: Handle,
     pieces: mpsc::Sender<io::Result<Bytes>>,
@@ -251,7 +258,7 @@ impl io::Write for Pipe {
         if self.filling.is_empty() {
             return Ok(());
         }
-        // One place stays free for the error that may come.
+        // Keep one channel slot free for an abort error.
         while self.pieces.capacity() < 2 {
             let is_taken = timeout(self.patience, self.pieces.reserve_many(2));
             match self.runtime.block_on(is_taken) {
@@ -267,7 +274,7 @@ impl io::Write for Pipe {
     }
 }
 
-/// Counts bytes until they are sent.
+/// Wraps a chunk so that it counts towards `unsent_bytes` until it is dropped.
 fn counted(bytes: Vec<u8>, load: &Arc<Load>) -> Bytes {
     struct Unsent(Vec<u8>, Arc<Load>);
 

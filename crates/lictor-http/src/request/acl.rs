@@ -1,10 +1,11 @@
-//! Who may do what: the one place that every request passes before it touches a resource.
+//! ACL enforcement. Every request is authorized through this module before it accesses a resource.
 //!
 //! ```text
-//! secret ──> token ──> its policies, those of its roles, its identities ──> Grants, kept until one of them changes
-//!                                                                             └─ a Reader asks them for one request
+//! secret ──> token ──> policies, roles, identities ──> ResolvedToken, cached until any of them changes
+//!                                                        └─ a RequestAuthorizer consults it for one request
 //! ```
-//! While access control is off there are no grants, and a request's token is not even read.
+//!
+//! When ACLs are disabled, no token is resolved and the request's token is not even parsed.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -34,46 +35,48 @@ pub(crate) use given::{Reason, Source};
 pub(crate) use in_order::KeysInOrder;
 use secret::Secret;
 
-/// The secret of the token that requests without one have.
+/// Secret ID of the anonymous token, which applies to requests without a token.
 pub(crate) const ANONYMOUS: &str = "anonymous";
-/// Tokens whose grants are kept. Beyond them all are forgotten at once, which costs each some microseconds.
+/// Maximum number of cached tokens, and separately of cached policies. A full cache is cleared entirely;
+/// resolving a token again takes a few microseconds.
 const KNOWN_MAX: usize = 64 * 1024;
 
-/// How access is controlled.
+/// ACL settings.
 #[derive(Clone, Default)]
 pub struct AccessControl {
-    /// Whether what no rule speaks of is allowed (Consul: `acl.default_policy`).
+    /// Whether access is allowed when no rule matches (Consul's `acl.default_policy`).
     pub allows_by_default: bool,
-    /// Whether lists of keys take the right to `list` (Consul: `acl.enable_key_list_policy`).
+    /// Whether listing keys requires the `list` permission (Consul's `acl.enable_key_list_policy`).
     pub guards_lists: bool,
-    /// The secret of a token that may do everything, which the first leader makes (Consul:
-    /// `acl.tokens.initial_management`); empty for none.
+    /// Secret ID of a management token that the first leader creates (Consul's
+    /// `acl.tokens.initial_management`). Empty if not configured.
     pub initial_management: String,
-    /// The file that allows another bootstrap by the reset index in it, for when the first token is lost (Consul:
-    /// `acl-bootstrap-reset` in `data_dir`); none without such a folder.
+    /// Path of the file whose reset index permits another ACL bootstrap after the initial token is lost
+    /// (Consul's `acl-bootstrap-reset` in `data_dir`). `None` without a data directory.
     pub bootstrap_reset: Option<PathBuf>,
-    /// How long a client agent goes by what a server said of a token (Consul: `acl.token_ttl`).
+    /// How long a client agent caches a token that a server has resolved (Consul's `acl.token_ttl`).
     pub known_for: Duration,
-    /// What holds at a client agent while no server answers (Consul: `acl.down_policy`).
+    /// How a client agent treats tokens while no server is reachable (Consul's `acl.down_policy`).
     pub when_down: WhenDown,
 }
 
-/// What tokens may do at a client agent while no server tells it.
+/// How a client agent authorizes requests when no server is reachable to resolve their tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum WhenDown {
-    /// Everything.
+    /// Allows all requests.
     Allow,
-    /// Nothing.
+    /// Denies all requests.
     Deny,
-    /// What they might do when a server was asked last.
+    /// Keeps using cached tokens after their TTL has expired.
     #[default]
     ExtendCache,
-    /// The same, and nobody waits for a server who was told before.
+    /// Like `ExtendCache`, but refreshes an expired cache entry in the background instead of delaying the
+    /// request.
     AsyncCache,
 }
 
 impl fmt::Debug for AccessControl {
-    /// Without secrets.
+    /// Omits the management token's secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AccessControl")
             .field("default_allow", &self.allows_by_default)
@@ -82,42 +85,43 @@ impl fmt::Debug for AccessControl {
     }
 }
 
-/// What a route takes. Handlers ask for it, since the request names what it is about; see [`Reader::finish_route`].
+/// The permission that a route requires. Handlers perform the check themselves, because the resource name
+/// comes from the request. [`RequestAuthorizer::finish_route`] verifies that they did.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Takes {
-    /// Nothing: it tells what everybody may know, or what the own token is.
+    /// No permission. The route returns public information or describes the caller's own token.
     Nothing,
-    /// Rows are shown to whoever may see them. To write takes a right.
+    /// Reads are filtered to the rows that the token may read. Writes require a permission check.
     Sight,
-    /// A right to this.
+    /// A permission on this kind of resource.
     Right(Kind),
-    /// Rights to whatever the request's body or the rows it names are about.
+    /// Permissions that depend on the request body or on the rows that it refers to.
     Rights,
-    /// What each of its operations takes; there may be none.
+    /// The permissions of each operation in the request, which may contain no operations.
     Each,
 }
 
-/// What a request wants to do.
+/// The type of access that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,
     Write,
 }
 
-/// What a request wants to do it to.
+/// The resource that a request accesses.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Resource<'a> {
     Key(&'a [u8]),
-    /// Everything below a prefix.
+    /// All keys under a prefix.
     KeyPrefix(&'a [u8]),
-    /// The sessions of a node.
+    /// The sessions of the named node.
     Session(&'a str),
     Node(&'a str),
     Service(&'a str),
-    /// The agent of a node.
+    /// The agent of the named node.
     Agent(&'a str),
     Event(&'a str),
-    /// Prepared queries of a name.
+    /// The prepared queries with this name.
     Query(&'a str),
     Operator,
     Keyring,
@@ -154,7 +158,7 @@ impl Resource<'_> {
     }
 }
 
-/// Why a token means nothing.
+/// The reason why a token could not be resolved.
 #[derive(Debug, Clone, thiserror::Error)]
 enum Refusal {
     #[error("ACL not found")]
@@ -163,10 +167,11 @@ enum Refusal {
         "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
     )]
     NotBootstrapped,
-    /// One of its policies may deny something, and cannot be read.
+    /// One of the token's policies cannot be parsed. It cannot be skipped, because it might contain a deny
+    /// rule.
     #[error("{0}")]
     Unreadable(String),
-    /// At a client agent.
+    /// A client agent could not reach a server to resolve the token.
     #[error("Permission denied: no server is reachable to resolve the ACL token")]
     Untold,
     #[error(
@@ -185,21 +190,22 @@ impl From<&Refusal> for ApiError {
     }
 }
 
-/// What a token may do, as of some indexes.
+/// A token with its compiled permissions, and the indexes at which they were computed.
 struct Grants {
-    /// None for requests without a token where there is no anonymous one.
+    /// `None` if there is no token row, for example for an anonymous request when the anonymous token does
+    /// not exist.
     token: Option<Arc<AclTokenRow>>,
     authorizer: Authorizer,
     policies_at: u64,
     replaced_at: LogIndex,
-    /// The index of the tokens at which this was right last.
+    /// Index of the token table at which this entry was last validated.
     tokens_at: AtomicU64,
-    /// At a client agent: when a server is asked again.
+    /// On a client agent, the time at which the cache entry expires.
     until: Option<Instant>,
 }
 
 impl Grants {
-    /// Whether they still are what the token may do.
+    /// Returns `true` if this cache entry is still up to date.
     fn hold(&self, state: &State) -> bool {
         if let Some(until) = self.until {
             return Instant::now() < until && !self.is_over();
@@ -214,7 +220,7 @@ impl Grants {
         if self.tokens_at.load(Ordering::Relaxed) == tokens_at {
             return true;
         }
-        // Another token was written, most likely.
+        // The token table changed, but most likely for another token.
         let holds = self.token.as_ref().is_some_and(|token| {
             let now = state.acl_token(&token.accessor);
             now.is_some_and(|now| now.modify_index == token.modify_index)
@@ -225,7 +231,7 @@ impl Grants {
         holds
     }
 
-    /// What a client agent goes by for a while.
+    /// Creates a client agent's cache entry, which expires after `ttl`.
     fn of_agent(token: Option<AclTokenRow>, authorizer: Authorizer, lasts: Duration) -> Self {
         Self {
             token: token.map(Arc::new),
@@ -245,7 +251,7 @@ impl Grants {
         self.token.as_ref().is_none_or(|token| token.secret == ANONYMOUS)
     }
 
-    /// 403 in Consul's words.
+    /// Builds Consul's 403 error for a missing permission.
     fn refusal(&self, right: &Right<'_>, access: Level) -> ApiError {
         let kind = right.kind;
         let lacks = format!("lacks permission '{}:{}'", kind.word(), access.word());
@@ -267,7 +273,7 @@ impl Grants {
     }
 }
 
-/// Whether a token's time is over. The leader removes it soon.
+/// Returns `true` if the token has expired. The leader deletes expired tokens shortly afterwards.
 pub(crate) fn is_over(token: &AclTokenRow) -> bool {
     token.expires_ns != 0 && token.expires_ns <= now_ns()
 }
@@ -284,16 +290,16 @@ const fn bit(kind: Kind) -> u32 {
 struct Tokens {
     node: Node,
     settings: AccessControl,
-    /// Those of this agent.
+    /// This agent's own tokens.
     own: Arc<lictor_agent::Tokens>,
-    /// Hashed with a key of this process.
+    /// Cache of resolved tokens by secret. The map's hasher uses a random per-process key.
     known: RwLock<HashMap<Secret, Arc<Grants>>>,
-    /// Policies that were read, by their ids, as of their index.
+    /// Cache of parsed policies by ID, each with the modify index at which it was parsed.
     rules: Mutex<HashMap<Bytes, (u64, Arc<Rules>)>>,
 }
 
 impl Tokens {
-    /// The secret that was sent, or else that of this agent's token for requests without one.
+    /// Returns the secret that the client sent, or else this agent's default token.
     fn or_default(&self, sent: Option<String>) -> String {
         sent.unwrap_or_else(|| self.own.get(Purpose::Default))
     }
@@ -303,7 +309,7 @@ impl Tokens {
         let secret = secret.or_anonymous();
         let known = self.known.read().get(secret).cloned();
         if self.node.is_client() {
-            // See `look_up`, which comes first.
+            // On a client agent, `resolve_on_client` has already filled the cache.
             return known.or_else(|| self.recovery(secret)).ok_or(Refusal::Unknown);
         }
         if let Some(grants) = known.as_ref().filter(|grants| grants.hold(&state)) {
@@ -314,7 +320,8 @@ impl Tokens {
             if let Some(grants) = self.recovery(secret) {
                 return Ok(grants);
             }
-            // Whoever guesses holds up nobody.
+            // Take the write lock only if there is an entry to remove, so that requests with invalid tokens
+            // cannot block others.
             if known.is_some() {
                 self.known.write().remove(secret);
             }
@@ -346,7 +353,7 @@ impl Tokens {
         grants
     }
 
-    /// What this agent's own token for emergencies allows.
+    /// Returns the permissions of the agent recovery token if `secret` is that token.
     fn recovery(&self, secret: &Secret) -> Option<Arc<Grants>> {
         let recovery = self.own.get(Purpose::AgentRecovery);
         if recovery.is_empty() || *secret != Secret(recovery.into()) {
@@ -362,7 +369,7 @@ impl Tokens {
         )))
     }
 
-    /// At a client agent: what a token may do, asked of a server unless that is known.
+    /// Resolves a token on a client agent, from the cache or else from a server.
     async fn look_up(self: &Arc<Self>, secret: &Secret) -> Result<Arc<Grants>, Refusal> {
         let secret = secret.or_anonymous();
         if let Some(grants) = self.recovery(secret) {
@@ -397,7 +404,7 @@ impl Tokens {
             self.known.write().remove(&secret);
             return Err(Refusal::Unknown);
         }
-        // Who is anonymous is told by the secret.
+        // Fill in the secret, because it identifies the anonymous token.
         let token = token.map(|token| AclTokenRow {
             secret: secret.0.to_string(),
             ..token
@@ -406,7 +413,7 @@ impl Tokens {
         Ok(self.keep(secret, Grants::of_agent(token, authorizer, lasts)))
     }
 
-    /// What a token allows that has nothing by roles, with its policies.
+    /// Builds the authorizer for a token whose roles have already been expanded into `token` and `policies`.
     fn authorizer<'a>(
         &self,
         token: &AclTokenRow,
@@ -453,18 +460,19 @@ impl Tokens {
         Ok(())
     }
 
-    /// Whether something holds in this datacenter.
+    /// Returns `true` if a datacenter restriction is empty or includes the local datacenter.
     fn is_here(&self, datacenters: &[String]) -> bool {
         datacenters.is_empty() || datacenters.contains(&self.node.identity().datacenter)
     }
 }
 
-/// Decides who may do what.
+/// The server-wide ACL subsystem. Holds `None` when ACLs are disabled.
 #[derive(Clone, Default)]
 pub(crate) struct Acl(Option<Arc<Tokens>>);
 
 impl Acl {
-    /// For settings of access control that is on, and this agent's own tokens.
+    /// Creates the ACL subsystem, which is disabled if `settings` is `None`. Also installs the hook that
+    /// authorizes registrations from client agents.
     pub(crate) fn new(node: &Node, own: &Arc<lictor_agent::Tokens>, settings: Option<AccessControl>) -> Self {
         let tokens = settings.map(|settings| {
             Arc::new(Tokens {
@@ -476,7 +484,7 @@ impl Acl {
             })
         });
         if let Some(tokens) = &tokens {
-            // The node is held by the tokens.
+            // Use a weak reference to avoid a cycle: the resolver holds the node.
             let tokens = Arc::downgrade(tokens);
             node.guard_agents(Box::new(move |secret, command| {
                 let tokens = tokens.upgrade().ok_or("server is shutting down")?;
@@ -487,13 +495,13 @@ impl Acl {
         Self(tokens)
     }
 
-    /// Whether tokens mean anything. Without it a request's token is not even read.
+    /// Returns `true` if ACLs are enabled. If they are not, request tokens are not parsed.
     pub(crate) fn is_enabled(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Whether a token is known to allow a read of this key in `state`. It spares the most common request a [`Reader`], who has
-    /// the last word on all that is not allowed here.
+    /// Returns `true` if a cached token allows reading `key` in `state`. This fast path avoids creating a
+    /// [`RequestAuthorizer`] for the most common request. `false` means that the full check must decide.
     pub(crate) fn lets_read(
         &self,
         state: &State,
@@ -508,7 +516,7 @@ impl Acl {
             .is_some_and(|grants| grants.hold(state) && grants.authorizer.allows(Kind::Key, Level::Read, key))
     }
 
-    /// Whether the leader is about to make the token that the configuration names.
+    /// Returns `true` if the leader has yet to create the configured initial management token.
     pub(crate) fn is_founding(&self) -> bool {
         self.0.as_ref().is_some_and(|tokens| {
             let (node, first) = (&tokens.node, &tokens.settings.initial_management);
@@ -518,13 +526,13 @@ impl Acl {
         })
     }
 
-    /// At a client agent: the secret of the token of requests that bring none.
+    /// On a client agent, returns the default token to attach to forwarded requests that have none.
     pub(crate) fn token_to_pass_on(&self) -> Option<String> {
         let tokens = self.0.as_ref().filter(|tokens| tokens.node.is_client())?;
         Some(tokens.own.get(Purpose::Default)).filter(|secret| !secret.is_empty())
     }
 
-    /// What answers say of the default policy.
+    /// Returns the value of the `X-Consul-Default-ACL-Policy` response header.
     pub(crate) fn policy(&self) -> Policy {
         match &self.0 {
             Some(tokens) if !tokens.settings.allows_by_default => Policy::Deny,
@@ -533,36 +541,38 @@ impl Acl {
     }
 }
 
-/// Whoever asks, for the length of a request. Each row of every list passes here before it is shown. Clones are the same one.
+/// Authorizes one request on behalf of its token. Every row of a list is checked here before it is returned.
+/// Clones share their state.
 #[derive(Clone, Default)]
 pub(crate) struct Reader(Option<Arc<Asker>>);
 
 struct Asker {
     tokens: Arc<Tokens>,
-    /// What was sent, or else the token for requests without one; empty without either.
+    /// The secret that the client sent, or else the agent's default token. Empty if there is neither.
     secret: Secret,
-    /// Looked up when first needed, and again whenever a query that waits is woken.
+    /// Resolved on first use, and again each time a blocking query wakes up.
     grants: RwLock<Option<Result<Arc<Grants>, Refusal>>>,
-    /// Whether a row was left out.
+    /// Whether any row was filtered from the response.
     hid: AtomicBool,
-    /// The kinds of resources that rights were asked for, a bit each.
+    /// Bit set of the resource kinds for which the handler has checked a permission.
     asked: AtomicU32,
-    /// The rights that a read was given, which it must still have when it goes on after a wait.
+    /// For a read, the permissions checked so far. They are checked again when a blocking query wakes up.
     needed: Option<Mutex<Vec<Right<'static>>>>,
 }
 
-/// Something that a token may do or not.
+/// A permission on one resource.
 #[derive(Debug, Clone, PartialEq)]
 struct Right<'a> {
     kind: Kind,
     access: Access,
     name: Cow<'a, [u8]>,
-    /// Whether everything that begins with the name is meant.
+    /// Whether the permission covers all resources whose name starts with `name`.
     is_below: bool,
 }
 
 impl fmt::Debug for Reader {
-    /// What tells apart whoever sees something else. Never the secret.
+    /// Formats a key that differs between tokens that may see different rows. The response caches depend on
+    /// this. Never includes the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(asker) = &self.0 else {
             return f.write_str("unrestricted");
@@ -579,7 +589,8 @@ impl fmt::Debug for Reader {
 }
 
 impl Asker {
-    /// Of one who comes to read, the rights are remembered.
+    /// Creates the state for one request. For a read, checked permissions are recorded so that they can be
+    /// checked again later.
     fn new(tokens: &Arc<Tokens>, secret: String, comes_to: Access) -> Arc<Self> {
         Arc::new(Self {
             tokens: Arc::clone(tokens),
@@ -595,7 +606,7 @@ impl Asker {
         let grants = self.grants().map_err(|refusal| ApiError::from(&refusal))?;
         let (authorizer, name) = (&grants.authorizer, &*right.name);
         let (level, is_allowed) = match (right.is_below, right.access) {
-            // The rows are looked at one by one.
+            // Without the key list policy, listing needs no permission; rows are filtered individually.
             (true, Access::Read) if !self.tokens.settings.guards_lists => return Ok(()),
             (true, Access::Read) => (Level::List, authorizer.key_list(name)),
             (true, Access::Write) => (Level::Write, authorizer.key_write_prefix(name)),
@@ -620,19 +631,21 @@ impl Asker {
 }
 
 impl Reader {
-    /// `secret` tells that of the token that was sent: empty for the anonymous one, and `None` for this agent's default.
+    /// Creates an authorizer for a write. `secret` returns the secret that the client sent: empty selects the
+    /// anonymous token, and `None` selects this agent's default token.
     pub(crate) fn new(acl: &Acl, secret: impl FnOnce() -> Option<String>) -> Self {
         let asker = |tokens| Asker::new(tokens, tokens.or_default(secret()), Access::Write);
         Self(acl.0.as_ref().map(asker))
     }
 
-    /// The same for a read, which may wait: whenever it goes on it must still have the rights that it was given.
+    /// Creates an authorizer for a read, which may block. Its permissions are checked again whenever it wakes
+    /// up.
     pub(crate) fn of_read(acl: &Acl, secret: impl FnOnce() -> Option<String>) -> Self {
         let asker = |tokens| Asker::new(tokens, tokens.or_default(secret()), Access::Read);
         Self(acl.0.as_ref().map(asker))
     }
 
-    /// At a client agent: finds out what the token may do, before anything is asked of it.
+    /// On a client agent, resolves the token through a server. Must complete before any permission check.
     pub(crate) async fn look_up(&self) {
         if let Some(asker) = &self.0
             && asker.tokens.node.is_client()
@@ -642,8 +655,8 @@ impl Reader {
         }
     }
 
-    /// Whether the token allows what the client agent of a node registers there. That the node is there, and how healthy it
-    /// is, is the agent's own to tell.
+    /// Checks that the token permits a registration that a client agent proposes. The node row and its
+    /// `serfHealth` check need no permission, because they describe the agent itself.
     fn may_register(&self, command: &Command) -> Result<(), ApiError> {
         let Command::Register(register) = command else {
             return Ok(());
@@ -671,13 +684,13 @@ impl Reader {
         Ok(())
     }
 
-    /// The same for another read.
+    /// Creates a fresh read authorizer for the same token.
     pub(crate) fn again(&self) -> Self {
         let again = |asker: &Arc<Asker>| Asker::new(&asker.tokens, self.secret().to_owned(), Access::Read);
         Self(self.0.as_ref().map(again))
     }
 
-    /// Whoever has another token.
+    /// Creates an authorizer for a different token.
     pub(crate) fn with_token(&self, secret: &str) -> Self {
         Self(
             self.0
@@ -686,20 +699,22 @@ impl Reader {
         )
     }
 
-    /// The secret of the token; empty without one, and while access control is off.
+    /// Returns the token's secret, or an empty string if the request has no token or ACLs are disabled.
     pub(crate) fn secret(&self) -> &str {
         self.0.as_ref().map_or("", |asker| &asker.secret.0)
     }
 
-    /// The token itself; none where access control is off or there is no such token.
+    /// Returns the token, or `None` if ACLs are disabled or the token does not exist.
     pub(crate) fn token(&self) -> Option<Arc<AclTokenRow>> {
         self.0.as_ref()?.grants().ok()?.token.clone()
     }
 
-    /// Looks again what the token may do: a query that waited may have lost it.
+    /// Resolves the token again and rechecks the recorded permissions, which may have been revoked while a
+    /// blocking query waited.
     ///
     /// # Errors
-    /// 403 if there is no such token any more, or a read has lost a right.
+    ///
+    /// Returns 403 if the token no longer exists or has lost a permission.
     pub(crate) fn refresh(&self) -> Result<(), ApiError> {
         let Some(asker) = &self.0 else { return Ok(()) };
         asker.hid.store(false, Ordering::Relaxed);
@@ -712,10 +727,11 @@ impl Reader {
             .try_for_each(|right| asker.permit(right))
     }
 
-    /// Refuses a token that does not exist.
+    /// Checks that the token exists.
     ///
     /// # Errors
-    /// 403 `ACL not found`.
+    ///
+    /// Returns 403 `ACL not found` if it does not.
     pub(crate) fn check(&self) -> Result<(), ApiError> {
         let Some(asker) = &self.0 else { return Ok(()) };
         asker
@@ -724,10 +740,11 @@ impl Reader {
             .map_err(|refusal| ApiError::from(&refusal))
     }
 
-    /// Refuses what the token does not allow.
+    /// Checks that the token has `access` to `resource`.
     ///
     /// # Errors
-    /// 403 in Consul's words.
+    ///
+    /// Returns 403 with Consul's message if the permission is missing or the token does not exist.
     pub(crate) fn authorize(&self, resource: Resource<'_>, access: Access) -> Result<(), ApiError> {
         let Some(asker) = &self.0 else { return Ok(()) };
         asker.asked.fetch_or(bit(resource.kind()), Ordering::Relaxed);
@@ -750,27 +767,28 @@ impl Reader {
         Ok(())
     }
 
-    /// Whether the token allows something.
+    /// Returns whether the token has the given permission.
     ///
     /// # Errors
-    /// 403 if there is no such token.
+    ///
+    /// Returns 403 if the token does not exist.
     pub(crate) fn allows(&self, kind: Kind, level: Level, name: &[u8]) -> Result<bool, ApiError> {
         let Some(asker) = &self.0 else { return Ok(true) };
         let grants = asker.grants().map_err(|refusal| ApiError::from(&refusal))?;
         Ok(grants.authorizer.allows(kind, level, name))
     }
 
-    /// Whether it may see the secrets of tokens.
+    /// Returns `true` if the token may read token secrets, which requires `acl:write`.
     pub(crate) fn sees_secrets(&self) -> bool {
         self.allows(Kind::Acl, Level::Write, b"").unwrap_or(false)
     }
 
-    /// Whether it may see this row. If not, the answer says that something was left out.
+    /// Returns `true` if the token may read `resource`. Otherwise marks the response as filtered.
     pub(crate) fn sees(&self, resource: Resource<'_>) -> bool {
         let Some(asker) = &self.0 else { return true };
         let (kind, name) = (resource.kind(), resource.name());
         let sees = asker.grants().is_ok_and(|grants| match resource {
-            // What became of a whole tree concerns whoever sees any of it.
+            // A change to a whole prefix is visible to any token that may read at least part of it.
             Resource::KeyPrefix(_) => grants.authorizer.allows_below(kind, Level::Read, name) != Some(false),
             _ => grants.authorizer.allows(kind, Level::Read, name),
         });
@@ -780,8 +798,8 @@ impl Reader {
         sees
     }
 
-    /// Whether it sees any of the keys that `state` has below a prefix. Of a list that is too long to be known as a whole before
-    /// its head is sent, also finds out whether something will be left out.
+    /// Returns `true` if the token may read at least one key under `prefix`. Also determines up front whether
+    /// any key will be filtered, because a streamed list sends its headers before all rows are checked.
     pub(crate) fn sees_any_below(&self, state: &State, prefix: &[u8]) -> bool {
         let mut rows = state.kv_list(prefix);
         let Some(asker) = &self.0 else {
@@ -807,14 +825,15 @@ impl Reader {
         sees
     }
 
-    /// Whether the answer so far leaves something out.
+    /// Returns `true` if any row has been filtered from the response so far.
     fn has_hidden(&self) -> bool {
         self.0
             .as_ref()
             .is_some_and(|asker| asker.hid.load(Ordering::Relaxed))
     }
 
-    /// Ends the answer of a handler. What one did without asking for the right that its route takes is not told.
+    /// Finalizes a handler's reply. As a safety net, replaces a successful reply with 403 if the handler did
+    /// not check the permission that its route requires.
     pub(crate) fn finish_route(&self, takes: Takes, is_read: bool, reply: Reply) -> Result<Reply, ApiError> {
         let Some(asker) = &self.0 else { return Ok(reply) };
         let asked = asker.asked.load(Ordering::Relaxed);
@@ -835,8 +854,8 @@ impl Reader {
         self.finish(reply)
     }
 
-    /// Ends an answer: one in which all was left out since there is no such token is a refusal, and one in which something was
-    /// says so to whoever has a token.
+    /// Finalizes a reply. Returns an error if the token could not be resolved, and otherwise adds the
+    /// filtered-by-ACLs header if necessary.
     pub(crate) fn finish(&self, reply: Reply) -> Result<Reply, ApiError> {
         let Some(asker) = &self.0 else { return Ok(reply) };
         match &*asker.grants.read() {
@@ -845,7 +864,7 @@ impl Reader {
         }
     }
 
-    /// Says so if something was left out, to whoever has a token.
+    /// Adds the filtered-by-ACLs header if rows were filtered. Requests without a token never get the header.
     pub(crate) fn marked(&self, reply: Reply) -> Reply {
         let is_told = self.has_hidden() && !self.secret().is_empty();
         if is_told { reply.filtered() } else { reply }

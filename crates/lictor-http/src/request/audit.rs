@@ -1,10 +1,11 @@
-//! The audit log: lines that tell who did what, on their way to a file or standard output.
+//! The audit log writer. Buffers lines and writes them to a file or stdout on a dedicated thread.
 //!
 //! ```text
-//! request ──line──> [lines that wait, 8 MiB at most] ──all of them, in one write──> thread `audit` ──> file
-//!    └─ where it is enforced: goes on when its line is written, and is refused when it cannot be
+//! request ──line──> [buffer, at most 8 MiB] ──one write per batch──> `audit` thread ──> file
+//!    └─ if enforced: continues once its line is written, and fails if it cannot be
 //! ```
-//! What the lines say is in `server/record.rs`.
+//!
+//! The `server::audit` module builds the lines.
 
 use std::io;
 use std::sync::Arc;
@@ -16,30 +17,31 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Text that may wait to be written.
+/// Maximum size of the buffered lines. Lines that do not fit are dropped and counted as lost.
 const WAITING_MAX_BYTES: usize = 8 << 20;
-/// How long a line may take. A disk or a reader of standard output that stands still holds up nobody for longer.
+/// How long a request waits for its line to be written, so that a stalled disk or stdout reader cannot block
+/// it indefinitely.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Writes whole lines to where they are kept.
+/// Callback that writes a batch of complete lines to the audit sink.
 pub type WriteLines = Box<dyn FnMut(&[u8]) -> io::Result<()> + Send>;
 
-/// What the audit log tells, and where (Consul: `audit`).
+/// Audit log settings (Consul's `audit`).
 pub struct AuditSettings {
-    /// Where.
+    /// The sink that receives the lines.
     pub write: WriteLines,
-    /// Whether what cannot be told is refused, rather than done untold.
+    /// Whether a request fails if its audit line cannot be written.
     pub is_enforced: bool,
-    /// Whether it tells of reads that are allowed, too.
+    /// Whether permitted reads are logged too.
     pub has_reads: bool,
 }
 
-/// The audit log of this process. Dropped, it still writes what waits.
+/// The audit log of this process. After it is dropped, its thread still writes the buffered lines.
 pub struct Audit {
     lines: Arc<Lines>,
-    /// Whether what cannot be told is refused.
+    /// Whether a request fails if its audit line cannot be written.
     pub(crate) is_enforced: bool,
-    /// Whether it tells of reads that are allowed, too.
+    /// Whether permitted reads are logged too.
     pub(crate) has_reads: bool,
 }
 
@@ -54,16 +56,17 @@ struct Lines {
 struct Waiting {
     text: Vec<u8>,
     lines: u64,
-    /// Who goes on when all this is written. Dropped when it cannot be.
+    /// Notifies the requests that wait for this batch. The senders are dropped if the write fails.
     senders: Vec<oneshot::Sender<()>>,
     is_closed: bool,
 }
 
 impl Audit {
-    /// Opens the log.
+    /// Starts the audit log thread.
     ///
     /// # Errors
-    /// When the operating system refuses a thread.
+    ///
+    /// Returns an error if the thread cannot be spawned.
     pub fn start(settings: AuditSettings) -> io::Result<Self> {
         let AuditSettings {
             write,
@@ -82,25 +85,25 @@ impl Audit {
         })
     }
 
-    /// Tells something, and waits for nothing.
+    /// Queues a line without waiting for it to be written.
     pub(crate) fn tell(&self, line: &[u8]) {
         self.lines.push(line, None);
     }
 
-    /// Tells something, and waits until it is written. `false`: it could not be, or not in time.
+    /// Queues a line and waits until it is written. Returns `false` if the write fails or times out.
     pub(crate) async fn write(&self, line: &[u8]) -> bool {
         let (sender, written) = oneshot::channel();
         self.lines.push(line, Some(sender));
         matches!(timeout(PATIENCE, written).await, Ok(Ok(())))
     }
 
-    /// How many bytes wait, how many may, and how many lines were lost.
+    /// Returns the buffered bytes, the buffer capacity in bytes, and the total number of lost lines.
     pub(crate) fn load(&self) -> (usize, usize, u64) {
         let depth = self.lines.waiting.lock().text.len();
         (depth, WAITING_MAX_BYTES, self.lines.lost.get())
     }
 
-    /// Waits for what was told so far.
+    /// Waits until all queued lines have been written.
     pub(crate) async fn finish(&self) {
         self.write(b"").await;
     }
@@ -127,7 +130,8 @@ impl Lines {
         self.news.notify_one();
     }
 
-    /// What waits, as soon as anything does; `None` at the end.
+    /// Blocks until there is something to write and takes it. Returns `None` once the log is closed and
+    /// drained.
     fn next(&self) -> Option<Waiting> {
         let mut waiting = self.waiting.lock();
         while waiting.text.is_empty() && waiting.senders.is_empty() {
@@ -147,7 +151,7 @@ impl Lines {
     }
 
     fn write_to(&self, mut write: WriteLines) {
-        // How many lines were lost before the first of those that are being lost now.
+        // Value of the lost-line counter at the start of the current run of failures.
         let mut since = None;
         while let Some(batch) = self.next() {
             if let Err(error) = write(&batch.text) {
@@ -159,7 +163,7 @@ impl Lines {
                 continue;
             }
             for sender in batch.senders {
-                // Whoever asked may have gone.
+                // The request may have been cancelled or timed out.
                 let _ = sender.send(());
             }
             if batch.lines > 0

@@ -1,4 +1,4 @@
-//! Reads request bodies within bounds of length and time.
+//! Reads request bodies, enforcing size limits and timeouts.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::answer::error::ApiError;
 
-/// The slowest upload that is taken: this long for each byte, which is 500 bytes a second.
+/// Time allowance earned per received byte. Sets a minimum upload rate of 500 bytes per second.
 const TIME_PER_BYTE: Duration = Duration::from_millis(2);
 
-/// What the client of a route is told whose body ended before its length.
+/// Returns the error that Consul sends on `route` when the request body ends prematurely.
 pub(crate) fn broken_off(route: &str) -> ApiError {
     const WHY: &str = "unexpected EOF";
     match route {
-        // Bodies that are taken as they are.
+        // These routes take the body as raw bytes.
         "/v1/kv/" | "/v1/event/fire/" => ApiError::internal(WHY),
         "/v1/snapshot" => ApiError::internal(format!("failed to decompress snapshot: {WHY}")),
         "/v1/txn" => ApiError::bad_request(format!("Failed to parse body: {WHY}")),
@@ -35,12 +35,13 @@ pub(crate) fn broken_off(route: &str) -> ApiError {
     }
 }
 
-/// The body of a request until somebody reads it. What nobody reads is read away after the answer, within bounds: a
-/// connection that is closed on unread bytes is reset, and the client may never see what it was answered.
+/// A request body that has not been read yet. If it is dropped unread, a bounded amount is drained in the
+/// background: closing a connection with unread data causes a TCP reset, and the client may then miss the
+/// response.
 #[derive(Debug)]
 pub(crate) struct Unread {
     body: Option<Incoming>,
-    /// The client sends nothing before it is told to, and reading would tell it.
+    /// The client sent `Expect` and is waiting for `100 Continue`, which draining would trigger.
     is_held_back: bool,
 }
 
@@ -52,12 +53,12 @@ impl Unread {
         }
     }
 
-    /// The body, for whoever reads it; once.
+    /// Takes the body. Returns `None` if it has already been taken.
     pub(crate) fn take(&mut self) -> Option<Incoming> {
         self.body.take()
     }
 
-    /// The length that the client announced; `None` for a chunked body.
+    /// Returns the declared body length, or `None` for a chunked body.
     pub(crate) fn len(&self) -> Option<u64> {
         self.body
             .as_ref()
@@ -85,7 +86,7 @@ impl Drop for Unread {
     }
 }
 
-/// A body of a client that is passed on, and word of it when it ends before its length.
+/// A request body that a client agent forwards to a server. Records whether the client aborted it.
 #[derive(Debug)]
 pub(crate) struct PassedOn {
     body: Incoming,
@@ -93,7 +94,7 @@ pub(crate) struct PassedOn {
 }
 
 impl PassedOn {
-    /// Also gives what will say whether the client broke off.
+    /// Wraps a body. Also returns a flag that is set if the client aborts the body.
     pub(crate) fn new(body: Incoming) -> (Self, Arc<AtomicBool>) {
         let broke_off = Arc::new(AtomicBool::new(false));
         let watched = Arc::clone(&broke_off);
@@ -125,13 +126,14 @@ impl Body for PassedOn {
     }
 }
 
-/// Reads the whole body of a request to `route`. A body that came in one piece is not copied.
+/// Reads the whole body of a request to `route`. A body that arrives in a single frame is not copied.
 ///
-/// The time that the client may take is `grace`, and [`TIME_PER_BYTE`] more for each byte that is in: a large body over
-/// a slow line has all the time it needs, and one that trickles to hold a connection does not.
+/// The deadline is `grace` plus [`TIME_PER_BYTE`] for each byte received. A large upload on a slow link
+/// therefore succeeds, while a client that trickles bytes to hold the connection open times out.
 ///
 /// # Errors
-/// 413 beyond `limit_bytes`, [`broken_off`] when the client breaks off, 408 when it is too slow.
+///
+/// Returns 413 if the body exceeds `limit_bytes`, 408 on timeout, or [`unexpected_eof`] if the client aborts.
 pub(crate) async fn read<B>(
     mut body: B,
     limit_bytes: usize,
@@ -149,7 +151,7 @@ where
     if announced > limit_bytes {
         return Err(too_large(announced, limit_bytes));
     }
-    // The timer is only armed when bytes are waited for.
+    // The timer is registered only if no frame is ready.
     while let Some(frame) = timeout_at(due, body.frame()).await.map_err(|_| too_slow())? {
         let Ok(data) = frame.map_err(|_| broken_off(route))?.into_data() else {
             continue;
@@ -173,11 +175,12 @@ where
     Ok(if rest.is_empty() { first } else { rest.freeze() })
 }
 
-/// Hands a body on piece by piece, of any length but within the bounds of time of [`read`]; stops when nobody takes the
-/// pieces any more.
+/// Streams a body of any length into a channel, with the same timeout rules as [`read`]. Stops early if the
+/// receiver is dropped.
 ///
 /// # Errors
-/// [`broken_off`] when the client breaks off, 408 when it is too slow.
+///
+/// Returns 408 on timeout, or [`unexpected_eof`] if the client aborts.
 pub(crate) async fn pour<B>(
     mut body: B,
     grace: Duration,
@@ -192,7 +195,7 @@ where
         let frame = frame.map_err(|_| broken_off(route))?;
         let Ok(data) = frame.into_data() else { continue };
         let earned = TIME_PER_BYTE * u32::try_from(data.len()).unwrap_or(u32::MAX);
-        // A disk that is slow is not the client's fault.
+        // Time spent waiting for the consumer, such as a slow disk, does not count against the client.
         let handed_on_from = Instant::now();
         if to.send(data).await.is_err() {
             return Ok(());
@@ -212,7 +215,8 @@ fn too_large(len_bytes: usize, limit_bytes: usize) -> ApiError {
     ))
 }
 
-/// The 413 of an endpoint whose limit is a setting, which the text links to as Consul's does.
+/// Returns the 413 error for a configurable limit. As in Consul, the message links to the setting's
+/// documentation.
 pub(crate) fn over_setting(len_bytes: u64, limit_bytes: usize, setting: &str) -> ApiError {
     ApiError::too_large(format!(
         "Request body({len_bytes} bytes) too large, max size: {limit_bytes} bytes. \
@@ -231,7 +235,7 @@ mod tests {
 
     const GRACE: Duration = Duration::from_secs(30);
 
-    /// Pieces that come after pauses.
+    /// A body that yields each chunk after a delay.
     struct Slow {
         pieces: VecDeque<(Duration, usize)>,
         pause: Option<Pin<Box<Sleep>>>,
@@ -271,9 +275,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_large_body_over_a_slow_line_has_all_the_time_it_needs() {
-        // 1000 bytes a second for nine minutes.
+        // 1000 bytes per second for almost nine minutes.
         assert_eq!(read_of([(10, 10_000); 52]).await, Ok(520_000));
-        // All but the end at once, and a pause that this has earned.
+        // Almost everything at once, then a pause that the received bytes have earned.
         assert_eq!(read_of([(0, 100_000), (220, 1)]).await, Ok(100_001));
     }
 

@@ -1,4 +1,4 @@
-//! Where clients say that nodes are in the network.
+//! In-memory store for the network coordinates that clients submit.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use lictor_state::State;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-/// Coordinates that clients told, by the lower-case name of a node.
+/// Submitted coordinates, keyed by lowercase node name.
 #[derive(Debug, Default)]
 pub(crate) struct Coordinates(Mutex<BTreeMap<String, Value>>);
 
@@ -15,7 +15,8 @@ impl Coordinates {
         self.0.lock().get(&node.to_lowercase()).cloned()
     }
 
-    /// Keeps one for a node of the catalog; others are not kept, so that there are no more than nodes.
+    /// Stores a node's coordinate. Nodes that are not in the catalog are ignored, which bounds the size of
+    /// the map.
     pub(crate) fn put(&self, state: &State, node: &str, coordinate: Value) {
         let mut all = self.0.lock();
         if state.node(node).is_none() {

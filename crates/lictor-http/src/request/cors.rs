@@ -1,7 +1,8 @@
-//! Which pages of other origins may read the answers (CORS).
+//! Cross-origin resource sharing (CORS).
 //!
-//! A browser gives a page of another origin an answer only if the answer's headers allow it. All answers carry them,
-//! errors and redirects included: a page must see why a request failed, and may follow a server to another one.
+//! A browser exposes a cross-origin response to a page only if the response headers allow it. The headers are
+//! added to all responses, including errors and redirects, so that a page can see why a request failed and
+//! can follow a redirect.
 
 use std::sync::Arc;
 
@@ -10,16 +11,16 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue =
     HeaderValue::from_static("accept, content-type, x-consul-token, authorization, if-none-match");
-/// Without these a page could not wait for changes.
+/// Response headers that cross-origin pages can read. Blocking queries need them.
 const EXPOSED: HeaderValue =
     HeaderValue::from_static("X-Consul-Index, X-Consul-KnownLeader, X-Consul-LastContact, X-Etcd-Index");
-/// How long a browser may remember the answer to its question what is allowed.
+/// How long a browser may cache a preflight response.
 const MAX_AGE_SECONDS: HeaderValue = HeaderValue::from_static("600");
 
-/// The headers that an answer gains.
+/// The CORS headers to add to a response.
 pub(crate) type Grant = Arc<HeaderMap>;
 
-/// The origins whose pages may read answers. None by default.
+/// The origins that are allowed to read responses. Empty by default.
 #[derive(Debug, Clone, Default)]
 pub struct Cors {
     all: Option<Grant>,
@@ -27,7 +28,7 @@ pub struct Cors {
 }
 
 impl Cors {
-    /// Allows these origins, such as `https://example.com:8443`; `*` stands for all.
+    /// Allows the given origins, such as `https://example.com:8443`. `*` allows all origins.
     pub fn new(origins: impl IntoIterator<Item = HeaderValue>) -> Self {
         let mut cors = Self::default();
         for origin in origins {
@@ -42,17 +43,18 @@ impl Cors {
         cors
     }
 
-    /// Whether no origin is allowed.
+    /// Returns `true` if no origin is allowed.
     pub(crate) fn is_off(&self) -> bool {
         self.all.is_none() && self.listed.is_empty()
     }
 
-    /// Whether pages of an origin may read the answers.
+    /// Returns `true` if `origin` is allowed.
     pub(crate) fn allows(&self, origin: &HeaderValue) -> bool {
         self.all.is_some() || self.listed.iter().any(|(allowed, _)| allowed == origin)
     }
 
-    /// What the answer to a request with these headers gains. Origins are compared byte by byte.
+    /// Returns the CORS headers for a request, or `None` if its origin is not allowed. Origins are compared
+    /// byte for byte.
     pub(crate) fn grant(&self, request: &HeaderMap) -> Option<Grant> {
         if self.all.is_some() {
             return self.all.clone();
@@ -76,10 +78,11 @@ fn grant(origin: &HeaderValue) -> HeaderMap {
     .collect()
 }
 
-/// What the answer to a preflight gains beside the grant.
+/// The additional header of a preflight response.
 pub(crate) const PREFLIGHT: (HeaderName, HeaderValue) = (header::ACCESS_CONTROL_MAX_AGE, MAX_AGE_SECONDS);
 
-/// Adds a grant to an answer. It wins over what the operator configured for all answers; `Vary` is added to.
+/// Adds CORS headers to a response. They override operator-configured headers, except that `Vary` is
+/// appended.
 pub(crate) fn allow(answer: &mut HeaderMap, grant: &HeaderMap) {
     for (name, value) in grant {
         if name == header::VARY {

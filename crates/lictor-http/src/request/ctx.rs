@@ -1,4 +1,5 @@
-//! One request, taken apart once. It owns what it needs, so that hyper's buffers are free while it waits.
+//! [`Ctx`], the parsed request that handlers receive. It owns its data, so a blocking query does not pin
+//! hyper's read buffer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,14 +24,14 @@ use lictor_proto::v1::Author;
 use lictor_proto::{AUTHOR_LEVEL, Command, go};
 
 const X_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
-/// Set here, on what client agents pass on.
+/// Internal marker header. A server sets it on requests that a client agent has forwarded.
 const X_OF_AGENT: HeaderName = HeaderName::from_static("x-lictor-of-agent");
 const X_EXPLAIN: HeaderName = HeaderName::from_static("x-lictor-explain");
 
-/// A stream of events says something at least as often, so that both sides notice when the other is gone.
+/// Maximum idle time of an event stream. Heartbeats let both sides detect a dead connection.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
-/// The methods that endpoints serve.
+/// The HTTP methods that endpoints support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
     Get,
@@ -40,7 +41,7 @@ pub(crate) enum Verb {
 }
 
 impl Verb {
-    /// Methods are compared by case.
+    /// Returns `None` for other methods. Method names are case-sensitive.
     pub(crate) fn parse(method: &hyper::Method) -> Option<Self> {
         match *method {
             hyper::Method::GET => Some(Self::Get),
@@ -61,10 +62,11 @@ impl Verb {
     }
 }
 
-/// How often a request looks whether the first token is made, and how long it waits in between.
+/// Number of times that a request polls for the initial management token to be created. The next constant is
+/// the polling interval.
 const FOUNDING_LOOKS: usize = 100;
 const FOUNDING_PAUSE: Duration = Duration::from_millis(10);
-/// What the paths begin with that a server answers by itself, also while nobody leads.
+/// Path prefixes that a server handles locally, even when the cluster has no leader.
 const WITHOUT_LEADER: [&str; 6] = [
     "/v1/agent/",
     "/v1/status/",
@@ -74,16 +76,16 @@ const WITHOUT_LEADER: [&str; 6] = [
     "/v1/acl/replication",
 ];
 
-/// What the request headers say that handlers care about.
+/// The parts of the request headers that handlers need.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct HeaderFacts {
-    /// The client takes gzip.
+    /// Whether the client accepts gzip.
     pub(crate) gzip: bool,
-    /// What only the paid edition of Consul knows.
+    /// Which Consul Enterprise headers are set.
     pub(crate) named: Named,
-    /// The Cache-Control header does not parse.
+    /// Whether the `Cache-Control` header is malformed.
     pub(crate) bad_cache_control: bool,
-    /// The type of the body is named.
+    /// Whether a `Content-Type` header is present.
     pub(crate) content_type: bool,
 }
 
@@ -102,17 +104,17 @@ impl HeaderFacts {
     }
 }
 
-/// The read options that every endpoint parses, writes included.
+/// Consistency mode and blocking query parameters. As in Consul, write endpoints also parse them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReadOptions {
     pub(crate) consistency: Consistency,
-    /// 0 does not block.
+    /// The `?index` parameter. 0 means that the query does not block.
     pub(crate) min_index: u64,
     pub(crate) wait: Duration,
 }
 
 impl ReadOptions {
-    /// What `X-Consul-Effective-Consistency` says.
+    /// Returns the value of the `X-Consul-Effective-Consistency` header.
     pub(crate) fn effective_consistency(self) -> &'static str {
         match self.consistency {
             Consistency::Stale => "stale",
@@ -122,37 +124,37 @@ impl ReadOptions {
     }
 }
 
-/// How a stream of events runs a read.
+/// How an event stream invokes a read handler.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Follow {
-    /// At once; the client knows of what was at this index.
+    /// Respond immediately. The client has seen the state at this index.
     Now(u64),
-    /// When something has changed since this index, or after a while unchanged.
+    /// Block until there is a change after this index, or until the heartbeat interval elapses.
     Change(u64),
 }
 
-/// One request on its way through a handler.
+/// The context of one request, passed to its handler.
 pub(crate) struct Ctx {
     pub(crate) shared: Arc<Shared>,
-    /// The path of the route that matched.
+    /// Path of the matched route.
     pub(crate) route: &'static str,
     pub(crate) verb: Verb,
-    /// Whether a write's answer is to say what it did, or why it did not.
+    /// Whether the response to a write should explain its outcome (`?explain`).
     pub(crate) explains: bool,
-    /// Set if a stream of events runs this read.
+    /// Set if an event stream is running this read.
     follow: Option<Follow>,
     facts: HeaderFacts,
-    /// Where the parameter ends and the query begins in `target`.
+    /// Offset in `target` at which the path parameter ends and the query starts.
     query_at: u32,
-    /// What follows the route in the path, decoded, and then the raw query: one allocation.
+    /// The decoded path parameter followed by the raw query, in one allocation.
     target: Arc<[u8]>,
     reader: Reader,
     body: Option<Unread>,
-    /// The client agent that passed the request on.
+    /// Node name of the client agent that forwarded the request, if any.
     agent: Option<Arc<str>>,
-    /// Whether the body is a form.
+    /// The form encoding of the body, if it is a form.
     form: Option<form::Kind>,
-    /// What [`Self::catch_up`] found out.
+    /// Result of the read barrier that [`Self::sync_for_acl`] has already performed.
     read: Option<Box<ReadMeta>>,
 }
 
@@ -179,31 +181,32 @@ impl Ctx {
             explains: verb != Verb::Get && asks_to_explain(Query::new(query), headers),
             follow: None,
             facts: HeaderFacts::read(headers),
-            // A request's head is at most 64 KiB.
+            // Cannot overflow: the request head is at most 64 KiB.
             query_at: u32::try_from(param.len()).unwrap_or(u32::MAX),
             target: Arc::from(target.as_slice()),
             reader,
             body: Some(body),
             agent: None,
-            // Reads have none that matters.
+            // Read requests have no meaningful body.
             form: (verb != Verb::Get).then(|| form::Kind::of(headers)).flatten(),
             read: None,
             shared,
         }
     }
 
-    /// The same as passed on by a client agent, if by any.
+    /// Records the client agent that forwarded the request, if any.
     pub(crate) fn of_agent(mut self, agent: Option<Arc<str>>) -> Self {
         self.agent = agent;
         self
     }
 
-    /// The name of the node whose agent was asked: this server's, or that of the client agent which passed the request on.
+    /// Returns the name of the node that the client contacted: the forwarding client agent if there is one,
+    /// otherwise this node.
     pub(crate) fn agent_node(&self) -> &str {
         self.agent.as_deref().unwrap_or(&self.shared.node.identity().node)
     }
 
-    /// The same request as a stream of events runs it; without a body.
+    /// Returns a copy of the request, without its body, for one iteration of an event stream.
     pub(crate) fn following(&self, follow: Follow) -> Self {
         Self {
             shared: Arc::clone(&self.shared),
@@ -222,28 +225,28 @@ impl Ctx {
         }
     }
 
-    /// Whether a stream of events waits for a change, and so wants no answer without one.
+    /// Returns `true` if an event stream is waiting for a change and needs no reply body without one.
     pub(crate) fn follows_change(&self) -> bool {
         matches!(self.follow, Some(Follow::Change(_)))
     }
 
-    /// What the client of a stream of events knows.
+    /// Returns the last index that the event stream's client has seen.
     pub(crate) fn followed(&self) -> Option<u64> {
         self.follow
             .map(|(Follow::Now(index) | Follow::Change(index))| index)
     }
 
-    /// The index of what the client knows.
+    /// Returns the last index that the client has seen, from the event stream or from `?index`.
     pub(crate) fn since(&self, options: ReadOptions) -> u64 {
         self.followed().unwrap_or(options.min_index)
     }
 
-    /// What follows the route's prefix in the path, decoded: a key, an id, a name.
+    /// Returns the decoded part of the path after the route's prefix, such as a key, ID or name.
     pub(crate) fn param(&self) -> &[u8] {
         self.target.get(..self.query_at as usize).unwrap_or_default()
     }
 
-    /// The same as text; what is not UTF-8 becomes U+FFFD.
+    /// Returns the path parameter as a string. Invalid UTF-8 is replaced with U+FFFD.
     pub(crate) fn param_text(&self) -> std::borrow::Cow<'_, str> {
         String::from_utf8_lossy(self.param())
     }
@@ -252,12 +255,13 @@ impl Ctx {
         Query::new(self.target.get(self.query_at as usize..).unwrap_or_default())
     }
 
-    /// Parameter and query, to be kept beside the request, and how long the parameter is.
+    /// Returns a shared handle to the path parameter and query, and the length of the parameter.
     pub(crate) fn shared_target(&self) -> (Arc<[u8]>, u32) {
         (Arc::clone(&self.target), self.query_at)
     }
 
-    /// What makes the answers to two requests equal, if both are read at this index.
+    /// Returns the response cache key for this request at `index`. Requests with equal keys get identical
+    /// responses.
     pub(crate) fn question(&self, index: u64) -> Question {
         Question {
             route: self.route,
@@ -271,23 +275,25 @@ impl Ctx {
 
     pub(crate) fn layout(&self) -> Layout {
         if self.follow.is_some() {
-            // An event's text has no line breaks.
+            // The data of a server-sent event must not contain line breaks.
             return Layout::default();
         }
         layout(self.query(), self.facts, &self.shared)
     }
 
-    /// Waits until this server is as far as the request wants to see, before rights are looked up: one that lags may not know
-    /// yet that a token was deleted, or made.
+    /// Prepares for ACL checks. On a client agent, resolves the token. On a server, performs the request's
+    /// read barrier first, because a lagging server might not have applied the token's creation or deletion
+    /// yet.
     ///
     /// # Errors
-    /// When nobody leads.
+    ///
+    /// Returns an error if the read barrier fails, for example because there is no leader.
     pub(crate) async fn catch_up(&mut self) -> Result<(), ApiError> {
         self.reader.look_up().await;
         if !self.shared.acl.is_enabled() || self.shared.node.is_client() {
             return Ok(());
         }
-        // What is wrong with them is the handler's to say.
+        // Invalid read options are reported later by the handler.
         let asked = self
             .read_options()
             .map_or(Consistency::Stale, |options| options.consistency);
@@ -297,7 +303,8 @@ impl Ctx {
             (Consistency::Stale, _) => self.read = Some(Box::new(self.gate(Consistency::Default).await?)),
             _ => self.read = Some(Box::new(self.gate(asked).await?)),
         }
-        // Whoever has waited for the server to be ready may use the first token at once.
+        // A client that has waited for a leader expects the initial management token to work, so wait briefly
+        // for its creation.
         for _ in 0..FOUNDING_LOOKS {
             if !self.shared.acl.is_founding() || self.shared.node.leader().is_none() {
                 break;
@@ -307,10 +314,11 @@ impl Ctx {
         Ok(())
     }
 
-    /// Waits until a snapshot taken afterwards is as fresh as asked for.
+    /// Waits until the local state satisfies the consistency mode. A view taken afterwards is safe to read.
     ///
     /// # Errors
-    /// When nobody leads.
+    ///
+    /// Returns an error if there is no leader or the server is shutting down.
     pub(crate) async fn gate(&self, consistency: Consistency) -> Result<ReadMeta, ApiError> {
         let known = self.read.as_deref().copied();
         match known.or_else(|| self.shared.node.try_read(consistency)) {
@@ -319,22 +327,23 @@ impl Ctx {
         }
     }
 
-    /// Whoever asks.
+    /// Returns the authorizer for this request's token.
     pub(crate) fn reader(&self) -> &Reader {
         &self.reader
     }
 
-    /// Refuses what the token does not allow.
+    /// Checks that the request's token has `access` to `resource`.
     ///
     /// # Errors
-    /// 403 in Consul's words.
+    ///
+    /// Returns 403 with Consul's message if the permission is missing.
     pub(crate) fn authorize(&self, resource: Resource<'_>, access: Access) -> Result<(), ApiError> {
         self.reader.authorize(resource, access)
     }
 
-    /// The command with whoever asks for it and the time, where that is noted.
+    /// Adds the token's accessor ID and the current time to the command, if author recording is enabled.
     pub(crate) fn signed(&self, mut command: Command) -> Command {
-        // While a cluster is upgraded some servers could not read it.
+        // During a rolling upgrade, older servers cannot decode the author field.
         if self.shared.options().notes_authors && self.shared.node.roster().level() >= AUTHOR_LEVEL {
             let token = self.reader.token();
             command.set_author(Author {
@@ -345,27 +354,30 @@ impl Ctx {
         command
     }
 
-    /// Consistency, index and wait; also refuses what only the paid edition knows.
+    /// Parses the consistency mode, `?index` and `?wait`. Rejects Consul Enterprise parameters.
     ///
     /// # Errors
-    /// 400 in Consul's words.
+    ///
+    /// Returns 400 with Consul's message for an invalid parameter.
     pub(crate) fn read_options(&self) -> Result<ReadOptions, ApiError> {
         let options = plain_read_options(self.query(), self.facts, &self.shared.limits)?;
         self.refuse_paid_features()?;
         Ok(self.followed_options(options))
     }
 
-    /// Index and wait, where nothing is said of consistency; also refuses what only the paid edition knows.
+    /// Parses `?index` and `?wait` for endpoints without consistency modes. Rejects Consul Enterprise
+    /// parameters.
     ///
     /// # Errors
-    /// 400 in Consul's words.
+    ///
+    /// Returns 400 with Consul's message for an invalid parameter.
     pub(crate) fn wait_options(&self) -> Result<ReadOptions, ApiError> {
         let options = with_waits(Consistency::Default, self.query(), &self.shared.limits)?;
         self.refuse_paid_features()?;
         Ok(self.followed_options(options))
     }
 
-    /// The same for a stream of events, which knows better how to wait.
+    /// Overrides the blocking parameters if an event stream is running this read.
     fn followed_options(&self, mut options: ReadOptions) -> ReadOptions {
         match self.follow {
             None => {}
@@ -375,46 +387,49 @@ impl Ctx {
         options
     }
 
-    /// Refuses what only the paid edition knows, as far as the route looks for it.
+    /// Rejects the Consul Enterprise parameters and headers that this route checks for.
     ///
     /// # Errors
-    /// 400 in Consul's words.
+    ///
+    /// Returns 400 with Consul's message if one of them is set.
     pub(crate) fn refuse_paid_features(&self) -> Result<(), ApiError> {
         Scope::of(self.route).refuse(self.query(), self.facts.named)
     }
 
-    /// Refuses a datacenter that is not this one.
+    /// Checks that the request targets the local datacenter.
     ///
     /// # Errors
-    /// 500 `No path to datacenter`.
+    ///
+    /// Returns 500 `No path to datacenter` for any other datacenter.
     pub(crate) fn check_datacenter(&self) -> Result<(), ApiError> {
         check_datacenter(self.query(), &self.shared)
     }
 
-    /// The length that the client announced; `None` for a chunked body.
+    /// Returns the declared body length, or `None` for a chunked body.
     pub(crate) fn content_length(&self) -> Option<u64> {
         self.body.as_ref().map_or(Some(0), Unread::len)
     }
 
-    /// Whether the request names the type of its body.
+    /// Returns `true` if the request has a `Content-Type` header.
     pub(crate) fn names_type(&self) -> bool {
         self.facts.content_type
     }
 
-    /// The kind of form that the body is said to be.
+    /// Returns the form encoding that `Content-Type` declares, if any.
     pub(crate) fn form(&self) -> Option<form::Kind> {
         self.form
     }
 
-    /// The body, to be read piece by piece; `None` when it was already taken.
+    /// Takes the body for streaming. Returns `None` if it has already been taken.
     pub(crate) fn take_body(&mut self) -> Option<Incoming> {
         self.body.as_mut().and_then(Unread::take)
     }
 
-    /// Reads the body; empty when it was already taken.
+    /// Reads the whole body. Returns an empty body if it has already been taken.
     ///
     /// # Errors
-    /// 413 beyond the limit, 400 or 500 when the client breaks off, 408 when it is too slow.
+    ///
+    /// Returns 413 if the body exceeds `limit_bytes`, 408 on timeout, or 400 or 500 if the client aborts.
     pub(crate) async fn body(&mut self, limit_bytes: usize) -> Result<Bytes, ApiError> {
         match self.take_body() {
             Some(body) => {
@@ -426,7 +441,7 @@ impl Ctx {
     }
 }
 
-/// How the body goes to this client.
+/// Determines the indentation and compression of the response body.
 pub(crate) fn layout(query: Query<'_>, facts: HeaderFacts, shared: &Shared) -> Layout {
     let indent = match (query.has("pretty"), shared.options().indent_json) {
         (true, _) => Indent::Pretty,
@@ -439,7 +454,8 @@ pub(crate) fn layout(query: Query<'_>, facts: HeaderFacts, shared: &Shared) -> L
     }
 }
 
-/// See [`Ctx::check_datacenter`]. An empty name means this datacenter; `datacenter` wins over `dc`.
+/// Implements [`Ctx::check_datacenter`]. An empty name means the local datacenter, and `?datacenter` takes
+/// precedence over `?dc`.
 pub(crate) fn check_datacenter(query: Query<'_>, shared: &Shared) -> Result<(), ApiError> {
     let asked = query.non_empty("datacenter").or_else(|| query.non_empty("dc"));
     match asked {
@@ -448,7 +464,7 @@ pub(crate) fn check_datacenter(query: Query<'_>, shared: &Shared) -> Result<(), 
     }
 }
 
-/// See [`Ctx::read_options`]; of a route that looks for all that the paid edition knows.
+/// Like [`Ctx::read_options`], for a route that rejects both namespaces and partitions.
 pub(crate) fn read_options(
     query: Query<'_>,
     facts: HeaderFacts,
@@ -479,7 +495,7 @@ fn with_waits(consistency: Consistency, query: Query<'_>, limits: &Limits) -> Re
     };
     if let Some(wait) = query.non_empty("wait") {
         let nanos = go::parse_duration(&wait).map_err(|_| ApiError::bad_request("Invalid wait time"))?;
-        // Zero and less mean the default, as if nothing had been asked for.
+        // A zero or negative wait selects the default.
         if let Ok(nanos @ 1..) = u64::try_from(nanos) {
             options.wait = Duration::from_nanos(nanos).min(limits.wait_max);
         }
@@ -499,7 +515,7 @@ fn consistency(query: Query<'_>) -> Result<Consistency, ApiError> {
             let quoted = go::quote(max_stale.as_bytes());
             ApiError::bad_request(format!("Invalid max_stale value {quoted}"))
         })?;
-        // Zero and less ask for nothing.
+        // A zero or negative `max_stale` does not enable stale reads.
         stale |= nanos > 0;
     }
     if stale && consistent {
@@ -519,20 +535,23 @@ fn consistency(query: Query<'_>) -> Result<Consistency, ApiError> {
     })
 }
 
-/// Whether `?explain` or `X-Lictor-Explain` is given; the header is off by `0` and by an empty value.
+/// Returns `true` if `?explain` is present, or if `X-Lictor-Explain` has a value other than `0` or empty.
 fn asks_to_explain(query: Query<'_>, headers: &HeaderMap) -> bool {
     let header = headers.get(X_EXPLAIN).map(|value| value.as_bytes().trim_ascii());
     header.is_some_and(|value| !matches!(value, b"" | b"0")) || query.has("explain")
 }
 
-/// The token of a request, in Consul's order: query, X-Consul-Token, Authorization.
+/// Returns the request's token secret, in Consul's order of precedence: `?token`, `X-Consul-Token`,
+/// `Authorization`.
 pub(crate) fn token(query: Query<'_>, headers: &HeaderMap) -> Option<String> {
     query_token(query)
         .or_else(|| header_token(headers).map(String::from))
         .or_else(|| headers.contains_key(&X_OF_AGENT).then(String::new))
 }
 
-/// Sees to it that a request without a token which a client agent passes on has that agent's default one, and not the server's.
+/// Ensures that a forwarded request without a token uses the client agent's default token, not the server's.
+/// The client agent attaches its default token, and the server marks the request so that its own default does
+/// not apply.
 pub(crate) fn name_token(acl: &Acl, is_of_agent: bool, parts: &mut Parts) {
     if is_of_agent {
         parts.headers.insert(X_OF_AGENT, HeaderValue::from_static(""));
@@ -567,7 +586,8 @@ fn header_token(headers: &HeaderMap) -> Option<Box<str>> {
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then(|| token.into())
 }
 
-/// Whether `gzip` is named with a weight above zero. `*` does not count (a recorded answer).
+/// Returns `true` if `Accept-Encoding` lists `gzip` with a weight above zero. As observed in Consul, `*` does
+/// not count.
 fn accepts_gzip(value: &[u8]) -> bool {
     let Ok(value) = std::str::from_utf8(value) else {
         return false;
@@ -585,7 +605,8 @@ fn accepts_gzip(value: &[u8]) -> bool {
     })
 }
 
-/// Consul reads `max-age` and `stale-if-error` as seconds and ignores everything else.
+/// Validates `Cache-Control` as Consul does: `max-age` and `stale-if-error` must be seconds, and other
+/// directives are ignored.
 fn cache_control_parses(value: &[u8]) -> bool {
     let Ok(value) = std::str::from_utf8(value) else {
         return false;

@@ -1,6 +1,6 @@
-//! What a request on keys may ask for beyond Consul's API, taken apart in one place.
+//! Parses the KV query parameters that Lictor adds to Consul's API.
 //!
-//! A request that asks for none of it has no [`Extras`] at all, and is served as if there were none.
+//! A request that uses none of them has no [`KvExtensions`] value and takes the plain Consul-compatible path.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -12,41 +12,43 @@ use crate::answer::error::ApiError;
 use crate::request::glob::Glob;
 use crate::request::query::Query;
 
-/// The most entries that a client may ask for in one page.
+/// Maximum page size that a client can request.
 const LIMIT_MAX: usize = 1_000_000;
 
-/// What is asked for, see `docs/extensions.md`.
+/// The extension parameters of a KV read. See `docs/extensions.md`.
 #[derive(Debug, Default)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "each field is an independent query parameter"
 )]
 pub(crate) struct Extras<'a> {
-    /// `?limit=`: the most entries of a page.
+    /// `?limit=`: maximum number of entries per page.
     pub(crate) limit: Option<usize>,
-    /// `?after=`: the page begins behind this key.
+    /// `?after=`: the page starts after this key.
     pub(crate) after: Option<Cow<'a, [u8]>>,
-    /// `?match=`: only names like this.
+    /// `?match=`: return only keys that match this glob.
     pub(crate) matching: Option<Glob>,
-    /// `?reverse`: the last key first.
+    /// `?reverse`: return keys in descending order.
     pub(crate) is_reverse: bool,
-    /// `?novalue`: rows without their values.
+    /// `?novalue`: omit values.
     pub(crate) no_value: bool,
-    /// `?count`: how many there are, and nothing of them.
+    /// `?count`: return only the number of entries.
     pub(crate) is_count: bool,
-    /// `?changed`: what changed since `index`, deletes included.
+    /// `?changed`: return the changes since `?index`, including deletes.
     pub(crate) is_changed: bool,
-    /// `?explain`: rows with who wrote them.
+    /// `?explain`: include the author of each entry.
     pub(crate) is_explained: bool,
-    /// `?export`: all rows in the form that `?import` takes.
+    /// `?export`: return all entries in the format that `?import` accepts.
     pub(crate) is_export: bool,
 }
 
 impl<'a> Extras<'a> {
-    /// Reads a query; `None` if it asks for nothing of this. Of several values of one parameter the first counts.
+    /// Parses a query. Returns `None` if it has no extension parameter. If a parameter is repeated, its first
+    /// value is used.
     ///
     /// # Errors
-    /// 400 with a line for a value that is none.
+    ///
+    /// Returns 400 with a one-line message for an invalid value or conflicting parameters.
     pub(crate) fn read(query: Query<'a>) -> Result<Option<Box<Self>>, ApiError> {
         let mut extras: Option<Box<Self>> = None;
         for (name, value) in query.pairs() {
@@ -87,7 +89,7 @@ impl<'a> Extras<'a> {
         Ok(extras)
     }
 
-    /// Whether one key can be shown so.
+    /// Returns `true` if these parameters are valid for a single-key read.
     pub(crate) fn is_of_one_key(&self) -> bool {
         !self.is_list()
     }
@@ -117,7 +119,7 @@ impl<'a> Extras<'a> {
     }
 }
 
-/// Whether a read may take long before its answer can begin: where many rows are looked at first, or patterns compiled.
+/// Returns `true` if a read may scan many rows or compile patterns before its response can start.
 pub(crate) fn look_far(query: Query<'_>) -> bool {
     query.pairs().any(|(name, value)| match &*name {
         b"count" | b"match" => true,
@@ -127,10 +129,11 @@ pub(crate) fn look_far(query: Query<'_>) -> bool {
     })
 }
 
-/// The TTL in milliseconds that a write asks for by `?ttl=`.
+/// Parses the `?ttl=` parameter of a KV write into milliseconds.
 ///
 /// # Errors
-/// 400 with a line for what is none.
+///
+/// Returns 400 with a one-line message if the value is not a duration or is out of range.
 pub(crate) fn ttl_ms(query: Query<'_>) -> Result<Option<u64>, ApiError> {
     let Some(value) = query.get("ttl") else {
         return Ok(None);
@@ -141,7 +144,7 @@ pub(crate) fn ttl_ms(query: Query<'_>) -> Result<Option<u64>, ApiError> {
     if !(KV_TTL_MIN..=KV_TTL_MAX).contains(&ttl) {
         return Err(refused("ttl", &value, "must be between 1s and 366 days"));
     }
-    // A part of a millisecond counts whole: never before the time.
+    // Round up, so that the key never expires early.
     Ok(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).ok())
 }
 
@@ -152,7 +155,7 @@ fn limit(value: &[u8]) -> Result<usize, ApiError> {
         .ok_or_else(|| refused("limit", value, &format!("must be a number from 1 to {LIMIT_MAX}")))
 }
 
-/// 400 with one line.
+/// Returns a one-line 400 error for an invalid query parameter.
 pub(crate) fn refused(name: &str, value: &[u8], why: &str) -> ApiError {
     let value = go::quote(value);
     ApiError::bad_request(format!("Invalid {name} {value}: {why}\n"))

@@ -1,4 +1,4 @@
-//! Forms: what `curl -d` and `curl -F` send.
+//! Parses form bodies, as sent by `curl -d` and `curl -F`.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use hyper::header::{self, HeaderMap};
 
 use super::query::Query;
 
-/// The kinds of body that are read.
+/// The supported form encodings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// `application/x-www-form-urlencoded`.
@@ -17,7 +17,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// As the headers say; `None` for a body that is none of them.
+    /// Returns the encoding that `Content-Type` declares, or `None` if the body is not a form.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
         let value = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
         let media_type = value.split(';').next().unwrap_or_default().trim();
@@ -31,7 +31,7 @@ impl Kind {
     }
 }
 
-/// The fields of a form.
+/// The fields of a form body.
 #[derive(Debug, Default)]
 pub(crate) enum Form {
     #[default]
@@ -48,7 +48,7 @@ impl Form {
         }
     }
 
-    /// The first value of a field.
+    /// Returns the first value of a field.
     pub(crate) fn get(&self, name: &str) -> Option<Cow<'_, [u8]>> {
         match self {
             Self::None => None,
@@ -62,7 +62,8 @@ impl Form {
     }
 }
 
-/// The plain fields of a multipart form; files are passed over. Its first line is the mark between the parts.
+/// Parses the fields of a multipart form, skipping file uploads. The boundary is taken from the first line of
+/// the body.
 fn fields(body: &Bytes) -> Vec<(Vec<u8>, Bytes)> {
     let mut fields = Vec::new();
     let Some(end) = find(body, b"\r\n").filter(|_| body.starts_with(b"--")) else {
@@ -84,7 +85,7 @@ fn fields(body: &Bytes) -> Vec<(Vec<u8>, Bytes)> {
     fields
 }
 
-/// The name in a part's head; `None` for a file.
+/// Returns the field name from a part's headers, or `None` for a file upload.
 fn field_name(head: &[u8]) -> Option<Vec<u8>> {
     let head = std::str::from_utf8(head).ok()?;
     let disposition = head.split("\r\n").find_map(|line| {

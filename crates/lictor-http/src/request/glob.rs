@@ -1,23 +1,23 @@
-//! Patterns for names of keys, as shells have them.
+//! Shell-style glob patterns for key names.
 
 use regex::bytes::{Regex, RegexBuilder};
 
-/// Longer patterns are refused.
+/// Maximum length of a pattern.
 const PATTERN_MAX_BYTES: usize = 256;
-/// What a pattern may take once it is compiled.
+/// Maximum size of a compiled pattern.
 const COMPILED_MAX_BYTES: usize = 1024 * 1024;
 
-/// A pattern over whole names.
+/// A glob pattern that must match the whole key.
 ///
-/// | sign | stands for |
+/// | syntax | matches |
 /// |---|---|
-/// | `*` | any run of bytes without `/` |
-/// | `**` | any run of bytes |
-/// | `?` | a character but `/` |
-/// | `[a-z]`, `[!a-z]` | one of these characters; any other but `/` |
-/// | `\` | the next character itself |
+/// | `*` | any sequence of bytes except `/` |
+/// | `**` | any sequence of bytes |
+/// | `?` | any character except `/` |
+/// | `[a-z]`, `[!a-z]` | one of these characters; any other character except `/` |
+/// | `\` | the next character, literally |
 ///
-/// A name of n bytes is looked at in O(n), whatever the pattern.
+/// Matching takes time linear in the key length, for any pattern.
 #[derive(Debug, Clone)]
 pub(crate) struct Glob(Regex);
 
@@ -25,7 +25,8 @@ impl Glob {
     /// Compiles a pattern.
     ///
     /// # Errors
-    /// What is wrong with it.
+    ///
+    /// Returns a message for the client if the pattern is too long or malformed.
     pub(crate) fn new(pattern: &[u8]) -> Result<Self, String> {
         if pattern.len() > PATTERN_MAX_BYTES {
             return Err(format!("pattern is longer than {PATTERN_MAX_BYTES} bytes"));
@@ -35,7 +36,7 @@ impl Glob {
         let regex = RegexBuilder::new(&expression)
             .size_limit(COMPILED_MAX_BYTES)
             .build();
-        // Of what `expression` writes only the order of a range and the size can be wrong.
+        // The generated regex can fail to compile only because of a reversed character range or its size.
         regex
             .map(Self)
             .map_err(|_| "pattern has an invalid character range or is too complex".to_owned())
@@ -69,7 +70,7 @@ fn expression(pattern: &str) -> Result<String, String> {
     Ok(out)
 }
 
-/// What stands behind `[`.
+/// Translates a character class, starting after its `[`.
 fn class(rest: &mut impl Iterator<Item = char>, out: &mut String) -> Result<(), String> {
     out.push('[');
     let mut is_first = true;

@@ -1,7 +1,7 @@
-//! What the HTTP server counts.
+//! HTTP server metrics.
 //!
-//! Each route and method has a cell of its own, made when it is first asked for, and each cell a share for each of a few
-//! threads: to count a request is to add to memory that hardly any other thread touches.
+//! Each combination of route and method has its own lazily allocated counters. They are sharded by thread, so
+//! that recording a request rarely touches memory that another thread uses.
 
 use std::cell::Cell as ThreadCell;
 use std::sync::OnceLock;
@@ -11,53 +11,55 @@ use std::time::{Duration, Instant};
 use hyper::{Method, StatusCode};
 use lictor_telemetry::{Counter, Distribution, Durations, Kind, Limiter, Page, shard};
 
-/// The number of requests that no route is found for.
+/// Route number for requests that match no route.
 pub(crate) const OTHER: u16 = 0;
-/// Shares of each cell.
+/// Number of shards per counter.
 const SHARDS: usize = 8;
-/// The classes of statuses, 1xx to 5xx.
+/// Label values for the status classes.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "DELETE", "other"];
-/// One in so many plain reads is timed. They take a few microseconds each, and reading the clock twice would be a good
-/// part of what is measured. Those in between count as the last one that was timed on their thread.
+/// Sampling interval for timing requests that have no query string. These take a few microseconds, so two
+/// clock reads would be a large overhead. Untimed requests are recorded with the last duration sampled on
+/// their thread.
 const TIMED_EACH: u32 = 16;
-/// Lines on slow requests in each [`LINES_PER`].
+/// Maximum number of slow-request, and separately of failed-request, log lines per [`LOG_RATE_WINDOW`].
 const LINES_MAX: u32 = 10;
 const LINES_PER: Duration = Duration::from_secs(10);
 
-/// Counted by the threads of the server.
+/// Metrics of the HTTP server, updated by all of its threads.
 #[derive(Debug)]
 pub(crate) struct Metrics {
-    /// The names of routes by number.
+    /// Route labels, indexed by route number.
     routes: Vec<&'static str>,
-    /// By route and method.
+    /// Request metrics, indexed by route and method.
     cells: Box<[OnceLock<Box<Cell>>]>,
     received: [Share; SHARDS],
     sent: [Share; SHARDS],
     pub(crate) opened: Counter,
     pub(crate) closed: Counter,
     pub(crate) refused: Counter,
-    /// Connections that were closed since their clients took nothing.
+    /// HTTP/2 connections closed because the client stopped reading.
     pub(crate) stalled: Counter,
-    /// Long answers above their limits.
+    /// Streamed responses rejected because a limit was reached.
     pub(crate) answers_refused: Counter,
     pub(crate) streams_refused: Counter,
-    /// Requests that servers have from this client agent, and those that found no room.
+    /// Requests that this client agent is currently forwarding to a server. The next field counts those
+    /// rejected because the connection pool was full.
     pub(crate) passed_on: AtomicUsize,
     pub(crate) not_passed_on: Counter,
     pub(crate) slow: Counter,
     pub(crate) slow_lines: Limiter,
-    /// The same for those that failed.
+    /// Rate limiter for log lines about failed requests.
     pub(crate) failed_lines: Limiter,
     started: Instant,
 }
 
-/// Apart from its neighbours by a line of the cache.
+/// A counter aligned to its own cache line, to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Share(Counter);
 
-/// The requests of one route and method.
+/// Sharded request metrics for one route and method.
 #[derive(Debug, Default)]
 struct Cell([CellShare; SHARDS]);
 
@@ -68,7 +70,7 @@ struct CellShare {
     durations: Durations,
 }
 
-/// Whose request it is in the metrics: route and method.
+/// The metric labels of a request: route and method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Asked {
     pub(crate) route: u16,
@@ -76,7 +78,7 @@ pub(crate) struct Asked {
 }
 
 impl Asked {
-    /// A request that no route was found for yet.
+    /// Creates labels for a request whose route has not been looked up yet.
     pub(crate) fn by(method: &Method) -> Self {
         let method = match *method {
             Method::GET => 0,
@@ -88,18 +90,19 @@ impl Asked {
         Self { route: OTHER, method }
     }
 
-    /// As the label says it.
+    /// Returns the value of the `method` label.
     pub(crate) fn method(self) -> &'static str {
         METHODS[usize::from(self.method)]
     }
 }
 
 thread_local! {
-    /// Plain reads until the next that is timed, and how long the last one took.
+    /// Number of requests until the next timed sample, and the last sampled duration.
     static PLAIN: ThreadCell<(u32, Duration)> = const { ThreadCell::new((0, Duration::ZERO)) };
 }
 
-/// The begin of a request: now if it is to be timed in any case.
+/// Returns the start time if this request is to be timed. Requests with `is_sampled` set are timed only once
+/// per sampling interval.
 pub(crate) fn begin(is_plain: bool) -> Option<Instant> {
     if !is_plain {
         return Some(Instant::now());
@@ -110,7 +113,7 @@ pub(crate) fn begin(is_plain: bool) -> Option<Instant> {
 }
 
 impl Metrics {
-    /// `routes` are their names by number.
+    /// Creates the metrics. `routes` holds the route labels, indexed by route number.
     pub(crate) fn new(routes: Vec<&'static str>) -> Self {
         Self {
             cells: (0..routes.len() * METHODS.len())
@@ -134,29 +137,29 @@ impl Metrics {
         }
     }
 
-    /// Since when this server runs.
+    /// Returns the time since the HTTP server started.
     pub(crate) fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Connections that are open.
+    /// Returns the number of open connections.
     pub(crate) fn connections(&self) -> u64 {
-        // In this order the difference is never negative.
+        // Read `closed` first, so that the difference is never negative.
         let closed = self.closed.get();
         self.opened.get().saturating_sub(closed)
     }
 
-    /// Bytes came from a client.
+    /// Records bytes received from a client.
     pub(crate) fn received(&self, bytes: usize) {
         self.received[shard(SHARDS)].0.add(bytes as u64);
     }
 
-    /// Bytes went to a client.
+    /// Records bytes sent to a client.
     pub(crate) fn sent(&self, bytes: usize) {
         self.sent[shard(SHARDS)].0.add(bytes as u64);
     }
 
-    /// A request was answered; without a time where that says nothing about this server.
+    /// Records a completed request. `duration` is `None` if it would not reflect this server's latency.
     pub(crate) fn answered(&self, asked: Asked, status: StatusCode, took: Option<Duration>) {
         let at = usize::from(asked.route) * METHODS.len() + usize::from(asked.method);
         let cell = self.cells[at].get_or_init(Box::default);
@@ -168,7 +171,7 @@ impl Metrics {
         }
     }
 
-    /// A request was answered at once, and took so long if it was timed.
+    /// Records a request that completed synchronously. `timed` is its duration, if it was timed.
     pub(crate) fn answered_now(
         &self,
         asked: Asked,
@@ -183,7 +186,7 @@ impl Metrics {
         self.answered(asked, status, Some(timed.unwrap_or(last)));
     }
 
-    /// Adds all that is counted here.
+    /// Exports all HTTP metrics.
     pub(crate) fn add_to(&self, page: &mut Page) {
         let help = "Total number of completed HTTP requests, by method, route and status class.";
         let requests = page.family(Kind::Counter, "lictor.http.requests_total", help);
@@ -246,7 +249,7 @@ impl Metrics {
         );
     }
 
-    /// What Consul has for the writes of a few endpoints.
+    /// Exports Consul's latency summaries for write endpoints.
     fn add_writes(&self, page: &mut Page) {
         let of = |routes: &[&str], methods: &[&str]| {
             let mut all = Durations::default().read();
@@ -294,7 +297,7 @@ impl Metrics {
         }
     }
 
-    /// The cells that were used, with their labels.
+    /// Returns the metrics of each route and method that has received a request, with its labels.
     fn cells(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], &Cell)> {
         self.cells.iter().enumerate().filter_map(|(at, cell)| {
             let (route, method) = (at / METHODS.len(), at % METHODS.len());

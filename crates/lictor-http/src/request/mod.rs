@@ -1,4 +1,4 @@
-//! What a client asks for, taken apart, and what every request can reach.
+//! Request parsing and authorization, and the state that all requests share.
 
 pub(crate) mod acl;
 pub(crate) mod audit;

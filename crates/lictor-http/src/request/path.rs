@@ -1,11 +1,11 @@
-//! What happens to a path before a route is looked up: cleaning, decoding, and the refusal of control characters.
+//! Path normalization before routing: cleaning, percent-decoding, and rejection of unprintable characters.
 
 use std::borrow::Cow;
 
 use lictor_proto::go;
 
-/// The cleaned form of a path if it differs: repeated slashes and dot segments go, a trailing slash stays.
-/// Works on the path as it was sent: encoded slashes and dots are not touched.
+/// Removes repeated slashes and dot segments, keeping a trailing slash. Returns `None` if the path is already
+/// clean. Operates on the raw path, so percent-encoded slashes and dots are not affected.
 pub(crate) fn cleaned(path: &str) -> Option<String> {
     if is_clean(path.as_bytes()) {
         return None;
@@ -50,19 +50,20 @@ fn is_clean(path: &[u8]) -> bool {
     true
 }
 
-/// Why a path cannot be served.
+/// The reason why a path is invalid.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum BadPath {
-    /// An escape that is none.
+    /// A malformed percent escape.
     Escape,
-    /// A control character or another one that does not print.
+    /// A control character or another unprintable character.
     Unprintable,
 }
 
-/// The bytes that a path stands for.
+/// Percent-decodes a path. Invalid UTF-8 is allowed.
 ///
 /// # Errors
-/// [`BadPath`]; what is not UTF-8 is let through.
+///
+/// Returns [`BadPath`] for a malformed escape or an unprintable character.
 pub(crate) fn decoded(path: &str) -> Result<Cow<'_, [u8]>, BadPath> {
     if path.bytes().all(|b| matches!(b, b' '..=b'~') && b != b'%') {
         return Ok(Cow::Borrowed(path.as_bytes()));

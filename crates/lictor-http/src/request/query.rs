@@ -1,8 +1,8 @@
-//! The query string, read over its raw bytes: nothing is parsed or copied before a handler asks for it.
+//! Lazy access to the query string. Nothing is parsed or copied until a handler requests a parameter.
 
 use std::borrow::Cow;
 
-/// The raw query of a request, without the question mark.
+/// The raw query string of a request, without the leading `?`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Query<'a>(&'a [u8]);
 
@@ -11,7 +11,8 @@ impl<'a> Query<'a> {
         Self(raw)
     }
 
-    /// Whether Go's `url.ParseQuery` would take it: no bare `;` and only well-formed escapes.
+    /// Returns `true` if Go's `url.ParseQuery` would accept the query: it has no unescaped `;` and no
+    /// malformed escape.
     pub(crate) fn is_valid(self) -> bool {
         let mut at = 0;
         while let Some(byte) = self.0.get(at) {
@@ -30,34 +31,34 @@ impl<'a> Query<'a> {
         true
     }
 
-    /// The first value of a parameter; empty for one without a value.
+    /// Returns the first value of a parameter. A parameter without `=` has an empty value.
     pub(crate) fn get(self, name: &str) -> Option<Cow<'a, [u8]>> {
         self.all(name).next()
     }
 
-    /// The first value as text; what is not UTF-8 becomes U+FFFD.
+    /// Returns the first value as a string. Invalid UTF-8 is replaced with U+FFFD.
     pub(crate) fn text(self, name: &str) -> Option<Cow<'a, str>> {
         self.get(name).map(lossy)
     }
 
-    /// The first value, `None` also when it is empty: Consul treats most parameters so.
+    /// Returns the first value unless it is empty. Consul treats most empty parameters as absent.
     pub(crate) fn non_empty(self, name: &str) -> Option<Cow<'a, str>> {
         self.text(name).filter(|value| !value.is_empty())
     }
 
-    /// Whether a switch is given, whatever its value: `?raw=false` is on.
+    /// Returns `true` if a flag is present, regardless of its value. `?raw=false` counts as set.
     pub(crate) fn has(self, name: &str) -> bool {
         !self.0.is_empty() && self.get(name).is_some()
     }
 
-    /// All values of a parameter that may be repeated.
+    /// Returns all values of a repeatable parameter.
     pub(crate) fn all(self, name: &str) -> impl Iterator<Item = Cow<'a, [u8]>> {
         self.raw_pairs()
             .filter(move |(key, _)| is_name(key, name.as_bytes()))
             .map(|(_, value)| unescape(value))
     }
 
-    /// All pairs in the order they were given.
+    /// Returns all decoded name-value pairs in request order.
     pub(crate) fn pairs(self) -> impl Iterator<Item = (Cow<'a, [u8]>, Cow<'a, [u8]>)> {
         self.raw_pairs()
             .map(|(key, value)| (unescape(key), unescape(value)))
@@ -78,7 +79,7 @@ fn is_name(key: &[u8], name: &[u8]) -> bool {
     key == name || (key.iter().any(|b| matches!(b, b'%' | b'+')) && *unescape(key) == *name)
 }
 
-/// Undoes percent-encoding; `+` is a space. Broken escapes stay as they are.
+/// Percent-decodes a name or value, treating `+` as a space. Malformed escapes are left unchanged.
 fn unescape(raw: &[u8]) -> Cow<'_, [u8]> {
     if !raw.iter().any(|b| matches!(b, b'%' | b'+')) {
         return Cow::Borrowed(raw);

@@ -1,4 +1,4 @@
-//! How often all clients together may ask (Consul: `limits.request_limits`).
+//! Server-wide request rate limits (Consul's `limits.request_limits`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -9,33 +9,34 @@ use lictor_telemetry::Counter;
 use super::ctx::Verb;
 use crate::answer::error::ApiError;
 
-/// Clients may save up the requests of so much time (Consul: ten times the rate).
+/// Burst capacity, expressed as time at the configured rate. As in Consul, the burst is ten times the
+/// per-second rate.
 const SAVED_MAX: Duration = Duration::from_secs(10);
 
-/// Rates of requests to this server, and what happens above them.
+/// Request rate limits for this server.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct RequestLimits {
-    /// What happens above the rates.
+    /// How requests above the limits are treated.
     pub mode: RequestMode,
-    /// Reads a second; `None` for no limit.
+    /// Maximum reads per second. `None` means unlimited.
     pub read_rate: Option<f64>,
-    /// Writes a second; `None` for no limit.
+    /// Maximum writes per second. `None` means unlimited.
     pub write_rate: Option<f64>,
 }
 
-/// What happens to requests above the rates.
+/// How requests above a rate limit are treated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RequestMode {
-    /// Nothing; they are not counted either.
+    /// The limits are ignored.
     #[default]
     Disabled,
-    /// They are served and counted.
+    /// Excess requests are counted but still served.
     Permissive,
-    /// They are refused and counted.
+    /// Excess requests are counted and rejected.
     Enforcing,
 }
 
-/// The state of both limits.
+/// The rate limiter for reads and writes.
 #[derive(Debug)]
 pub(crate) struct Rates {
     mode: RequestMode,
@@ -46,9 +47,9 @@ pub(crate) struct Rates {
 #[derive(Debug)]
 struct Rate {
     since: Instant,
-    /// Nanoseconds that a request takes of what was saved up.
+    /// Cost of one request, in nanoseconds of refill time.
     each_ns: u64,
-    /// When all of it is there again, in nanoseconds since the start.
+    /// Time at which the bucket will be full again, in nanoseconds since `started`.
     full_ns: AtomicU64,
     exceeded: Counter,
 }
@@ -97,10 +98,12 @@ impl Rates {
         }
     }
 
-    /// Counts a request to a route.
+    /// Applies the rate limit to a request.
     ///
     /// # Errors
-    /// 429 in Consul's words, or 503 where no other server could do it: for writes, if this one leads.
+    ///
+    /// Returns Consul's 429 error if an enforced limit is exceeded. A write on the leader gets 503 instead,
+    /// because no other server could handle it.
     pub(crate) fn admit(
         &self,
         route: &str,
@@ -110,7 +113,7 @@ impl Rates {
         let is_read = verb == Verb::Get;
         let rate = if is_read { &self.reads } else { &self.writes };
         let Some(rate) = rate else { return Ok(()) };
-        // What is about this agent alone is asked of no server.
+        // Agent-local endpoints are exempt, as in Consul, where they need no server RPC.
         let is_own = ["/v1/agent/", "/v1/status/"]
             .iter()
             .any(|own| route.starts_with(own));
@@ -136,7 +139,7 @@ impl Rates {
         }
     }
 
-    /// How many requests were above each limit, by Consul's names.
+    /// Returns the number of requests that exceeded each limit, with Consul's `limit_type` label.
     pub(crate) fn exceeded(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let rates = [("global/read", &self.reads), ("global/write", &self.writes)];
         let counted = |rate: &Option<Rate>| rate.as_ref().map_or(0, |rate| rate.exceeded.get());

@@ -1,4 +1,5 @@
-//! Answers that many woken queries share, so that a change of one key with ten thousand watchers is rendered once.
+//! Response cache for blocking queries. When a change wakes ten thousand identical queries, their response is
+//! encoded only once.
 
 use std::sync::Arc;
 
@@ -6,34 +7,35 @@ use parking_lot::Mutex;
 
 use crate::answer::reply::{Layout, Reply};
 
-/// The last answers to queries that waited.
+/// The most recent responses to blocking queries.
 #[derive(Debug, Default)]
 pub(crate) struct Rendered {
-    /// Held for a comparison and a reference count. Newest last.
+    /// Ordered from oldest to newest. Locked only to compare keys and to clone or insert an entry.
     entries: Mutex<Vec<(Question, Reply)>>,
 }
 
-/// What two queries must have in common to get the same bytes.
+/// The request properties that determine the response bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Question {
     pub(crate) route: &'static str,
-    /// Parameter and query as they were sent.
+    /// The path parameter and raw query.
     pub(crate) target: Arc<[u8]>,
     pub(crate) layout: Layout,
-    /// Who sees what; none while access control is off.
+    /// Identifies the token's permissions. `None` when ACLs are disabled.
     pub(crate) reader: Option<String>,
-    /// Of a stream of events, what its client knows.
+    /// For an event stream, the last index that its client has seen.
     pub(crate) followed: Option<u64>,
     pub(crate) index: u64,
 }
 
 impl Rendered {
-    /// As many different answers are kept. A herd is woken by one change, so a few are enough.
+    /// Maximum number of cached responses. A few are enough, because the queries woken by one change arrive
+    /// together.
     const ENTRIES_MAX: usize = 8;
-    /// Larger answers are not kept after they are sent.
+    /// Larger responses are not cached.
     const BODY_MAX_BYTES: usize = 1024 * 1024;
 
-    /// The prepared reply to this question: shared if an equal one was just answered.
+    /// Returns the cached reply for `key`, or else renders, formats and caches a new one.
     pub(crate) fn get(&self, question: Question, render: impl FnOnce() -> Reply) -> Reply {
         let entries = self.entries.lock();
         if let Some((_, reply)) = entries.iter().rev().find(|(asked, _)| *asked == question) {

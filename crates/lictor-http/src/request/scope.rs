@@ -1,5 +1,5 @@
-//! What of Consul's paid edition a request names: a namespace, a partition. Routes differ in what they look for; the rest
-//! is nothing to them.
+//! Rejects Consul Enterprise namespaces and partitions. As in Consul, each route checks for both, for
+//! partitions only, or for neither, and ignores the rest.
 
 use hyper::header::{HeaderMap, HeaderName};
 
@@ -9,7 +9,7 @@ use crate::request::query::Query;
 pub(crate) const X_NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
 pub(crate) const X_PARTITION: HeaderName = HeaderName::from_static("x-consul-partition");
 
-/// What the headers name.
+/// Which Consul Enterprise headers a request sets.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Named {
     namespace: bool,
@@ -26,11 +26,11 @@ impl Named {
     }
 }
 
-/// What a route looks for.
+/// Which Consul Enterprise parameters a route rejects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     Nothing,
-    /// What is known of nodes is known in no namespace.
+    /// Only partitions, because node-level data is not namespaced.
     Partitions,
     All,
 }
@@ -63,10 +63,11 @@ impl Scope {
         }
     }
 
-    /// Refuses what the route looks for and nobody has here.
+    /// Rejects the namespace or partition parameters and headers that this route checks for.
     ///
     /// # Errors
-    /// 400 in Consul's words.
+    ///
+    /// Returns 400 with Consul's message if one of them is set.
     pub(crate) fn refuse(self, query: Query<'_>, headers: Named) -> Result<(), ApiError> {
         let asks = |name| query.non_empty(name).is_some();
         let refused = if self == Self::Nothing {
@@ -90,7 +91,8 @@ impl Scope {
 mod tests {
     use super::*;
 
-    /// What is refused: the first letter of its kind, in capitals for a header.
+    /// Returns a code for the rejected item: `n` or `p` for a query parameter, `N` or `P` for a header, `.`
+    /// for none.
     fn refused(scope: Scope, query: &str, namespace: &'static str, partition: &'static str) -> char {
         let mut headers = HeaderMap::new();
         headers.insert(X_NAMESPACE, namespace.parse().unwrap());
@@ -114,7 +116,7 @@ mod tests {
         }
     }
 
-    /// Requests and answers as they were recorded, on one route of each scope.
+    /// The expected results were recorded from Consul, using one route of each kind.
     #[test]
     fn routes_refuse_what_they_look_for_namespaces_first() {
         for (query, namespace, partition, expected) in [

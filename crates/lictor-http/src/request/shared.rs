@@ -1,4 +1,4 @@
-//! What all requests share: how the API behaves, within which bounds, and the server behind it.
+//! State shared by all requests: API options, resource limits, and handles to the node and the agent.
 
 use std::fmt;
 use std::io;
@@ -31,43 +31,47 @@ use crate::answer::error::ApiError;
 use crate::answer::reply::Policy;
 use crate::answer::writers::Writers;
 
-/// Streams of events of this server at a time.
+/// Maximum number of concurrent event streams on this server.
 const STREAMS_MAX: usize = 10_000;
 
-/// Bounds on what clients may take.
+/// Limits on the resources that clients can use.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Connections from one address (Consul: `http_max_conns_per_client`); 0 means no limit.
+    /// Maximum connections per client IP address (Consul's `http_max_conns_per_client`). 0 means unlimited.
     pub connections_per_client: u32,
-    /// Connections of all clients; 0 means as many as the process may open files, but for an eighth.
+    /// Maximum total connections. Always capped at about seven eighths of the open file limit; 0 selects that
+    /// cap.
     pub connections_max: u32,
-    /// Requests a second, of all clients together.
+    /// Request rate limits across all clients.
     pub requests: RequestLimits,
-    /// Long answers that are written at a time; beyond it 429.
+    /// Maximum number of concurrent streamed responses. Further ones get 429.
     pub long_answers_max: usize,
-    /// What of them may wait for clients to take it, in bytes; beyond it the next ones are answered by 429.
+    /// Maximum bytes of streamed responses buffered for slow clients. Above it, new streamed responses
+    /// get 429.
     pub unsent_max_bytes: usize,
-    /// From the first byte of a request's head to its last. Idle connections are not closed.
+    /// Time allowed from the first to the last byte of the request headers. Does not apply to idle
+    /// connections.
     pub header_timeout: Duration,
-    /// For a request's body, beside the time that each byte of it earns (500 bytes a second); beyond it 408.
+    /// Time allowed for a request body, in addition to one second per 500 bytes received. A slower request
+    /// gets 408.
     pub body_grace: Duration,
-    /// How long a client may take nothing of an answer that is being sent; then its connection is closed.
+    /// How long a client may read nothing of a pending response before its connection is closed.
     pub write_timeout: Duration,
-    /// Largest head of a request, in bytes; beyond it 431.
+    /// Maximum size of the request line and headers, in bytes. A larger request gets 431.
     pub header_max_bytes: usize,
-    /// For a TLS handshake.
+    /// Timeout of the TLS handshake.
     pub handshake_timeout: Duration,
-    /// How long requests may take to finish after a stop was asked for.
+    /// How long in-flight requests may take to finish during a graceful shutdown.
     pub drain_timeout: Duration,
-    /// Largest value of one key, in bytes (Consul: `kv_max_value_size`).
+    /// Maximum size of a KV value, in bytes (Consul's `kv_max_value_size`).
     pub kv_value_max_bytes: usize,
-    /// Largest body of a transaction, in bytes (Consul: `txn_max_req_len`).
+    /// Maximum size of a transaction request body, in bytes (Consul's `txn_max_req_len`).
     pub txn_body_max_bytes: usize,
-    /// Most operations of a transaction.
+    /// Maximum number of operations in a transaction.
     pub txn_ops_max: usize,
-    /// `wait` of a blocking query that names none (Consul: `default_query_time`).
+    /// Default `?wait` of a blocking query (Consul's `default_query_time`).
     pub wait_default: Duration,
-    /// Longest `wait` that is granted (Consul: `max_query_time`).
+    /// Maximum `?wait` of a blocking query (Consul's `max_query_time`).
     pub wait_max: Duration,
 }
 
@@ -95,53 +99,54 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// How long a client may take for one piece of a long answer. One that takes nothing at all is noticed by its
-    /// connection, and sooner.
+    /// Returns how long a client may take to read one chunk of a streamed response. A client that reads
+    /// nothing at all hits the connection's shorter write timeout first.
     pub(crate) fn piece_timeout(&self) -> Duration {
         10 * self.write_timeout
     }
 }
 
-/// How the API behaves.
+/// Settings that control the API's behaviour.
 #[derive(Debug, Clone, Default)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "each field is an independent configuration setting"
 )]
 pub struct Options {
-    /// Indent all JSON by four spaces, as Consul does in development mode.
+    /// Whether to indent all JSON by four spaces, as Consul does in development mode.
     pub indent_json: bool,
-    /// Headers of every answer to a request (Consul: `http_config.response_headers`). What the API itself sends wins,
-    /// but for `Vary`.
+    /// Headers added to every response (Consul's `http_config.response_headers`). The API's own headers take
+    /// precedence, except for `Vary`.
     pub response_headers: Arc<HeaderMap>,
-    /// Paths below `/v1/` that begin with one of these are answered by 403 (Consul: `http_config.block_endpoints`), and
-    /// whatever else leads to keys that are blocked so.
+    /// API path prefixes that are rejected with 403 (Consul's `http_config.block_endpoints`). Blocking a KV
+    /// prefix also blocks the other endpoints that could reach its keys.
     pub blocked_prefixes: Vec<String>,
-    /// The networks that may write; an empty list means all (Consul: `http_config.allow_write_http_from`). Unix sockets
-    /// are in no network.
+    /// Networks from which writes are allowed (Consul's `http_config.allow_write_http_from`). An empty list
+    /// allows all clients. Unix socket clients belong to no network.
     pub writers: Vec<IpNet>,
-    /// Whose pages may read the answers.
+    /// Origins that may read responses (CORS).
     pub cors: Cors,
-    /// This server's names.
+    /// Host names that loopback clients may use in the `Host` header.
     pub hosts: Hosts,
-    /// How access is controlled; none while that is off. Read at the start alone.
+    /// ACL settings, or `None` if ACLs are disabled. Read only at startup.
     pub access: Option<AccessControl>,
-    /// Whether who wrote a key, and when, is noted with it.
+    /// Whether to store the author and time of each KV write with the key.
     pub notes_authors: bool,
-    /// Serve the web page (Consul: `ui_config.enabled`).
+    /// Whether to serve the web UI (Consul's `ui_config.enabled`).
     pub page: bool,
-    /// Where it is instead of at `/ui/`, with a slash at both ends (Consul: `ui_config.content_path`).
+    /// Path of the web UI, with leading and trailing slashes (Consul's `ui_config.content_path`). Defaults to
+    /// `/ui/`.
     pub page_home: Option<String>,
-    /// Whether paths may have characters that do not print (Consul: `disable_http_unprintable_char_filter`).
+    /// Whether paths may contain unprintable characters (Consul's `disable_http_unprintable_char_filter`).
     pub takes_unprintable_paths: bool,
-    /// Whether the paths of Raft-KV-Demo are served too.
+    /// Whether to also serve the Raft-KV-Demo endpoints.
     pub raft_kv_demo: bool,
-    /// The log of this process, for clients that watch it; without one they are told so.
+    /// Source of log lines for `/v1/agent/monitor`. If `None`, that endpoint returns an error.
     pub monitor: Option<Monitor>,
 }
 
 impl Options {
-    /// Whether a path is blocked, or leads to keys that are.
+    /// Returns `true` if the path is blocked or could reach blocked keys.
     pub(crate) fn is_blocked(&self, path: &[u8], query: Query<'_>) -> bool {
         let is_blocked = |prefix: &String| {
             let prefix = prefix.as_bytes();
@@ -150,7 +155,7 @@ impl Options {
         self.blocked_prefixes.iter().any(is_blocked)
     }
 
-    /// Whether a client may write; `None` is one on a Unix socket.
+    /// Returns `true` if writes are allowed from `client`. `None` denotes a Unix socket client.
     pub(crate) fn may_write(&self, client: Option<IpAddr>) -> bool {
         let within = |client| self.writers.iter().any(|network| network.contains(&client));
         self.writers.is_empty() || client.is_some_and(within)
@@ -163,8 +168,9 @@ fn is_of_keys(prefix: &[u8]) -> bool {
     prefix.starts_with(KEYS) || KEYS.starts_with(prefix)
 }
 
-/// Whether a path may show or change keys that are blocked under their own paths. The others may hold any key, and what a
-/// transaction is about is in its body, which a client agent does not read.
+/// Returns `true` if a request could read or modify keys under the `blocked` KV prefix through another path.
+/// Endpoints that can address any key are blocked entirely; a transaction, for example, names its keys in the
+/// body, which a client agent does not parse.
 fn reaches(path: &[u8], query: Query<'_>, blocked: &[u8]) -> bool {
     const OTHERS: [&[u8]; 5] = [
         b"/key",
@@ -179,16 +185,17 @@ fn reaches(path: &[u8], query: Query<'_>, blocked: &[u8]) -> bool {
         || OTHERS.iter().any(|other| path.starts_with(other))
 }
 
-/// The log of this process as it is written.
+/// A source of live log output, for `/v1/agent/monitor`.
 #[derive(Clone)]
 pub struct Monitor(Arc<Watch>);
 
-/// Lines of a level and all graver ones, as text or JSON; `None` when too many watch already.
+/// Subscribes to log lines at or above a level, as text or JSON. Returns `None` if there are too many
+/// subscribers.
 type Watch = dyn Fn(LevelFilter, bool) -> Option<mpsc::Receiver<Bytes>> + Send + Sync;
 
 impl Monitor {
-    /// `watch` is asked for the lines of a level and all graver ones, as JSON if the second argument says so. It answers
-    /// `None` when too many watch already.
+    /// Creates a monitor. `subscribe` receives the minimum log level and whether to format lines as JSON. It
+    /// returns `None` if there are too many subscribers.
     pub fn new(
         watch: impl Fn(LevelFilter, bool) -> Option<mpsc::Receiver<Bytes>> + Send + Sync + 'static,
     ) -> Self {
@@ -206,7 +213,7 @@ impl fmt::Debug for Monitor {
     }
 }
 
-/// What every request can reach.
+/// State shared by all requests.
 pub(crate) struct Shared {
     pub(crate) node: Node,
     pub(crate) agent: Agent,
@@ -224,10 +231,11 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// `routes` are the names of all routes by their numbers in the metrics.
+    /// Creates the shared state. `routes` holds the metric labels of all routes, indexed by route number.
     ///
     /// # Errors
-    /// When the operating system refuses a thread.
+    ///
+    /// Returns an error if the writer pool cannot spawn its threads.
     pub(crate) fn new(
         node: Node,
         agent: Agent,
@@ -255,10 +263,11 @@ impl Shared {
         })
     }
 
-    /// What a task waits for that is to end with the server: no node has this name, so that only a stop or a restore wakes it.
+    /// Watch topic for tasks that must end at shutdown. No node has this name, so only a shutdown or a
+    /// snapshot restore fires it.
     pub(crate) const END: Topic<'static> = Topic::Row(Area::Node, b"\0");
 
-    /// How the API behaves at this moment.
+    /// Returns the current API options.
     pub(crate) fn options(&self) -> Guard<Arc<Options>> {
         self.options.load()
     }
@@ -267,20 +276,21 @@ impl Shared {
         self.options.store(Arc::new(options));
     }
 
-    /// From now on waiting queries answer with what there is.
+    /// Marks the server as shutting down, so that blocking queries return immediately.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
     }
 
-    /// Whether waiting queries must answer with what there is.
+    /// Returns `true` if the server is shutting down and blocking queries must return immediately.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::SeqCst)
     }
 
-    /// Room for one more long answer.
+    /// Checks that there is capacity for another streamed response.
     ///
     /// # Errors
-    /// 429 beyond [`Limits::long_answers_max`] and [`Limits::unsent_max_bytes`].
+    ///
+    /// Returns 429 if [`Limits::streamed_responses_max`] or [`Limits::unsent_max_bytes`] has been reached.
     pub(crate) fn admit_long_answer(&self) -> Result<(), ApiError> {
         let load = self.writers.load();
         if load.answers.load(Ordering::Relaxed) < self.limits.long_answers_max
@@ -293,13 +303,13 @@ impl Shared {
         Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text))
     }
 
-    /// The default policy that answers show.
+    /// Returns the value of the `X-Consul-Default-ACL-Policy` response header.
     pub(crate) fn policy(&self) -> Policy {
         self.acl.policy()
     }
 }
 
-/// The room for streams.
+/// Limits the number of concurrent event streams.
 #[derive(Debug)]
 pub(crate) struct Streams(Arc<Semaphore>);
 
@@ -310,7 +320,7 @@ impl Default for Streams {
 }
 
 impl Streams {
-    /// How many there are, and how many there may be.
+    /// Returns the current and maximum number of event streams.
     pub(crate) fn depth(&self) -> (usize, usize) {
         (STREAMS_MAX - self.0.available_permits(), STREAMS_MAX)
     }

@@ -1,8 +1,9 @@
-//! Requests of web pages that a user of this host has opened, and that come here without that user's will.
+//! Protects loopback listeners from cross-site requests and DNS rebinding.
 //!
-//! Whoever can reach a loopback address is trusted with much, and a browser can. It tells on a foreign page in one of two
-//! ways: by `Origin`, or, when the page's own name was made to lead here (DNS rebinding), by that name in `Host`. Clients
-//! that come over the network use whatever name leads here, and are served under all.
+//! Loopback clients are often trusted, and any web page open in a local browser is such a client. A request
+//! from a foreign page is recognizable by its `Origin` header or, with DNS rebinding, by the attacker's
+//! domain in `Host`. Requests that arrive over the network are not checked, because they can legitimately use
+//! any host name.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -10,13 +11,14 @@ use hyper::{Method, Request, header};
 
 use super::cors::Cors;
 
-/// The names of this server that `Host` may have on loopback, beside addresses and names without a dot, which nobody can
-/// own. Lower case; `*.example` stands for all names below, and `*` for every name.
+/// Host names that loopback clients may use in the `Host` header, stored in lowercase. IP addresses, names
+/// without a dot and `*.localhost` are always allowed, because an attacker cannot register them. `*.example`
+/// matches all subdomains, and `*` matches any name.
 #[derive(Debug, Clone, Default)]
 pub struct Hosts(Vec<String>);
 
 impl Hosts {
-    /// Takes names as people write them.
+    /// Creates the list, ignoring case and trailing dots.
     pub fn new(names: impl IntoIterator<Item = String>) -> Self {
         let plain = |name: String| name.trim_end_matches('.').to_ascii_lowercase();
         Self(names.into_iter().map(plain).collect())
@@ -36,10 +38,11 @@ impl Hosts {
     }
 }
 
-/// Why a request is refused that may come from a foreign page.
+/// Checks the `Host` and `Origin` headers of a request from a loopback client.
 ///
 /// # Errors
-/// One line that names the setting with which it would be served.
+///
+/// Returns a one-line message that names the setting that would allow the request.
 pub(crate) fn refuse<B>(
     client: IpAddr,
     request: &Request<B>,
@@ -62,7 +65,7 @@ pub(crate) fn refuse<B>(
         ));
     }
     match request.headers().get(header::ORIGIN) {
-        // A browser that asks first is told by the answer's headers.
+        // Preflight requests pass; the response's CORS headers give the browser the verdict.
         Some(origin) if request.method() != Method::OPTIONS && !cors.allows(origin) => {
             let origin = origin.to_str().unwrap_or_default();
             let page = origin.split_once("://").map(|(_, page)| page);
@@ -78,7 +81,7 @@ pub(crate) fn refuse<B>(
     }
 }
 
-/// Whether it is an IPv4 address, or an IPv6 address in brackets.
+/// Returns `true` for an IPv4 address or a bracketed IPv6 address.
 fn is_address(host: &str) -> bool {
     let inside = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     inside.map_or_else(

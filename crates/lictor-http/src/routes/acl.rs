@@ -1,4 +1,5 @@
-//! `/v1/acl`: tokens, and what they are given their rights by. While access control is off all answer 401, as Consul's do.
+//! Handlers for `/v1/acl`: tokens, policies, roles, auth methods and binding rules. As in Consul, all of them
+//! respond with 401 while ACLs are disabled.
 
 use std::sync::Arc;
 
@@ -42,14 +43,14 @@ pub(crate) use roles::{create_role, role, role_by_name, roles};
 pub(crate) use templates::{preview, template, templates};
 pub(crate) use tokens::{bootstrap, create_token, token, token_self, tokens};
 
-/// Largest body: a policy's rules are the longest part of any.
+/// Maximum request body size, chosen to fit a policy's rules, the largest field of any ACL request.
 const BODY_MAX_BYTES: usize = 1 << 20;
 
-/// The policy that may do everything.
+/// ID of the built-in `global-management` policy.
 pub(crate) const MANAGEMENT: [u8; 16] = id(1);
-/// The policy that may see everything but tokens.
+/// ID of the built-in `builtin/global-read-only` policy.
 pub(crate) const READ_ONLY: [u8; 16] = id(2);
-/// The token of requests without one.
+/// Accessor ID of the anonymous token, which applies to requests without a token.
 pub(crate) const ANONYMOUS: [u8; 16] = id(2);
 
 const fn id(last: u8) -> [u8; 16] {
@@ -58,7 +59,7 @@ const fn id(last: u8) -> [u8; 16] {
     id
 }
 
-/// Refuses everything while access control is off.
+/// Returns a 401 error if ACLs are disabled.
 fn check_on(ctx: &Ctx) -> Result<(), ApiError> {
     if ctx.shared.acl.is_enabled() {
         Ok(())
@@ -67,7 +68,7 @@ fn check_on(ctx: &Ctx) -> Result<(), ApiError> {
     }
 }
 
-/// What a write is about: `what` is how its refusals begin.
+/// Reads the request body as a JSON object. `kind` names the object type in error messages.
 async fn body(ctx: &mut Ctx, what: &str) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let value = decode::value(&decode::text(&body)).map_err(|why| undecoded(what, &why))?;
@@ -95,7 +96,7 @@ async fn set(ctx: &Ctx, row: acl_set::Row, is_new: bool) -> Result<(), ApiError>
     .map(drop)
 }
 
-/// Answers whether there was one.
+/// Deletes an ACL object. Returns whether it existed.
 async fn delete(ctx: &Ctx, row: acl_delete::Row) -> Result<bool, ApiError> {
     propose(ctx, Command::AclDelete(AclDelete { row: Some(row) })).await
 }
@@ -111,7 +112,8 @@ async fn propose(ctx: &Ctx, command: Command) -> Result<bool, ApiError> {
     }
 }
 
-/// A read of one of the tables, which may wait for a change of it. What is not there is told at once.
+/// Serves a blocking query on an ACL table. If the object does not exist, returns the `missing` error without
+/// blocking.
 async fn read<T: Serialize>(
     ctx: &Ctx,
     area: Area,
@@ -136,7 +138,7 @@ async fn read<T: Serialize>(
     blocking::read(ctx, options, &[Topic::Row(area, b"")], &view).await
 }
 
-/// The 16 bytes of an id that was given as text; of `what` says the refusal.
+/// Parses a UUID into its 16 bytes. `kind` names the object type in the error message.
 fn parse_id(text: &str, what: &str) -> Result<Bytes, ApiError> {
     let id = Uuid::try_parse(text).ok().filter(|_| text.len() == 36);
     let refused = || ApiError::internal(format!("failed acl {what} lookup: {text:?} is not a valid UUID"));
@@ -144,12 +146,13 @@ fn parse_id(text: &str, what: &str) -> Result<Bytes, ApiError> {
     Ok(Bytes::copy_from_slice(id.as_bytes()))
 }
 
-/// Whether a write of what has this id makes it: always without one, and with `?create` if there is none yet.
+/// Returns whether a write creates an object: either it has no ID, or it has `?create` and the ID does not
+/// exist yet.
 fn makes(ctx: &Ctx, id: Option<&Bytes>, is_known: impl Fn(&[u8]) -> bool) -> bool {
     id.is_none_or(|id| ctx.query().has("create") && !is_known(id))
 }
 
-/// Refuses an id in the body of a policy or role that is not that of the URL.
+/// Rejects a policy or role whose body has an ID that differs from the ID in the URL.
 fn check_given_id(what: &str, id: Option<&Bytes>, given: &str) -> Result<(), ApiError> {
     match id {
         _ if given.is_empty() => Ok(()),
@@ -172,7 +175,7 @@ fn show_id(id: &[u8]) -> String {
     SessionId::from_slice(id).unwrap_or_default().to_string()
 }
 
-/// A policy or role that something is given.
+/// A reference to a policy or role, as returned by the API.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Link {
@@ -181,7 +184,7 @@ struct Link {
     name: String,
 }
 
-/// Those of the links that still lead somewhere.
+/// Converts IDs to links, omitting policies or roles that no longer exist.
 fn show_links<'a>(ids: &[Bytes], name: impl Fn(&[u8]) -> Option<&'a str>) -> Vec<Link> {
     let link = |id: &Bytes| {
         let (id, name) = (show_id(id), name(id)?.to_owned());
@@ -190,7 +193,8 @@ fn show_links<'a>(ids: &[Bytes], name: impl Fn(&[u8]) -> Option<&'a str>) -> Vec
     ids.iter().filter_map(link).collect()
 }
 
-/// What a token or role is given, as its writer names it.
+/// The policies, roles, identities and templated policies that a request attaches to a token or role. Links
+/// are unresolved (ID, name) pairs.
 #[derive(Debug, Default)]
 struct Given {
     policies: Vec<(String, String)>,
@@ -236,8 +240,11 @@ impl Given {
         Ok(given)
     }
 
+    /// Validates the identities and templated policies.
+    ///
     /// # Errors
-    /// 500 in Consul's words, which begin with `what`.
+    ///
+    /// Returns a 500 error with Consul's text, prefixed with `Invalid {kind}`.
     fn check(&self, what: &str) -> Result<(), ApiError> {
         let refused = |why: String| Err(ApiError::internal(format!("Invalid {what}: {why}")));
         for service in &self.services {
@@ -290,7 +297,7 @@ fn is_identity(name: &str) -> bool {
     ends && name.len() <= 256 && name.chars().all(|c| is_plain(c) || c == '-' || c == '_')
 }
 
-/// `[{"ID": ..., "Name": ...}]`
+/// Decodes a list of links of the form `[{"ID": ..., "Name": ...}]`.
 fn links(from: &mut Object, field: &str) -> Result<Vec<(String, String)>, DecodeError> {
     let link = |mut link: Object| {
         let found = (link.text("ID")?, link.text("Name")?);
@@ -300,7 +307,7 @@ fn links(from: &mut Object, field: &str) -> Result<Vec<(String, String)>, Decode
     from.objects(field)?.into_iter().map(link).collect()
 }
 
-/// The ids of what was named by id or name, each once.
+/// Resolves links by ID or by name, and returns the IDs without duplicates.
 fn resolve<'a>(
     links: &[(String, String)],
     what: &str,
@@ -355,7 +362,7 @@ struct Variables {
 }
 
 impl Variables {
-    /// None without a name.
+    /// Returns the template variables for `name`, or `None` if `name` is empty.
     fn of(name: &str) -> Option<Self> {
         let name = Some(name).filter(|name| !name.is_empty())?.to_owned();
         Some(Self { name })
@@ -387,7 +394,8 @@ fn show_templates(templates: &[AclTemplate]) -> Vec<TemplatedPolicy> {
     templates.iter().map(show).collect()
 }
 
-/// Tells of a change of something. Clients only compare it with one that they had before.
+/// Computes the `Hash` field of an ACL object. Clients only compare it with an earlier value to detect
+/// changes.
 fn hash(parts: &impl std::fmt::Debug) -> String {
     use base64::Engine as _;
 
@@ -395,7 +403,7 @@ fn hash(parts: &impl std::fmt::Debug) -> String {
     base64::engine::general_purpose::STANDARD.encode(digest)
 }
 
-/// RFC 3339, in UTC.
+/// Formats Unix time in nanoseconds as RFC 3339 in UTC.
 pub(crate) fn show_time(ns: u64) -> String {
     let time = OffsetDateTime::from_unix_timestamp_nanos(ns.into()).unwrap_or(OffsetDateTime::UNIX_EPOCH);
     time.format(&Rfc3339).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! `/v1/agent`: this server's agent, its services and its checks.
+//! Handlers for `/v1/agent`: the local agent and the services and checks registered with it.
 
 mod checks;
 mod health;
@@ -30,7 +30,7 @@ use crate::answer::error::ApiError;
 use crate::request::ctx::Ctx;
 use crate::wire::decode;
 
-/// Largest body of a registration.
+/// Maximum body size of a service or check registration.
 const BODY_MAX_BYTES: usize = 512 * 1024;
 
 impl From<LocalError> for ApiError {
@@ -64,13 +64,14 @@ impl From<ReadError> for ApiError {
     }
 }
 
-/// The JSON of a body.
+/// Reads the request body as JSON.
 async fn json_body(ctx: &mut Ctx) -> Result<serde_json::Value, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     decode::value(&decode::text(&body)).map_err(|why| ApiError::decode(&why))
 }
 
-/// Whose right a registration rests on from now on. A server's agent needs none.
+/// Returns the token that a client agent uses to sync this registration to the catalog. It is empty on a
+/// server, which needs no token.
 fn token(ctx: &Ctx) -> Secret {
     let secret = if ctx.shared.node.is_client() {
         ctx.reader().secret()
@@ -80,7 +81,7 @@ fn token(ctx: &Ctx) -> Secret {
     Secret(secret.to_owned())
 }
 
-/// `?enable=`, which maintenance calls must have.
+/// Parses the `?enable` parameter that maintenance requests require.
 fn enable(ctx: &Ctx) -> Result<bool, ApiError> {
     match ctx.query().text("enable").as_deref() {
         None => Err(ApiError::bad_request("Missing value for enable")),

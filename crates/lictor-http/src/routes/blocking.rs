@@ -1,12 +1,12 @@
-//! Reads, and reads that wait: blocking queries.
+//! Shared implementation of reads and blocking queries.
 //!
 //! ```text
-//! register ──> read the state ──> index newer than the client's? ──yes──> answer
+//! register ──> read the state ──> index newer than the client's? ──yes──> respond
 //!                   ^                          │ no
-//!                   └────── woken ────────── sleep ── deadline, or the server stops ──> answer what there is
+//!                   └────── woken ────────── sleep ── timeout or shutdown ──> respond with the current state
 //! ```
-//! A query registers *before* it reads: whatever changes after the read wakes it. While it sleeps it holds the
-//! request's parameters, one timer and one waiter, and none of hyper's buffers.
+//! A query registers its watch *before* it reads, so any change after the read wakes it. A sleeping query
+//! holds the request's parameters, one timer and one waiter, but none of hyper's buffers.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::Pin;
@@ -25,34 +25,35 @@ use crate::answer::error::ApiError;
 use crate::answer::reply::{Meta, Reply};
 use crate::request::ctx::{Ctx, ReadOptions};
 
-/// What a read asks of one snapshot of the state.
+/// A query that is evaluated against one snapshot of the state.
 pub(crate) trait View {
-    /// The index of the answer. An answer may only change together with it.
+    /// Returns the `X-Consul-Index` of the response. The response may change only when this index changes.
     fn index(&self, state: &State) -> u64;
 
-    /// The index of the last change of what is asked for, if that is known better than by [`Self::index`], which it never
-    /// is above. Whoever saw something at it or later sleeps, however far the index of the table around it moved.
+    /// Returns the index of the last change to the queried data, which can be more precise than
+    /// [`Self::index`] and never exceeds it. A client at or past this index keeps blocking, even if the
+    /// table's index has advanced.
     fn changed_at(&self, state: &State) -> u64 {
         self.index(state)
     }
 
-    /// The answer, without the headers that [`read`] adds.
+    /// Renders the response, without the headers that [`read`] adds.
     fn render(&self, state: &Arc<State>) -> Reply;
 
-    /// The answer to one read, of a view whose body tells of the read as the headers do. It is not shared with others who
-    /// ask the same.
+    /// Renders a response whose body includes the read's metadata, or returns `None` to use [`Self::render`].
+    /// Such a response is not shared between identical queries.
     fn render_for(&self, _state: &State, _read: ReadMeta) -> Option<Reply> {
         None
     }
 
-    /// Whether what was asked for is not there. Whoever waits for it is only woken when it appears, however far
-    /// the index of the table around it moves.
+    /// Returns whether the queried object does not exist. A query for a missing object blocks until the
+    /// object appears, even if the table's index advances.
     fn is_missing(&self, _state: &State) -> bool {
         false
     }
 }
 
-/// A [`View`] made of two closures.
+/// A [`View`] built from two closures.
 pub(crate) struct ViewOf<I, R> {
     pub(crate) index: I,
     pub(crate) render: R,
@@ -68,10 +69,11 @@ impl<I: Fn(&State) -> u64, R: Fn(&Arc<State>) -> Reply> View for ViewOf<I, R> {
     }
 }
 
-/// Answers a read, after waiting for a change if the client asked for that.
+/// Serves a read. If the client passed `?index`, first blocks until the result changes or the wait times out.
 ///
 /// # Errors
-/// When nobody leads, or too many queries wait already.
+///
+/// Fails if there is no leader, the token is invalid, or too many blocking queries are already waiting.
 pub(crate) async fn read(
     ctx: &Ctx,
     options: ReadOptions,
@@ -107,7 +109,7 @@ async fn wait(
             let state = shared.node.view();
             let index = view.index(&state);
             let woken = deadline.is_some();
-            // Index 1 is that of a client who has seen nothing yet.
+            // Index 1 means that the client has not seen any data yet.
             let newest = if index > options.min_index && options.min_index > 1 {
                 view.changed_at(&state)
             } else {
@@ -126,7 +128,7 @@ async fn wait(
                 let read = shared.node.contact();
                 let reply = match view.render_for(&state, read) {
                     Some(reply) => reply,
-                    // Others who see the same may get the same.
+                    // Identical queries that were woken at the same index share one rendered response.
                     None if woken => shared
                         .rendered
                         .get(ctx.question(index), || ctx.reader().marked(view.render(&state))),
@@ -146,7 +148,7 @@ async fn wait(
     }
 }
 
-/// What a waiting query saw when it read last.
+/// The result of a blocking query's previous evaluation.
 #[derive(Debug, Default)]
 struct Seen {
     was_missing: bool,
@@ -154,10 +156,12 @@ struct Seen {
 }
 
 impl Seen {
-    /// Whether what is read now is to be told. `replaced_at` says which whole state it comes from.
+    /// Returns whether the query should respond now. `replaced_at` identifies the last replacement of the
+    /// whole state, such as a snapshot restore.
     fn changed(&mut self, min_index: u64, index: u64, is_missing: bool, replaced_at: LogIndex) -> bool {
         let still_missing = std::mem::replace(&mut self.was_missing, is_missing) && is_missing;
-        // Indexes of another state may be lower for good, and the client must learn that.
+        // After a restore, indexes may stay below the client's index permanently, so respond regardless of
+        // the index.
         let other_state = self
             .replaced_at
             .replace(replaced_at)
@@ -166,7 +170,7 @@ impl Seen {
     }
 }
 
-/// Bounds a wait for something that is not a row: by a deadline, and by the stop of the server.
+/// Ends a blocking query on data outside the state store when its wait times out or the server shuts down.
 pub(crate) struct Patience<'a> {
     ctx: &'a Ctx,
     wait: Duration,
@@ -175,7 +179,7 @@ pub(crate) struct Patience<'a> {
 }
 
 impl<'a> Patience<'a> {
-    /// Nothing is waited for yet.
+    /// Creates a deadline. The timer starts at the first call to [`Self::wait`].
     pub(crate) fn new(ctx: &'a Ctx, wait: Duration) -> Self {
         Self {
             ctx,
@@ -185,21 +189,23 @@ impl<'a> Patience<'a> {
         }
     }
 
-    /// Whether the query must answer with what there is.
+    /// Returns whether the query must stop blocking and respond with the current data.
     pub(crate) fn is_over(&self) -> bool {
         self.is_over || self.ctx.shared.is_stopping()
     }
 
-    /// Resolves when [`Self::is_over`] may have changed. Cancel safe: the deadline stays.
+    /// Waits until [`Self::is_expired`] may have changed. This method is cancel safe: the timer keeps
+    /// running.
     ///
     /// # Errors
-    /// When too many queries wait already.
+    ///
+    /// Fails if too many blocking queries are already waiting.
     pub(crate) async fn run_out(&mut self) -> Result<(), ApiError> {
         let shared = &self.ctx.shared;
         let (waiter, sleep) = match &mut self.asleep {
             Some(asleep) => asleep,
             asleep => {
-                // No node has this name, so that only a stop or a restore wakes it.
+                // No node has this name, so only a shutdown or a restore wakes this waiter.
                 let waiter = shared.node.watches().register(&[Topic::Row(Area::Node, b"\0")])?;
                 asleep.insert((waiter, Box::pin(tokio::time::sleep(lengthened(self.wait)))))
             }
@@ -216,7 +222,7 @@ impl<'a> Patience<'a> {
     }
 }
 
-/// A wait grows at random by up to a sixteenth, so that queries that began together do not end together.
+/// Adds up to `wait / 16` of random jitter, so that queries that started together do not time out together.
 fn lengthened(wait: Duration) -> Duration {
     static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     static COUNT: AtomicU64 = AtomicU64::new(0);
@@ -235,13 +241,14 @@ mod tests {
         let mut seen = Seen::default();
         assert!(!seen.changed(5, 5, false, state));
         assert!(seen.changed(5, 6, false, state));
-        // Gone, then missing while its table goes on, then there.
+        // The key is deleted, stays missing while the table's index advances, and then reappears.
         assert!(seen.changed(5, 7, true, state));
         assert!(!seen.changed(5, 8, true, state));
         assert!(seen.changed(5, 9, false, state));
     }
 
-    /// Rule R9.
+    /// A snapshot restore wakes every blocking query, even if the restored indexes are lower than the
+    /// client's.
     #[test]
     fn r9_a_state_that_took_the_place_of_another_is_told_though_its_indexes_are_lower() {
         let mut seen = Seen::default();

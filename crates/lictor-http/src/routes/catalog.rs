@@ -1,4 +1,4 @@
-//! `/v1/catalog`: the nodes and services of the cluster, and registering them from outside.
+//! Handlers for `/v1/catalog`: reading nodes and services, and registering them directly in the catalog.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,10 +25,10 @@ use crate::wire::json;
 
 mod request;
 
-/// Largest body of a registration.
+/// Maximum body size of a catalog registration.
 const BODY_MAX_BYTES: usize = 512 * 1024;
 
-/// `GET /v1/catalog/datacenters`: this one.
+/// Handles `GET /v1/catalog/datacenters`: returns only the local datacenter.
 pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(as_cached(
         &ctx,
@@ -36,8 +36,8 @@ pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
     ))
 }
 
-/// What Consul's agents also answer from a cache, with `?cached`. Here every answer comes from memory and is of this
-/// moment: always a hit, of age zero.
+/// Adds the headers of Consul's agent cache if the request has `?cached`. Lictor serves every read from
+/// current in-memory state, so it always reports a hit with age 0.
 fn as_cached(ctx: &Ctx, reply: Reply) -> Reply {
     if !ctx.query().has("cached") {
         return reply;
@@ -48,7 +48,7 @@ fn as_cached(ctx: &Ctx, reply: Reply) -> Reply {
         .with_header(header::AGE, HeaderValue::from_static("0"))
 }
 
-/// `GET /v1/catalog/nodes`.
+/// Handles `GET /v1/catalog/nodes`.
 pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
     let params = List::new(&ctx, fields::NODE)?;
     let view = ViewOf {
@@ -71,7 +71,7 @@ pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
     params.read(&ctx, Topic::Row(Area::Nodes, b""), &view).await
 }
 
-/// `GET /v1/catalog/services`: names with the tags of all their instances.
+/// Handles `GET /v1/catalog/services`: returns each service name with the tags of all its instances.
 pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
     let params = List::new(&ctx, fields::CATALOG_SERVICE)?;
     let view = ViewOf {
@@ -103,7 +103,7 @@ pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
         .await
 }
 
-/// `GET /v1/catalog/service/:service`.
+/// Handles `GET /v1/catalog/service/:service`.
 pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = wanted(&ctx, "Missing service name")?;
     let params = List::new(&ctx, fields::CATALOG_SERVICE)?;
@@ -139,7 +139,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
         .await
 }
 
-/// `GET /v1/catalog/node/:node`: `null` for one that is not there.
+/// Handles `GET /v1/catalog/node/:node`. Responds with `null` for an unknown node.
 pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = wanted(&ctx, "Missing node name")?;
     let params = List::new(&ctx, fields::SERVICE)?;
@@ -155,7 +155,7 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
                 let mut services: Vec<_> = state.services_of_node(&node.node).collect();
                 services.sort_by(|a, b| a.id.cmp(&b.id));
                 for service in services {
-                    // By its id, as in Consul.
+                    // As in Consul, this endpoint also checks the ACL against the service ID.
                     let is_seen = sieve.reader.sees(Resource::Service(&service.id));
                     out.row(is_seen && sieve.shows_service(service), |text| {
                         push_named(text, &service.id, &Service::listed(service));
@@ -175,7 +175,7 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
         .await
 }
 
-/// `GET /v1/catalog/node-services/:node`: the same with the services as a list.
+/// Handles `GET /v1/catalog/node-services/:node`: returns a node with its services as a list.
 pub(crate) async fn node_services(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = wanted(&ctx, "Missing node name")?;
     let params = List::new(&ctx, fields::SERVICE)?;
@@ -213,14 +213,15 @@ pub(crate) async fn node_services(ctx: Ctx) -> Result<Reply, ApiError> {
         .await
 }
 
-/// `GET /v1/catalog/connect/:service`: this server has no mesh, so that no service has a proxy.
+/// Handles `GET /v1/catalog/connect/:service`. Lictor has no service mesh, so the list of proxies is always
+/// empty.
 pub(crate) async fn no_mesh(ctx: Ctx) -> Result<Reply, ApiError> {
     wanted(&ctx, "Missing service name")?;
     let params = List::new(&ctx, fields::CATALOG_SERVICE)?;
     none_of_a_mesh(&ctx, &params).await
 }
 
-/// An empty list, with the index of the services.
+/// Serves an empty list with the index of the services table.
 pub(super) async fn none_of_a_mesh(ctx: &Ctx, params: &List) -> Result<Reply, ApiError> {
     let view = ViewOf {
         index: |state: &State| state.area_index(Area::Services).0,
@@ -231,7 +232,7 @@ pub(super) async fn none_of_a_mesh(ctx: &Ctx, params: &List) -> Result<Reply, Ap
         .await
 }
 
-/// `PUT /v1/catalog/register`.
+/// Handles `PUT /v1/catalog/register`.
 pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
@@ -242,7 +243,7 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
     apply(&ctx, Command::Register(register)).await
 }
 
-/// A node that stays what it is takes no right.
+/// Authorizes a catalog registration. `node:write` is required only if the registration changes the node.
 fn may_register(ctx: &Ctx, register: &Register) -> Result<(), ApiError> {
     if !ctx.shared.acl.is_enabled() {
         return Ok(());
@@ -275,11 +276,11 @@ fn may_register(ctx: &Ctx, register: &Register) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Whether a registration says something new of a node.
+/// Returns whether a registration creates the node or changes its fields.
 fn changes(known: Option<&Arc<NodeRow>>, given: &NodeRow) -> bool {
     known.is_none_or(|known| {
         let same = NodeRow {
-            // What is not given stays.
+            // A registration without a node ID keeps the existing ID.
             id: if given.id.is_empty() {
                 String::new()
             } else {
@@ -293,7 +294,7 @@ fn changes(known: Option<&Arc<NodeRow>>, given: &NodeRow) -> bool {
     })
 }
 
-/// `PUT /v1/catalog/deregister`: true for what is not there, too.
+/// Handles `PUT /v1/catalog/deregister`. Responds with `true` even if the target does not exist.
 pub(crate) async fn deregister(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
@@ -304,7 +305,8 @@ pub(crate) async fn deregister(mut ctx: Ctx) -> Result<Reply, ApiError> {
     apply(&ctx, Command::Deregister(deregister)).await
 }
 
-/// Whoever may write a service may remove its instances and their checks; all else takes the node.
+/// Authorizes a deregistration. `service:write` suffices for a service instance and its checks; anything else
+/// requires `node:write`.
 fn may_deregister(ctx: &Ctx, gone: &Deregister) -> Result<(), ApiError> {
     let may_all = rights::node(ctx, &gone.node, "");
     let view = ctx.shared.node.view();
@@ -329,13 +331,14 @@ async fn apply(ctx: &Ctx, command: Command) -> Result<Reply, ApiError> {
     }
 }
 
-/// What the lists of catalog and health have in common.
+/// The query parameters that the catalog and health list endpoints share.
 pub(super) struct List {
     options: ReadOptions,
     pub(super) sieve: Arc<Sieve>,
 }
 
-/// Which rows a list shows: filter, node metadata, tags, and what its reader may see; and which of them come first.
+/// Selects the rows of a list by `?filter`, `?node-meta`, `?tag` and ACL permissions, and orders them by
+/// `?near`.
 pub(super) struct Sieve {
     filter: Filter,
     meta: Vec<(String, String)>,
@@ -345,18 +348,22 @@ pub(super) struct Sieve {
 }
 
 impl List {
-    /// Reads the parameters.
+    /// Parses the query parameters.
     ///
     /// # Errors
-    /// 400 and 500 in Consul's words; those that Consul finds behind its read gate carry the headers of a failed read.
+    ///
+    /// Returns 400 or 500 with Consul's text. Errors that Consul detects during the read itself carry the
+    /// query metadata headers of a failed read.
     pub(super) fn new(ctx: &Ctx, fields: &'static [Field]) -> Result<Self, ApiError> {
         Self::parse(ctx, fields, ApiError::with_failed_read_headers)
     }
 
-    /// The same for `/v1/health/service`, which has another read path in Consul: no error carries headers.
+    /// Like [`Self::new`], but errors carry no query metadata headers. Consul serves `/v1/health/service`
+    /// that way.
     ///
     /// # Errors
-    /// 400 and 500 in Consul's words.
+    ///
+    /// Returns 400 or 500 with Consul's text.
     pub(super) fn bare(ctx: &Ctx, fields: &'static [Field]) -> Result<Self, ApiError> {
         Self::parse(ctx, fields, std::convert::identity)
     }
@@ -384,7 +391,7 @@ impl List {
             "_agent" => ctx.agent_node().to_owned(),
             near => near.to_owned(),
         });
-        // The checks of one node are shown whatever its metadata.
+        // `/v1/health/node/` ignores `?node-meta`.
         let has_meta = ctx.route != "/v1/health/node/";
         let sieve = Sieve {
             filter,
@@ -399,10 +406,11 @@ impl List {
         })
     }
 
-    /// Answers, after waiting if the client asked for that.
+    /// Serves the list, blocking first if the client passed `?index`.
     ///
     /// # Errors
-    /// Those of [`blocking::read`].
+    ///
+    /// Returns the same errors as [`blocking::read`].
     pub(super) async fn read(
         &self,
         ctx: &Ctx,
@@ -413,10 +421,11 @@ impl List {
         Ok(reply.with_effective_consistency(self.options.effective_consistency()))
     }
 
-    /// The same for lists that [`as_cached`] is about.
+    /// Like [`Self::read`], for endpoints that support `?cached`. See [`with_cache_headers`].
     ///
     /// # Errors
-    /// Those of [`blocking::read`].
+    ///
+    /// Returns the same errors as [`blocking::read`].
     pub(super) async fn read_cached(
         &self,
         ctx: &Ctx,
@@ -428,7 +437,8 @@ impl List {
 }
 
 impl Sieve {
-    /// Whether the filter keeps a row. It was compared with the row's fields before, so that it cannot fail here.
+    /// Returns whether `row` matches `?filter`. The filter was already validated against the row's fields, so
+    /// evaluation cannot fail.
     pub(super) fn keeps(&self, row: &dyn Row) -> bool {
         self.filter.keep(row).unwrap_or(false)
     }
@@ -446,9 +456,10 @@ impl Sieve {
         self.keeps(service) && self.reader.sees(Resource::Service(&service.service))
     }
 
-    /// The node of an instance that parameters and permissions leave; the filter is still to come.
+    /// Returns the node of a service instance if the instance passes the tag, node metadata and ACL checks.
+    /// The caller still applies `?filter`.
     pub(super) fn node_of<'a>(&self, state: &'a State, service: &ServiceRow) -> Option<&'a Arc<NodeRow>> {
-        // Tags are compared in any letter case.
+        // Tag comparison is case-insensitive.
         let has = |wanted: &String| service.tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
         if !self.tags.iter().all(has) || !self.reader.sees(Resource::Service(&service.service)) {
             return None;
@@ -456,8 +467,8 @@ impl Sieve {
         state.node(&service.node).filter(|node| self.shows_node(node))
     }
 
-    /// Without network coordinates only the node that was named is known to be near: a list with such a wish is walked
-    /// twice, for what is near and for the rest.
+    /// Returns the passes to make over the list. Lictor has no network coordinates, so `?near` only sorts the
+    /// named node first: one pass emits that node's rows, and a second pass emits the rest.
     pub(super) fn rounds(&self) -> impl Iterator<Item = Option<bool>> + Send + use<> {
         let rounds = match self.near {
             Some(_) => [Some(true), Some(false)],
@@ -466,7 +477,7 @@ impl Sieve {
         rounds.into_iter().take(1 + usize::from(self.near.is_some()))
     }
 
-    /// Whether what is on a node comes in this round.
+    /// Returns whether the rows of `node` belong to this pass.
     pub(super) fn is_in(&self, round: Option<bool>, node: &NodeRow) -> bool {
         round.is_none_or(|is_near| {
             let near = self.near.as_deref().unwrap_or_default();
@@ -475,7 +486,7 @@ impl Sieve {
     }
 }
 
-/// A node, up to the bracket that opens its services.
+/// Encodes the start of a node response, up to and including the bracket that opens `Services`.
 fn head_of(node: &NodeRow, bracket: u8) -> Vec<u8> {
     let mut head = b"{\"Node\":".to_vec();
     json::push(&mut head, &wire::catalog::Node::of(node));
@@ -484,7 +495,7 @@ fn head_of(node: &NodeRow, bracket: u8) -> Vec<u8> {
     head
 }
 
-/// A field of an object.
+/// Appends a `"name":value` member of a JSON object.
 fn push_named(out: &mut Vec<u8>, name: &str, value: &impl Serialize) {
     json::push_str(out, name.as_bytes());
     out.push(b':');
@@ -498,14 +509,15 @@ fn find_node<'a>(ctx: &Ctx, state: &'a State, name: &str) -> Option<&'a Arc<Node
         .filter(|node| ctx.reader().sees(Resource::Node(&node.node)))
 }
 
-/// The name behind the route.
+/// Returns the name in the URL path after the route's prefix.
 ///
 /// # Errors
-/// 400 without one, and for options that cannot be.
+///
+/// Returns 400 with the text `missing` if the name is empty, or the error for invalid read options.
 pub(super) fn wanted(ctx: &Ctx, missing: &'static str) -> Result<String, ApiError> {
     match ctx.param_text() {
         name if name.is_empty() => {
-            // What is wrong with the options is told first.
+            // Invalid read options take precedence over the missing name.
             ctx.refuse_paid_features()?;
             ctx.read_options()?;
             Err(ApiError::bad_request(missing))

@@ -1,6 +1,8 @@
-//! `/v1/coordinate`: where nodes are in the network. Round-trip times are not measured, so that a node stands at the
-//! origin with the error of a node that has just started, unless a client says otherwise. What it says is known to this
-//! server until it stops; nothing depends on it.
+//! Handlers for `/v1/coordinate`.
+//!
+//! Lictor does not measure round-trip times. Every node is at the origin, with the initial error of a new
+//! node, unless a client sets its coordinate. Such updates are held only in this server's memory and affect
+//! nothing else.
 
 use hyper::StatusCode;
 use lictor_agent::decode::{DecodeError, Object};
@@ -17,9 +19,9 @@ use crate::routes::blocking;
 use crate::routes::blocking::ViewOf;
 use crate::wire::decode;
 
-/// Largest body of an update.
+/// Maximum body size of a coordinate update.
 const BODY_MAX_BYTES: usize = 64 * 1024;
-/// Of the space that nodes are placed in.
+/// Number of dimensions of a network coordinate.
 const DIMENSIONS: usize = 8;
 
 fn origin() -> Value {
@@ -31,7 +33,7 @@ fn placed(ctx: &Ctx, node: &str) -> Value {
     json!({"Node": node, "Segment": "", "Coord": told.unwrap_or_else(origin)})
 }
 
-/// `PUT /v1/coordinate/update`.
+/// Handles `PUT /v1/coordinate/update`.
 pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let body = decode::value(&decode::text(&body)).map_err(|why| ApiError::decode(&why))?;
@@ -49,7 +51,7 @@ pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// The node and its coordinate, as it will be shown.
+/// Decodes an update into the node name and the coordinate in its response form.
 fn read(body: Value) -> Result<(String, Value), String> {
     let text = |error: DecodeError| error.to_string();
     let mut entry = Object::new(body, "CoordinateUpdateRequest").map_err(text)?;
@@ -73,7 +75,7 @@ fn read(body: Value) -> Result<(String, Value), String> {
     Ok((node, shown))
 }
 
-/// `GET /v1/coordinate/datacenters`.
+/// Handles `GET /v1/coordinate/datacenters`.
 pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
     let own = ctx.shared.node.identity();
     let node = placed(&ctx, &own.node);
@@ -82,7 +84,7 @@ pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
     ))
 }
 
-/// `GET /v1/coordinate/nodes`.
+/// Handles `GET /v1/coordinate/nodes`.
 pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
@@ -97,7 +99,7 @@ pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
     blocking::read(&ctx, options, &[Topic::Row(Area::Nodes, b"")], &view).await
 }
 
-/// `GET /v1/coordinate/node/:node`: 404 for one that is not there.
+/// Handles `GET /v1/coordinate/node/:node`. Responds with 404 for an unknown node.
 pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = ctx.param_text();
     let options = ctx.read_options()?;

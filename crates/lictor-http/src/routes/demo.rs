@@ -1,12 +1,12 @@
-//! `/key`, `/join` and `/remove` of Raft-KV-Demo: the same keys and members under another face, where the leader is found
-//! by redirects.
+//! The Raft-KV-Demo API: `/key`, `/join` and `/remove`. It exposes the same keys and cluster members as
+//! `/v1`, but redirects clients to the leader instead of forwarding requests.
 //!
 //! ```text
-//! request ──parameters──> does this server lead? ──no──> 307 to the leader's HTTP address, or 503 where nobody leads
-//!                              │ yes; or level=stale
-//!                              └──> the same reads, commands and changes of members as under /v1
+//! request ──parameters──> is this server the leader? ──no──> 307 to the leader's HTTP address, or 503 without a leader
+//!                              │ yes, or level=stale
+//!                              └──> the same reads, commands and membership changes as under /v1
 //! ```
-//! Answers have no body but the value that was asked for; why a request failed is in a header.
+//! Only a successful read has a response body. The reason for a failure is in the `X-Lictor-Reason` header.
 
 mod entry;
 
@@ -30,21 +30,22 @@ use crate::request::ctx::Verb::{self, Delete, Get, Post};
 use crate::request::query::Query;
 use crate::routes::table::{Answer, DEMO_FIRST, Route};
 
-/// How long a request waits for a leader, and again for what it asked of that.
+/// Timeout for finding a leader, and separately for the read or write itself.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long a leader whose place is not known yet is waited for before it is looked up again.
+/// Retry interval while the leader is known but its HTTP address is not.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// Where the HTTP service of a server is that never said: the program's constant.
+/// HTTP port assumed for a server that has not advertised an HTTP address. Raft-KV-Demo hard-codes this port.
 const HTTP_PORT: u16 = 8079;
-/// Longest name of a node, in bytes.
+/// Maximum length of a node name, in bytes.
 const NAME_MAX_BYTES: usize = 512;
-/// A character of a JSON text takes at most so many bytes (`\u0041`).
+/// Maximum size of one byte after JSON escaping (`\u0041`).
 const JSON_ESCAPE_BYTES: usize = 6;
 
-/// Why a request failed, in words.
+/// Response header that gives the reason for a failure.
 const X_REASON: HeaderName = HeaderName::from_static("x-lictor-reason");
 
-/// The paths; a slash at the end stands for nothing below it. `Allow` does not count where any method will do.
+/// The Raft-KV-Demo routes. A trailing slash matches only that exact path. `/join` and `/remove` accept any
+/// method, regardless of their `verbs`.
 static ROUTES: [Route; ROUTES_LEN] = [
     route(0, "/key", key),
     route(1, "/key/", key),
@@ -52,7 +53,7 @@ static ROUTES: [Route; ROUTES_LEN] = [
     route(3, REMOVE, |ctx| Box::pin(remove(ctx))),
 ];
 
-/// How many there are.
+/// Number of Raft-KV-Demo routes.
 pub(crate) const ROUTES_LEN: usize = 4;
 
 const JOIN: &str = "/join";
@@ -68,17 +69,17 @@ const fn route(number: u16, path: &'static str, run: fn(Ctx) -> Answer) -> Route
     }
 }
 
-/// Looks up a decoded path.
+/// Returns the route for a percent-decoded path.
 pub(crate) fn find(path: &[u8]) -> Option<&'static Route> {
     ROUTES.iter().find(|route| route.path.as_bytes() == path)
 }
 
-/// The path of one of them.
+/// Returns the path of the route with this number, for use as a metric label.
 pub(crate) fn label(number: usize) -> &'static str {
     ROUTES.get(number).map_or("other", |route| route.path)
 }
 
-/// What a method asks of a route; `None` if the route does not have it.
+/// Maps an HTTP method to a verb. Returns `None` if the route does not support the method.
 pub(crate) fn verb(route: &Route, method: &Method) -> Option<Verb> {
     let any_will_do = [JOIN, REMOVE].contains(&route.path) && *method != Method::OPTIONS;
     if any_will_do || *method == Method::HEAD {
@@ -87,7 +88,7 @@ pub(crate) fn verb(route: &Route, method: &Method) -> Option<Verb> {
     Verb::parse(method).filter(|verb| route.verbs.contains(verb))
 }
 
-/// Whether a request changes something. Members are changed by any method.
+/// Returns whether a request modifies state. `/join` and `/remove` do so with any method.
 pub(crate) fn writes(route: &Route, verb: Verb) -> bool {
     verb != Get || [JOIN, REMOVE].contains(&route.path)
 }
@@ -117,7 +118,7 @@ async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     {
         return Ok(elsewhere);
     }
-    // A node that waits to be joined has no keys, and says so.
+    // A node that is still waiting to join a cluster has no keys, so respond with 404.
     let waits = ctx.shared.node.roster().members().voters().next().is_none();
     if waits && level == Consistency::Stale {
         return Ok(Reply::empty(StatusCode::NOT_FOUND));
@@ -220,7 +221,7 @@ async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
         return Ok(elsewhere);
     }
     let node = ctx.shared.node.clone();
-    // To its end, also when the client leaves: a newcomer is not left halfway.
+    // Run in a separate task, so that a client disconnect does not leave the membership change half done.
     let enlisted = tokio::spawn(async move { node.enlist(&newcomer).await }).await;
     let error = match enlisted {
         Ok(Ok(())) => return Ok(Reply::empty(StatusCode::OK)),
@@ -229,7 +230,7 @@ async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
     };
     tracing::info!(%error, "failed to add server to the cluster");
     Ok(match error {
-        // Who leads now finishes it.
+        // Leadership changed. Redirect the client, so that the new leader completes the join.
         EnlistError::NotLeader => match leads_here(&ctx).await {
             Err(elsewhere) => elsewhere,
             Ok(()) => refusal(StatusCode::SERVICE_UNAVAILABLE, error),
@@ -283,7 +284,7 @@ fn name(query: Query<'_>) -> Result<String, &'static str> {
         .ok_or("id must be a valid node name")
 }
 
-/// How fresh a read is to be; `None` for a level that is none.
+/// Parses the consistency mode from `?level`. Returns `None` for an unknown value.
 fn level(query: Query<'_>) -> Option<Consistency> {
     match query.non_empty("level").as_deref() {
         None | Some("default") => Some(Consistency::Default),
@@ -293,7 +294,7 @@ fn level(query: Query<'_>) -> Option<Consistency> {
     }
 }
 
-/// A parameter that must be there.
+/// Returns a required query parameter, or `None` if it is missing or empty, or the query is malformed.
 fn text(query: Query<'_>, name: &str) -> Option<Vec<u8>> {
     let text = query
         .get(name)
@@ -317,7 +318,8 @@ fn refusal(status: StatusCode, why: impl Display) -> Reply {
     reply
 }
 
-/// Waits until this server leads. Where it does not, the answer says who does, or that nobody does.
+/// Waits for a leader and succeeds if it is this server. Otherwise returns a redirect to the leader, or 503
+/// if there is none.
 async fn leads_here(ctx: &Ctx) -> Result<(), Reply> {
     let deadline = Instant::now() + PATIENCE;
     let node = &ctx.shared.node;
@@ -337,7 +339,7 @@ async fn leads_here(ctx: &Ctx) -> Result<(), Reply> {
         }
         let pause = if leader.is_some() { LOOK_AGAIN } else { PATIENCE };
         let until = deadline.min(Instant::now() + pause);
-        // Neither outcome matters: it is looked at anew.
+        // Ignore the result: the loop checks the leader again after a change or a timeout.
         let _ = timeout_at(until, node.leader_changed(leader)).await;
     }
 }
@@ -346,7 +348,8 @@ fn nobody_leads() -> Reply {
     refusal(StatusCode::SERVICE_UNAVAILABLE, "no leader is known")
 }
 
-/// Where clients reach another server; `None` if that is not known, or would be this one.
+/// Returns another server's HTTP address, or `None` if the server is unknown or the address is this server's
+/// own.
 fn http_address(node: &Node, of: RaftId) -> Option<String> {
     let roster = node.roster();
     let server = roster.get(of)?;
@@ -363,10 +366,11 @@ fn http_address(node: &Node, of: RaftId) -> Option<String> {
     (address != node.identity().http_address).then_some(address)
 }
 
-/// The client is to send the same to the leader: method, body, path and query.
+/// Builds a 307 redirect, so that the client repeats the request at the leader with the same method, body,
+/// path and query.
 fn redirect(ctx: &Ctx, to: &str) -> Reply {
     let mut target = format!("http://{to}{}", ctx.route).into_bytes();
-    // These paths have no parameter before it.
+    // These routes have no path parameter, so the target holds only the query.
     let (query, _) = ctx.shared_target();
     if !query.is_empty() {
         target.push(b'?');

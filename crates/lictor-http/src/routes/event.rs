@@ -1,4 +1,4 @@
-//! `/v1/event`: firing events and listing what arrived.
+//! Handlers for `/v1/event`: firing user events and listing the received ones.
 
 use base64_simd::STANDARD;
 use bytes::Bytes;
@@ -18,12 +18,14 @@ use crate::request::filter;
 use crate::request::shared::Shared;
 use crate::routes::blocking;
 
-/// Largest name and payload of an event together, in bytes (Consul: serf's `UserEventSizeLimit`).
+/// Maximum combined size of an event's name and payload, in bytes. Matches Serf's `UserEventSizeLimit` in
+/// Consul.
 const EVENT_MAX_BYTES: usize = 512;
-/// Largest filters of an event together, in bytes. Every agent keeps the last events with theirs.
+/// Maximum combined size of an event's filters, in bytes. Every agent holds the recent events in memory,
+/// including their filters.
 const FILTERS_MAX_BYTES: usize = 512;
 
-/// An event as Consul shows it.
+/// A user event in Consul's JSON format.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Shown<'a> {
@@ -54,14 +56,14 @@ impl<'a> Shown<'a> {
     }
 }
 
-/// `PUT /v1/event/fire/:name`.
+/// Handles `PUT /v1/event/fire/:name`.
 pub(crate) async fn fire(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let name = ctx.param_text().into_owned();
     if name.is_empty() {
         return Err(ApiError::bad_request("Missing name"));
     }
     ctx.check_datacenter()?;
-    // Consul says no more here.
+    // Consul's error for this endpoint does not name the missing permission.
     if ctx.authorize(Resource::Event(&name), Access::Write).is_err() {
         ctx.reader().check()?;
         return Err(ApiError::forbidden("Permission denied"));
@@ -105,13 +107,13 @@ fn to_message(event: &Event) -> UserEvent {
     }
 }
 
-/// Takes in what is fired at other servers; never ends by itself.
+/// Receives the user events fired on other servers. Runs until it is cancelled.
 pub(crate) async fn hear(shared: &Shared) {
     let mut heard = shared.node.heard();
     loop {
         match heard.recv().await {
             Ok(message) => take_in(shared, message),
-            // As with Consul's gossip: an event may be lost.
+            // Delivery is best effort, as with Consul's gossip.
             Err(RecvError::Lagged(count)) => {
                 tracing::warn!(count, "dropped user events because the receiver fell behind")
             }
@@ -128,7 +130,8 @@ fn take_in(shared: &Shared, message: Bytes) {
     }
 }
 
-/// An event of another server; `None` for anything else.
+/// Decodes an event received from another server. Returns `None` if the message is invalid or exceeds the
+/// limits.
 fn from_message(message: Bytes) -> Option<(Event, Filters)> {
     let message = UserEvent::decode(message).ok()?;
     let is_small = message.name.len() + message.payload.len() <= EVENT_MAX_BYTES;
@@ -149,7 +152,7 @@ fn from_message(message: Bytes) -> Option<(Event, Filters)> {
     Some((event, filters))
 }
 
-/// `GET /v1/event/list`: waits while the newest event is the one whose index the client has.
+/// Handles `GET /v1/event/list`. Blocks while the index of the newest event equals `?index`.
 pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.wait_options()?;
     let query = ctx.query();
@@ -179,7 +182,7 @@ pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-/// For whom an event is: regular expressions, empty for everybody.
+/// Regular expressions that select the agents that receive an event. An empty expression matches every agent.
 #[derive(Debug)]
 struct Filters {
     node: String,

@@ -1,4 +1,4 @@
-//! `/v1/health`: checks, and services with their checks.
+//! Handlers for `/v1/health`: health checks, and service instances with their checks.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::routes::blocking::ViewOf;
 use crate::wire;
 use crate::wire::json;
 
-/// `GET /v1/health/node/:node`.
+/// Handles `GET /v1/health/node/:node`.
 pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = wanted(&ctx, "Missing node name")?;
     let params = List::new(&ctx, fields::CHECK)?;
@@ -37,7 +37,8 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
         .await
 }
 
-/// `GET /v1/health/checks/:service`: the checks of a service's instances, without those of their nodes.
+/// Handles `GET /v1/health/checks/:service`: returns the checks of a service's instances, without node
+/// checks.
 pub(crate) async fn service_checks(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = wanted(&ctx, "Missing service name")?;
     let params = List::new(&ctx, fields::CHECK)?;
@@ -60,7 +61,7 @@ pub(crate) async fn service_checks(ctx: Ctx) -> Result<Reply, ApiError> {
         .await
 }
 
-/// `GET /v1/health/state/:state`: `any` for all.
+/// Handles `GET /v1/health/state/:state`. The state `any` matches all checks.
 pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
     let wanted = wanted(&ctx, "Missing check state")?;
     let params = List::new(&ctx, fields::CHECK)?;
@@ -78,13 +79,13 @@ pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
     params.read(&ctx, Topic::Row(Area::Checks, b""), &view).await
 }
 
-/// `GET /v1/health/service/:service`: instances with their checks and those of their nodes.
+/// Handles `GET /v1/health/service/:service`: returns instances with their service and node checks.
 pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = wanted(&ctx, "Missing service name")?;
     let params = List::bare(&ctx, fields::SERVICE_HEALTH)?;
     let passing = passing_only(&ctx)?;
     refuse_sameness(&ctx)?;
-    // What another cluster shows is not known here.
+    // Cluster peering is not supported, so a query for a peer returns an empty list.
     let is_foreign = ctx.query().non_empty("peer").is_some();
     let view = ViewOf {
         index: |state: &State| state.service_index(&name).0,
@@ -128,8 +129,8 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
         .await
 }
 
-/// `GET /v1/health/connect/:service` and `/v1/health/ingress/:service`: this server has no mesh, so that no service has a
-/// proxy or gateway.
+/// Handles `GET /v1/health/connect/:service` and `/v1/health/ingress/:service`. Lictor has no service mesh,
+/// so the list is always empty.
 pub(crate) async fn no_mesh(ctx: Ctx) -> Result<Reply, ApiError> {
     wanted(&ctx, "Missing service name")?;
     let params = List::bare(&ctx, fields::SERVICE_HEALTH)?;
@@ -138,7 +139,7 @@ pub(crate) async fn no_mesh(ctx: Ctx) -> Result<Reply, ApiError> {
     none_of_a_mesh(&ctx, &params).await
 }
 
-/// Refuses `?sg=`, as Consul does that was not paid for.
+/// Rejects `?sg` (sameness groups), as Consul Community Edition does.
 fn refuse_sameness(ctx: &Ctx) -> Result<(), ApiError> {
     match ctx.query().non_empty("sg") {
         None => Ok(()),
@@ -148,7 +149,7 @@ fn refuse_sameness(ctx: &Ctx) -> Result<(), ApiError> {
     }
 }
 
-/// `?passing`: a switch that may also say false.
+/// Parses `?passing`, which is either a bare flag or has a boolean value.
 fn passing_only(ctx: &Ctx) -> Result<bool, ApiError> {
     match ctx.query().text("passing").as_deref() {
         None => Ok(false),
@@ -157,7 +158,7 @@ fn passing_only(ctx: &Ctx) -> Result<bool, ApiError> {
     }
 }
 
-/// The checks of a service's node, and then its own.
+/// Returns the checks of a service's node, followed by the service's own checks.
 fn checks_on(state: &State, service: &ServiceRow) -> Vec<Arc<CheckRow>> {
     let of_node = state.checks_of_service(&service.node, "");
     let of_service = state.checks_of_service(&service.node, &service.id);
@@ -178,7 +179,7 @@ fn push_instance(out: &mut Vec<u8>, node: &NodeRow, service: &ServiceRow, checks
 
 type Checks<'a> = Box<dyn Iterator<Item = &'a Arc<CheckRow>> + Send + 'a>;
 
-/// Those of the checks that `rows` finds which the parameters leave.
+/// Renders the checks from `rows` that pass the query's filters and ACL checks.
 fn checks<R>(params: &List, state: &Arc<State>, rows: R) -> Reply
 where
     R: for<'a> Fn(&'a State) -> Checks<'a> + Send + 'static,

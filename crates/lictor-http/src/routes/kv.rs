@@ -1,4 +1,4 @@
-//! `/v1/kv`: reads, locks and writes of keys.
+//! Handlers for `/v1/kv`: reading, writing, deleting and locking keys.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -32,17 +32,19 @@ mod export;
 mod import;
 mod list;
 
-/// The route of the family.
+/// Path prefix of the KV endpoints.
 pub(crate) const PATH: &str = "/v1/kv/";
 
-/// What a chunked value may exceed the limit by: the limit proper is checked on Content-Length, as in Consul.
+/// Number of bytes by which a chunked body may exceed the value size limit. As in Consul, the exact limit is
+/// checked only against `Content-Length`.
 const CHUNKED_SLACK_BYTES: usize = 64 * 1024;
 
-/// Answers a read that need not wait for anything: no change, no leader. The hot path of the whole server.
+/// Serves a KV read synchronously, or returns `None` if it has to wait, for example for a change or for the
+/// leader. This is the server's hottest path.
 pub(crate) fn read_now(shared: &Shared, key: &[u8], query: Query<'_>, headers: &HeaderMap) -> Option<Reply> {
     let facts = HeaderFacts::read(headers);
     let planned = ctx::read_options(query, facts, &shared.limits).and_then(|options| {
-        // Who asks is looked at below, if the request is answered here.
+        // The token is resolved below, and only if this function serves the request.
         let view = plan(key, query, options.min_index, Reader::default())?;
         ctx::check_datacenter(query, shared)?;
         Ok((options, view))
@@ -71,7 +73,8 @@ pub(crate) fn read_now(shared: &Shared, key: &[u8], query: Query<'_>, headers: &
     Some(reply.prepared(ctx::layout(query, facts, shared)))
 }
 
-/// Every method of the family, each in a box of its own size: many reads wait, and no write does for long.
+/// Dispatches a KV request by method. Each future is boxed separately, so that the many long-lived blocking
+/// reads do not pay for the size of a write's future.
 pub(crate) fn serve(ctx: Ctx) -> Answer {
     match ctx.verb {
         Verb::Put => Box::pin(put(ctx)),
@@ -80,7 +83,7 @@ pub(crate) fn serve(ctx: Ctx) -> Answer {
     }
 }
 
-/// Reads only get here if they wait for something.
+/// Handles the KV reads that [`read_now`] cannot serve, such as blocking queries.
 pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let view = plan(ctx.param(), ctx.query(), ctx.since(options), ctx.reader().clone())?;
@@ -93,13 +96,13 @@ pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     blocking::read(&ctx, options, &[watched], &view).await
 }
 
-/// Which rows a read asks for, and how it shows them.
+/// A KV read: the keys to select and the response format.
 struct KvView<'a> {
     key: &'a [u8],
     form: Form<'a>,
-    /// What Consul does not know; rare.
+    /// Lictor's extensions to the KV API. Boxed because they are rarely used.
     extras: Option<Box<Extras<'a>>>,
-    /// The index of what the client knows.
+    /// The last index that the client has seen.
     since: u64,
     reader: Reader,
 }
@@ -115,7 +118,7 @@ fn plan<'a>(key: &'a [u8], query: Query<'a>, since: u64, reader: Reader) -> Resu
     let extras = Extras::read(query)?;
     let form = if query.has("keys") {
         let separator = query.get("separator").filter(|s| !s.is_empty());
-        // The old spelling still works; the right one wins.
+        // Consul still accepts the misspelled `seperator`; the correct spelling takes precedence.
         let separator = separator.or_else(|| query.get("seperator")).unwrap_or_default();
         Form::Keys { separator }
     } else if query.has("recurse") || extras.as_ref().is_some_and(|extras| extras.is_export) {
@@ -159,8 +162,11 @@ impl KvView<'_> {
         }
     }
 
-    /// The prefix whose changes a list tells of. Where there is nothing, Consul tells of what changes beside it, and clients
-    /// count on that: Spring's waits for one folder after the other, those that are not there among them.
+    /// Returns the prefix that a blocking list query watches.
+    ///
+    /// If no key has the requested prefix, this is its parent prefix. Consul wakes such a query on changes to
+    /// sibling keys, and clients depend on that: Spring Cloud Consul blocks on each of its prefixes in turn,
+    /// including ones that do not exist.
     fn watched(&self, state: &State) -> &[u8] {
         if self.extras.is_some() || state.kv_list(self.key).next().is_some() {
             return self.key;
@@ -224,7 +230,7 @@ impl KvView<'_> {
             Form::Recurse | Form::Keys { .. } if self.reader.sees_any_below(state, self.key) => {
                 self.list().reply(state, usize::MAX)
             }
-            // Only the whole store is shown as an empty list (a recorded answer).
+            // As recorded from Consul, only the empty prefix yields an empty list instead of 404.
             Form::Keys { .. } if self.key.is_empty() => Reply::json_bytes(Bytes::from_static(b"[]")),
             _ => Reply::empty(StatusCode::NOT_FOUND),
         }
@@ -232,7 +238,7 @@ impl KvView<'_> {
 
     fn render_extras(&self, state: &Arc<State>, extras: &Extras<'_>) -> Reply {
         match &self.form {
-            // Nothing explains a value.
+            // A raw value cannot carry `?explain` fields.
             Form::Single { raw: true } if !extras.no_value => self.render_plain(state),
             Form::Single { .. } => match state.kv_get(self.key) {
                 None => Reply::empty(StatusCode::NOT_FOUND),
@@ -289,7 +295,7 @@ fn list(
     }
 }
 
-/// Of these a write has one at most.
+/// Mutually exclusive query parameters of a write.
 const EXCLUSIVE: [&str; 3] = ["cas", "acquire", "release"];
 
 async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
@@ -316,26 +322,26 @@ async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Key(ctx.param()), Access::Write)?;
     let value = ctx.body(limit_bytes + CHUNKED_SLACK_BYTES).await?;
-    // That may have taken a while.
+    // Reading the body may have been slow, so check the token again.
     ctx.reader().refresh()?;
     ctx.authorize(Resource::Key(ctx.param()), Access::Write)?;
     let key = Bytes::copy_from_slice(ctx.param());
     let is_queued = options.is_queued;
     match ctx.signed(options.command(key, value)) {
-        // Boxed, so that no other write is as large as one that waits.
+        // Boxed, so that the large future of a queued acquire does not enlarge the future of every write.
         Command::KvLock(lock) if is_queued => Box::pin(acquire(&ctx, lock, wait)).await,
         command => write(&ctx, command).await,
     }
 }
 
-/// How a key is written.
+/// The query parameters of a KV write.
 struct PutOptions {
     flags: u64,
     cas: Option<u64>,
     acquire: Option<String>,
     release: Option<String>,
     ttl_ms: Option<u64>,
-    /// Whether an acquisition stands in line.
+    /// Whether the acquire waits in the lock queue (`?queue`).
     is_queued: bool,
 }
 
@@ -428,21 +434,21 @@ async fn write(ctx: &Ctx, command: Command) -> Result<Reply, ApiError> {
         ctx.shared.node.propose(command).await
     };
     match proposed {
-        // While a lock-delay runs an acquisition is merely refused.
+        // During a lock-delay, an acquire returns `false` rather than an error.
         Err(ProposeError::LockDelay(_)) => Ok(Reply::bool(false)),
         outcome => told(ctx, outcome?),
     }
 }
 
-/// Stands in line for a lock instead of being refused: answers `true` once the session has it, `false` when the wait is over
-/// before.
+/// Waits in the key's lock queue. Responds with `true` once the session holds the lock, or with `false` if
+/// the wait times out first.
 async fn acquire(ctx: &Ctx, lock: v1::KvLock, wait: Duration) -> Result<Reply, ApiError> {
     let until = Instant::now() + wait;
     let attempt = ctx.shared.node.stand_in_line(Ask::Key(lock)).await?;
     told(ctx, line::outcome::<ApiError>(ctx, attempt, Some(until)).await?)
 }
 
-/// What a client is told of its write.
+/// Converts the outcome of a KV write to a response.
 fn told(ctx: &Ctx, outcome: Outcome) -> Result<Reply, ApiError> {
     match outcome {
         Outcome::Bool(done) => Ok(Reply::bool(done)),
@@ -456,7 +462,7 @@ fn told(ctx: &Ctx, outcome: Outcome) -> Result<Reply, ApiError> {
     }
 }
 
-/// A numeric parameter; an empty one is as wrong as any other.
+/// Parses an unsigned integer parameter. An empty value is an error.
 fn number(query: Query<'_>, name: &str) -> Result<Option<u64>, ApiError> {
     query
         .get(name)
@@ -464,7 +470,8 @@ fn number(query: Query<'_>, name: &str) -> Result<Option<u64>, ApiError> {
         .transpose()
 }
 
-/// 400 with the whole query sorted by name, encoded as Go's `url.Values` does.
+/// Builds Consul's 400 error, which quotes the whole query, sorted by name and encoded like Go's
+/// `url.Values`.
 fn conflicting_flags(query: Query<'_>) -> ApiError {
     let mut pairs: Vec<_> = query.pairs().collect();
     pairs.sort_by(|a, b| a.0.cmp(&b.0));

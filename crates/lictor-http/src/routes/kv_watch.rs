@@ -1,4 +1,5 @@
-//! `GET /v1/kv-watch`: one query for several keys and prefixes.
+//! Handler for `GET /v1/kv-watch`, a Lictor extension that watches several keys and prefixes in one blocking
+//! query.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,10 +15,11 @@ use crate::request::ctx::Ctx;
 use crate::request::extras::Extras;
 use crate::routes::blocking::{self, View};
 
-/// Keys and prefixes of one query.
+/// Maximum number of keys and prefixes in one query.
 const SPANS_MAX: usize = 64;
 
-/// `?key=` and `?prefix=`, each as often as wanted; `index`, `wait`, `changed` and `novalue` as for a list of keys.
+/// Handles `GET /v1/kv-watch`. `?key` and `?prefix` may be repeated; `?index`, `?wait`, `?changed` and
+/// `?novalue` work as for a KV list.
 pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let extras = Extras::read(ctx.query())?.unwrap_or_default();
@@ -45,7 +47,7 @@ pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     blocking::read(&ctx, options, &topics, &view).await
 }
 
-/// A key, or a prefix.
+/// A key or prefix to watch. The flag is true for a key.
 type Asked<'a> = (bool, Cow<'a, [u8]>);
 
 fn asked(ctx: &Ctx) -> Result<Vec<Asked<'_>>, ApiError> {
@@ -68,10 +70,10 @@ fn asked(ctx: &Ctx) -> Result<Vec<Asked<'_>>, ApiError> {
     Ok(asked)
 }
 
-/// The same in the order of keys and without what another covers.
+/// Sorts the targets by key, and drops duplicates and targets that a prefix already covers.
 fn disjoint<'a>(asked: &'a [Asked<'_>]) -> Vec<Span<'a>> {
     let mut sorted: Vec<_> = asked.iter().map(|(is_key, name)| (&**name, *is_key)).collect();
-    // A prefix stands before all that it covers.
+    // A prefix sorts before every key that it covers.
     sorted.sort_unstable();
     let mut spans: Vec<Span<'a>> = Vec::with_capacity(sorted.len());
     let mut covered_by: Option<&[u8]> = None;
@@ -93,14 +95,15 @@ fn disjoint<'a>(asked: &'a [Asked<'_>]) -> Vec<Span<'a>> {
 
 struct Watched<'a> {
     spans: &'a [Span<'a>],
-    /// Only what changed after it is shown.
+    /// If set, the response contains only the changes after this index.
     since: Option<u64>,
     with_value: bool,
     reader: Reader,
 }
 
 impl View for Watched<'_> {
-    /// The last change of what is watched, and of nothing else.
+    /// Returns the index of the last change to the watched keys and prefixes. Changes to other keys do not
+    /// advance it.
     fn index(&self, state: &State) -> u64 {
         let changed = self.spans.iter().map(|span| state.kv_changed(*span).0);
         changed.max().unwrap_or_default().max(1)

@@ -1,4 +1,4 @@
-//! Clients that stand in line, for a fair lock or for the lock of a key.
+//! Holds a request open while it waits in the queue of a KV lock or a fair lock.
 
 use lictor_node::{Attempt, ProposeError, TooManyWaiters, Topic, Waiter};
 use lictor_state::{Area, Outcome};
@@ -9,7 +9,8 @@ use crate::answer::error::ApiError;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 
-/// Waits for what becomes of an attempt, which leaves the line when the client's patience is over.
+/// Waits for the outcome of a lock attempt. Removes the waiter from the queue if `until` passes or the token
+/// loses write permission.
 pub(super) async fn outcome<E>(ctx: &Ctx, mut attempt: Attempt, until: Option<Instant>) -> Result<Outcome, E>
 where
     E: From<ProposeError> + From<ApiError>,
@@ -21,7 +22,7 @@ where
         ctx.reader().refresh()?;
         ctx.authorize(Resource::Key(ctx.param()), Access::Write)
     };
-    // Of what changed before it listened nobody tells.
+    // The ACL watch does not report changes made before it was registered, so check once now.
     if let Err(refusal) = still_may() {
         attempt.leave().await?;
         return Err(refusal.into());
@@ -49,7 +50,7 @@ where
     }
 }
 
-/// Tells of changes of tokens and policies, where they mean anything.
+/// Registers a watch on ACL tokens and policies, or returns `None` if ACLs are disabled.
 fn rights(ctx: &Ctx) -> Result<Option<Waiter>, TooManyWaiters> {
     let topics = [
         Topic::Row(Area::AclTokens, b""),
@@ -70,7 +71,7 @@ async fn changed(rights: &mut Option<Waiter>) {
     }
 }
 
-/// Resolves at that time; never without one.
+/// Sleeps until `until`, or forever if it is `None`.
 pub(super) async fn over(until: Option<Instant>) {
     match until {
         Some(until) => tokio::time::sleep_until(until).await,

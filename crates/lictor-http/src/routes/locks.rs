@@ -1,4 +1,4 @@
-//! `GET /v1/locks`: the keys that sessions hold, those that a lock-delay keeps from being taken, and who waits for them.
+//! Handler for `GET /v1/locks`, which lists held locks, keys in a lock-delay, and their waiters.
 
 pub(crate) mod times;
 
@@ -14,7 +14,8 @@ use crate::request::ctx::Ctx;
 use crate::routes::blocking::{self, ViewOf};
 use crate::wire::json;
 
-/// Keys in the order of their holders, then those in a lock-delay. A blocking query is woken by changes of any key.
+/// Handles `GET /v1/locks`. Lists the held keys, ordered by session, and then the keys in a lock-delay. A
+/// change to any key wakes a blocking query.
 pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
@@ -50,14 +51,14 @@ pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     blocking::read(&ctx, options, &topics, &view).await
 }
 
-/// A lock in the list.
+/// One entry in the list of locks.
 #[derive(Debug, Default)]
 struct Shown<'a> {
     key: &'a [u8],
     session: &'a str,
     lock_index: u64,
     modify_index: u64,
-    /// How long the lock-delay is as a whole; 0 for what is held.
+    /// Total duration of the lock-delay in milliseconds, or 0 for a held lock.
     delay_ms: u64,
 }
 
@@ -78,7 +79,7 @@ impl<'a> Shown<'a> {
         }
     }
 
-    /// With the sessions that wait for it, the next first.
+    /// Appends the lock as JSON, including the waiting sessions in queue order.
     fn push(&self, out: &mut Vec<u8>, state: &State) {
         out.extend_from_slice(b"{\"Key\":");
         json::push_str(out, self.key);

@@ -1,4 +1,4 @@
-//! The endpoints, one file per family, and the table that leads to them.
+//! The HTTP handlers, with one module per group of endpoints, and the route table that dispatches to them.
 
 pub(crate) mod acl;
 pub(crate) mod agent;
@@ -26,7 +26,7 @@ pub(crate) mod txn;
 pub(crate) mod usage;
 pub(crate) mod web_page;
 
-/// The words for true and false of Go's `strconv.ParseBool`.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 fn truth(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),

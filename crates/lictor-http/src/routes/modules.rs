@@ -1,7 +1,9 @@
-//! `/mod/v2`: the modules of etcd 0.4, fair locks and leader election, on Lictor's own fair queues.
+//! Handlers for `/mod/v2`: the lock and leader election modules of etcd 0.4, implemented with Lictor's fair
+//! locks.
 //!
-//! Their contract is etcd's: parameters in the query or in a form, plain texts, errors as JSON with a code. The list of
-//! all locks is Lictor's own, and a read like those of `/v1`.
+//! These endpoints follow etcd's API: parameters come from the query or a form, responses are plain text, and
+//! errors are JSON with an error code. `/v1/fair-locks`, which lists all fair locks, is a Lictor extension
+//! and behaves like other `/v1` reads.
 
 pub(crate) mod leader;
 pub(crate) mod list;
@@ -20,19 +22,19 @@ use crate::request::ctx::Ctx;
 use crate::request::form::{self, Form};
 use crate::request::query::Query;
 
-/// Largest form. A value takes up to as much of the memory of every server.
+/// Maximum size of a form body. This also bounds a lock's value, which every server holds in memory.
 const BODY_MAX_BYTES: usize = 64 * 1024;
 
 const X_ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 
-/// The parameters of a request.
+/// The request parameters from the query string and the form body.
 struct Params<'a> {
     query: Query<'a>,
     form: Form,
 }
 
 impl<'a> Params<'a> {
-    /// Those of the query alone.
+    /// Returns the parameters of a request that has no form body.
     fn of_query(ctx: &'a Ctx) -> Self {
         let form = Form::default();
         Self {
@@ -41,7 +43,7 @@ impl<'a> Params<'a> {
         }
     }
 
-    /// What the form says goes before the query. An empty value is none.
+    /// Returns a parameter, preferring the form over the query string. An empty value counts as absent.
     fn get(&self, name: &str) -> Option<Cow<'_, [u8]>> {
         let value = self.form.get(name).or_else(|| self.query.get(name));
         value.filter(|value| !value.is_empty())
@@ -51,14 +53,14 @@ impl<'a> Params<'a> {
         self.get(name).map(|value| Bytes::from(value.into_owned()))
     }
 
-    /// A decimal number as Go's `strconv.Atoi` reads it. `None` if it is absent.
+    /// Parses a decimal parameter like Go's `strconv.Atoi`. Returns `None` if the parameter is absent.
     fn number(&self, name: &str) -> Option<Result<i64, NotANumber>> {
         let value = self.get(name)?;
         let text = std::str::from_utf8(&value).ok();
         Some(text.and_then(|text| text.parse().ok()).ok_or(NotANumber))
     }
 
-    /// The TTL in milliseconds.
+    /// Parses the `ttl` parameter, given in seconds, and returns it in milliseconds.
     fn ttl_ms(&self, cause: &'static str) -> Result<u64, Failed> {
         let seconds = match self.number("ttl") {
             Some(Ok(seconds)) => u64::try_from(seconds).ok(),
@@ -71,10 +73,11 @@ impl<'a> Params<'a> {
 
 struct NotANumber;
 
-/// Reads the form of a request, if it has one.
+/// Reads the request's form body, or returns an empty form if there is none.
 ///
 /// # Errors
-/// As for [`Ctx::body`].
+///
+/// Returns the same errors as [`Ctx::body`].
 async fn form(ctx: &mut Ctx) -> Result<Form, ApiError> {
     match ctx.form() {
         None => Ok(Form::default()),
@@ -123,12 +126,12 @@ impl Code {
     }
 }
 
-/// A request that failed in etcd's terms.
+/// An error in etcd's format.
 #[derive(Debug)]
 struct Failed {
     code: Code,
     cause: Cow<'static, str>,
-    /// The store's index where it was asked, else 0.
+    /// The store's index if the request reached the store, otherwise 0.
     index: u64,
 }
 
@@ -155,7 +158,7 @@ impl Failed {
     }
 }
 
-/// As it is sent.
+/// The JSON body of an etcd error.
 #[derive(serde::Serialize)]
 struct ErrorBody<'a> {
     #[serde(rename = "errorCode")]
@@ -166,8 +169,8 @@ struct ErrorBody<'a> {
     index: u64,
 }
 
-/// A request is answered in etcd's terms, or in those of the rest of the API where etcd has none: too large, too slow,
-/// too many.
+/// An error from a `/mod/v2` handler. Conditions for which etcd has no error code, such as size limits,
+/// timeouts and overload, use the errors of the `/v1` API.
 #[derive(Debug)]
 enum Refused {
     Failed(Failed),
@@ -198,7 +201,7 @@ impl From<ProposeError> for Refused {
     }
 }
 
-/// What the service makes an answer of.
+/// Converts a handler's result to the HTTP service's result type, rendering etcd errors as responses.
 fn answer(result: Result<Reply, Refused>) -> Result<Reply, ApiError> {
     match result {
         Ok(reply) => Ok(reply),
@@ -207,7 +210,8 @@ fn answer(result: Result<Reply, Refused>) -> Result<Reply, ApiError> {
     }
 }
 
-/// A text from a client that goes back to a browser.
+/// Builds a plain-text response with `nosniff`, because the text may come from another client and be opened
+/// in a browser.
 fn plain(text: impl Into<Bytes>) -> Reply {
     Reply::text(StatusCode::OK, text).with_header(
         header::X_CONTENT_TYPE_OPTIONS,

@@ -1,4 +1,4 @@
-//! `/v1/operator`: the servers of the cluster as the leader knows them, and what may be done with them.
+//! Handlers for `/v1/operator`: Raft membership, autopilot, the keyring and server versions.
 
 mod autopilot;
 pub(crate) mod keyring;
@@ -18,17 +18,17 @@ use lictor_proto::v1::{Census, ServerHealth, ServerRow};
 use crate::answer::error::ApiError;
 use crate::request::ctx::Ctx;
 
-/// Everybody in the roster, with what the leader knows of them.
+/// The cluster membership, combined with the leader's health report.
 struct Servers {
     roster: Arc<Roster>,
     census: Census,
 }
 
-/// One server.
+/// The membership and health of one server.
 struct Seen<'a> {
     row: &'a ServerRow,
     health: ServerHealth,
-    /// Host and port.
+    /// The server's RPC address, as `host:port`.
     address: String,
     leads: bool,
     votes: bool,
@@ -46,7 +46,7 @@ impl Servers {
     fn iter(&self) -> impl Iterator<Item = Seen<'_>> {
         self.roster.servers().map(|row| Seen {
             row,
-            // Nothing is known of who has just come.
+            // A server that has just joined has no health report yet.
             health: self
                 .census
                 .servers

@@ -1,6 +1,6 @@
-//! `/v1/query`: prepared queries, which answer for a name with the healthy instances of a service.
+//! Handlers for `/v1/query`. A prepared query resolves a name to the healthy instances of a service.
 //!
-//! There is one datacenter, so that nothing is ever asked elsewhere: what a query says of failover is kept and shown.
+//! Queries run only in the local datacenter. Failover settings are stored and returned, but never used.
 
 mod definition;
 mod execute;
@@ -26,10 +26,10 @@ use crate::wire::decode;
 
 use definition::{Definition, Request, Shown};
 
-/// Largest body of a query.
+/// Maximum body size of a prepared query definition.
 const BODY_MAX_BYTES: usize = 512 * 1024;
 
-/// `GET` and `POST /v1/query`.
+/// Handles `GET` and `POST /v1/query`: lists or creates prepared queries.
 pub(crate) async fn all(ctx: Ctx) -> Result<Reply, ApiError> {
     match ctx.verb {
         Verb::Post => create(ctx).await,
@@ -37,7 +37,7 @@ pub(crate) async fn all(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-/// `GET`, `PUT` and `DELETE /v1/query/:id`, and what hangs below it.
+/// Handles `GET`, `PUT` and `DELETE /v1/query/:id`, and the `/execute` and `/explain` subpaths.
 pub(crate) async fn one(ctx: Ctx) -> Result<Reply, ApiError> {
     let below = ctx.param_text().into_owned();
     if let Some(name) = below.strip_suffix("/execute") {
@@ -55,7 +55,7 @@ pub(crate) async fn one(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-/// What hangs below a query is read only, other than the query itself.
+/// Rejects methods other than `GET`, which is the only method of `/execute` and `/explain`.
 fn only_get(ctx: &Ctx) -> Result<(), ApiError> {
     if ctx.verb == Verb::Get {
         return Ok(());
@@ -150,7 +150,7 @@ async fn propose(ctx: &Ctx, command: Command) -> Result<(), ApiError> {
     }
 }
 
-/// The id of a query that is there, to be changed.
+/// Returns the ID of an existing prepared query, after authorizing write access to it.
 async fn known(ctx: &Ctx, id: &str) -> Result<Uuid, ApiError> {
     let parsed =
         parse_id(id).map_err(|why| ApiError::internal(format!("Prepared Query lookup failed: {why}")))?;
@@ -168,7 +168,7 @@ fn bytes(id: Uuid) -> Bytes {
     Bytes::copy_from_slice(id.as_bytes())
 }
 
-/// An id of the usual 36 characters.
+/// Parses a UUID in its 36-character form.
 fn parse_id(id: &str) -> Result<Uuid, String> {
     let uuid = Some(id).filter(|id| id.len() == 36).map(Uuid::try_parse);
     match uuid {
@@ -208,14 +208,14 @@ async fn get(ctx: Ctx, id: String) -> Result<Reply, ApiError> {
     let row = find(&ctx.shared.node.view()).ok_or_else(not_found)?;
     ctx.authorize(Resource::Query(&row.name), Access::Read)?;
     read(&ctx, options, |state| match find(state) {
-        // It may have been lost while this waited.
+        // The query may have been deleted, or become unreadable, while the request was blocked.
         Some(row) if ctx.reader().sees(Resource::Query(&row.name)) => shown(&ctx, [&row].into_iter()),
         _ => Reply::text(StatusCode::NOT_FOUND, "Query not found"),
     })
     .await
 }
 
-/// A read that waits for a change of any query.
+/// Serves a blocking read that is woken by a change to any prepared query.
 async fn read(
     ctx: &Ctx,
     options: ReadOptions,

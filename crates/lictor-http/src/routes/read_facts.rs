@@ -1,11 +1,11 @@
-//! What some answers say of the read behind them, in their body beside the headers.
+//! Consul's `QueryMeta`, which some endpoints include in the response body as well as in headers.
 
 use lictor_node::ReadMeta;
 use serde::Serialize;
 
 use crate::request::ctx::ReadOptions;
 
-/// Fields in Consul's order.
+/// The metadata of a read, with fields in Consul's order.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ReadFacts {
@@ -20,7 +20,7 @@ pub(super) struct ReadFacts {
 }
 
 impl ReadFacts {
-    /// Of a read at an index, with what the server that answers knows of its leader.
+    /// Builds the metadata for a read at `index`, including this server's last contact with the leader.
     pub(super) fn new(index: u64, options: ReadOptions, read: ReadMeta) -> Self {
         Self {
             index,

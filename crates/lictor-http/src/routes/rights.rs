@@ -1,14 +1,16 @@
-//! Rights on the catalog. Whoever writes over a row takes it from whom it belongs to, and so needs the right on both.
+//! ACL checks for catalog writes. Overwriting a row requires write permission on both the new row and the row
+//! that it replaces.
 
 use crate::answer::error::ApiError;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 
-/// To write a node, which with an id takes the place of another that has it.
+/// Authorizes writing a node. If another node has the same `id`, the write replaces that node and needs
+/// permission on it too.
 pub(super) fn node(ctx: &Ctx, name: &str, id: &str) -> Result<(), ApiError> {
     let view = ctx.shared.node.view();
     let may = |name| ctx.authorize(Resource::Node(name), Access::Write);
-    // Rules are compared by case, and nodes are not.
+    // ACL rules are case-sensitive but node names are not, so check the stored spelling.
     may(view.node(name).map_or(name, |known| &known.node))?;
     match view.node_by_id(id).filter(|_| !id.is_empty()) {
         Some(other) => may(&other.node),
@@ -16,7 +18,7 @@ pub(super) fn node(ctx: &Ctx, name: &str, id: &str) -> Result<(), ApiError> {
     }
 }
 
-/// To write an instance of a service.
+/// Authorizes writing a service instance, including any existing instance with the same ID.
 pub(super) fn service(ctx: &Ctx, node: &str, id: &str, name: &str) -> Result<(), ApiError> {
     let view = ctx.shared.node.view();
     let may = |name| ctx.authorize(Resource::Service(name), Access::Write);
@@ -24,7 +26,7 @@ pub(super) fn service(ctx: &Ctx, node: &str, id: &str, name: &str) -> Result<(),
     view.service(node, id).map_or(Ok(()), |known| may(&known.service))
 }
 
-/// To write a check of a service, or with an empty name of the node.
+/// Authorizes writing a service check or, if `service` is empty, a node check.
 pub(super) fn check(ctx: &Ctx, node: &str, id: &str, service: &str) -> Result<(), ApiError> {
     let view = ctx.shared.node.view();
     let may = |service: &str| match service {

@@ -1,4 +1,4 @@
-//! `/v1/session`: creating, ending, renewing and showing sessions.
+//! Handlers for `/v1/session`: creating, destroying, renewing and reading sessions.
 
 use std::sync::Arc;
 
@@ -20,13 +20,14 @@ mod request;
 
 pub(crate) use adopt::adopt;
 
-/// Largest body of a create request; a session with a hundred checks takes a few KiB.
+/// Maximum body size of a create request. A session with 100 checks needs a few KiB.
 const BODY_MAX_BYTES: usize = 512 * 1024;
 
-/// `PUT /v1/session/create`.
+/// Handles `PUT /v1/session/create`.
 pub(crate) async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
-    // Consul reads no chunked body here, and loses the name and the TTL. Whoever names its type means it.
+    // Consul ignores a chunked body here, which silently drops the name and the TTL. Lictor reads a chunked
+    // body if the request has a `Content-Type`.
     let body = match ctx.content_length() {
         Some(0) => bytes::Bytes::new(),
         None if !ctx.names_type() => bytes::Bytes::new(),
@@ -36,7 +37,7 @@ pub(crate) async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     let row = asked.into_row().map_err(ApiError::internal)?;
     {
-        // Rules are compared by case, and nodes are not.
+        // ACL rules are case-sensitive but node names are not, so check the stored spelling.
         let view = ctx.shared.node.view();
         let node = view.node(&row.node).map_or(&*row.node, |known| &*known.node);
         ctx.authorize(Resource::Session(node), Access::Write)?;
@@ -47,7 +48,7 @@ pub(crate) async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&serde_json::json!({ "ID": id.to_string() })))
 }
 
-/// `PUT /v1/session/destroy/:id`: true for whatever is not there, too.
+/// Handles `PUT /v1/session/destroy/:id`. Responds with `true` even if the session does not exist.
 pub(crate) async fn destroy(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let id = wanted_session(&ctx)?;
@@ -64,7 +65,7 @@ pub(crate) async fn destroy(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::bool(true))
 }
 
-/// `PUT /v1/session/renew/:id`.
+/// Handles `PUT /v1/session/renew/:id`.
 pub(crate) async fn renew(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let text = wanted_session(&ctx)?;
@@ -83,13 +84,13 @@ fn may_change(ctx: &Ctx, id: SessionId) -> Result<(), ApiError> {
     })
 }
 
-/// `GET /v1/session/info/:id`: a list of one, or none.
+/// Handles `GET /v1/session/info/:id`. Responds with a list of zero or one sessions.
 pub(crate) async fn info(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let id = SessionId::parse(&wanted_session(&ctx)?);
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
-    // What is no id never appears; such a query waits for nothing.
+    // A malformed ID can never match a session, so the query watches a topic that never changes.
     let topic = id.as_ref().map_or(&[][..], |id| &id.0[..]);
     let view = OneSession { ctx: &ctx, id };
     blocking::read(&ctx, options, &[Topic::Row(Area::Session, topic)], &view).await
@@ -111,7 +112,8 @@ impl View for OneSession<'_> {
         state.sessions_index().0
     }
 
-    /// A session never changes while it lives. Of one that is gone nobody knows since when.
+    /// A session is immutable, so its modify index is its last change. The deletion index of a missing
+    /// session is unknown, so that case uses the table's index.
     fn changed_at(&self, state: &State) -> u64 {
         self.row(state)
             .map_or_else(|| self.index(state), |row| row.modify_index)
@@ -126,7 +128,7 @@ impl View for OneSession<'_> {
     }
 }
 
-/// `GET /v1/session/node/:node`.
+/// Handles `GET /v1/session/node/:node`.
 pub(crate) async fn of_node(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let node = ctx.param_text();
@@ -152,7 +154,7 @@ pub(crate) async fn of_node(ctx: Ctx) -> Result<Reply, ApiError> {
     .await
 }
 
-/// `GET /v1/session/list`.
+/// Handles `GET /v1/session/list`.
 pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
@@ -166,7 +168,7 @@ pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
 
 type Sessions<'a> = Box<dyn Iterator<Item = &'a Arc<SessionRow>> + Send + 'a>;
 
-/// Those of the sessions that `rows` finds which the client may see.
+/// Renders the sessions from `rows` that the request's token may read.
 fn all<R>(ctx: &Ctx, state: &Arc<State>, rows: R) -> Reply
 where
     R: for<'a> Fn(&'a State) -> Sessions<'a> + Send + 'static,
@@ -181,7 +183,7 @@ where
     })
 }
 
-/// A list of one, or none.
+/// Renders a list of zero or one sessions.
 fn one(row: Option<&SessionRow>) -> Reply {
     let mut text = vec![b'['];
     if let Some(row) = row {
@@ -253,7 +255,7 @@ fn push_list(out: &mut Vec<u8>, list: Option<&StringList>) {
     out.push(b']');
 }
 
-/// `null` unless the request named some, or an empty list of them.
+/// Appends `ServiceChecks`, which is `null` unless the create request included the field.
 fn push_service_checks(out: &mut Vec<u8>, row: &SessionRow) {
     if row.service_checks.is_empty() && row.service_checks_legacy.is_none() {
         return out.extend_from_slice(b"null");

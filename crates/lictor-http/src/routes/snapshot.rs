@@ -1,4 +1,5 @@
-//! `/v1/snapshot`: archives of the whole state, out and in. Neither is ever in memory as a whole.
+//! Handlers for `/v1/snapshot`: saving and restoring snapshots. Both directions stream, so a snapshot file is
+//! never held in memory.
 
 mod log;
 
@@ -16,13 +17,13 @@ use crate::request::acl::{Access, Resource};
 use crate::request::body;
 use crate::request::ctx::{Ctx, Verb};
 
-/// Pieces of a body that wait for the disk.
+/// Maximum number of body chunks queued for writing to disk.
 const PIECES_MAX: usize = 8;
 
-/// `GET` and `PUT /v1/snapshot`; `?log` asks for the log that goes on from there.
+/// Handles `GET` and `PUT /v1/snapshot`. With `?log`, streams the log entries that follow a snapshot.
 pub(crate) async fn serve(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
-    // A snapshot holds the secrets of all tokens, so that it takes what rules over them.
+    // A snapshot contains the secrets of all tokens, so it requires `acl:write`.
     ctx.authorize(Resource::Acl, Access::Write)?;
     match ctx.verb {
         Verb::Put if ctx.query().has("stale") => Err(ApiError::internal("stale not allowed for restore")),
@@ -47,7 +48,8 @@ async fn save(ctx: &Ctx, read: lictor_node::ReadMeta) -> Result<Reply, ApiError>
     Ok(reply.with_header(CONTENT_TYPE, HeaderValue::from_static("application/x-gzip")))
 }
 
-/// 200 with an empty body, or 500 in Consul's words and nothing changed.
+/// Restores a snapshot. Responds with 200 and an empty body, or with Consul's error text. An invalid snapshot
+/// leaves the state unchanged.
 async fn restore(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let upload = ctx.shared.node.upload().map_err(|error| unstaged(&error))?;
     let (sender, receiver) = mpsc::channel(PIECES_MAX);

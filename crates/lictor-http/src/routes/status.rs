@@ -1,17 +1,18 @@
-//! `/v1/status`: who leads and who votes. Needs no token.
+//! Handlers for `/v1/status`, which report the leader and the voters. They require no token.
 
 use crate::answer::error::ApiError;
 use crate::answer::reply::Reply;
 use crate::request::ctx::Ctx;
 
-/// `GET /v1/status/leader`: `address:port` of the leader, "" when there is none.
+/// Handles `GET /v1/status/leader`: returns the leader's `address:port`, or an empty string if there is no
+/// leader.
 pub(crate) async fn leader(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
     Ok(Reply::json(&ctx.shared.node.status().leader))
 }
 
-/// `GET /v1/status/peers`: `address:port` of all voters.
+/// Handles `GET /v1/status/peers`: returns the `address:port` of every voter.
 pub(crate) async fn peers(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;

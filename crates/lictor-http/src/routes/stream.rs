@@ -1,13 +1,16 @@
-//! Streams of server-sent events: any read that can wait for a change, told anew at each change.
+//! Serves any blocking query as a stream of server-sent events, with one event per change.
 //!
 //! ```text
-//! the read, at once ──> first event ──> the read again, waiting ── changed? ──yes──> event
-//!                                             ^                       │ no
-//!                                             └─────── heartbeat ─────┘
+//! initial read ──> first event ──> blocking read ── changed? ──yes──> event
+//!                                        ^             │ no
+//!                                        └─ heartbeat ─┘
 //! ```
-//! The id of an event is the index of its answer; a client that comes back names the last one it saw and hears of what
-//! came after it. A stream is a loop over the read's own handler, so that it sees the latest state and never a backlog:
-//! whoever reads slowly misses what was in between, and whoever takes nothing for a while is dropped.
+//! An event's ID is the index of its result. A reconnecting client sends the last ID that it saw and receives
+//! later changes.
+//!
+//! The stream calls the endpoint's own handler in a loop, so it always sends the latest state and keeps no
+//! backlog. A slow client misses intermediate states, and a client that stops reading is disconnected after
+//! the write timeout.
 
 use std::io;
 
@@ -24,13 +27,14 @@ use crate::request::extras;
 use crate::routes::kv::changes;
 use crate::routes::table::Route;
 
-/// Pieces of a body that wait for the connection.
+/// Maximum number of body chunks queued for the connection.
 const PIECES_MAX: usize = 2;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const EVENT_STREAM: &str = "text/event-stream";
 
-/// Whether a request asks for a stream: it names that kind first. A client that prefers JSON gets JSON.
+/// Returns whether the request asks for an event stream, by listing `text/event-stream` first in `Accept`. A
+/// client that lists JSON first gets JSON.
 pub(crate) fn are_wanted(headers: &HeaderMap) -> bool {
     let Some(accepted) = headers.get(header::ACCEPT) else {
         return false;
@@ -42,27 +46,27 @@ pub(crate) fn are_wanted(headers: &HeaderMap) -> bool {
     first.is_some_and(|kind| kind.trim_ascii().eq_ignore_ascii_case(EVENT_STREAM.as_bytes()))
 }
 
-/// Whether an answer with these headers is a stream.
+/// Returns whether a response with these headers is an event stream.
 pub(crate) fn is_one(headers: &HeaderMap) -> bool {
     headers
         .get(header::CONTENT_TYPE)
         .is_some_and(|kind| kind == EVENT_STREAM)
 }
 
-/// `Last-Event-ID` as it was sent.
+/// Returns the request's `Last-Event-ID` header, unparsed.
 pub(crate) fn last_id(headers: &HeaderMap) -> Option<HeaderValue> {
     headers.get(LAST_EVENT_ID).cloned()
 }
 
-/// Serves a read as a stream. What cannot wait for a change, or fails at once, is answered as if no stream had been
-/// asked for.
+/// Serves a read as an event stream. If the endpoint does not support blocking queries, or the first read
+/// fails, returns the ordinary response instead.
 pub(crate) async fn serve(ctx: Ctx, route: Route, last_id: Option<HeaderValue>) -> Result<Reply, ApiError> {
     let slot = ctx
         .shared
         .streams
         .enter()
         .inspect_err(|_| ctx.shared.metrics.streams_refused.one())?;
-    // A stream may also begin where a query that waits would.
+    // Without `Last-Event-ID`, the stream starts after `?index`, like a blocking query.
     let known = match last_id.as_ref().map(HeaderValue::as_bytes) {
         Some(id) if !id.is_empty() => parse_id(id)?,
         _ => ctx.read_options()?.min_index,
@@ -98,7 +102,7 @@ fn parse_id(id: &[u8]) -> Result<u64, ApiError> {
     lictor_proto::go::parse_uint(id).map_err(|_| extras::refused("Last-Event-ID", id, "not a valid index"))
 }
 
-/// A stream and its client.
+/// An open event stream to one client.
 struct Stream {
     ctx: Ctx,
     route: Route,
@@ -107,13 +111,13 @@ struct Stream {
     _slot: OwnedSemaphorePermit,
 }
 
-/// What a stream has told.
+/// The position of an event stream.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
-    /// The index of the last event.
+    /// The index of the last event sent.
     told: u64,
-    /// All that happened up to this index was told. Where nothing happens to what a stream of changes is about, it grows
-    /// nevertheless, so that what is forgotten elsewhere does not matter here.
+    /// The client has all changes up to this index. It advances even while the watched keys do not change, so
+    /// that reaping older tombstones does not force a full resend.
     through: u64,
 }
 
@@ -124,25 +128,25 @@ impl Seen {
     }
 }
 
-/// The index of the state now: a read that begins after it shows all up to it.
+/// Returns the current applied index. Any read that starts later includes all changes up to it.
 fn applied(ctx: &Ctx) -> u64 {
     let state = ctx.shared.node.view();
     state.visible(state.applied().0).0
 }
 
-/// The client is gone, or takes nothing.
+/// The client has disconnected or stopped reading.
 struct Gone;
 
 impl Stream {
     async fn run(mut self, first: Option<(Text, bool)>) {
-        // However it ends, there is nobody to tell.
+        // The stream has ended, so there is no client left to report an error to.
         let _ = self.tell_all(first).await;
     }
 
     async fn tell_all(&mut self, first: Option<(Text, bool)>) -> Result<(), Gone> {
         match first {
             Some((text, is_full)) => self.tell(self.seen.told, text, is_full).await?,
-            // So that the client sees at once that the stream stands.
+            // Send a heartbeat, so that the client sees immediately that the stream is open.
             None => self.send(Bytes::from_static(b":\n\n")).await?,
         }
         while !self.ctx.shared.is_stopping() {
@@ -169,7 +173,7 @@ impl Stream {
                 .and_then(|meta| meta.index);
             let is_full = reply.has(&changes::X_FULL);
             let (Some(now), Some(text)) = (now, reply.into_text()) else {
-                // The client comes back, and hears then what is wrong.
+                // The client gets the details of the error when it reconnects.
                 return self
                     .send(Bytes::from_static(b"event: error\ndata: null\n\n"))
                     .await;
@@ -184,7 +188,8 @@ impl Stream {
         Ok(())
     }
 
-    /// `is_full` says that a list of changes is a list of all there is: the client must forget what it knew.
+    /// Sends one event. `is_full` marks a complete list sent instead of a list of changes; the client must
+    /// then discard its local copy.
     async fn tell(&self, index: u64, text: Text, is_full: bool) -> Result<(), Gone> {
         let event = if is_full { "event: full\n" } else { "" };
         let head = format!("id: {index}\n{event}");

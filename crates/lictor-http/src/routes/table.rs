@@ -1,7 +1,7 @@
-//! The route table: every path and method of Consul's core API.
+//! The route table: every path and method of Consul's core API, and Lictor's extensions.
 //!
-//! A path that ends in a slash serves everything below it, the longest match wins, and a request for it without
-//! the slash is redirected to it, as in Go's `ServeMux`.
+//! Matching follows Go's `ServeMux`. A path that ends in a slash matches its whole subtree, and the longest
+//! match wins. A request for such a path without the trailing slash is redirected.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -22,35 +22,37 @@ use crate::routes::{
     session, snapshot, status, txn, usage,
 };
 
-/// What a handler gives back. Each is boxed on its own, so that a waiting request is as large as its own handler.
+/// The future that a handler returns. Each is boxed separately, so a waiting request uses only as much memory
+/// as its own handler needs.
 pub(crate) type Answer = Pin<Box<dyn Future<Output = Result<Reply, ApiError>> + Send>>;
 
-/// One endpoint.
+/// An endpoint: its path, methods, required permission and handler.
 #[derive(Clone, Copy)]
 pub(crate) struct Route {
-    /// Ends in a slash if it serves what is below.
+    /// The URL path. A trailing slash matches the whole subtree.
     pub(crate) path: &'static str,
-    /// In the order that `Allow` shows them.
+    /// The supported methods, in the order of the `Allow` header.
     pub(crate) verbs: &'static [Verb],
-    /// What it takes while access control is on.
+    /// The permission that the endpoint requires when ACLs are enabled.
     pub(crate) takes: Takes,
     pub(crate) run: fn(Ctx) -> Answer,
-    /// Its number in the metrics; see [`label`].
+    /// The route's index in the per-route metrics; see [`label`].
     pub(crate) number: u16,
 }
 
 impl Route {
-    /// Runs the handler, once it is known what the request's token may do.
+    /// Resolves the request's token, then runs the handler.
     pub(crate) async fn answer(self, mut ctx: Ctx) -> Result<Reply, ApiError> {
         ctx.catch_up().await?;
-        // Where there is nothing to see, nobody else asks whether there is such a token.
+        // Filtered lists check the token only per row, so reject an unknown token here in case the list is
+        // empty.
         if matches!(self.takes, Takes::Sight) {
             ctx.reader().check().map_err(ApiError::with_failed_read_headers)?;
         }
         (self.run)(ctx).await
     }
 
-    /// The value of `Allow`.
+    /// Returns the value of the `Allow` header.
     pub(crate) fn allow(&self) -> String {
         let mut allow = String::from("OPTIONS");
         for verb in self.verbs {
@@ -61,11 +63,11 @@ impl Route {
     }
 }
 
-/// What a path leads to.
+/// The result of looking up a path in the route table.
 pub(crate) enum Found {
-    /// A route, and where the parameter begins in the path.
+    /// The matching route, and the offset in the path at which its parameter starts.
     Route(&'static Route, usize),
-    /// The path with a slash at its end.
+    /// The path matches a route only with a trailing slash appended.
     Redirect,
     Nothing,
 }
@@ -78,9 +80,9 @@ static TABLE: LazyLock<HashMap<&'static [u8], &'static Route>> = LazyLock::new(|
         .collect()
 });
 
-/// Looks up a decoded path.
+/// Looks up the route for a percent-decoded path.
 pub(crate) fn find(path: &[u8]) -> Found {
-    // Most requests go here, and no other route lies below it.
+    // Fast path: most requests are KV requests, and no other route has this prefix.
     if path.starts_with(KV.path.as_bytes()) {
         return Found::Route(&KV, KV.path.len());
     }
@@ -93,7 +95,7 @@ pub(crate) fn find(path: &[u8]) -> Found {
             return Found::Route(route, slash + 1);
         }
         end = slash;
-        // No route lies deeper than this; the rest of a long key need not be searched.
+        // No route is longer than this, so skip the rest of a long path.
         if end > LONGEST_PREFIX {
             end = LONGEST_PREFIX;
         }
@@ -106,7 +108,7 @@ pub(crate) fn find(path: &[u8]) -> Found {
     }
 }
 
-/// Longer than any route's path.
+/// An upper bound on the length of a route's path.
 const LONGEST_PREFIX: usize = 64;
 
 macro_rules! to {
@@ -117,21 +119,21 @@ macro_rules! to {
 
 const KV_NUMBER: u16 = 1;
 const FIRST: u16 = 2;
-/// The first number of the routes of Raft-KV-Demo.
+/// The number of the first Raft-KV-Demo route.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "there are only a few hundred routes"
 )]
 pub(crate) const DEMO_FIRST: u16 = FIRST + LISTED.len() as u16;
-/// How many numbers there are.
+/// The total count of route numbers.
 const NUMBERS: usize = DEMO_FIRST as usize + demo::ROUTES_LEN;
 
-/// What the metrics call each route, by number.
+/// Returns the metric label of every route, indexed by route number.
 pub(crate) fn labels() -> Vec<&'static str> {
     (0..NUMBERS).map(label).collect()
 }
 
-/// What the metrics call the route of a number: its path.
+/// Returns the metric label of a route number, which is the route's path.
 pub(crate) fn label(number: usize) -> &'static str {
     let listed = number.checked_sub(FIRST.into()).and_then(|at| ROUTES.get(at));
     match (number, listed) {
@@ -142,7 +144,7 @@ pub(crate) fn label(number: usize) -> &'static str {
     }
 }
 
-/// All listed routes, each with its number.
+/// Returns the listed routes with their numbers assigned.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "there are only a few hundred routes"
@@ -158,7 +160,8 @@ const fn numbered() -> [Route; LISTED.len()] {
     routes
 }
 
-/// Endpoints that this release does not have yet. They are known, so that methods and redirects are right.
+/// Responds with 501. Unsupported endpoints are in the table so that method checks and redirects match
+/// Consul's.
 async fn not_built(ctx: Ctx) -> Result<Reply, ApiError> {
     let text = format!("{} is not supported by this version of Lictor\n", ctx.route);
     Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text))
@@ -218,7 +221,7 @@ const LISTED: &[Route] = &[
         modules::leader::serve,
     ),
     route("/v1/fair-locks", &[Get], Sight, to!(modules::list::list)),
-    // Not Consul's.
+    // Lictor extension.
     route("/v1/kv-watch", &[Get], Right(Key), to!(kv_watch::get)),
     // Agent.
     route("/v1/agent/token/", &[Put], Right(Agent), to!(agent::set_token)),
@@ -345,7 +348,7 @@ const LISTED: &[Route] = &[
         Right(Node),
         to!(coordinate::update),
     ),
-    // Access control.
+    // ACLs.
     route("/v1/acl/bootstrap", &[Put], Nothing, to!(acl::bootstrap)),
     route("/v1/acl/explain", &[Get], Nothing, to!(acl::explain)),
     route("/v1/acl/replication", &[Get], Right(Acl), to!(acl::replication)),
@@ -424,7 +427,7 @@ const LISTED: &[Route] = &[
         Right(Acl),
         to!(acl::preview),
     ),
-    // Operators.
+    // Operator endpoints.
     route(
         "/v1/operator/raft/configuration",
         &[Get],
@@ -478,7 +481,7 @@ const LISTED: &[Route] = &[
     // Prepared queries.
     route("/v1/query", &[Get, Post], Sight, to!(prepared::all)),
     route("/v1/query/", &[Get, Put, Delete], Sight, to!(prepared::one)),
-    // The service mesh, peering and the user interface's own endpoints.
+    // Service mesh, peering, and Consul's internal endpoints.
     later("/v1/config", &[Put]),
     later("/v1/config/", &[Get, Delete]),
     later("/v1/connect/ca/configuration", &[Get, Put]),

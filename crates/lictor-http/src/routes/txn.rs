@@ -1,7 +1,7 @@
-//! `/v1/txn`: several operations at one index, or none of them.
+//! Handler for `/v1/txn`, which applies several operations atomically at one index.
 //!
-//! A transaction that writes nothing is answered from a snapshot and shows, as Consul does, more fields and other
-//! headers than one that writes.
+//! A read-only transaction is served from a snapshot of the state. As in Consul, its response has additional
+//! fields and different headers.
 
 use lictor_node::{ProposeError, ReadMeta};
 use lictor_proto::limits::TXN_OPS_MAX;
@@ -21,7 +21,7 @@ use lictor_proto::go;
 
 mod request;
 
-/// `PUT /v1/txn`.
+/// Handles `PUT /v1/txn`.
 pub(crate) async fn apply(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let limit_bytes = ctx.shared.limits.txn_body_max_bytes;
     if let Some(len) = ctx.content_length().filter(|len| *len > limit_bytes as u64) {
@@ -43,7 +43,8 @@ pub(crate) async fn apply(mut ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-/// Consul's text, to which its own bound is the only one.
+/// Builds Consul's error for too many operations. Mentions the setting only if the limit differs from
+/// Consul's fixed one.
 fn too_many_ops(count: usize, ops_max: usize) -> ApiError {
     let text = format!("Transaction contains too many operations ({count} > {ops_max})");
     let setting = if ops_max == TXN_OPS_MAX {
@@ -54,7 +55,7 @@ fn too_many_ops(count: usize, ops_max: usize) -> ApiError {
     ApiError::too_large(text + setting)
 }
 
-/// Nothing is written: a snapshot is enough, as fresh as the request asks for.
+/// Serves a read-only transaction from a snapshot of the state, at the requested consistency mode.
 async fn read(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()?;
@@ -66,7 +67,7 @@ async fn read(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError>
         };
         return Ok(read_reply(refused(asked.errors), 0, unknown, false));
     }
-    // Several rows are shown together: they come from one snapshot (rule R4).
+    // All operations read from one snapshot of the state, so the results are consistent with each other.
     let meta = ctx.gate(options.consistency).await?;
     let (node, txn) = (ctx.shared.node.clone(), asked.txn);
     if !txn.ops.iter().any(reads_tree) {
@@ -74,7 +75,7 @@ async fn read(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError>
         let is_filtered = filter(ctx, &mut outcome.results);
         return Ok(read_reply(outcome, 1, meta, is_filtered));
     }
-    // Small requests are not to wait for many rows.
+    // A tree read can return many rows. Run it off the HTTP thread, so that it does not delay small requests.
     let read = ctx.shared.writers.block(move || node.view().txn_read(&txn));
     let mut outcome = read
         .await
@@ -90,7 +91,7 @@ fn reads_tree(op: &v1::TxnOp) -> bool {
 async fn write(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     asked.errors.extend(forbidden(ctx, &asked.txn)?);
-    // What can be told before the proposal hides what would be told after it.
+    // If validation or authorization fails, report only those errors and do not propose the transaction.
     if !asked.errors.is_empty() {
         return Ok(write_reply(refused(asked.errors)));
     }
@@ -125,10 +126,12 @@ fn refused(errors: Vec<TxnError>) -> TxnOutcome {
     }
 }
 
-/// Refuses every operation that the token does not allow. What only reads is left out of the results instead.
+/// Returns an error for each operation that the token may not perform. Plain reads do not fail here; their
+/// results are filtered afterwards.
 ///
 /// # Errors
-/// 403 for a token that does not exist.
+///
+/// Returns 403 if the token does not exist.
 fn forbidden(ctx: &Ctx, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError> {
     use v1::KvVerb::{CheckIndex, CheckNotExists, CheckSession, DeleteTree};
     use v1::txn_op::Op;
@@ -159,10 +162,10 @@ fn forbidden(ctx: &Ctx, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError> {
                 let view = ctx.shared.node.view();
                 let service = view.service(&row.node, &row.service_id);
                 let name = match (&*row.service_id, service) {
-                    // Without an id it is a check of the node, whatever name is given.
+                    // A check without a service ID is a node check, regardless of its service name.
                     ("", _) => "",
                     (_, Some(service)) => &*service.service,
-                    // Of one that the same transaction makes.
+                    // The same transaction may create the service.
                     (_, None) => &*row.service_name,
                 };
                 rights::check(ctx, &row.node, &row.check_id, name)
@@ -185,7 +188,7 @@ fn writes(verb: v1::CatalogVerb) -> bool {
     verb != v1::CatalogVerb::Get
 }
 
-/// Leaves out what the token may not see; answers whether there was anything.
+/// Removes the results that the token may not read. Returns whether any were removed.
 fn filter(ctx: &Ctx, results: &mut Vec<TxnResult>) -> bool {
     let count = results.len();
     if ctx.shared.acl.is_enabled() {
@@ -209,7 +212,7 @@ fn read_reply(outcome: TxnOutcome, index: u64, meta: ReadMeta, is_filtered: bool
     let mut out = Vec::with_capacity(160);
     out.extend_from_slice(b",\"Index\":");
     json::push_u64(&mut out, index);
-    // Go writes this duration in nanoseconds.
+    // Go encodes this duration in nanoseconds.
     out.extend_from_slice(b",\"LastContact\":");
     json::push_u64(&mut out, meta.last_contact_ms.saturating_mul(1_000_000));
     out.extend_from_slice(if meta.known_leader {
@@ -229,7 +232,7 @@ fn read_reply(outcome: TxnOutcome, index: u64, meta: ReadMeta, is_filtered: bool
     reply(outcome, &out).with_meta(meta)
 }
 
-/// Results and errors, and what stands behind them.
+/// Renders the results or the errors, followed by the bytes in `end`.
 fn reply(outcome: TxnOutcome, end: &[u8]) -> Reply {
     if outcome.errors.is_empty() {
         let head = b"{\"Results\":[".to_vec();

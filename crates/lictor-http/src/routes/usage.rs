@@ -1,4 +1,4 @@
-//! `GET /v1/operator/usage`: how many nodes and services the catalog has.
+//! Handler for `GET /v1/operator/usage`, which counts the nodes and services in the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::request::ctx::{Ctx, ReadOptions};
 use crate::routes::blocking::{self, View};
 use crate::routes::read_facts::ReadFacts;
 
-/// The kinds of services that belong to a mesh, and the instances that are in it by themselves.
+/// The service mesh categories in the report: the proxy and gateway kinds, and Connect-native instances.
 const MESH: [&str; 6] = [
     "api-gateway",
     NATIVE,
@@ -24,10 +24,10 @@ const MESH: [&str; 6] = [
     "terminating-gateway",
 ];
 const NATIVE: &str = "connect-native";
-/// The service that servers are registered as.
+/// Name of the service under which servers are registered.
 const SERVERS: &str = "consul";
 
-/// Fields in Consul's order.
+/// The usage counts of one datacenter, with fields in Consul's order.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Usage {
@@ -46,7 +46,7 @@ struct Answer<'a> {
     read: ReadFacts,
 }
 
-/// The answer counts on the state alone; it is the same with `?global`, since there is one datacenter.
+/// Handles `GET /v1/operator/usage`. Counts only the local datacenter, so `?global` has no effect.
 pub(crate) async fn usage(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let options = ctx.read_options()?;
@@ -128,7 +128,7 @@ fn is_native(connect_json: &str) -> bool {
         #[serde(rename = "Native", default)]
         native: bool,
     }
-    // What clients gave is kept as it is, and may say anything.
+    // The JSON is stored as the client sent it and may have any shape.
     serde_json::from_str::<Connect>(connect_json).is_ok_and(|connect| connect.native)
 }
 
@@ -139,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    /// The figures are those of Consul for the same registrations.
+    /// The expected counts are those that Consul reports for the same registrations.
     #[test]
     fn services_are_counted_by_name_and_by_kind() {
         let mut state = State::default();

@@ -1,8 +1,9 @@
-//! The web page: files built ahead from `ui/`, carried in the binary, served below [`HOME`] or where the configuration says,
-//! and below [`DASHBOARD`].
+//! Serves the web UI, which is prebuilt from `ui/` and embedded in the binary. It is served under
+//! [`DEFAULT_UI_PATH`] or the configured path, and under [`DASHBOARD_PATH`].
 //!
-//! The page is one file; its script picks the view from the path. So every path that is no file answers that page.
-//! Nothing here reads or writes data: the page's script is a client of the API like any other.
+//! The UI is a single-page application whose script selects the view from the URL, so every path that is not
+//! a static file returns `index.html`. This module does not access the state: the UI is an ordinary API
+//! client.
 
 use std::sync::LazyLock;
 
@@ -15,27 +16,28 @@ use crate::answer::pack::gzip;
 use crate::answer::reply::Reply;
 use crate::request::ctx::HeaderFacts;
 
-/// Consul's path.
+/// Consul's default path for the web UI.
 const HOME: &str = "/ui/";
-/// That of etcd's dashboard.
+/// The path of etcd's dashboard.
 const DASHBOARD: &str = "/mod/dashboard/";
-/// The page as it is served at [`HOME`].
+/// The contents of `index.html`, with links relative to [`DEFAULT_UI_PATH`].
 const TEXT: &str = include_str!("../../../../ui/dist/index.html");
 
-/// Scripts and styles come from this server alone. Connections go wherever the user points the page: it may work
-/// against another server, which has to allow that by CORS.
+/// The Content Security Policy. Scripts and styles load only from this server. API requests may go to any
+/// host, because the user can point the UI at another server that allows it through CORS.
 const SECURITY_POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
      connect-src 'self' http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
 );
 
-/// One file of the page, as it goes out.
+/// An embedded file of the web UI, in plain and gzip form.
 struct File {
     name: &'static str,
     content_type: HeaderValue,
     body: Bytes,
     packed: Bytes,
-    /// The first characters of the content's hash. The page asks for its files with this as query.
+    /// A prefix of the content's hash. It is the `ETag`, and the UI passes it as the query string when it
+    /// requests the file.
     version: String,
 }
 
@@ -52,7 +54,8 @@ impl File {
         }
     }
 
-    /// `forever`: what the client asked for can never be anything else.
+    /// Builds the response for this file. `is_immutable` means that the URL names this exact version, so the
+    /// response can be cached indefinitely.
     fn answer(&self, headers: &HeaderMap, forever: bool) -> Reply {
         let tag = format!("\"{}\"", self.version);
         let known = headers.get_all(header::IF_NONE_MATCH).iter();
@@ -111,8 +114,8 @@ static FILES: LazyLock<[File; 3]> = LazyLock::new(|| {
     ]
 });
 
-/// The answer to a path (decoded) that no endpoint serves; `None` if it is not the page's either. `home` is where the page is
-/// served instead of at [`HOME`], if it is.
+/// Serves a percent-decoded path that matches no API route. Returns `None` if the path does not belong to the
+/// web UI either. `home` overrides [`DEFAULT_UI_PATH`].
 pub(crate) fn answer(
     home: Option<&str>,
     method: &Method,
@@ -155,7 +158,7 @@ fn page(home: &str, headers: &HeaderMap) -> Reply {
     };
     reply
         .with_header(header::CONTENT_SECURITY_POLICY, SECURITY_POLICY)
-        // Keys stand in the page's address.
+        // The UI's URLs contain key names, which must not leak through `Referer`.
         .with_header(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"))
 }
 

@@ -1,4 +1,4 @@
-//! Counts connections per client address.
+//! Limits the number of connections per client IP address.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use parking_lot::Mutex;
 
-/// How many connections each address has. Addresses without any are not kept.
+/// Counts open connections per IP address. Addresses without connections are removed.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    /// 0 means no limit.
+    /// Maximum connections per address. 0 means unlimited.
     limit: AtomicU32,
-    /// Held for one update of a counter.
+    /// Locked only to update one counter.
     open: Mutex<HashMap<IpAddr, u32>>,
 }
 
-/// One counted connection; dropping it frees its place.
+/// A permit for one connection. Dropping it decrements its address's count.
 #[derive(Debug)]
 pub(crate) struct Slot {
     clients: Arc<Clients>,
@@ -31,12 +31,12 @@ impl Clients {
         }
     }
 
-    /// Sets another limit. Connections that are open stay.
+    /// Changes the limit. Connections that are already open are not affected.
     pub(crate) fn set_limit(&self, limit: u32) {
         self.limit.store(limit, Ordering::Relaxed);
     }
 
-    /// A place for one more connection; `None` at the limit.
+    /// Acquires a permit for a new connection. Returns `None` if the address is at its limit.
     pub(crate) fn enter(clients: &Arc<Self>, address: IpAddr) -> Option<Slot> {
         let limit = clients.limit.load(Ordering::Relaxed);
         let mut open = clients.open.lock();
@@ -53,7 +53,7 @@ impl Clients {
 }
 
 impl Slot {
-    /// Whose connection it is.
+    /// Returns the client's IP address.
     pub(crate) fn address(&self) -> IpAddr {
         self.address
     }

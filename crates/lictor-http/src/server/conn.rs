@@ -1,4 +1,4 @@
-//! One connection: hyper with our limits around it.
+//! Serves one connection with hyper, applying this server's limits and timeouts.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -29,18 +29,19 @@ use crate::answer::body::Body;
 use crate::request::shared::Shared;
 use crate::wire::framing::Length;
 
-/// Requests that one HTTP/2 connection may have in flight, blocking queries included.
+/// Maximum concurrent requests on one HTTP/2 connection, including blocking queries.
 const H2_STREAMS_MAX: u32 = 250;
-/// The same for each connection of a client agent, which asks for all clients of its host.
+/// Maximum concurrent requests on one connection from a client agent, which multiplexes all clients on its
+/// host.
 pub(crate) const TUNNEL_STREAMS_MAX: u32 = 4096;
-/// Bytes of each request of a client agent that are under way, and of all together: enough for hundreds of uploads that
-/// nobody reads for the moment, so that no other request waits for them.
+/// HTTP/2 receive windows for a client agent's connection, in bytes, as `(per stream, per connection)`. The
+/// connection window has space for hundreds of stalled uploads, so that they do not block other requests.
 const TUNNEL_WINDOWS: (u32, u32) = (256 * 1024, 256 * 1024 * 1024);
-/// An HTTP/2 client that is silent for so many times the limit of a head is asked for a sign of life, which it owes
-/// within one.
+/// HTTP/2 keep-alive ping interval, as a multiple of the header timeout. The client must acknowledge the ping
+/// within one header timeout.
 const H2_SILENCE_HEADS: u32 = 3;
 
-/// Serves HTTP/1.1 until the client leaves or the server stops.
+/// Serves HTTP/1.1 until the client disconnects or the server shuts down.
 pub(crate) async fn serve_h1<S>(
     stream: S,
     server: Arc<Server>,
@@ -71,7 +72,7 @@ pub(crate) async fn serve_h1<S>(
     drop(slot);
 }
 
-/// Serves HTTP/2 until the client leaves or the server stops.
+/// Serves HTTP/2 until the client disconnects or the server shuts down.
 pub(crate) async fn serve_h2<S>(stream: S, server: Arc<Server>, stage: watch::Receiver<Stage>, slot: Slot)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -83,7 +84,7 @@ where
     drop(slot);
 }
 
-/// Serves a client agent, on a connection that it made to the port for servers.
+/// Serves HTTP/2 to a client agent, over a tunnel that it opened on the server RPC port.
 pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: watch::Receiver<Stage>) {
     let Tunnel { agent, stream, open } = tunnel;
     let mut http2 = http2::Builder::new(TokioExecutor::new());
@@ -91,7 +92,8 @@ pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: wat
         .max_concurrent_streams(TUNNEL_STREAMS_MAX)
         .initial_stream_window_size(TUNNEL_WINDOWS.0)
         .initial_connection_window_size(TUNNEL_WINDOWS.1)
-        // Clients of the agent may come and go in crowds; the others are not to be cut off for that.
+        // Many of the agent's clients may cancel at once. Their stream resets must not close the connection
+        // for the others.
         .max_pending_accept_reset_streams(TUNNEL_STREAMS_MAX as usize)
         .max_local_error_reset_streams(None);
     h2(stream, server, stage, Caller::Agent(agent), http2).await;
@@ -111,7 +113,8 @@ async fn h2<S>(
     let limits = &server.shared.limits;
     let head_timeout = limits.header_timeout;
     let io = timed(stream, Head::http2(), &server.shared);
-    // A client agent asks for many clients, of whom one that stalls must not hold up the others.
+    // Backpressure is not applied to client agents: they multiplex many clients, and one stalled client must
+    // not block the rest.
     let unread = Arc::<Unread>::default();
     let is_agent = matches!(caller, Caller::Agent(_));
     let patience = limits.write_timeout;
@@ -122,7 +125,8 @@ async fn h2<S>(
         let is_write = request.method() != Method::GET;
         async move {
             if is_write {
-                // Hyper looks now whether the client has given up, which may have come with the request.
+                // Yield so that hyper can notice a stream reset that arrived together with the request,
+                // before the write is executed.
                 tokio::task::yield_now().await;
             }
             if !is_agent && !counting.has_room() {
@@ -160,9 +164,11 @@ fn timed<S>(stream: S, head: Head, shared: &Shared) -> TokioIo<Timed<S>> {
     ))
 }
 
-/// Polls a connection to its end, telling it once when the server drains and dropping it when it is killed.
+/// Polls a connection to completion. Starts its graceful shutdown when the server drains, and abandons it
+/// when the server forces connections closed.
 ///
-/// It borrows the connection: a future that owns what it polls is twice as large, for every idle watcher.
+/// The connection is borrowed because a future that owned it would be twice as large, which matters with many
+/// idle blocking queries.
 async fn drive<C>(mut connection: Pin<&mut C>, drain: fn(Pin<&mut C>), mut stage: watch::Receiver<Stage>)
 where
     C: Future<Output = hyper::Result<()>>,
@@ -191,12 +197,12 @@ where
     }
 }
 
-/// What Consul says.
+/// Consul's response body for a client that exceeds its connection limit.
 pub(crate) const TOO_MANY_OF_ONE: &str =
     "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
-/// Tells a client that there are too many connections; the connection is dropped by the caller. Never waits: a
-/// client that does not read gets nothing.
+/// Sends a 429 response to a connection that exceeds a limit; the caller then drops the connection. The write
+/// is non-blocking and best effort.
 pub(crate) fn refuse(stream: &TcpStream, text: &str) {
     let answer = format!(
         "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n\
@@ -242,7 +248,7 @@ impl Service<Request<Incoming>> for H1Service {
 struct H1Answering {
     answering: Answering,
     progress: Arc<Progress>,
-    /// What the handler sleeps on.
+    /// The batching waker with which the handler was last polled.
     waker: Option<Arc<Relayed>>,
 }
 
@@ -271,14 +277,14 @@ impl Future for H1Answering {
     }
 }
 
-/// Whether a request may be one that waits: for a change, or in line.
+/// Returns `true` if a request might block, waiting for a change or in a lock queue.
 pub(crate) fn may_wait(uri: &Uri) -> bool {
     const NAMES: [&str; 4] = ["index=", "wait=", "hash=", "queue"];
     let mut fields = uri.query().unwrap_or_default().split('&');
     uri.path().starts_with("/mod/") || fields.any(|field| NAMES.iter().any(|name| field.starts_with(name)))
 }
 
-/// Whether the body of an answer goes on for as long as the client listens.
+/// Returns `true` if the response body is an open-ended stream that lasts until the client disconnects.
 fn flows(answer: &Response<Body>) -> bool {
     let is_text = |kind: &HeaderValue| kind.as_bytes().starts_with(b"text/");
     match answer.body() {

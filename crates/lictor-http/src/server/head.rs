@@ -1,4 +1,4 @@
-//! What Go's server refuses in the head of a request of HTTP/1 before anything looks at it, and hyper lets through.
+//! Rejects HTTP/1 request headers that Go's `net/http` server rejects but hyper accepts.
 
 use hyper::ext::ReasonPhrase;
 use hyper::header::{CONNECTION, EXPECT, HOST, HeaderMap, HeaderValue, TRANSFER_ENCODING};
@@ -7,7 +7,8 @@ use hyper::{Method, Request, Response, StatusCode, Version};
 use crate::answer::body::Body;
 use crate::answer::reply::{Policy, Reply};
 
-/// The answer to a request that goes no further; the connection ends with it.
+/// Returns the error response for a request with invalid headers, or `None` if they are valid. The response
+/// closes the connection.
 pub(crate) fn refusal<B>(request: &Request<B>) -> Option<Response<Body>> {
     let fault = fault(request)?;
     let (status, text) = match fault {
@@ -35,11 +36,11 @@ pub(crate) fn refusal<B>(request: &Request<B>) -> Option<Response<Body>> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Fault {
-    /// A body that is more than cut into chunks.
+    /// A transfer encoding other than a single `chunked`.
     Encoding,
-    /// Something else than `100-continue` is expected.
+    /// An `Expect` header other than `100-continue`.
     Expectation,
-    /// No host, several, or one that cannot be; what is said of it.
+    /// A missing, repeated or malformed `Host` header, with the suffix for the error message.
     Host(&'static str),
 }
 
@@ -70,7 +71,7 @@ fn fault<B>(request: &Request<B>) -> Option<Fault> {
     }
 }
 
-/// The bytes that were seen to be taken.
+/// Returns `true` for the bytes that Consul was observed to accept in `Host`.
 fn is_of_a_host(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!$%&'()*+,-.:;=[]_~".contains(&byte)
 }

@@ -1,7 +1,8 @@
-//! Listeners, shutdown, and the connections between them.
+//! The HTTP server: listeners, connection handling and graceful shutdown.
 //!
-//! Tasks: one per listener, and one per connection on one of the [`Workers`], all owned by the [`Handle`]. A stop has
-//! two steps: `Drain` (no new connections, waiting queries answer at once, requests finish) and after a bound `Kill`.
+//! There is one task per listener, and one task per connection on one of the [`Workers`]. The [`Handle`] owns
+//! all of them. Shutdown has two stages. In `Drain`, no connections are accepted, blocking queries return
+//! immediately and in-flight requests finish. After a timeout, `Kill` closes the remaining connections.
 
 pub(crate) mod clients;
 pub(crate) mod conn;
@@ -36,37 +37,37 @@ use crate::request::shared::{Limits, Options, Shared};
 use crate::routes::acl::found;
 use crate::routes::{event, table};
 
-/// A socket to serve, already bound.
+/// A bound socket to serve the API on.
 pub enum Listener {
-    /// HTTP/1.1 in the clear.
+    /// Plaintext HTTP/1.1.
     Plain(TcpListener),
-    /// HTTP/1.1 or HTTP/2 over TLS, as the client chooses by ALPN (`h2`, `http/1.1`). New connections get
-    /// the settings of the moment.
+    /// HTTP/1.1 or HTTP/2 over TLS, negotiated by ALPN (`h2`, `http/1.1`). Each new connection uses the
+    /// latest TLS configuration from the channel.
     Tls(TcpListener, watch::Receiver<Arc<rustls::ServerConfig>>),
-    /// HTTP/1.1 on a Unix socket. Not counted against the limit per client.
+    /// HTTP/1.1 on a Unix socket. These connections do not count towards the per-client limit.
     Unix(UnixListener),
 }
 
-/// What the API serves.
+/// The components that the HTTP API is built on.
 pub struct Api {
-    /// The server behind it.
+    /// The local node.
     pub node: Node,
-    /// The agent of that server.
+    /// The local agent.
     pub agent: Agent,
-    /// How it behaves.
+    /// The initial API options.
     pub options: Options,
-    /// Where it tells who did what, if anywhere.
+    /// The audit log, if enabled.
     pub audit: Option<Audit>,
 }
 
-/// What every connection can reach.
+/// State shared by all connections.
 pub(crate) struct Server {
     pub(crate) shared: Arc<Shared>,
-    /// The way to the servers, of a client agent.
+    /// Forwards requests to the upstream server. Set only on a client agent.
     upstream: Option<Arc<Upstream>>,
 }
 
-/// How far a stop has come.
+/// The server's shutdown stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
     Serve,
@@ -74,22 +75,24 @@ pub(crate) enum Stage {
     Kill,
 }
 
-/// A running HTTP server. Dropping it closes all sockets at once; [`Handle::shutdown`] stops in order.
+/// A running HTTP server. Dropping it closes all sockets immediately; use [`Handle::shutdown`] for a graceful
+/// shutdown.
 #[must_use = "dropping the handle stops the server"]
 pub struct Handle {
     server: Arc<Server>,
     clients: Arc<Clients>,
     stage: watch::Sender<Stage>,
     tasks: TaskTracker,
-    /// Held until all connections are closed.
+    /// Keeps the worker threads alive until all connections are closed.
     _workers: Arc<Workers>,
 }
 
-/// Starts serving. Must be called within a tokio runtime, which accepts the connections; they are served by threads
-/// of their own.
+/// Starts the HTTP server. Must be called within a tokio runtime, which accepts the connections. Dedicated
+/// worker threads serve them.
 ///
 /// # Errors
-/// When the operating system refuses a thread.
+///
+/// Returns an error if a thread cannot be spawned.
 pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<Handle> {
     let workers = Arc::new(Workers::start()?);
     let clients = Arc::new(Clients::new(limits.connections_per_client));
@@ -146,7 +149,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     tasks.spawn(async move {
         tokio::select! {
             () = event::hear(&hearing) => {}
-            // Ends with an error only when the handle is dropped.
+            // The wait fails only if the handle was dropped, which also ends the task.
             _ = until.wait_for(|stage| *stage != Stage::Serve) => {}
         }
     });
@@ -159,7 +162,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     })
 }
 
-/// Serves client agents, until the server stops.
+/// Serves tunnels from client agents until the server shuts down.
 async fn serve_tunnels(
     mut tunnels: mpsc::Receiver<Tunnel>,
     server: Arc<Server>,
@@ -173,26 +176,28 @@ async fn serve_tunnels(
         };
         let Some(tunnel) = tunnel else { return };
         let (server, stage) = (Arc::clone(&server), stage.clone());
-        // Here and not on the workers: the connection belongs to this runtime.
+        // Serve the tunnel here rather than on a worker, because its socket is registered with this runtime.
         tasks.spawn(conn::serve_tunnel(tunnel, server, stage));
     }
 }
 
 impl Handle {
-    /// Behaves otherwise from the next request on.
+    /// Replaces the API options. Subsequent requests use the new options.
     pub fn set_options(&self, options: Options) {
         self.server.shared.set_options(options);
     }
 
-    /// Sets [`Limits::connections_per_client`] anew. Connections that are open stay.
+    /// Changes [`Limits::connections_per_client`]. Connections that are already open are not affected.
     pub fn set_connections_per_client(&self, limit: u32) {
         self.clients.set_limit(limit);
     }
 
-    /// Stops: accepts nothing more, lets waiting queries answer at once, and returns when all connections are
-    /// closed, which is forced after [`Limits::drain_timeout`].
+    /// Shuts down gracefully: stops accepting connections, makes blocking queries return immediately, and
+    /// waits for all connections to close. Connections still open after [`Limits::drain_timeout`] are closed
+    /// forcibly.
     pub async fn shutdown(self) {
-        // The flag comes first: a query that registers after the wake-up sees it before it sleeps.
+        // Set the flag before waking the queries, so that a query that registers after the wake-up sees the
+        // flag and does not block.
         let shared = &self.server.shared;
         shared.stop();
         self.stage.send_replace(Stage::Drain);
@@ -217,7 +222,7 @@ impl Handle {
     }
 }
 
-/// One listener's task.
+/// The accept loop of one listener.
 struct Accepting {
     server: Arc<Server>,
     clients: Arc<Clients>,
@@ -284,7 +289,8 @@ impl Accepting {
         }
     }
 
-    /// The next connection within the limits; `None` when the server stops.
+    /// Accepts the next connection that is within the connection limits. Returns `None` when the server shuts
+    /// down.
     async fn next_tcp(&mut self, listener: &TcpListener) -> Option<(std::net::TcpStream, Slot)> {
         loop {
             let accepted = tokio::select! {
@@ -298,7 +304,7 @@ impl Accepting {
                     continue;
                 }
             };
-            // Answers are small and waited for; nothing is gained by collecting them.
+            // Responses are small and latency-sensitive, so disable Nagle's algorithm.
             if let Err(error) = stream.set_nodelay(true) {
                 tracing::debug!(%error, "failed to set TCP_NODELAY on HTTP connection");
             }
@@ -339,7 +345,8 @@ impl Accepting {
     }
 }
 
-/// How many connections there may be: as configured, and so many that the process can still open its own files.
+/// Returns the connection limit: the configured one, capped so that the process keeps enough file descriptors
+/// for its own use.
 fn connections_max(limits: &Limits) -> u64 {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let possible = files.map_or(u64::MAX, |files| files - (files / 8).max(256).min(files / 2));
@@ -349,19 +356,20 @@ fn connections_max(limits: &Limits) -> u64 {
     }
 }
 
-/// A stream in the runtime of the worker that serves it.
+/// Unwraps a socket that was re-registered with its worker's runtime, logging any failure.
 fn adopted<S>(stream: io::Result<S>) -> Option<S> {
     stream
         .inspect_err(|error| tracing::warn!(%error, "failed to register HTTP connection with a worker thread; dropping the connection"))
         .ok()
 }
 
-/// An IPv4 client of an IPv6 socket is counted under its IPv4 address.
+/// Converts an IPv4-mapped IPv6 address to IPv4, so that each client has a single counter.
 fn canonical(address: IpAddr) -> IpAddr {
     address.to_canonical()
 }
 
-/// Out of file descriptors, or a client that went away: neither ends the listener, and neither may spin.
+/// Logs an accept error and backs off. Errors such as file descriptor exhaustion must neither stop the
+/// listener nor make it spin.
 async fn pause_after(error: &std::io::Error) {
     tracing::warn!(%error, "failed to accept HTTP connection; will retry");
     tokio::time::sleep(Duration::from_millis(50)).await;

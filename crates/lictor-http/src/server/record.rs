@@ -1,7 +1,8 @@
-//! What the audit log tells: each write and each refusal, and all other requests if it is to.
+//! Builds audit log entries. Every write, every denied request and every read that can return token secrets
+//! is logged. Other reads are logged if configured.
 //!
-//! Where it is enforced there are two lines on each of them: nothing is done before the first is written, and nothing is
-//! answered before the second.
+//! In enforced mode, an audited request produces two entries. The request is not executed until the first is
+//! written, and its response is not sent until the second is written.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -29,16 +30,17 @@ use crate::request::query::Query;
 use crate::request::shared::Shared;
 use crate::wire::audit as wire;
 
-/// What a line shows for the status of an answer that its client did not wait for, as is common among proxies.
+/// Status logged when the client disconnects before the response, following the convention of proxies such as
+/// nginx.
 const CLIENT_LEFT: &str = "499";
-/// What is told of a token's description.
+/// Maximum number of characters of a token description to log.
 const DESCRIPTION_MAX_CHARS: usize = 256;
-/// Parameters that say what a request was about. Others may be tokens or values.
+/// Query parameters that are safe to log. Others may contain tokens or values.
 const SHOWN: [&str; 14] = [
     "acquire", "address", "cas", "enable", "flags", "id", "import", "key", "keys", "prefix", "queue",
     "recurse", "release", "ttl",
 ];
-/// What has ids below `/v1/acl` that are no tokens.
+/// Resource types under `/v1/acl` whose IDs cannot be token secrets.
 const NO_TOKENS: [&[u8]; 5] = [
     b"auth-method",
     b"binding-rule",
@@ -47,7 +49,7 @@ const NO_TOKENS: [&[u8]; 5] = [
     b"templated-policy",
 ];
 
-/// Answers a request and tells of it.
+/// Handles a request and records it in the audit log.
 pub(super) fn call(
     audit: &Arc<Audit>,
     server: &Arc<Server>,
@@ -68,7 +70,7 @@ pub(super) fn call(
             }
         }));
     }
-    // Before it changes whose token it is.
+    // Capture the token before executing the request, which might modify or delete it.
     let due = is_due.then(|| record(true));
     let answering = service::untold(server, request, caller);
     if due.is_none()
@@ -81,7 +83,7 @@ pub(super) fn call(
     Answering::Recorded(Box::pin(record.end(answering)))
 }
 
-/// Whether an answer may hold the secrets of tokens.
+/// Returns `true` if the response may contain token secrets.
 fn tells_secrets(path: &str) -> bool {
     let clean = path::cleaned(path);
     let decoded = path::decoded(clean.as_deref().unwrap_or(path)).unwrap_or_default();
@@ -92,7 +94,8 @@ fn is_refusal(status: StatusCode) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
-/// What is known of a request before it is taken apart. Not to be kept while it waits: it holds hyper's buffer.
+/// The raw request fields that an audit entry needs. Must not be held while the request waits, because it
+/// pins hyper's read buffer.
 struct Asked {
     method: Method,
     uri: Uri,
@@ -110,7 +113,8 @@ impl Asked {
     }
 }
 
-/// One request as the log shows it. Dropped without an answer, it says so.
+/// The audit state of one request. If it is dropped before the response, it logs that the client
+/// disconnected.
 struct Record {
     audit: Arc<Audit>,
     shared: Arc<Shared>,
@@ -120,7 +124,7 @@ struct Record {
     endpoint: String,
     source: String,
     token: Option<Arc<AclTokenRow>>,
-    /// Whether a line is due whatever the answer is.
+    /// Whether the request must be logged regardless of its response.
     is_due: bool,
 }
 
@@ -138,7 +142,8 @@ impl Record {
                 Caller::Agent(agent) => format!("agent {agent}"),
             },
             token: Reader::new(&shared.acl, || {
-                // What comes without a token through an agent has none, whatever this server's default is.
+                // A forwarded request without a token is anonymous; this server's default token does not
+                // apply.
                 let none = || matches!(caller, Caller::Agent(_)).then(String::new);
                 asked.secret.clone().or_else(none)
             })
@@ -148,14 +153,15 @@ impl Record {
         }
     }
 
-    /// Writes that the request came. `false`: that cannot be, and nothing must be done.
+    /// Writes the `OperationStart` entry. Returns `false` if that fails, in which case the request must not
+    /// be executed.
     async fn begin(&mut self) -> bool {
         let is_written = self.audit.write(&self.line("OperationStart", None)).await;
         self.is_due &= is_written;
         is_written
     }
 
-    /// Waits for the answer, and tells of it.
+    /// Awaits the response and writes the `OperationComplete` entry if one is required.
     async fn end(mut self, answering: Answering) -> Response<Body> {
         let mut response = answering.await;
         let wrote = response.extensions_mut().remove::<Wrote>();
@@ -225,7 +231,7 @@ impl Drop for Record {
     }
 }
 
-/// Path and query without what may be a secret.
+/// Returns the request's path and query with any potential secrets removed.
 fn endpoint(uri: &Uri, state: &State) -> String {
     let mut shown = plain_path(uri.path(), state).into_owned();
     let mut before = '?';
@@ -239,7 +245,7 @@ fn endpoint(uri: &Uri, state: &State) -> String {
     shown
 }
 
-/// Below `/v1/acl` people write the secret of a token where its accessor belongs.
+/// Redacts IDs under `/v1/acl`, where users sometimes pass a token's secret ID in place of its accessor ID.
 fn plain_path<'a>(path: &'a str, state: &State) -> Cow<'a, str> {
     const HIDDEN: &str = "(hidden)";
     let clean = path::cleaned(path);

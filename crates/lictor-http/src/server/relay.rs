@@ -1,12 +1,13 @@
-//! Wakes many tasks of a worker with one call to it.
+//! Batches cross-thread wake-ups, so that many tasks on one worker are woken with a single notification.
 //!
 //! ```text
-//! apply, raft, wake thread ──wake──> [tasks to wake] ──one bell──> worker ──> its tasks
+//! apply, Raft or watch thread ──wake──> [wake queue] ──one notification──> worker ──> its tasks
 //! ```
 //!
-//! A waker that is run on another thread than its task's costs a lock and a system call, and takes the worker out of what it
-//! does. Answers come in batches: all writes that one sync made durable, all reads that shared a round, all queries that
-//! waited for one key. So what a handler sleeps on gets a waker that only notes its task, and rings if it is the first.
+//! Waking a task from another thread costs a lock and a system call, and interrupts the worker. Wake-ups come
+//! in batches: all writes made durable by one fsync, all reads that shared a ReadIndex request, all blocking
+//! queries on one key. Handlers are therefore polled with a waker that only queues the task, and notifies the
+//! worker if the queue was empty.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -15,36 +16,39 @@ use std::task::{Wake, Waker};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Tasks woken in one go; then the worker looks at its sockets, so that other requests do not wait for a whole herd.
+/// Number of tasks woken before the worker polls its sockets again, so that a large batch does not delay
+/// other requests.
 const WOKEN_AT_ONCE: usize = 64;
 
 thread_local! {
     static HERE: RefCell<Option<Arc<Relay>>> = const { RefCell::new(None) };
 }
 
-/// What is to be woken on one worker. Bounded by what can wake its tasks: each of them waits for one thing at a time.
+/// The pending wake-ups of one worker. The number of tasks bounds it, because each task waits for one event
+/// at a time.
 #[derive(Debug, Default)]
 struct Relay {
     noted: Mutex<Vec<Waker>>,
     bell: Notify,
 }
 
-/// The waker of one task, run on the worker that polls it.
+/// A task's waker that defers cross-thread wake-ups to the task's worker.
 #[derive(Debug)]
 pub(crate) struct Relayed {
     task: Waker,
     relay: Arc<Relay>,
 }
 
-/// From now on tasks of this thread may sleep on relayed wakers. The future runs them; it must be polled here for as long
-/// as there are any, and does not end.
+/// Installs a wake queue on the current thread. The returned future drains the queue and never completes; it
+/// must be polled on this thread.
 pub(crate) fn start() -> impl Future<Output = ()> {
     let relay = Arc::<Relay>::default();
     HERE.set(Some(Arc::clone(&relay)));
     async move { relay.run().await }
 }
 
-/// A waker to sleep on instead of `task`, the one of `last` time if that will do. On threads without a relay there is none.
+/// Returns a batching wrapper for `task`, reusing `last` if it wakes the same task. Returns `None` on threads
+/// without a wake queue.
 pub(crate) fn relayed(task: &Waker, last: &mut Option<Arc<Relayed>>) -> Option<Waker> {
     if last.as_ref().is_none_or(|last| !last.task.will_wake(task)) {
         *last = HERE.with_borrow(Clone::clone).map(|relay| {
@@ -105,7 +109,7 @@ mod tests {
 
     use tokio::sync::oneshot;
 
-    /// As a handler is polled.
+    /// Polls a future with a batching waker, as the connection does for a handler.
     async fn through_the_relay<F: Future>(future: F) -> F::Output {
         let mut future = pin!(future);
         let mut last = None;
@@ -135,7 +139,7 @@ mod tests {
             for answer in asked {
                 tasks.spawn(async move {
                     let answer = through_the_relay(answer).await.unwrap();
-                    // And once by a task of the same thread.
+                    // Also test a wake-up from a task on the same thread.
                     let (here, waits) = oneshot::channel();
                     tokio::spawn(async move { here.send(answer) });
                     through_the_relay(waits).await.unwrap()

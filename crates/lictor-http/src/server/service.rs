@@ -1,7 +1,7 @@
-//! From a request to an answer: cleaning, lookup, method, dispatch.
+//! Request dispatch: path cleaning, route lookup, method check and handler invocation.
 //!
-//! The hot path (a plain read of one key) is answered inside [`call`], without a task, a box or a copy of the
-//! request; everything else becomes a boxed future.
+//! The hot path, a non-blocking read of one key, completes inside [`call`] without spawning a task, boxing a
+//! future or copying the request. All other handlers run as boxed futures.
 
 use std::future::Future;
 use std::net::IpAddr;
@@ -39,20 +39,20 @@ use crate::routes::table::{self, Answer, Found, Route};
 use crate::routes::web_page;
 use crate::routes::{demo, kv};
 
-/// The answer to one request.
+/// The future of one request's response.
 pub(crate) enum Answering {
-    /// Known at once; taken when polled.
+    /// The response is already available. It is taken on the first poll.
     Now(Option<Response<Body>>),
-    /// A handler at work, and how its answer goes out.
+    /// A running handler, with the settings needed to turn its reply into a response.
     Later(Answer, Layout, Policy, Arc<HeaderMap>, Option<Grant>, Trace),
-    /// A server is asked.
+    /// A request that a client agent has forwarded to a server.
     Passed(BoxFuture<'static, Response<Body>>, Option<Grant>, Trace),
-    /// Any of these, and the audit log is told.
+    /// Any other variant, wrapped in audit logging.
     Recorded(BoxFuture<'static, Response<Body>>),
 }
 
 impl Answering {
-    /// With what lets a page of another origin read the answer.
+    /// Attaches CORS headers to the eventual response.
     fn granted(mut self, grant: Grant) -> Self {
         match &mut self {
             Self::Now(Some(response)) => cors::allow(response.headers_mut(), &grant),
@@ -102,19 +102,20 @@ impl Future for Answering {
     }
 }
 
-/// Whose request it is.
+/// The origin of a request.
 #[derive(Debug, Clone)]
 pub(crate) enum Caller {
-    /// A client at this address.
+    /// A TCP client with this IP address.
     At(IpAddr),
     /// A client on a Unix socket.
     Unix,
-    /// A client of the client agent of this name, which has looked at its own configuration already.
+    /// A request forwarded by the client agent with this node name. That agent has already applied its own
+    /// HTTP configuration.
     Agent(Arc<str>),
 }
 
 impl Caller {
-    /// The client agent that passed the request on.
+    /// Returns the node name of the client agent that forwarded the request, if any.
     fn agent(&self) -> Option<Arc<str>> {
         match self {
             Self::Agent(agent) => Some(Arc::clone(agent)),
@@ -123,16 +124,16 @@ impl Caller {
     }
 }
 
-/// One request as it is counted.
+/// The metrics state of one request.
 struct Count {
     asked: Asked,
-    /// Set if it is timed from here on.
+    /// Start time, if the request is being timed.
     began: Option<Instant>,
-    /// Set once the clock was read at its end.
+    /// Duration, if it has already been measured.
     took: Option<Duration>,
 }
 
-/// Answers one request.
+/// Handles one request, with audit logging if it is enabled.
 pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> Answering {
     match &server.shared.audit {
         Some(audit) => record::call(audit, server, request, caller),
@@ -140,7 +141,7 @@ pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Ca
     }
 }
 
-/// Answers a request without a word in the audit log.
+/// Handles one request without audit logging.
 pub(super) fn untold(server: &Server, request: Request<Incoming>, caller: &Caller) -> Answering {
     let is_plain = request.uri().query().is_none();
     let mut count = Count {
@@ -149,7 +150,7 @@ pub(super) fn untold(server: &Server, request: Request<Incoming>, caller: &Calle
         took: None,
     };
     let answering = granted(server, request, caller, &mut count);
-    // What answers later is counted by its trace.
+    // Requests that complete asynchronously are recorded by their `Trace`.
     if let Answering::Now(Some(response)) = &answering {
         let took = count.took.or_else(|| Some(count.began?.elapsed()));
         let metrics = &server.shared.metrics;
@@ -158,7 +159,7 @@ pub(super) fn untold(server: &Server, request: Request<Incoming>, caller: &Calle
     answering
 }
 
-/// Answers a request, with what lets a page of another origin read the answer.
+/// Applies the origin check and CORS, then dispatches the request.
 fn granted(server: &Server, request: Request<Incoming>, caller: &Caller, count: &mut Count) -> Answering {
     let options = server.shared.options();
     let cors = &options.cors;
@@ -168,7 +169,7 @@ fn granted(server: &Server, request: Request<Incoming>, caller: &Caller, count: 
         let refusal = Reply::text(StatusCode::FORBIDDEN, why);
         return served(&server.shared, refusal, request.into_parts().0.headers);
     }
-    // What pages may do at a client agent is that agent's to say.
+    // For forwarded requests, the client agent applies its own CORS configuration.
     if cors.is_off() || matches!(caller, Caller::Agent(_)) {
         return answer(server, request, caller, count);
     }
@@ -184,7 +185,8 @@ fn granted(server: &Server, request: Request<Incoming>, caller: &Caller, count: 
     }
 }
 
-/// A browser's question what a page of another origin may do: no redirect and no refusal, since it would not ask again.
+/// Responds to a CORS preflight. The response is never a redirect or an error, because the browser would then
+/// not send the actual request.
 fn preflight(shared: &Shared, request: Request<Incoming>, is_allowed: bool) -> Answering {
     let (parts, _) = request.into_parts();
     let decoded = path::decoded(parts.uri.path());
@@ -269,11 +271,12 @@ fn answer(server: &Server, request: Request<Incoming>, caller: &Caller, count: &
         return served(shared, reply, parts.headers);
     }
     let ctx = context(shared, route, verb, param, &parts, body).of_agent(caller.agent());
-    // The handler may not hold on to `parts`: they keep hyper's read buffer alive.
+    // The handler must not retain `parts`, because they pin hyper's read buffer.
     handled(route, ctx, is_stream.then_some(&parts.headers), count)
 }
 
-/// Has a route's handler answer; with the headers of a request for a stream of events, by one.
+/// Starts the route's handler. If `stream` holds the headers of an event stream request, serves the route as
+/// an event stream.
 fn handled(route: &Route, ctx: Ctx, stream: Option<&HeaderMap>, count: &Count) -> Answering {
     if let Some(headers) = stream {
         return streamed(route, ctx, headers, count);
@@ -290,7 +293,7 @@ fn handled(route: &Route, ctx: Ctx, stream: Option<&HeaderMap>, count: &Count) -
     Answering::Later(answer, layout, shared.policy(), configured, None, trace)
 }
 
-/// Runs a route's handler, with access control around it if that is on.
+/// Runs the route's handler, wrapped in ACL enforcement if ACLs are enabled.
 fn run(route: &Route, ctx: Ctx) -> Answer {
     if !ctx.shared.acl.is_enabled() {
         return (route.run)(ctx);
@@ -302,7 +305,8 @@ fn run(route: &Route, ctx: Ctx) -> Answer {
     })
 }
 
-/// Runs what may take long away from the threads that serve small requests.
+/// Runs an expensive handler on the writer pool, so that it does not delay small requests on the connection's
+/// worker.
 async fn aside(shared: Arc<Shared>, answer: Answer) -> Result<Reply, ApiError> {
     let done = shared.writers.run(journey::carried(answer)).await;
     let (reply, journey) = done.ok_or_else(|| ApiError::internal("server is shutting down"))?;
@@ -317,7 +321,7 @@ fn bad_path(bad: &BadPath) -> Reply {
     }
 }
 
-/// Tells of a read that took long, if it is timed.
+/// Logs a fast-path read if it was timed and turned out to be slow.
 fn note_slow_read(shared: &Shared, count: &mut Count, key: &[u8], reply: &Reply) {
     count.took = count.began.map(|began| began.elapsed());
     if let Some(took) = count.took
@@ -340,7 +344,8 @@ fn context(
     Ctx::new(shared, route.path, verb, param, query, &parts.headers, body)
 }
 
-/// What is no path of the API may be one of the page.
+/// Handles a path that matches no API route: serves the web UI if the path belongs to it, and the fallback
+/// response otherwise.
 fn no_route(shared: &Shared, parts: &Parts, path: &[u8]) -> Reply {
     let options = shared.options();
     let home = options.page_home.as_deref();
@@ -350,7 +355,8 @@ fn no_route(shared: &Shared, parts: &Parts, path: &[u8]) -> Reply {
     page.unwrap_or_else(|| unknown(path))
 }
 
-/// The method of a request that may be served, or why it may not.
+/// Checks the blocked endpoints, the method and the write restrictions. Returns the parsed method, or the
+/// error reply.
 fn admitted(
     shared: &Shared,
     route: &Route,
@@ -362,12 +368,12 @@ fn admitted(
     check_open(shared, path, query, caller)?;
     let verb = Verb::parse(&parts.method).filter(|verb| route.verbs.contains(verb));
     let verb = verb.ok_or_else(|| Box::new(wrong_method(route, parts)))?;
-    // The cluster's keys let whoever has them do more than write.
+    // Reading the keyring is restricted like a write, because the cluster keys grant more than write access.
     check_writer(shared, verb != Verb::Get || route.path == keyring::PATH, caller)?;
     Ok(verb)
 }
 
-/// A read as a stream of events.
+/// Serves a read as a stream of server-sent events.
 fn streamed(route: &Route, ctx: Ctx, headers: &HeaderMap, count: &Count) -> Answering {
     let (layout, policy) = (ctx.layout(), ctx.shared.policy());
     let configured = Arc::clone(&ctx.shared.options().response_headers);
@@ -376,7 +382,7 @@ fn streamed(route: &Route, ctx: Ctx, headers: &HeaderMap, count: &Count) -> Answ
     Answering::Later(answer, layout, policy, configured, None, trace)
 }
 
-/// Answers a request to one of the paths of Raft-KV-Demo.
+/// Dispatches a request for one of the Raft-KV-Demo endpoints.
 fn answer_demo(
     shared: &Arc<Shared>,
     route: &'static Route,
@@ -401,7 +407,7 @@ fn answer_demo(
     Answering::Later(run(route, ctx), layout, Policy::Unserved, configured, None, trace)
 }
 
-/// Refuses a path that the configuration blocks.
+/// Rejects a path that `http_config.block_endpoints` blocks.
 fn check_open(shared: &Shared, path: &[u8], query: Query<'_>, caller: &Caller) -> Result<(), Box<Reply>> {
     if shared.options().is_blocked(path, query) && !matches!(caller, Caller::Agent(_)) {
         let text = "Endpoint is blocked by agent configuration";
@@ -410,7 +416,7 @@ fn check_open(shared: &Shared, path: &[u8], query: Query<'_>, caller: &Caller) -
     Ok(())
 }
 
-/// Refuses a write from where the configuration allows none.
+/// Rejects a write from a network that `http_config.allow_write_http_from` does not list.
 fn check_writer(shared: &Shared, writes: bool, caller: &Caller) -> Result<(), Box<Reply>> {
     let may_write = || match caller {
         Caller::At(client) => shared.options().may_write(Some(*client)),
@@ -431,7 +437,8 @@ fn served(shared: &Shared, reply: Reply, reuse: HeaderMap) -> Answering {
     Answering::Now(Some(begun(shared, response)))
 }
 
-/// Has a long answer written.
+/// Starts streaming the body if it is a large list. Replaces the response with 429 if the streaming limits
+/// are reached.
 fn begun(shared: &Shared, response: Response<Body>) -> Response<Body> {
     if matches!(response.body(), Body::Long(..))
         && let Err(refusal) = shared.admit_long_answer()
@@ -444,7 +451,8 @@ fn begun(shared: &Shared, response: Response<Body>) -> Response<Body> {
     response.map(|body| body.begun(&shared.writers, shared.limits.piece_timeout()))
 }
 
-/// The answer to what is no request of the API; it does without the headers of the configuration, as Consul's.
+/// Builds the response to a request that did not reach the API. As in Consul, it omits the
+/// operator-configured headers.
 fn unserved(reply: Reply, reuse: HeaderMap) -> Answering {
     Answering::Now(Some(reply.into_response(
         reuse,
@@ -453,9 +461,9 @@ fn unserved(reply: Reply, reuse: HeaderMap) -> Answering {
     )))
 }
 
-/// 307 rather than Go's 301: it keeps the method, so that a PUT does not turn into a GET on the way.
+/// Builds a redirect. Uses 307 rather than Go's 301, so that a PUT does not become a GET.
 ///
-/// As Go does it, reads get a page with a link.
+/// As in Go, GET and HEAD requests also get an HTML body with a link.
 fn redirect(method: &Method, path: &str, query: Option<&str>) -> Reply {
     const STATUS: StatusCode = StatusCode::TEMPORARY_REDIRECT;
     let target = match query {
@@ -474,7 +482,7 @@ fn redirect(method: &Method, path: &str, query: Option<&str>) -> Reply {
     reply.with_header(header::LOCATION, location)
 }
 
-/// A text as it stands in HTML.
+/// Escapes text for use in HTML.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -502,7 +510,7 @@ fn unknown(path: &[u8]) -> Reply {
     Reply::text(StatusCode::NOT_FOUND, text)
 }
 
-/// OPTIONS, or 405.
+/// Responds to OPTIONS, or rejects an unsupported method with 405. Both responses include `Allow`.
 fn wrong_method(route: &Route, parts: &Parts) -> Reply {
     let reply = if parts.method == Method::OPTIONS {
         Reply::empty_json()

@@ -1,7 +1,8 @@
-//! A socket that gives up on clients which are too slow.
+//! A socket wrapper that enforces read and write timeouts on slow clients.
 //!
-//! Two times are bounded: that of a request's head, and that in which a client takes nothing of an answer. Neither runs
-//! while a connection is idle or a query waits, and neither costs a timer unless something is late.
+//! The header timeout limits the time to receive a request's headers. The write timeout limits how long a
+//! client may read nothing of a response. Neither runs while the connection is idle or a query is blocking,
+//! and a timer is created only when an operation actually has to wait.
 
 use std::future::Future;
 use std::io;
@@ -18,22 +19,24 @@ use tokio::time::Sleep;
 use crate::request::metrics::Metrics;
 use crate::wire::framing::{Framing, Length};
 
-/// How many requests of a connection began and ended, and what is known of the last; one task reads and writes it.
+/// Request progress on one HTTP/1 connection, shared between the service and the socket wrapper. Only the
+/// connection's task accesses it.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     started: AtomicU32,
     finished: AtomicU32,
-    /// The length of the last one's body.
+    /// Body length of the latest request.
     body_len: AtomicU64,
-    /// The last one may wait long for its answer, or for the end of it.
+    /// Whether the latest request may block, or has an open-ended response.
     waits: AtomicBool,
 }
 
 impl Progress {
-    /// No body is as long.
+    /// Sentinel length for a chunked body.
     const CHUNKED: u64 = u64::MAX;
 
-    /// A request begins with such a body. While it `waits`, the client must not close its half of the connection.
+    /// Records the start of a request. While `may_block` is set, a half-close by the client is treated as a
+    /// disconnect.
     pub(crate) fn start(&self, body: Length, waits: bool) {
         let body_len = match body {
             Length::Exact(len) => len,
@@ -44,12 +47,13 @@ impl Progress {
         self.started.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The last request waits by now, and the client must not close its half of the connection any more.
+    /// Marks the latest request as blocking, so that a half-close is treated as a disconnect from now on.
     pub(crate) fn wait(&self) {
         self.waits.store(true, Ordering::Relaxed);
     }
 
-    /// The answer is known; it `flows` if its body has no end of its own.
+    /// Records that the response is ready. `is_open_ended` is set if its body lasts until the client
+    /// disconnects.
     pub(crate) fn finish(&self, flows: bool) {
         self.waits.store(flows, Ordering::Relaxed);
         self.finished.fetch_add(1, Ordering::Relaxed);
@@ -63,23 +67,23 @@ impl Progress {
     }
 }
 
-/// What a client must send in time.
+/// Tracks the data to which the header timeout applies.
 #[derive(Debug)]
 pub(crate) enum Head {
-    /// A whole head once its first byte is in.
+    /// The complete request head, timed from its first byte.
     ///
-    /// Hyper's own `header_read_timeout` (1.12) also runs while a kept-alive connection is idle, so it would close the
-    /// pools of Consul's clients.
+    /// hyper's own `header_read_timeout` (1.12) also runs while a keep-alive connection is idle, so it would
+    /// close the pooled connections of Consul clients.
     Http1 {
         progress: Arc<Progress>,
-        /// The requests that had begun when bytes were last read.
+        /// Number of requests that had started at the previous read.
         seen: u32,
-        /// Bytes of a head are in, the head is not.
+        /// Whether part of a request head has been received.
         partial: bool,
         framing: Framing,
     },
-    /// The preface, of which as many bytes are missing. What follows is bounded by pings: a client that does not end a
-    /// head cannot answer them.
+    /// The connection preface, of which `missing` bytes are outstanding. Keep-alive pings cover the rest: a
+    /// client that stalls within a header frame cannot acknowledge them.
     Http2 { missing: usize },
 }
 
@@ -100,7 +104,8 @@ impl Head {
         }
     }
 
-    /// Whether the client has begun something before this read; a request that began since ends it.
+    /// Returns `true` if a new request has started since the previous read, and resets the header tracking
+    /// for it.
     fn starts_anew(&mut self) -> bool {
         let Self::Http1 {
             progress,
@@ -121,7 +126,7 @@ impl Head {
         anew
     }
 
-    /// Takes note of a read; whether the client owes more.
+    /// Records a read of `read` bytes. Returns `true` if a request head or the preface is still incomplete.
     fn is_owed(&mut self, read: Option<usize>) -> bool {
         match self {
             Self::Http1 {
@@ -133,7 +138,8 @@ impl Head {
                 if *seen != progress.finished.load(Ordering::Relaxed) {
                     return false;
                 }
-                // The rest of a body may come after the answer.
+                // The remainder of a request body can arrive after the response and must not start the header
+                // timeout.
                 *partial |= read.is_some() && framing.is_within_head();
                 *partial
             }
@@ -145,7 +151,7 @@ impl Head {
     }
 }
 
-/// See the [module](self).
+/// A socket with header and write timeouts. It also counts bytes and applies HTTP/1 [`Framing`].
 pub(crate) struct Timed<S> {
     io: S,
     head: Head,
@@ -155,7 +161,8 @@ pub(crate) struct Timed<S> {
 }
 
 impl<S> Timed<S> {
-    /// `write_timeout` bounds the time in which a client takes nothing. Bytes are counted in `metrics`.
+    /// Wraps a socket. `write_timeout` limits how long a write can make no progress. Transferred bytes are
+    /// counted in `metrics`.
     pub(crate) fn new(
         io: S,
         head: Head,
@@ -178,7 +185,7 @@ impl<S> Timed<S> {
         }
     }
 
-    /// The result of writing, or the end of patience.
+    /// Passes a write result through, or returns a timeout error if the write has been pending for too long.
     fn written<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if result.is_ready() {
             self.write_due.forget();
@@ -204,8 +211,9 @@ impl<S: AsyncRead + Unpin> Timed<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Whether a client that is waited with has closed its half of the connection. It might still read the answer, but
-    /// cannot be told from one that is gone, and those must not keep thousands of queries waiting.
+    /// Returns `true` if the client of a blocking request has half-closed the connection. Such a client might
+    /// still read the response, but it is indistinguishable from a disconnected one, and those must not keep
+    /// thousands of queries alive.
     fn is_gone(&mut self, cx: &mut Context<'_>) -> bool {
         let Head::Http1 {
             progress, framing, ..
@@ -222,7 +230,7 @@ impl<S: AsyncRead + Unpin> Timed<S> {
             Poll::Pending => false,
             Poll::Ready(Ok(())) if !buf.filled().is_empty() => {
                 framing.hold(Bytes::copy_from_slice(buf.filled()));
-                // Hyper may wait for it.
+                // Wake the task, because hyper may be waiting for this byte.
                 cx.waker().wake_by_ref();
                 false
             }
@@ -262,8 +270,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Timed<S> {
         self.written(cx, result)
     }
 
-    /// Hyper (1.12) flushes whenever it has done what it can, also while it waits for an answer. Left to itself it would
-    /// either drop whoever closes half of the connection, or not notice at all.
+    /// Also checks for a disconnected client. hyper (1.12) flushes whenever it has no other work, including
+    /// while it waits for a response. On its own, hyper either drops every half-closed connection or detects
+    /// none.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.is_gone(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
@@ -292,7 +301,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Timed<S> {
     }
 }
 
-/// A deadline that begins when it is first asked about.
+/// A timeout that starts when it is first polled.
 struct Due {
     timeout: Duration,
     sleep: Option<Pin<Box<Sleep>>>,

@@ -1,4 +1,4 @@
-//! One request that does not answer at once, from its head to its answer: how long it took, and where.
+//! Timing of asynchronously handled requests: records their latency, and logs slow and failed ones.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,29 +16,30 @@ use crate::request::metrics::Asked;
 use crate::request::shared::Shared;
 use crate::routes::table;
 
-/// Bytes of a key that lines of the log show.
+/// Maximum number of key bytes included in a log line.
 const KEY_SHOWN_BYTES: usize = 64;
 
-/// The index that rows have from a write. It travels with the answer.
+/// The modify index that a write produced. Passed to the audit log as a response extension.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wrote(pub(crate) u64);
 
-/// See the [module](self).
+/// Timing state of one request, from its headers to its response.
 pub(crate) struct Trace {
     shared: Arc<Shared>,
     asked: Asked,
     began: Instant,
-    /// What follows the route in the path, and how long it is.
+    /// The path parameter and query, and the length of the parameter.
     target: Option<(Arc<[u8]>, u32)>,
     journey: Journey,
-    /// Only while such detail is logged.
+    /// Set only if trace-level logging is enabled.
     span: Option<Box<Span>>,
-    /// Whether the time it takes says something about this server.
+    /// Whether the duration reflects this server's latency. `false` for a forwarded request that may block.
     is_own: bool,
 }
 
 impl Trace {
-    /// A request that is served here, from `began` on; `target` begins with so many bytes that name what is asked for.
+    /// Starts tracing a locally handled request. `target` holds the path parameter and query, and the length
+    /// of the parameter.
     pub(crate) fn of(
         shared: &Arc<Shared>,
         asked: Asked,
@@ -60,7 +61,7 @@ impl Trace {
         }
     }
 
-    /// A request that is passed on to a server, which may let it wait.
+    /// Starts tracing a request that is forwarded to a server, where it may block.
     pub(crate) fn passed(shared: &Arc<Shared>, asked: Asked, began: Option<Instant>, waits: bool) -> Self {
         Self {
             shared: Arc::clone(shared),
@@ -77,13 +78,13 @@ impl Trace {
         &self.shared
     }
 
-    /// Runs one poll of the request.
+    /// Runs one poll of the handler within the request's span and timing context.
     pub(crate) fn enter<T>(&mut self, poll: impl FnOnce() -> T) -> T {
         let _in = self.span.as_ref().map(|span| span.enter());
         journey::enter(&mut self.journey, poll)
     }
 
-    /// For the audit log, what the request changed, if anything.
+    /// Returns the modify index for the audit log, if auditing is enabled and the request changed the state.
     pub(crate) fn wrote(&self, reply: &Reply) -> Option<Wrote> {
         self.shared.audit.as_ref()?;
         let has_changed = self.journey.index != 0 && reply.status().is_success() && !reply.is_false();
@@ -91,7 +92,7 @@ impl Trace {
         has_changed.then(|| Wrote(self.shared.node.view().visible(index).0))
     }
 
-    /// The request has its answer.
+    /// Records the completed request in the metrics, and logs it if it failed or was slow.
     pub(crate) fn end(&self, status: StatusCode) {
         let metrics = &self.shared.metrics;
         if !self.is_own {
@@ -120,7 +121,7 @@ impl Trace {
                 "Request error"
             );
         }
-        // A client that sends slowly is not this server's doing.
+        // Time spent receiving the body is the client's delay, so it does not make a request slow.
         if self
             .shared
             .node
@@ -130,7 +131,7 @@ impl Trace {
         }
     }
 
-    /// What was asked for, as lines of the log show it.
+    /// Returns the path parameter, truncated and escaped for logging.
     fn key(&self) -> String {
         let target = self.target.as_ref();
         target.map(|target| shown(self.asked, target)).unwrap_or_default()
@@ -159,7 +160,7 @@ impl Trace {
     }
 }
 
-/// Takes note of a request that was slow although it was answered at once.
+/// Logs a slow request that was handled synchronously.
 #[cold]
 pub(crate) fn note_slow_read(shared: &Shared, asked: Asked, key: &[u8], status: StatusCode, took: Duration) {
     let spent = Spent {
@@ -196,7 +197,7 @@ fn tell(
 }
 
 fn shown(asked: Asked, (target, len): &(Arc<[u8]>, u32)) -> String {
-    // People write the secret of a token where its accessor belongs.
+    // Users sometimes pass a token's secret ID in place of its accessor ID, so ACL paths are never logged.
     if table::label(asked.route.into()).starts_with("/v1/acl/") {
         return String::new();
     }
@@ -204,14 +205,14 @@ fn shown(asked: Asked, (target, len): &(Arc<[u8]>, u32)) -> String {
     escaped(key)
 }
 
-/// The begin of a key, of characters that do no harm in a log.
+/// Truncates a key and escapes it so that it is safe to log.
 fn escaped(key: &[u8]) -> String {
     let cut = if key.len() > KEY_SHOWN_BYTES { "..." } else { "" };
     let begin = key.get(..KEY_SHOWN_BYTES).unwrap_or(key);
     format!("{}{cut}", begin.escape_ascii())
 }
 
-/// Where the time went, as lines of the log show it: what took any, in order.
+/// A request's latency by stage. Displays the nonzero stages in order.
 #[derive(Debug)]
 struct Spent {
     took: Duration,

@@ -1,8 +1,8 @@
-//! What an HTTP/2 connection holds for a client that does not take it.
+//! Backpressure for HTTP/2 clients that do not read their responses.
 //!
-//! Such a client may keep its connection alive for ever and never make room for an answer. So answers count against their
-//! connection until they are sent: above a bound its next requests wait, and when nothing at all is taken for a while the
-//! connection is closed.
+//! Such a client can keep its connection alive indefinitely without opening its flow-control window.
+//! Responses therefore count against their connection until they are sent. Above a limit, new requests on the
+//! connection wait. If the client reads nothing for the write timeout, the connection is closed.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,16 +19,17 @@ use crate::answer::body::Body;
 use crate::answer::list::PIECE_BYTES;
 use crate::routes::stream;
 
-/// The next requests wait while as much is held.
+/// New requests wait while at least this many response bytes are unsent.
 const HELD_MAX_BYTES: usize = 4 * 1024 * 1024;
-/// Smaller answers are not worth counting: a connection has some hundred requests at a time.
+/// Smaller responses are not tracked. The stream limit of a few hundred per connection already bounds their
+/// total size.
 const COUNTED_MIN_BYTES: usize = 4 * 1024;
 
-/// See the [module](self).
+/// Tracks the unsent response bytes of one HTTP/2 connection.
 #[derive(Debug, Default)]
 pub(crate) struct Unread {
     bytes: AtomicUsize,
-    /// Grows whenever the client takes something.
+    /// Incremented whenever the client makes progress.
     taken: AtomicU64,
     room: Notify,
 }
@@ -38,7 +39,7 @@ impl Unread {
         self.bytes.load(Ordering::Relaxed) < HELD_MAX_BYTES
     }
 
-    /// Resolves when there is room.
+    /// Waits until the unsent bytes are below the limit.
     pub(crate) async fn room(&self) {
         loop {
             let freed = self.room.notified();
@@ -49,7 +50,8 @@ impl Unread {
         }
     }
 
-    /// Resolves when the client has taken nothing of what is there for `patience`, at most twice as long.
+    /// Completes once the client has read none of its pending responses for `stall_timeout`. Detection can
+    /// take up to twice that long.
     pub(crate) async fn stalled(&self, patience: Duration) {
         let mut seen = None;
         loop {
@@ -63,9 +65,9 @@ impl Unread {
         }
     }
 
-    /// Counts an answer.
+    /// Counts a response against the connection until its body has been sent.
     pub(crate) fn hold(self: &Arc<Self>, answer: Response<Body>) -> Response<Held> {
-        // A stream of events has nothing to be taken most of the time.
+        // Event streams are not counted, because they have nothing to send most of the time.
         let is_endless = stream::is_one(answer.headers());
         answer.map(|body| self.hold_body(body, is_endless))
     }
@@ -75,7 +77,7 @@ impl Unread {
         let bytes = match &body {
             Body::Whole(whole) => whole.size_hint().exact().unwrap_or(0),
             Body::Long(..) | Body::Pieces(_) => LONG,
-            // As much as its connection with the server lets come.
+            // A forwarded body is buffered only up to the flow-control window of the upstream connection.
             Body::Passed(passed) if !is_endless => passed.size_hint().exact().unwrap_or(LONG).min(LONG),
             Body::Flow(_) | Body::Passed(_) => 0,
         };
@@ -89,7 +91,7 @@ impl Unread {
     }
 }
 
-/// What an answer takes up.
+/// The bytes that one response counts against its connection. Released on drop.
 #[derive(Debug)]
 struct Place {
     unread: Arc<Unread>,
@@ -104,13 +106,13 @@ impl Drop for Place {
     }
 }
 
-/// The body of an answer that counts until its last byte is sent.
+/// A response body that holds its reservation until its last byte is sent.
 pub(crate) struct Held {
     body: Body,
     place: Option<Arc<Place>>,
 }
 
-/// A piece that keeps the place of its answer.
+/// A chunk that keeps its response's reservation alive.
 struct Kept(
     Bytes,
     #[expect(dead_code, reason = "held only to be dropped together with the chunk")] Arc<Place>,
@@ -134,7 +136,7 @@ impl HttpBody for Held {
         let Some(place) = &self.place else {
             return Poll::Ready(frame);
         };
-        // It is asked for when the client has room.
+        // hyper polls for the next frame only when the client has capacity, so this counts as progress.
         place.unread.taken.fetch_add(1, Ordering::Relaxed);
         let kept = |data| Bytes::from_owner(Kept(data, Arc::clone(place)));
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(kept))))

@@ -1,17 +1,20 @@
-//! The API of a client agent: what concerns the cluster is passed on to the server that the agent attends, and what that
-//! server answers is passed back as it comes.
+//! Request forwarding on a client agent. Requests for cluster state are proxied to the agent's upstream
+//! server, and the responses are streamed back.
 //!
 //! ```text
-//! request ──about this agent?──yes──> routes (see `routes`)
+//! request ──agent-local?──yes──> local handlers (`routes`)
 //!              │ no
-//!              ├─ write ────────────> server      sent once; lost on the way: the outcome is unknown
-//!              ├─ read ─────────────> server      lost on the way: asked again, of another server
-//!              └─ read that waits ──> one question for all who ask the same ──> server
+//!              ├─ write ──────────> server   sent at most once; if the response is lost, the outcome is unknown
+//!              ├─ read ───────────> server   if the response is lost, retried on another server
+//!              └─ blocking query ──> coalesced with identical queries ──> server
 //! ```
-//! Reads that wait and ask the same share one question as long as it is under way. So who joins may be told what was so
-//! just before, by as much as the answer is on its way; with `?consistent` nothing is shared.
 //!
-//! Clients do not hold each other up: see [`links`]. Whoever leaves takes its request along, at the server too.
+//! Identical blocking queries share one upstream request while it is in flight. A query that joins late may
+//! therefore get a result that is stale by the transit time of the response. `?consistent` queries are never
+//! coalesced.
+//!
+//! Clients do not block each other; see [`pool`]. When a client disconnects, its request is cancelled on the
+//! server too.
 
 mod exchange;
 mod links;
@@ -46,19 +49,20 @@ use crate::request::query::Query;
 use crate::request::shared::Shared;
 use crate::routes::stream;
 
-/// How long servers are asked again and again for something that none answers.
+/// How long a request is retried while no server responds.
 const PATIENCE: Duration = Duration::from_secs(7);
-/// The pause between two attempts.
+/// Delay between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How long a server that is not attended any more may take to answer a write.
+/// How long an in-flight request may still complete on the old server after the agent has switched to another
+/// one.
 const LAST_WORDS: Duration = Duration::from_millis(500);
-/// A client that closes its half of the connection, and has waited for so long, is taken for gone. Before that it may be
-/// one that says in this way that its request is over.
+/// After a forwarded write has been pending for this long, a half-close by its client is treated as a
+/// disconnect. Before that, the half-close may only mark the end of the request.
 const HALF_CLOSED_MAX: Duration = Duration::from_secs(1);
-/// Longer bodies do not go where small requests do.
+/// Largest request body that is sent on the connections for small requests.
 const SMALL_MAX_BYTES: u64 = 64 * 1024;
 
-/// The way to the servers.
+/// Forwards a client agent's requests to its upstream server.
 #[derive(Debug)]
 pub(crate) struct Upstream {
     node: Node,
@@ -66,12 +70,12 @@ pub(crate) struct Upstream {
     polls: Polls,
 }
 
-/// Why a client gets no answer of a server.
+/// The final error of a forwarded request.
 #[derive(Debug, Clone)]
 enum Refusal {
-    /// As many requests are under way as may be.
+    /// The maximum number of forwarded requests is already in flight.
     Busy,
-    /// This agent stops.
+    /// This agent is shutting down.
     Stopping,
     Failed(Arc<str>),
 }
@@ -89,22 +93,22 @@ impl From<Refusal> for ApiError {
     }
 }
 
-/// Why a request was not answered, or could not be sent.
+/// The failure of one forwarding attempt.
 enum Failure {
-    /// All connections are full.
+    /// All connections are at their stream limit.
     Busy,
     Lost(Lost),
 }
 
-/// Why a server has not answered.
+/// A failure to reach a server or to receive its response.
 struct Lost {
     why: String,
-    /// Whom it was asked of, if anybody.
+    /// The server that the request was sent to, if any.
     server: Option<RaftId>,
 }
 
 impl Upstream {
-    /// Must be called within the runtime that connections are to live on.
+    /// Creates the forwarder. Must be called within the runtime that will drive the upstream connections.
     pub(crate) fn new(shared: &Shared) -> Self {
         Self {
             links: Arc::new(Links::new(shared.node.clone(), Arc::clone(&shared.metrics))),
@@ -113,13 +117,13 @@ impl Upstream {
         }
     }
 
-    /// From now on nothing is waited for: this agent stops.
+    /// Aborts forwarded blocking requests and stops retrying. Called at shutdown.
     pub(crate) fn stop(&self) {
         self.links.stop();
     }
 
-    /// Whether servers answer on a route: on all but those about this agent and the events that reached it. Before any
-    /// server is known the agent tells of itself alone.
+    /// Returns `true` if requests for `route` are forwarded. Agent-local endpoints and the event list are
+    /// not. The member list is forwarded only once an upstream server is known.
     pub(crate) fn serves(&self, route: &str) -> bool {
         if route == "/v1/event/list" {
             return false;
@@ -131,8 +135,8 @@ impl Upstream {
         }
     }
 
-    /// Passes a request to a route on to a server, and its answer back. Each kind of request has a box of its own size: many
-    /// wait.
+    /// Forwards a request to the upstream server and returns its response. Each kind of request is boxed
+    /// separately, which keeps the many blocking queries small.
     pub(crate) fn pass_on(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
@@ -151,7 +155,7 @@ impl Upstream {
         }
         let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
         let is_poll = query.non_empty("index").is_some() || query.non_empty("hash").is_some();
-        // A stream of events has no end to wait for.
+        // Event streams cannot be coalesced, because their response never completes.
         let is_shared = is_poll && !query.has("consistent") && !stream::are_wanted(&parts.headers);
         let question = Question::new(&parts);
         drop((parts, body));
@@ -167,7 +171,7 @@ impl Upstream {
         })
     }
 
-    /// Sends a write for as long as its client is there.
+    /// Forwards a write while watching for its client to disconnect.
     async fn write_for_client(
         &self,
         lane: Lane,
@@ -179,7 +183,7 @@ impl Upstream {
         let (body, broke_off) = PassedOn::new(body);
         let mut answer = std::pin::pin!(self.write(lane, parts, body));
         let mut told = None;
-        // Of a long body each byte would be looked at.
+        // Watch only small requests: for a large body, half-close detection would read it byte by byte.
         if let Some(progress) = progress.filter(|_| lane == Lane::Small) {
             told = tokio::time::timeout(HALF_CLOSED_MAX, answer.as_mut()).await.ok();
             if told.is_none() {
@@ -199,7 +203,7 @@ impl Upstream {
         })
     }
 
-    /// Sends a write once.
+    /// Sends a write at most once. Retries only if the request was certainly not sent.
     async fn write(&self, lane: Lane, parts: Parts, mut body: PassedOn) -> Result<Response<Body>, Refusal> {
         let request = question::write(parts);
         let deadline = Instant::now() + PATIENCE;
@@ -232,12 +236,12 @@ impl Upstream {
         }
     }
 
-    /// Asks until a server answers.
+    /// Sends a read, retrying until a server responds or the retry timeout expires.
     async fn read(&self, lane: Lane, question: &Question) -> Result<Response<Passing>, Refusal> {
         let began = Instant::now();
         let again = match self.ask(lane, question, began + PATIENCE).await {
             Ok(answer) => return Ok(answer),
-            // Those that wait are not to keep room for it.
+            // Box the retry path, so that it does not enlarge the future of every blocking query.
             Err(failure) => Box::pin(self.read_again(lane, question, began, failure)),
         };
         again.await
@@ -257,7 +261,7 @@ impl Upstream {
                 Failure::Lost(lost) => lost,
             };
             if lost.server.is_some() && began.elapsed() > RETRY_PAUSE {
-                // It was taken and waited for: patience begins anew.
+                // The server had accepted the request and it was blocking, so restart the retry timeout.
                 deadline = Instant::now() + PATIENCE;
             }
             self.before_retry(lost, deadline).await?;
@@ -300,7 +304,8 @@ impl Upstream {
         };
         let answer = seat.ask(question.request()).map_err(lost)?;
         if lane == Lane::Waiting {
-            // Its connection ends soon after the server is left.
+            // No separate check is needed: connections of this class close shortly after the agent switches
+            // servers.
             return answer.await.map_err(lost);
         }
         let gone = Box::pin(self.node.attends_another(server));
@@ -319,7 +324,7 @@ fn passed(answer: Response<Passing>) -> Response<Body> {
     answer.map(|body| Body::Passed(body.boxed_unsync()))
 }
 
-/// What a request holds up, if anything.
+/// Classifies a request by how it can occupy a connection.
 fn lane(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> Lane {
     if conn::may_wait(&parts.uri) || stream::are_wanted(&parts.headers) {
         return Lane::Waiting;
@@ -333,7 +338,8 @@ fn lane(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> Lane {
     if is_small { Lane::Small } else { Lane::Long }
 }
 
-/// An answer as this agent's clients see it.
+/// Converts a forwarding result into the response for this agent's client, adding the operator-configured
+/// headers.
 fn passed_back(shared: &Shared, answer: Result<Response<Body>, ApiError>) -> Response<Body> {
     let mut answer = answer.unwrap_or_else(|refusal| {
         refusal
@@ -343,7 +349,7 @@ fn passed_back(shared: &Shared, answer: Result<Response<Body>, ApiError>) -> Res
     for (name, value) in &*shared.options().response_headers {
         answer.headers_mut().entry(name).or_insert_with(|| value.clone());
     }
-    // The server's is that of its connection with this agent, which says nothing of keeping the client's.
+    // The upstream response is HTTP/2, and its version must not affect keep-alive on the client's connection.
     *answer.version_mut() = Version::HTTP_11;
     answer
 }

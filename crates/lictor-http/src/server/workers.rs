@@ -1,12 +1,13 @@
-//! The threads that connections live on.
+//! The worker threads that serve HTTP connections.
 //!
-//! Each worker is one thread with a runtime of its own. A connection is given to one worker and stays there, so its
-//! requests never wait for a lock of a scheduler, and an answer is written by the thread that read the request. What
-//! takes long must therefore not run on a worker in one piece: it is cut into chunks, or goes to
+//! Each worker is one thread with its own single-threaded runtime. A connection stays on one worker, so its
+//! requests never contend for a scheduler lock, and the thread that read a request also writes the response.
+//! Long computations must therefore not run on a worker: they are split into chunks or moved to
 //! [`tokio::task::spawn_blocking`].
 //!
-//! Waking a thread that sleeps costs more than a small request does, several times over on virtual machines. So a
-//! worker with few requests polls its sockets for a moment before it sleeps. See [`linger`].
+//! Waking a sleeping thread costs more than handling a small request, and several times more on virtual
+//! machines. A lightly loaded worker therefore busy-polls its sockets briefly before it sleeps. See
+//! [`busy_poll`].
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -24,11 +25,11 @@ use tokio::sync::oneshot;
 
 use super::relay;
 
-/// A worker that gives as many answers between two looks at its sockets has enough to do; polling would only take the
-/// processor away from its clients.
+/// A worker with at least this many events between two socket polls is busy. Busy polling would then only
+/// take CPU time away from its clients.
 const FEW_EVENTS: u32 = 4;
 
-/// All workers of a server. Dropping it drops their connections.
+/// The pool of worker threads. Dropping it closes all of their connections.
 #[derive(Debug)]
 pub(crate) struct Workers {
     workers: Vec<Worker>,
@@ -38,11 +39,11 @@ pub(crate) struct Workers {
 struct Worker {
     runtime: Handle,
     load: Arc<AtomicUsize>,
-    /// Dropped to end the thread.
+    /// Dropping this sender stops the thread.
     _stop: oneshot::Sender<()>,
 }
 
-/// Counts one connection of a worker.
+/// Guard that counts one connection towards a worker's load.
 struct Load(Arc<AtomicUsize>);
 
 impl Drop for Load {
@@ -52,18 +53,19 @@ impl Drop for Load {
 }
 
 impl Workers {
-    /// One worker for each processor.
+    /// Starts one worker per CPU.
     ///
     /// # Errors
-    /// When the operating system refuses a thread or what a runtime needs.
+    ///
+    /// Returns an error if a thread or its runtime cannot be created.
     pub(crate) fn start() -> io::Result<Self> {
         let count = thread::available_parallelism().map_or(1, NonZero::get);
         let workers = (0..count).map(Worker::start).collect::<io::Result<_>>()?;
         Ok(Self { workers })
     }
 
-    /// Runs a task on the worker that has the fewest. `task` is called there, so that what it makes belongs to that
-    /// worker's runtime.
+    /// Spawns a task on the least loaded worker. `task` is called on that worker, so the sockets and timers
+    /// that it creates belong to the worker's runtime.
     pub(crate) fn spawn<F, T>(&self, task: F)
     where
         F: FnOnce() -> T + Send + 'static,
@@ -91,7 +93,7 @@ impl Worker {
             .spawn(move || {
                 runtime.spawn(linger());
                 runtime.spawn(relay::start());
-                // An error says that the other end was dropped, which is the sign.
+                // The receive error means that the sender was dropped, which is the stop signal.
                 let _ = runtime.block_on(stopped);
             })?;
         Ok(Self {
@@ -102,26 +104,26 @@ impl Worker {
     }
 }
 
-/// What happened on a worker.
+/// Request activity on a worker, used to decide whether to busy-poll.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Event {
-    /// A request was taken that has to wait for other threads. What it waits for may be a disk, or other servers, and
-    /// then takes longer than polling is worth.
+    /// A request is waiting for another thread. If that involves disk I/O or other servers, the wait is too
+    /// long for busy polling to pay off.
     Taken,
-    /// An answer was given; the client may have its next request at hand.
+    /// A response was produced, and the client may send its next request immediately.
     Answered,
 }
 
 thread_local! {
-    /// Requests taken and answers given since the worker last looked at its sockets.
+    /// Number of events since the worker last polled its sockets.
     static EVENTS: Cell<u32> = const { Cell::new(0) };
-    /// The last of them.
+    /// The most recent event.
     static LAST: Cell<Event> = const { Cell::new(Event::Answered) };
-    /// Set while the worker's [`linger`] sleeps.
+    /// Waker of the worker's [`busy_poll`] task while that task is asleep.
     static LINGERER: RefCell<Option<Waker>> = const { RefCell::new(None) };
 }
 
-/// To be called on the worker for each request and each answer.
+/// Records an event. Must be called on the worker's thread for each pending request and each response.
 pub(crate) fn note(event: Event) {
     LAST.set(event);
     EVENTS.set(EVENTS.get().saturating_add(1));
@@ -130,14 +132,14 @@ pub(crate) fn note(event: Event) {
     }
 }
 
-/// A task that keeps its worker awake for a moment after a request or an answer, while there are few of them and it
-/// pays. It gives way at every turn: to the worker's other tasks, to the sockets, and to other threads that want the
-/// processor.
+/// Keeps the worker awake briefly after an event, as long as the load is low and polling has been paying off.
+/// Each iteration yields to the worker's other tasks, to its sockets and to other threads.
 async fn linger() {
     let (mut after_requests, mut after_answers) = (Linger::default(), Linger::default());
     loop {
         event().await;
-        // Resumed after the next look at the sockets, so that this counts all there was to do before it.
+        // This resumes after the next socket poll, so the count below includes all work that was ready until
+        // then.
         tokio::task::yield_now().await;
         if EVENTS.take() >= FEW_EVENTS {
             continue;
@@ -161,7 +163,7 @@ async fn linger() {
     }
 }
 
-/// Resolves once there is an event that [`linger`] has not taken.
+/// Waits for an event that [`busy_poll`] has not consumed yet.
 async fn event() {
     poll_fn(|cx| {
         if EVENTS.get() > 0 {

@@ -1,4 +1,4 @@
-//! A client that sees the bytes on the wire.
+//! A minimal HTTP/1.1 test client that exposes the raw bytes on the wire.
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, ToSocketAddrs};
@@ -6,15 +6,15 @@ use tokio::net::{TcpStream, ToSocketAddrs};
 /// One HTTP/1.1 connection.
 pub(super) struct Connection<S = TcpStream> {
     stream: S,
-    /// Bytes beyond the last response.
+    /// Received bytes that have not been parsed yet.
     rest: Vec<u8>,
 }
 
-/// A response as it came.
+/// A response as received on the wire.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) status: u16,
-    /// Status line and headers, as cased on the wire.
+    /// Status line and headers, with their original capitalization.
     pub(super) head: String,
     pub(super) body: Vec<u8>,
 }
@@ -55,12 +55,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.stream.write_all(bytes.as_ref()).await.unwrap();
     }
 
-    /// Says that nothing more will be sent.
+    /// Shuts down the write half of the connection.
     pub(super) async fn close_half(&mut self) {
         self.stream.shutdown().await.unwrap();
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its response.
     pub(super) async fn request(&mut self, method: &str, target: &str, body: &str) -> Answer {
         self.ask(method, target, body).await;
         self.answer().await
@@ -74,7 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.request("PUT", target, body).await
     }
 
-    /// Sends a request with headers of its own and waits for its answer.
+    /// Sends a request with additional headers and waits for its response.
     pub(super) async fn request_with(
         &mut self,
         method: &str,
@@ -86,7 +86,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.answer().await
     }
 
-    /// Sends a request without waiting.
+    /// Sends a request without waiting for its response.
     pub(super) async fn ask(&mut self, method: &str, target: &str, body: &str) {
         self.ask_with(method, target, &[], body).await;
     }
@@ -101,7 +101,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         .await;
     }
 
-    /// The next answer; it must have a length or come in chunks.
+    /// Reads the next response, which must have a `Content-Length` or be chunked.
     pub(super) async fn answer(&mut self) -> Answer {
         let mut answer = self.head().await;
         if answer.header("Transfer-Encoding") == Some("chunked") {
@@ -118,7 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         answer
     }
 
-    /// The next answer without its body.
+    /// Reads the status line and headers of the next response.
     pub(super) async fn head(&mut self) -> Answer {
         let head_len = loop {
             if let Some(at) = self.rest.windows(4).position(|w| w == b"\r\n\r\n") {
@@ -138,7 +138,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// The next chunk of a body; the last one is empty.
+    /// Reads the next body chunk. The final chunk is empty.
     pub(super) async fn chunk(&mut self) -> Vec<u8> {
         let line = loop {
             match self.rest.windows(2).position(|w| w == b"\r\n") {
@@ -162,14 +162,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.rest.drain(..len).collect()
     }
 
-    /// Waits until the server closes; panics if it sends anything more.
+    /// Waits for the server to close the connection. Panics if it sends more data.
     pub(super) async fn closed(&mut self) {
         while self.fill().await {}
         assert_eq!(String::from_utf8_lossy(&self.rest), "");
     }
 
     async fn fill(&mut self) -> bool {
-        // A reset is a close that came while bytes were under way.
+        // Treat a reset as EOF; it occurs if the server closes while data is in flight.
         self.stream.read_buf(&mut self.rest).await.unwrap_or(0) > 0
     }
 }

@@ -1,9 +1,9 @@
-//! The page on compatibility lists every endpoint with what this server makes of it.
+//! Checks that `docs/compatibility.md` lists every endpoint with its actual support status.
 
 use super::Server;
 use crate::routes::table::{KV, ROUTES, Route};
 
-/// What an endpoint does, by what it answers to a request with nothing in it.
+/// Determines an endpoint's support status from its responses to empty requests.
 async fn support(server: &Server, route: &Route) -> &'static str {
     let mut statuses = Vec::new();
     for verb in route.verbs {

@@ -1,4 +1,4 @@
-//! Pages of other origins.
+//! Tests of CORS handling.
 
 use hyper::header::HeaderValue;
 
@@ -8,7 +8,7 @@ use crate::{Cors, Limits, Options};
 
 const PAGE: &str = "http://dash.example:4001";
 
-/// Requests of all kinds, with the status that each gets.
+/// A variety of requests, each with its expected status.
 const ALL: [(&str, &str, u16); 8] = [
     ("GET", "/v1/kv/a", 404),
     ("PUT", "/v1/kv/a", 200),

@@ -1,4 +1,4 @@
-//! Writes that are asked what they did.
+//! Tests of the `?explain` parameter on writes.
 
 use super::Server;
 use super::client::Connection;

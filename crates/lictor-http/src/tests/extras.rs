@@ -1,4 +1,4 @@
-//! Reads beyond Consul's API, over real connections.
+//! Tests of Lictor's KV extensions and event streams over real connections.
 
 use lictor_proto::Command;
 use lictor_proto::v1::ReapTombstones;
@@ -6,16 +6,16 @@ use lictor_proto::v1::ReapTombstones;
 use super::client::Connection;
 use super::{Server, until};
 
-/// Waits until so many queries sleep.
+/// Waits until exactly `count` queries are blocking.
 async fn sleepers(server: &Server, count: usize) {
     until("the expected number of queries is blocking", || {
-        // One is the agent's, who waits for a restore.
+        // One extra waiter is the agent's watch for snapshot restores.
         server.node.watches().waiters() == count + 1
     })
     .await;
 }
 
-/// The next event of a stream; heartbeats are passed over.
+/// Returns the next event of a stream, skipping heartbeats.
 async fn event(stream: &mut Connection) -> String {
     let mut text = String::new();
     loop {
@@ -44,7 +44,8 @@ async fn stream(server: &Server, target: &str, headers: &str) -> Connection {
     stream
 }
 
-/// Rule R14.
+/// A blocking query on a missing key is not woken by unrelated writes if its index is above the tombstone
+/// horizon. With `index=1`, it returns immediately. See `docs/internals/invariants.md`.
 #[tokio::test]
 async fn r14_who_knows_that_a_key_is_missing_sleeps_through_writes_elsewhere() {
     let server = Server::start().await;
@@ -74,7 +75,7 @@ async fn r14_who_knows_that_a_key_is_missing_sleeps_through_writes_elsewhere() {
     }
 }
 
-/// Rule R14.
+/// A blocking query on one session is not woken by changes to other sessions.
 #[tokio::test]
 async fn r14_who_knows_a_session_sleeps_through_other_sessions() {
     let server = Server::start().await;
@@ -218,7 +219,7 @@ async fn a_stream_of_changes_tells_only_what_changed() {
     assert!(!change.contains("p/b"));
 }
 
-/// The next heartbeat comes within its time.
+/// Waits for the stream's next heartbeat.
 async fn heartbeat(stream: &mut Connection) {
     while &*stream.chunk().await != b":\n\n" {}
 }

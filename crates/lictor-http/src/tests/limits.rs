@@ -1,4 +1,5 @@
-//! Bad input, slow clients and too many of them: nothing grows, nothing panics, others are served.
+//! Tests that malformed input, slow clients and excess load are rejected without unbounded growth, panics or
+//! impact on other clients.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
@@ -169,7 +170,7 @@ async fn an_idle_connection_is_left_alone() {
     let mut slow = server.connect().await;
     assert_eq!(client.get("/v1/kv/a").await.status, 404);
 
-    // Once the limit has cut off the slow one, it has run out for the idle one too.
+    // Once the slow connection has timed out, the header timeout has also elapsed for the idle one.
     slow.send("GET /v1/kv/a HTTP/1.1\r\nHo").await;
     slow.closed().await;
 
@@ -191,7 +192,7 @@ async fn a_client_that_does_not_read_its_answer_is_closed_and_who_waits_is_not()
     waiter.ask("GET", &format!("/v1/kv/w?index={index}"), "").await;
     let deaf = TcpStream::connect(server.address).await.unwrap();
 
-    // Two lists of 16 MB fit into no socket's buffers.
+    // Two 16 MB lists exceed any socket buffer.
     let request = "GET /v1/kv/l/?recurse HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2);
     assert_eq!(deaf.try_write(request.as_bytes()).unwrap(), request.len());
     let is_closed = || {
@@ -221,7 +222,7 @@ async fn one_address_may_have_so_many_connections_and_no_more() {
     third.closed().await;
 
     drop(first);
-    // The place is free as soon as the server has seen the close.
+    // The permit is released once the server has noticed the close.
     loop {
         let mut next = server.connect().await;
         next.ask("GET", "/v1/kv/a", "").await;

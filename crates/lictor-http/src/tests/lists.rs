@@ -1,11 +1,11 @@
-//! Lists that are too long for one buffer.
+//! Tests of list responses that are too large for one buffer and are streamed.
 
 use std::io::Read as _;
 
 use super::Server;
 use super::client::{Answer, Connection};
 
-/// Twelve keys of 150 KiB: 2.4 MB as JSON.
+/// Starts a server with twelve 150 KiB values, which make 2.4 MB of JSON.
 async fn filled() -> (Server, Connection) {
     let server = Server::start().await;
     let mut client = server.connect().await;
@@ -47,10 +47,10 @@ async fn a_long_list_goes_out_in_pieces_and_is_whole() {
     let mut expected = crate::wire::json::indented(&plain.body);
     expected.push(b'\n');
     assert!(pretty.body == expected);
-    // Ten of them are still too long, and eight of another name are not there.
+    // The prefix `l/0` matches ten of the twelve keys, which is still enough to be streamed.
     assert_eq!(flags(&short.body), (0..10).collect::<Vec<_>>());
     assert_eq!(client.get("/v1/kv/m?recurse").await.status, 404);
-    // The connection goes on after the last chunk.
+    // The connection stays usable after the last chunk.
     assert_eq!(client.get("/v1/status/leader").await.status, 200);
 }
 

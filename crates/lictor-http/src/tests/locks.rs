@@ -1,4 +1,4 @@
-//! The list of locks: holders, lock-delays, and who is woken; how long they last.
+//! Tests of `/v1/locks` and `/v1/locks/times`: holders, lock-delays, blocking queries and remaining times.
 
 use serde_json::{Value, json};
 
@@ -58,7 +58,7 @@ async fn a_lock_is_listed_from_its_holder_to_the_end_of_its_delay() {
     );
 }
 
-/// Milliseconds, of which some have gone by.
+/// Returns the remaining time of an entry in the response, in milliseconds.
 fn ms(answer: &Value, kind: &str, name: &str) -> u64 {
     answer[kind][name]
         .as_u64()
@@ -97,7 +97,7 @@ async fn times_are_told_of_what_ends_by_the_clock_and_was_asked_for() {
     assert_eq!(names("Sessions"), expected);
     assert_eq!(names("LockDelays"), ["a/b\""]);
     assert_eq!(names("FairLocks"), ["deploys"]);
-    // As Consul's, a session ends two TTLs after its last renewal.
+    // As in Consul, a session expires two TTLs after its last renewal.
     assert!(
         (150_000..=200_000).contains(&ms(&told, "Sessions", &timed)),
         "{told}"

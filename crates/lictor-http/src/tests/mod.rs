@@ -1,4 +1,5 @@
-//! Requests over real sockets to a node in memory, and the sizes that waiting costs.
+//! Tests that send requests over real sockets to an in-memory node, and that check the memory footprint of
+//! blocking queries.
 
 mod client;
 mod compatibility;
@@ -32,7 +33,7 @@ use crate::server::clients::Slot;
 use crate::server::service::Answering;
 use crate::{Api, Handle, Limits, Listener, Options};
 
-/// A server on a port of its own.
+/// A test server listening on an ephemeral port.
 struct Server {
     node: Node,
     address: std::net::SocketAddr,
@@ -81,7 +82,7 @@ fn serve((node, agent): (Node, Agent), listener: Listener, limits: Limits) -> Ha
     crate::serve(vec![listener], api, limits).unwrap()
 }
 
-/// The agent of a node that leads and is registered, so that sessions can be made.
+/// Starts a single-node leader with a registered agent, so that sessions can be created.
 async fn agent() -> (Node, Agent) {
     let identity = Identity {
         node: "n1".to_owned(),
@@ -97,7 +98,7 @@ async fn agent() -> (Node, Agent) {
     (node, agent)
 }
 
-/// Waits for a condition that has no event to wait for.
+/// Polls until `condition` holds. For conditions that have no notification to wait on.
 async fn until(what: &str, condition: impl Fn() -> bool) {
     for _ in 0..20_000 {
         if condition() {
@@ -118,7 +119,7 @@ fn connection_size<F>(
     size_of::<F>()
 }
 
-/// An idle watcher holds one of these, boxed, beside hyper's buffers.
+/// Each idle blocking query holds one boxed handler future, in addition to hyper's buffers.
 #[test]
 fn a_waiting_read_costs_less_than_a_kilobyte() {
     let sizes = [

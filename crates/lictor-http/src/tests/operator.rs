@@ -1,4 +1,4 @@
-//! The operator's view of a server that stands alone.
+//! Tests of the operator endpoints on a single-server cluster.
 
 use serde_json::{Value, json};
 

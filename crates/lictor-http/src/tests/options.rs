@@ -1,4 +1,4 @@
-//! What an operator sets, as clients see it.
+//! Tests of how configuration options affect the API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tracing::level_filters::LevelFilter;
 use super::Server;
 use crate::{Limits, Monitor, Options};
 
-/// The answers were recorded with the same settings.
+/// The expected responses were recorded from Consul with the same settings.
 #[tokio::test]
 async fn configured_headers_are_on_every_answer_and_give_way_to_the_apis_own() {
     let mut response_headers = HeaderMap::new();
@@ -49,7 +49,7 @@ async fn configured_headers_are_on_every_answer_and_give_way_to_the_apis_own() {
         client.get("/v1/status/leader").await.header("X-Consul-Index"),
         Some("9")
     );
-    // A redirect is made before the API looks at the request.
+    // Redirects are generated before the request reaches the API, so they lack the configured headers.
     assert_eq!(client.get("//v1/kv/a").await.header("X-Foo"), None);
 }
 
@@ -148,7 +148,8 @@ async fn whoever_may_not_write_may_not_by_the_paths_of_the_demo_either() {
     }
 }
 
-/// Consul counts an empty value as no value for one of them, and only two values for the other.
+/// In Consul, an empty `?wan` counts as unset, and `?replace-existing-checks` is set only by an empty value
+/// or `true`.
 #[tokio::test]
 async fn switches_of_the_agent_are_read_as_consul_reads_them() {
     let server = Server::start().await;
@@ -177,7 +178,7 @@ async fn switches_of_the_agent_are_read_as_consul_reads_them() {
     }
 }
 
-/// Some clients say -1 for a service without a port.
+/// Some clients send -1 for a service without a port.
 #[tokio::test]
 async fn a_port_may_be_less_than_none() {
     let server = Server::start().await;
@@ -247,7 +248,7 @@ async fn the_shortest_ttl_of_a_session_is_a_setting() {
     assert_eq!(taken.status, 200);
 }
 
-/// The statuses and texts were recorded with a setting that leaves the client out.
+/// The expected statuses and messages were recorded from Consul with a setting that excludes the client.
 #[tokio::test]
 async fn only_the_networks_that_are_named_may_write() {
     let options = |network: &str| Options {
@@ -310,13 +311,13 @@ async fn how_long_queries_wait_is_a_setting() {
     let server = Server::with_limits(limits).await;
     let mut client = server.connect().await;
 
-    // Without the settings these would wait for minutes.
+    // With the default limits, these queries would block for minutes.
     for target in ["/v1/kv/a?index=999999", "/v1/session/list?index=999999&wait=10m"] {
         assert!(client.get(target).await.index() < 999_999);
     }
 }
 
-/// As recorded.
+/// The expected responses were recorded from Consul.
 #[tokio::test]
 async fn redirects_carry_a_page_for_browsers() {
     let server = Server::start().await;
@@ -337,7 +338,7 @@ async fn redirects_carry_a_page_for_browsers() {
     assert_eq!(write.header("Content-Type"), None);
 }
 
-/// What clients are to see of the log is sent by the test.
+/// Returns options with a log monitor whose lines the test supplies.
 fn monitored() -> (
     Options,
     std::sync::mpsc::Receiver<(LevelFilter, bool, mpsc::Sender<Bytes>)>,

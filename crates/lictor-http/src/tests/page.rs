@@ -1,4 +1,4 @@
-//! The web page: one file for every view, its parts, and how browsers may keep them.
+//! Tests of the web UI: the single-page app, its assets, and their cache headers.
 
 use super::Server;
 use super::client::Answer;
@@ -20,7 +20,7 @@ async fn get(server: &Server, target: &str, headers: &str) -> Answer {
     client.answer().await
 }
 
-/// The addresses of what the page loads.
+/// Returns the URLs of the assets that the page loads.
 fn parts(page: &str) -> Vec<&str> {
     let named = page.split("href=\"").chain(page.split("src=\"")).skip(1);
     let named = named.filter_map(|rest| rest.split_once('"'));

@@ -1,9 +1,10 @@
-//! What is refused, and in which order, as a running Consul was seen to.
+//! Tests of which requests are rejected, and of the order of the checks. The expected behaviour was observed
+//! on Consul.
 
 use super::Server;
 use super::client::Connection;
 
-/// Routes that look for both, for partitions alone, and for neither.
+/// Covers routes that reject both namespaces and partitions, only partitions, and neither.
 #[tokio::test]
 async fn routes_refuse_namespaces_and_partitions_that_consul_looks_for() {
     let server = Server::start().await;
@@ -67,7 +68,7 @@ async fn routes_refuse_namespaces_and_partitions_that_consul_looks_for() {
     }
 }
 
-/// The answer to a body with a name that is not known.
+/// Asserts that `body` is rejected because of the unknown field `name`.
 async fn assert_unknown(client: &mut Connection, target: &str, body: &str, name: &str) {
     let refused = client.put(target, body).await;
     let text = format!("Request decode failed: json: unknown field \"{name}\"");
@@ -166,7 +167,7 @@ async fn what_is_wrong_with_the_options_is_told_before_a_name_is_missed() {
             );
         }
     }
-    // These routes have no options, or fewer.
+    // These routes parse only some of the read options, or none.
     for (method, target, body, status) in [
         ("PUT", "/v1/session/create?index=x", "{}", 200),
         ("PUT", "/v1/session/destroy/x?stale&consistent", "", 200),
@@ -251,7 +252,7 @@ async fn lists_of_health_heed_what_consul_heeds() {
     let other = registration.replace("a1", "b1").replace("\"y\"", "\"z\"");
     assert_eq!(client.put("/v1/catalog/register", &other).await.text(), "true");
 
-    // The checks of one node are shown whatever its metadata.
+    // The checks of a single node ignore the `node-meta` filter.
     let of_node = client.get("/v1/health/node/a1?node-meta=x:other").await;
     assert!(of_node.text().contains("\"CheckID\":\"c\""), "{}", of_node.text());
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Archives through the API.
+//! Tests of saving and restoring snapshots through `/v1/snapshot`.
 
 use super::Server;
 use super::client::{Answer, Connection};
@@ -34,7 +34,7 @@ async fn a_snapshot_brings_the_store_back() {
     let now = client.get("/v1/kv/?recurse").await;
     assert_eq!((now.text(), now.index()), (then.text(), then.index()));
     assert_eq!(client.get("/v1/kv/b").await.status, 404);
-    // The server puts itself back into the catalog, where it was when the snapshot was taken.
+    // The server's node is still in the catalog, as it was when the snapshot was taken.
     assert!(client.get("/v1/catalog/nodes").await.text().contains("n1"));
 }
 

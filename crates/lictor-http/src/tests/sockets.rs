@@ -1,4 +1,4 @@
-//! What goes over plain, TLS and Unix sockets.
+//! Wire-level tests over TCP, TLS and Unix sockets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -141,7 +141,7 @@ async fn who_sends_no_more_is_answered() {
 async fn who_sends_no_more_while_a_query_waits_is_let_go() {
     let server = Server::start().await;
     let waiters = || server.node.watches().waiters();
-    // The agent's own, which learns of a restore.
+    // This waiter is the agent's watch for snapshot restores.
     let before = 1;
     until("the agent has registered its watch", || waiters() == before).await;
     let mut client = server.connect().await;
@@ -230,7 +230,7 @@ async fn tls_stream(
         .unwrap()
 }
 
-/// Seven bytes of a frame of headers that says it has nine and more.
+/// The first seven bytes of an HTTP/2 HEADERS frame, whose frame header alone has nine.
 const HALF_A_HEAD: &[u8] = b"\0\0\x20\x01\x04\0\0";
 
 #[tokio::test]
@@ -259,7 +259,7 @@ async fn an_http2_client_that_does_not_end_its_preface_or_a_head_is_closed() {
         let mut stream = tls_stream(address, tls.roots.clone(), b"h2").await;
         stream.write_all(sent).await.unwrap();
 
-        // Settings and a ping may come; then the connection ends, in whatever way.
+        // The server may send SETTINGS and a ping before it closes or resets the connection.
         let mut answer = Vec::new();
         while stream.read_buf(&mut answer).await.unwrap_or(0) > 0 {}
     }
@@ -333,7 +333,7 @@ async fn an_http2_client_that_takes_nothing_is_bounded_and_given_up() {
         })
         .collect();
 
-    // Nobody reads the bodies. Nine of them are more than a connection may hold.
+    // The bodies are never read. Nine of them exceed the connection's limit on unsent bytes.
     let mut answers = Vec::new();
     for answer in asked {
         answers.extend(answer.await.unwrap());

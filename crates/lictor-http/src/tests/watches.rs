@@ -1,13 +1,13 @@
-//! Blocking queries over real connections.
+//! Tests of blocking queries over real connections.
 
 use std::time::Duration;
 
 use super::{Server, until};
 
-/// Waits until so many queries sleep.
+/// Waits until exactly `count` queries are blocking.
 async fn sleepers(server: &Server, count: usize) {
     until("the expected number of queries is blocking", || {
-        // One is the agent's, who waits for a restore.
+        // One extra waiter is the agent's watch for snapshot restores.
         server.node.watches().waiters() == count + 1
     })
     .await;

@@ -1,4 +1,4 @@
-//! What `/v1/agent` shows of local services and checks.
+//! JSON representations of local services, checks and members in `/v1/agent` responses.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::catalog::{ServiceAddress, Weights, kept_json, tagged_addresses};
 
-/// A local service.
+/// A service registered with the local agent.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct AgentService<'a> {
@@ -69,14 +69,14 @@ impl<'a> AgentService<'a> {
         }
     }
 
-    /// The same with a hash of its content.
+    /// Adds the `ContentHash` field.
     pub(crate) fn with_hash(mut self, hash: &'a str) -> Self {
         self.content_hash = Some(hash);
         self
     }
 }
 
-/// All that is shown of a service's place in the mesh: that it is there without a proxy.
+/// Returns the `Connect` field. This endpoint reports only whether the service is Connect-native.
 fn native(connect_json: &str) -> Value {
     let connect = kept_json(connect_json, || Value::Null);
     let is_native = |(name, value): (&String, &Value)| name.eq_ignore_ascii_case("native") && *value == true;
@@ -90,7 +90,7 @@ fn native(connect_json: &str) -> Value {
     }
 }
 
-/// A check in `/v1/agent/health`: other fields than everywhere else.
+/// A check in `/v1/agent/health` responses, which use different fields than the other endpoints.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct HealthCheck<'a> {
@@ -124,9 +124,9 @@ impl<'a> HealthCheck<'a> {
             output: &row.output,
             service_id: &row.service_id,
             service_name: &row.service_name,
-            // `null` for checks of the node, and of services without tags.
+            // `null` for node checks and for checks of services without tags.
             service_tags: (!row.service_tags.is_empty()).then_some(&row.service_tags),
-            // Consul leaves the kind and the definition out here, whatever the check is.
+            // On this endpoint, Consul leaves the type and the definition empty for every check.
             kind: "",
             exposed_port: row.exposed_port,
             definition: json!({
@@ -140,7 +140,7 @@ impl<'a> HealthCheck<'a> {
     }
 }
 
-/// A service in `/v1/agent/health`.
+/// A service with its aggregated status, in `/v1/agent/health` responses.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ServiceStatus<'a> {
@@ -149,7 +149,7 @@ pub(crate) struct ServiceStatus<'a> {
     pub(crate) checks: Option<Vec<HealthCheck<'a>>>,
 }
 
-/// A member of the cluster.
+/// A cluster member, in the format of Consul's `/v1/agent/members`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Member {

@@ -1,10 +1,10 @@
-//! A line of the audit log, in the form that Consul's paid edition gives it.
+//! The JSON format of audit log entries, which follows Consul Enterprise's.
 
 use serde::Serialize;
 
 use super::json;
 
-/// One line.
+/// One audit log entry.
 #[derive(Serialize)]
 pub(crate) struct Event<'a> {
     pub(crate) created_at: &'a str,
@@ -15,12 +15,12 @@ pub(crate) struct Event<'a> {
 
 #[derive(Serialize)]
 pub(crate) struct Payload<'a> {
-    /// The same for all lines on one request.
+    /// Request ID, shared by all entries for one request.
     pub(crate) id: &'a str,
     pub(crate) version: &'static str,
     #[serde(rename = "type")]
     pub(crate) kind: &'static str,
-    /// When the request came.
+    /// The time at which the request was received.
     pub(crate) timestamp: &'a str,
     pub(crate) auth: Auth<'a>,
     pub(crate) request: Request<'a>,
@@ -29,7 +29,7 @@ pub(crate) struct Payload<'a> {
     pub(crate) response: Option<Response<'a>>,
 }
 
-/// Whose token it was; empty without one.
+/// The token that made the request. Both fields are empty if there was none.
 #[derive(Serialize, Clone, Copy)]
 pub(crate) struct Auth<'a> {
     pub(crate) accessor_id: &'a str,
@@ -46,13 +46,13 @@ pub(crate) struct Request<'a> {
 #[derive(Serialize, Clone, Copy)]
 pub(crate) struct Response<'a> {
     pub(crate) status: &'a str,
-    /// Lictor's own: of a write that changed something, the index that the rows have from it.
+    /// Lictor extension: the modify index produced by a write that changed the state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) index: Option<u64>,
 }
 
 impl Event<'_> {
-    /// The line with its end.
+    /// Serializes the entry as one line of JSON, including the newline.
     pub(crate) fn line(&self) -> Vec<u8> {
         let mut line = json::to_vec(self);
         line.push(b'\n');

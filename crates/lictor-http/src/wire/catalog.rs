@@ -1,6 +1,7 @@
-//! Catalog rows as Consul shows them: field order, `null` against `{}` and `[]`, and what is left out.
+//! JSON representations of catalog rows. They match Consul's field order, omitted fields, and use of `null`
+//! versus `{}` and `[]`.
 //!
-//! These are not the rows themselves, so that a change of a row cannot change the wire.
+//! These types are separate from the stored rows, so that a change to a row cannot alter the API by accident.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use lictor_proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// A node in lists, health answers and transactions.
+/// A node in catalog lists, health responses and transaction results.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[expect(
@@ -42,7 +43,7 @@ impl<'a> Node<'a> {
     }
 }
 
-/// How checks of a service weigh for DNS.
+/// A service's DNS weights for the passing and warning states.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Weights {
@@ -59,7 +60,7 @@ impl Weights {
     }
 }
 
-/// An address that a service has under a tag.
+/// A tagged address of a service.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ServiceAddress<'a> {
@@ -76,7 +77,7 @@ pub(super) fn tagged_addresses(row: &v1::ServiceRow) -> BTreeMap<&str, ServiceAd
     shown.collect()
 }
 
-/// A service instance in health answers and transactions.
+/// A service instance in health responses and transaction results.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[expect(
@@ -114,7 +115,7 @@ pub(crate) struct Service<'a> {
 }
 
 impl<'a> Service<'a> {
-    /// A service with `[]` for no tags, as lists show it.
+    /// Converts a row for list responses, which encode missing tags as `[]`.
     pub(crate) fn listed(row: &'a v1::ServiceRow) -> Self {
         Self {
             tags: Some(&row.tags),
@@ -122,7 +123,7 @@ impl<'a> Service<'a> {
         }
     }
 
-    /// A service with `null` for no tags, as transactions show it.
+    /// Converts a row for transaction results, which encode missing tags as `null`.
     pub(crate) fn of(row: &'a v1::ServiceRow) -> Self {
         Self {
             kind: &row.kind,
@@ -151,7 +152,7 @@ impl<'a> Service<'a> {
     }
 }
 
-/// A check in health answers and transactions.
+/// A check in health responses and transaction results.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[expect(
@@ -181,7 +182,7 @@ pub(crate) struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    /// A check with `[]` for no tags, as lists show it.
+    /// Converts a row for list responses, which encode missing service tags as `[]`.
     pub(crate) fn listed(row: &'a v1::CheckRow) -> Self {
         Self {
             service_tags: Some(&row.service_tags),
@@ -189,7 +190,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// A check with `null` for no tags, as transactions show it.
+    /// Converts a row for transaction results, which encode missing service tags as `null`.
     pub(crate) fn of(row: &'a v1::CheckRow) -> Self {
         Self {
             node: &row.node,
@@ -212,7 +213,7 @@ impl<'a> Check<'a> {
     }
 }
 
-/// An instance in `/v1/catalog/service`.
+/// A service instance in `/v1/catalog/service` responses.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CatalogService<'a> {
@@ -278,7 +279,7 @@ impl<'a> CatalogService<'a> {
     }
 }
 
-/// An instance in `/v1/health/service`.
+/// A service instance with its node and checks, in `/v1/health/service` responses.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ServiceHealth<'a> {
@@ -295,7 +296,7 @@ fn is_zero(number: &i32) -> bool {
     *number == 0
 }
 
-/// JSON that is kept for clients as they gave it.
+/// Parses a field that is stored as raw JSON. Returns `default()` if it is empty or invalid.
 pub(super) fn kept_json(text: &str, default: impl FnOnce() -> Value) -> Value {
     if text.is_empty() {
         default()

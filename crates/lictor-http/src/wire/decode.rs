@@ -1,5 +1,6 @@
-//! Reads JSON bodies as Go's decoder does: names in any case, `null` for what is absent, whatever follows the
-//! first value ignored. Nesting is bounded by the parser (128 levels), so deep bodies cost no more than flat ones.
+//! Decodes JSON request bodies like Go's `encoding/json`: field names are case-insensitive, `null` counts as
+//! absent, and data after the first value is ignored. The parser limits nesting to 128 levels, so deeply
+//! nested bodies are cheap to reject.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,7 +13,7 @@ use self::repeated::Repeated;
 mod repeated;
 mod surrogates;
 
-/// The body as text; Go reads U+FFFD where it is not UTF-8, and for half a surrogate pair.
+/// Converts a body to a string. As in Go, invalid UTF-8 and unpaired surrogate escapes become U+FFFD.
 pub(crate) fn text(body: &[u8]) -> Cow<'_, str> {
     let text = String::from_utf8_lossy(body);
     match surrogates::mended(&text) {
@@ -21,10 +22,11 @@ pub(crate) fn text(body: &[u8]) -> Cow<'_, str> {
     }
 }
 
-/// The first value of a body.
+/// Decodes the first JSON value of a body.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns the decoder's message, in Go's wording for an empty or truncated body.
 pub(crate) fn first<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, String> {
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<T>();
     match values.next() {
@@ -34,15 +36,16 @@ pub(crate) fn first<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, Strin
     }
 }
 
-/// The same as a tree, in which what is given several times is what Go makes of it.
+/// Decodes the first JSON value as a tree, merging duplicate keys as Go does.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns the decoder's message, in Go's wording for an empty or truncated body.
 pub(crate) fn value(text: &str) -> Result<Value, String> {
     first::<Repeated>(text).map(|Repeated(value)| value)
 }
 
-/// An error without the position that serde adds: clients match on Go's words.
+/// Formats a decode error without serde's line and column, because clients match on Go's messages.
 fn words(error: &serde_json::Error) -> String {
     let text = error.to_string();
     if text.starts_with("EOF while parsing") {
@@ -54,16 +57,17 @@ fn words(error: &serde_json::Error) -> String {
     }
 }
 
-/// Why a value is not what a field takes, in the manner of Go.
+/// Formats Go's error message for a field with the wrong JSON type.
 pub(crate) fn wrong_kind(value: &Value, field: &str, wanted: &str) -> String {
     let found = lictor_agent::decode::kind(value);
     format!("json: cannot unmarshal {found} into Go struct field {field} of type {wanted}")
 }
 
-/// A text; `null` is the empty one.
+/// Decodes a string. `null` becomes an empty string.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns Go's type error message for any other value.
 pub(crate) fn string(value: Value, field: &str) -> Result<String, String> {
     match value {
         Value::Null => Ok(String::new()),
@@ -72,10 +76,11 @@ pub(crate) fn string(value: Value, field: &str) -> Result<String, String> {
     }
 }
 
-/// A list of texts; `None` for `null`.
+/// Decodes a list of strings. Returns `None` for `null`.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns Go's type error message for any other value.
 pub(crate) fn strings(value: Value, field: &str) -> Result<Option<Vec<String>>, String> {
     match value {
         Value::Null => Ok(None),
@@ -88,7 +93,7 @@ pub(crate) fn strings(value: Value, field: &str) -> Result<Option<Vec<String>>, 
     }
 }
 
-/// A text that borrows from the body where it can; `null` is the empty one.
+/// A string that borrows from the request body unless it contains escapes. `null` becomes an empty string.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Text<'a>(pub(crate) Cow<'a, str>);
 

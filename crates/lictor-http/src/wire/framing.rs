@@ -1,14 +1,16 @@
-//! Follows where requests begin in what an HTTP/1 client sends, and writes their first lines as hyper takes them.
+//! Tracks request boundaries in an HTTP/1 byte stream, and escapes request targets before hyper parses them.
 //!
-//! `http::Uri` (1.5) drops what follows a `#`, so that a write of `cfg#1` would go to the key `cfg`, and refuses some
-//! bytes that Consul takes. So these bytes are escaped in the target of a request before hyper reads it, which changes
-//! nothing of what it means; everything else goes through as it came.
+//! `http::Uri` (1.5) drops everything after a `#`, so a write to `cfg#1` would go to the key `cfg`. It also
+//! rejects some bytes that Consul accepts. Those bytes are therefore percent-encoded in the request target,
+//! which preserves its meaning. All other bytes pass through unchanged.
 //!
 //! ```text
-//! line ──\n──> headers ──blank line──> head ──hyper took it──> body of a length, or chunks ──> line
+//! request line ──\n──> headers ──blank line──> end of head ──hyper accepts──> sized or chunked body ──> request line
 //! ```
-//! How long a body is, is hyper's to say: hyper gets one head at a time, and what came behind it waits until the
-//! request has begun. So a body is never taken for a head, whatever a client sends in one piece.
+//!
+//! hyper determines the body length. It receives one request head at a time, and later bytes are held back
+//! until that request has started. A body is therefore never mistaken for a head, however the client's bytes
+//! are split.
 
 use std::ops::Range;
 
@@ -16,72 +18,72 @@ use bytes::{Buf as _, Bytes};
 use memchr::memchr;
 use tokio::io::ReadBuf;
 
-/// How long a request's body is.
+/// How the length of a request body is determined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Length {
-    /// So many bytes follow the head.
+    /// A body of exactly this many bytes.
     Exact(u64),
-    /// Chunks follow.
+    /// A body with chunked transfer encoding.
     Chunked,
 }
 
-/// See the [module](self).
+/// The framing state of one HTTP/1 connection.
 #[derive(Debug, Default)]
 pub(crate) struct Framing {
     at: At,
     held: Option<Box<Held>>,
 }
 
-/// What the next byte belongs to.
+/// The part of a request that the next byte belongs to.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum At {
-    /// A first line of which nothing is in; line breaks before it are nothing.
+    /// Before the request line. Leading line breaks are skipped.
     #[default]
     Start,
-    /// A first line of which so many spaces are in.
+    /// In the request line, after this many spaces.
     Line {
         spaces: u8,
     },
-    /// The headers, in a line that is blank so far or is not.
+    /// In the headers. `is_blank` is set if the current line is empty so far.
     Headers {
         is_blank: bool,
     },
-    /// Unknown until the request begins.
+    /// At the end of the head. The next state is unknown until hyper starts the request.
     Head,
     Body(u64),
-    /// The line that says how long a chunk is.
+    /// In a chunk-size line.
     ChunkSize {
         size: u64,
         has_digits: bool,
     },
-    /// A chunk with its line break.
+    /// In chunk data, with this many bytes left including the trailing CRLF.
     Chunk(u64),
     Trailers {
         is_blank: bool,
     },
-    /// Hyper sees something else than is seen here, and refuses it.
+    /// Out of sync with hyper, which rejects the request. All bytes pass through unchanged.
     Lost,
 }
 
-/// What was read from the socket and not yet by hyper. Bounded by what one read takes.
+/// Bytes that were read from the socket but not yet passed to hyper. Bounded by the size of one read.
 #[derive(Debug, Default)]
 struct Held {
-    /// To be handed on.
+    /// Processed bytes that are ready for hyper.
     ready: Bytes,
-    /// To be looked at when all before it was handed on.
+    /// Unprocessed bytes, which are scanned once `ready` has been consumed.
     raw: Bytes,
 }
 
-/// How much of what came may go on.
+/// A prefix of the input that can be passed to hyper.
 #[derive(Debug, PartialEq, Eq)]
 struct Piece {
     len: usize,
-    /// Where a request's target is in it.
+    /// Position of the request target within the segment. Empty if there is none.
     target: Range<usize>,
 }
 
 impl Framing {
-    /// Takes note that hyper took a head.
+    /// Records that hyper has accepted a request head with the given body length.
     pub(crate) fn began(&mut self, length: Length) {
         self.at = match (self.at, length) {
             (At::Head, Length::Exact(0)) => At::Start,
@@ -91,7 +93,7 @@ impl Framing {
         };
     }
 
-    /// Whether a head has begun, or what is no request.
+    /// Returns `true` if a request head, or unparseable data, has been partly received.
     pub(crate) fn is_within_head(&self) -> bool {
         self.held.is_some()
             || matches!(
@@ -100,12 +102,12 @@ impl Framing {
             )
     }
 
-    /// Whether something is held that hyper has not read.
+    /// Returns `true` if bytes are buffered that hyper has not read yet.
     pub(crate) fn holds(&self) -> bool {
         self.held.is_some()
     }
 
-    /// Keeps bytes that were read ahead; nothing else may be held.
+    /// Buffers bytes that were read ahead. The buffer must be empty.
     pub(crate) fn hold(&mut self, raw: Bytes) {
         self.held = Some(Box::new(Held {
             ready: Bytes::new(),
@@ -113,7 +115,7 @@ impl Framing {
         }));
     }
 
-    /// Hands on what is held, as far as it may go on and there is room.
+    /// Copies buffered bytes into `buf`, up to the end of the current head or body.
     pub(crate) fn fill(&mut self, buf: &mut ReadBuf<'_>) {
         let Some(mut held) = self.held.take() else { return };
         if held.ready.is_empty() {
@@ -133,7 +135,8 @@ impl Framing {
         }
     }
 
-    /// Looks at what was just read, which `buf` has behind the first `before` bytes, and leaves there what may go on.
+    /// Processes the newly read bytes, which start at offset `before` in `buf`. Leaves in `buf` only the
+    /// bytes that hyper may see now, and buffers the rest.
     pub(crate) fn filter(&mut self, buf: &mut ReadBuf<'_>, before: usize) {
         let read = &buf.filled()[before..];
         let piece = self.piece(read);
@@ -153,7 +156,7 @@ impl Framing {
         self.fill(buf);
     }
 
-    /// Follows `bytes` up to the end of a head or of a body at most.
+    /// Advances the state over `bytes`, stopping at the end of a head or body.
     fn piece(&mut self, bytes: &[u8]) -> Piece {
         let mut piece = Piece { len: 0, target: 0..0 };
         while piece.len < bytes.len() {
@@ -179,7 +182,8 @@ impl At {
         has_digits: true,
     };
 
-    /// How many of these bytes, which are not none, belong to what is now, and what is after them.
+    /// Returns how many leading bytes belong to the current state, and the state that follows them. `bytes`
+    /// must not be empty.
     fn after(self, bytes: &[u8]) -> (usize, Self) {
         match self {
             Self::Start => match bytes.iter().position(|byte| !matches!(byte, b'\r' | b'\n')) {
@@ -216,13 +220,14 @@ impl At {
     }
 }
 
-/// How many of these bytes are among the next `len`, and how many of those are missing.
+/// Returns how many of the `len` outstanding bytes are in `bytes`, and how many remain outstanding.
 fn taken(len: u64, bytes: &[u8]) -> (usize, u64) {
     let taken = usize::try_from(len).map_or(bytes.len(), |len| len.min(bytes.len()));
     (taken, len - taken as u64)
 }
 
-/// The end of the first blank line, or whether the last line is blank so far.
+/// Returns the offset after the first blank line. If there is none, the error holds whether the last line is
+/// blank so far.
 fn blank_line(bytes: &[u8], mut is_blank: bool) -> Result<usize, bool> {
     let is_nothing = |line: &[u8]| matches!(line, b"" | b"\r");
     let mut at = 0;
@@ -241,7 +246,7 @@ fn chunk_size(bytes: &[u8], mut size: u64, mut has_digits: bool) -> (usize, At) 
     for (at, byte) in bytes.iter().enumerate() {
         match char::from(*byte).to_digit(16) {
             _ if *byte == b'\n' && size == 0 => return (at + 1, At::Trailers { is_blank: true }),
-            // With the line break behind it.
+            // Add 2 for the CRLF after the chunk data.
             _ if *byte == b'\n' => return (at + 1, size.checked_add(2).map_or(At::Lost, At::Chunk)),
             Some(digit) if has_digits => {
                 let longer = size
@@ -258,7 +263,8 @@ fn chunk_size(bytes: &[u8], mut size: u64, mut has_digits: bool) -> (usize, At) 
     (bytes.len(), At::ChunkSize { size, has_digits })
 }
 
-/// Where the target is in a piece of a first line that begins after so many spaces of it.
+/// Returns the position of the request target in a fragment of the request line. `spaces` is the number of
+/// spaces before the fragment.
 fn target(line: &[u8], spaces: u8) -> Range<usize> {
     let is_end = |byte: &u8| matches!(byte, b' ' | b'\n');
     let start = match spaces {
@@ -270,12 +276,12 @@ fn target(line: &[u8], spaces: u8) -> Range<usize> {
     start..len.map_or(line.len(), |len| start + len)
 }
 
-/// Whether hyper takes a target as it is meant.
+/// Returns `true` if the target needs no escaping.
 fn is_plain(target: &[u8]) -> bool {
     !target.iter().copied().any(is_escaped)
 }
 
-/// The delimiters of a URI, and what is not ASCII, since it need not be UTF-8.
+/// Returns `true` for URI delimiters and for non-ASCII bytes, which may not be valid UTF-8.
 fn is_escaped(byte: u8) -> bool {
     matches!(byte, b'#' | b'"' | b'<' | b'>' | b'`' | 0x80..)
 }
@@ -298,7 +304,8 @@ fn escaped(bytes: &[u8], target: Range<usize>) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// What hyper reads of bytes that come in pieces of this length; it takes each head with a body as told.
+    /// Returns the bytes that hyper would read if `sent` arrived in reads of `read_len` bytes. `bodies` gives
+    /// the body length of each request.
     fn through(sent: &[u8], piece_len: usize, room: usize, bodies: &[Length]) -> Vec<u8> {
         let mut framing = Framing::default();
         let mut bodies = bodies.iter();

@@ -1,6 +1,7 @@
-//! JSON as Go's encoder writes it: `<`, `>`, `&`, U+2028 and U+2029 escaped, invalid UTF-8 as U+FFFD.
+//! JSON encoding that matches Go's encoder: `<`, `>`, `&`, U+2028 and U+2029 are escaped, and invalid UTF-8
+//! becomes U+FFFD.
 //!
-//! All JSON is written compact; [`indented`] lays it out afterwards when a client or the mode asks for it.
+//! All JSON is first written in compact form. [`indented`] reformats it for `?pretty` and development mode.
 
 use std::io;
 
@@ -9,15 +10,15 @@ use serde_json::ser::Formatter;
 
 const HEX: &[u8; 16] = b"0123456789abcdef";
 
-/// Serialises a value. A value that cannot be serialised (a map with keys that are no strings) is a
-/// programming error and gives `null`.
+/// Serializes a value. An unserializable value, such as a map with non-string keys, is a bug; it is logged
+/// and encoded as `null`.
 pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     let mut out = Vec::with_capacity(128);
     push(&mut out, value);
     out
 }
 
-/// [`to_vec`] behind what is written already.
+/// Like [`to_vec`], but appends to `out`.
 pub(crate) fn push<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     let before = out.len();
     let mut serializer = serde_json::Serializer::with_formatter(&mut *out, GoFormatter);
@@ -58,7 +59,7 @@ impl Formatter for GoFormatter {
     }
 }
 
-/// Writes bytes as a JSON string with its quotes.
+/// Appends bytes as a quoted JSON string.
 pub(crate) fn push_str(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
     if text.iter().all(|b| is_plain(*b)) {
@@ -69,7 +70,7 @@ pub(crate) fn push_str(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
 }
 
-/// The most bytes that [`push_str`] writes for a text.
+/// Returns an upper bound on the number of bytes that [`push_str`] writes for `text`.
 pub(crate) fn str_len_bound(text: &[u8]) -> usize {
     if text.iter().all(|b| is_plain(*b)) {
         text.len() + 2
@@ -104,27 +105,27 @@ fn push_escaped(out: &mut Vec<u8>, text: &[u8]) {
                 c => out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
             }
         }
-        // Go writes one replacement character for each byte that is not UTF-8, and writes it as an escape.
+        // Go writes one escaped replacement character for each invalid byte.
         for _ in chunk.invalid() {
             out.extend_from_slice(b"\\ufffd");
         }
     }
 }
 
-/// Writes a number.
+/// Appends an integer.
 pub(crate) fn push_u64(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
-/// Lays compact JSON out with an indent of four spaces, as Go's `json.MarshalIndent` does.
+/// Indents compact JSON by four spaces, like Go's `json.MarshalIndent`.
 pub(crate) fn indented(compact: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(compact.len() * 2);
     Indenter::default().push(compact, &mut out);
     out
 }
 
-/// [`indented`] for JSON that comes in pieces. A piece ends behind a whole value or behind the bracket of a list that is
-/// not empty.
+/// Incremental version of [`indented`]. Each chunk must end after a complete value, or after the opening
+/// bracket of a non-empty list.
 #[derive(Debug, Default)]
 pub(crate) struct Indenter {
     depth: usize,

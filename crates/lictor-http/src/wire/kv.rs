@@ -1,13 +1,13 @@
-//! Rows of keys as Consul shows them.
+//! JSON encoding of KV entries in Consul's format.
 
 use lictor_state::KvRow;
 
 use super::json;
 
-/// Field names, punctuation and four numbers of up to 20 digits.
+/// Upper bound for the field names, punctuation and four numbers of up to 20 digits.
 const ROW_FIXED_BYTES: usize = 200;
 
-/// The most bytes that [`push_row`] writes.
+/// Returns an upper bound on the number of bytes that [`push_row`] writes.
 pub(crate) fn row_len_bound(row: &KvRow) -> usize {
     let session = row
         .session()
@@ -15,12 +15,13 @@ pub(crate) fn row_len_bound(row: &KvRow) -> usize {
     ROW_FIXED_BYTES + json::str_len_bound(row.key()) + row.value().len().div_ceil(3) * 4 + session
 }
 
-/// Writes a row as Consul does, in its field order; `Session` only while locked, an empty value as `null`.
+/// Appends a KV entry in Consul's field order. `Session` is present only while the key is locked, and an
+/// empty value is `null`.
 pub(crate) fn push_row(out: &mut Vec<u8>, row: &KvRow) {
     push_row_with(out, row, true);
 }
 
-/// As [`push_row`]; transactions hide the value for most verbs.
+/// Like [`push_row`], but can omit the value, as most transaction verbs require.
 pub(crate) fn push_row_with(out: &mut Vec<u8>, row: &KvRow, with_value: bool) {
     out.extend_from_slice(b"{\"LockIndex\":");
     json::push_u64(out, row.lock_index());

@@ -1,4 +1,5 @@
-//! Bytes and their forms: JSON as Go writes and reads it, rows as the API shows and takes them, requests in a stream.
+//! Wire formats: Go-compatible JSON encoding and decoding, the API representations of rows, and HTTP/1
+//! request framing.
 
 pub(crate) mod agent;
 pub(crate) mod audit;

@@ -1,4 +1,5 @@
-//! Catalog rows from the JSON of registrations and transactions. `null` is kept apart from what is empty.
+//! Decodes catalog rows from the JSON of registrations and transactions. The rows preserve the difference
+//! between `null` and empty collections.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +9,16 @@ use serde_json::{Map, Value};
 
 use crate::wire::decode;
 
-/// The error for a name that an object does not have.
+/// Formats Go's error message for an unknown field.
 pub(crate) fn unknown_field(name: &str) -> String {
     format!("json: unknown field {}", go::quote(name.as_bytes()))
 }
 
-/// A node.
+/// Decodes a node.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns Go's error message for an unknown field or a value of the wrong type.
 pub(crate) fn node_row(fields: Map<String, Value>) -> Result<v1::NodeRow, String> {
     let mut row = v1::NodeRow {
         tagged_addresses_null: true,
@@ -42,10 +44,11 @@ pub(crate) fn node_row(fields: Map<String, Value>) -> Result<v1::NodeRow, String
     Ok(row)
 }
 
-/// A service instance; its node is not part of it.
+/// Decodes a service instance. The node name is left empty.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns Go's error message for an unknown field or a value of the wrong type.
 pub(crate) fn service_row(fields: Map<String, Value>) -> Result<v1::ServiceRow, String> {
     let mut row = v1::ServiceRow {
         weight_passing: 1,
@@ -91,18 +94,18 @@ pub(crate) fn service_row(fields: Map<String, Value>) -> Result<v1::ServiceRow, 
     Ok(row)
 }
 
-/// What is wrong with a service that decodes; the texts are Consul's.
+/// A validation error in a decoded service. The messages match Consul's.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServiceFault {
-    /// Nobody can connect to it.
+    /// The service address is a wildcard address.
     #[error("Invalid service address")]
     Address,
-    /// Metadata over its bounds.
+    /// The service metadata exceeds a limit or has an invalid key.
     #[error("Invalid Service Meta for node {node} and serviceID {id}: {why}")]
     Meta { node: String, id: String, why: String },
 }
 
-/// The first fault of a service that is to be on a node.
+/// Validates a service that is to be registered on `node`. Returns the first error, if any.
 pub(crate) fn service_fault(service: &v1::ServiceRow, node: &str) -> Option<ServiceFault> {
     if definition::is_no_address(&service.address) {
         return Some(ServiceFault::Address);
@@ -115,7 +118,7 @@ pub(crate) fn service_fault(service: &v1::ServiceRow, node: &str) -> Option<Serv
     })
 }
 
-/// Why a text is no id of a node, in Go's words; an empty one is none and is taken.
+/// Returns Go's error message if `id` is not a valid UUID. An empty ID is accepted.
 pub(crate) fn node_id_fault(id: &str) -> Option<String> {
     const DASHES: [usize; 4] = [8, 13, 18, 23];
     match id.len() {
@@ -135,10 +138,11 @@ pub(crate) fn node_id_fault(id: &str) -> Option<String> {
     Some(format!("encoding/hex: invalid byte: U+{wrong:04X}{shown}"))
 }
 
-/// A check.
+/// Decodes a check.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns Go's error message for an unknown field or a value of the wrong type.
 pub(crate) fn check_row(fields: Map<String, Value>) -> Result<v1::CheckRow, String> {
     let mut row = v1::CheckRow::default();
     for (name, value) in fields {
@@ -195,16 +199,17 @@ fn set_weights(row: &mut v1::ServiceRow, value: Value, field: &str) -> Result<()
         }
     }
     if (row.weight_passing, row.weight_warning) == (0, 0) {
-        // What Go's client sends for weights that nobody set.
+        // Consul's Go client sends zeros when the weights are not set.
         (row.weight_passing, row.weight_warning) = (1, 1);
     }
     Ok(())
 }
 
-/// The fields of an object; none for `null`.
+/// Returns the fields of an object. `null` is treated as an empty object.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns Go's type error message for any other value.
 pub(crate) fn object(value: Value, field: &str) -> Result<Map<String, Value>, String> {
     match value {
         Value::Null => Ok(Map::new()),
@@ -213,10 +218,11 @@ pub(crate) fn object(value: Value, field: &str) -> Result<Map<String, Value>, St
     }
 }
 
-/// A map of texts, and whether it was `null`.
+/// Decodes a map of strings. Also returns whether the value was `null`.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns Go's type error message if the value is not a map of strings.
 pub(crate) fn string_map(value: Value, field: &str) -> Result<(BTreeMap<String, String>, bool), String> {
     let is_null = value.is_null();
     let fields = object(value, field)?.into_iter();
@@ -226,10 +232,11 @@ pub(crate) fn string_map(value: Value, field: &str) -> Result<(BTreeMap<String, 
     Ok((map, is_null))
 }
 
-/// A whole number; 0 for `null`.
+/// Decodes an integer. `null` becomes 0.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns Go's type error message if the value is not an integer in range for `N`.
 pub(crate) fn number<N: TryFrom<i128> + Default>(value: &Value, field: &str) -> Result<N, String> {
     if value.is_null() {
         return Ok(N::default());
@@ -243,10 +250,11 @@ pub(crate) fn number<N: TryFrom<i128> + Default>(value: &Value, field: &str) -> 
         .ok_or_else(|| decode::wrong_kind(value, field, "int"))
 }
 
-/// A boolean; false for `null`.
+/// Decodes a boolean. `null` becomes `false`.
 ///
 /// # Errors
-/// The decoder's words.
+///
+/// Returns Go's type error message for any other value.
 pub(crate) fn flag(value: &Value, field: &str) -> Result<bool, String> {
     match value {
         Value::Null => Ok(false),
@@ -255,7 +263,8 @@ pub(crate) fn flag(value: &Value, field: &str) -> Result<bool, String> {
     }
 }
 
-/// A part that is kept as it is; `null` and `{}` are nothing.
+/// Serializes a field for storage as raw JSON. Anything other than a non-empty object or array becomes an
+/// empty string.
 fn kept(value: &Value) -> String {
     match value {
         Value::Object(fields) if !fields.is_empty() => value.to_string(),

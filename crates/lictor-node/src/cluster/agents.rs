@@ -1,9 +1,11 @@
-//! Client agents as servers see them: hosts that run no server, and register their services through one.
+//! Server-side support for client agents, which run without Raft and register their services through a
+//! server.
 //!
-//! An agent tells the server of its choice every second that it lives ([`kind::ATTEND`]); that server tells the leader,
-//! which alone judges. An agent that the leader has not heard of for ten seconds gets a critical `serfHealth`, which
-//! ends the sessions of its node; a new leader gives everybody as long before it judges. What is known of an agent beyond
-//! its life is its node's row in the catalog.
+//! A client agent sends a heartbeat to its upstream server every second ([`rpc_kind::AGENT_HEARTBEAT`]). That
+//! server relays it to the leader, which alone decides on liveness. After ten seconds without a heartbeat,
+//! the leader sets the agent's `serfHealth` check to critical, which invalidates the node's sessions. A new
+//! leader gives every agent the full ten seconds. All other data about an agent is stored in its catalog
+//! node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -24,45 +26,47 @@ use super::keyring::AgentKeys;
 use super::{Forming, kind};
 use crate::{Node, ProposeError};
 
-/// How long the leader may take to hear of an agent.
+/// Timeout for relaying a client agent's heartbeat to the leader.
 const TELL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Agents that the leader keeps apart; further ones are not heard of.
+/// Maximum number of client agents that the leader tracks. Heartbeats from further agents are ignored.
 const AGENTS_MAX: usize = 16 * 1024;
-/// Agents that left which are remembered, to be shown among the members.
+/// Maximum number of departed client agents that are kept for the member list.
 const LEFT_MAX: usize = 256;
-/// Broadcasts that are remembered for agents, as many as agents remember events.
+/// Maximum number of broadcasts buffered for client agents. It matches the size of an agent's user event
+/// buffer.
 const EVENTS_MAX: usize = 256;
-/// Tunnels that may wait to be served.
+/// Maximum number of tunnels waiting to be accepted by the HTTP server.
 const TUNNELS_WAITING_MAX: usize = 64;
 
-/// Whether the token of this secret allows what a client agent registers, or why not.
+/// Checks that the ACL token with the given secret permits a client agent's command. Returns the reason for a
+/// denial as the error.
 pub type AgentGuard = Box<dyn Fn(&str, &Command) -> Result<(), String> + Send + Sync>;
 
-/// What a server knows of client agents, beside the catalog.
+/// A server's in-memory state about client agents, in addition to the catalog.
 pub(crate) struct Agents {
-    /// While this server leads: when it heard of each agent last, by lower-case name.
+    /// Time of each agent's last heartbeat, by lowercase node name. Used only on the leader.
     heard: Mutex<BTreeMap<Bytes, Instant>>,
-    /// Those that left in order, oldest first.
+    /// Agents that left gracefully, oldest first.
     left: Mutex<VecDeque<NodeRow>>,
-    /// The cluster keys of those that attend this server.
+    /// Keyring status of the agents that are connected to this server.
     pub(super) keys: AgentKeys,
-    /// What servers have broadcast of late, for agents to hear it too, oldest first.
+    /// Recent broadcasts from servers, to be relayed to agents, oldest first.
     events: Mutex<VecDeque<(Instant, Bytes)>>,
-    /// Set while access is controlled.
+    /// Set if ACLs are enabled.
     guard: OnceLock<AgentGuard>,
     tunnels: mpsc::Sender<Tunnel>,
-    /// Taken by whoever serves them.
+    /// Receiving end of `tunnels`, until the HTTP server takes it.
     to_serve: Mutex<Option<mpsc::Receiver<Tunnel>>>,
 }
 
-/// A connection of a client agent on which it asks the HTTP API.
+/// A stream over which a client agent forwards HTTP API requests to this server.
 #[derive(Debug)]
 pub struct Tunnel {
-    /// The name of the agent's node.
+    /// Node name of the client agent.
     pub agent: Arc<str>,
-    /// HTTP/2, the agent being the client.
+    /// The HTTP/2 connection, on which the agent is the client.
     pub stream: RawStream,
-    /// Held while the stream is served, so that it counts against the agent's streams.
+    /// Must be held while the stream is served, so that the stream counts against the agent's stream limit.
     pub open: oneshot::Sender<()>,
 }
 
@@ -94,12 +98,12 @@ impl Agents {
         self.guard.get().map_or(Ok(()), |guard| guard(token, command))
     }
 
-    /// Forgets who was heard of: this server does not lead.
+    /// Discards all heartbeat times. Called when this server is not the leader.
     pub(crate) fn clear(&self) {
         self.heard.lock().clear();
     }
 
-    /// How long ago this leader heard of an agent.
+    /// Returns the time since this leader last received a heartbeat from the named agent.
     pub(super) fn silence(&self, name: &str) -> Option<Duration> {
         self.heard.lock().get(&fold_name(name)).map(Instant::elapsed)
     }
@@ -113,7 +117,7 @@ impl Agents {
         has_room
     }
 
-    /// Something was broadcast, here or by another server.
+    /// Buffers a broadcast from this or another server for delivery to client agents.
     pub(crate) fn note_event(&self, event: Bytes) {
         let mut events = self.events.lock();
         if events.len() == EVENTS_MAX {
@@ -138,7 +142,7 @@ impl Agents {
         left.push_back(node);
     }
 
-    /// Hands a tunnel to whoever serves the HTTP API, and waits until it is closed.
+    /// Passes a tunnel to the HTTP server and waits until the tunnel is closed.
     pub(super) async fn tunnel(&self, agent: &str, stream: RawStream) {
         let (open, closed) = oneshot::channel::<()>();
         let tunnel = Tunnel {
@@ -147,20 +151,20 @@ impl Agents {
             open,
         };
         if self.tunnels.try_send(tunnel).is_ok() {
-            // Ends with an error, when the other half is dropped.
+            // Returns an error when the sender is dropped, which is the expected signal.
             let _ = closed.await;
         }
     }
 }
 
 impl Node {
-    /// Has what client agents register from now on looked at first.
+    /// Installs the ACL check for commands from client agents. Only the first call has an effect.
     pub fn guard_agents(&self, guard: AgentGuard) {
-        // There is one API, which sets it once.
+        // The HTTP server is the only caller and sets it once.
         let _ = self.shared().agents.guard.set(guard);
     }
 
-    /// Whether a command is about the node of this client agent alone, which is no server's.
+    /// Returns whether `command` affects only the node of `agent`, and that node is not a server.
     pub(super) fn is_own(&self, agent: &str, command: &Command) -> bool {
         let is_mine = |node: &str| node.eq_ignore_ascii_case(agent);
         let is_about = match command {
@@ -184,8 +188,8 @@ impl Node {
         is_about && !self.roster().has_name(agent)
     }
 
-    /// Whether a node that lives has this id under another name: to register the id would rename that one, which ends its
-    /// sessions.
+    /// Returns whether a live node with a different name has this node ID. Registering the ID would rename
+    /// that node and invalidate its sessions.
     fn is_id_of_another(&self, id: &str, name: &str) -> bool {
         let view = self.view();
         let known = view.node_by_id(id).filter(|_| !id.is_empty());
@@ -195,7 +199,7 @@ impl Node {
         })
     }
 
-    /// Answers [`kind::GRANTED`].
+    /// Handles [`rpc_kind::RESOLVE_TOKEN`].
     pub(super) fn tell_granted(&self, secret: &[u8]) -> Bytes {
         let view = self.view();
         let secret = String::from_utf8_lossy(secret);
@@ -214,12 +218,12 @@ impl Node {
         .into()
     }
 
-    /// The tunnels that client agents open. `None` after the first call.
+    /// Takes the receiver of tunnels that client agents open. Returns `None` after the first call.
     pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         self.shared().agents.to_serve.lock().take()
     }
 
-    /// The client agents that left in order, as they were registered; those that came back are not among them.
+    /// Returns the last registration of each client agent that left gracefully and has not rejoined.
     pub fn left_agents(&self) -> Vec<NodeRow> {
         let view = self.view();
         let left = self.shared().agents.left.lock();
@@ -229,10 +233,11 @@ impl Node {
             .collect()
     }
 
-    /// Removes the node of a client agent from the catalog, and remembers that it left.
+    /// Removes a client agent's node from the catalog and records on all servers that the agent left.
     ///
     /// # Errors
-    /// As for [`Node::propose`].
+    ///
+    /// Returns the same errors as [`Node::propose`].
     pub async fn remove_agent(&self, node: NodeRow) -> Result<(), ProposeError> {
         self.deregister(&node.node).await?;
         let body = node.encode_to_vec().into();
@@ -241,14 +246,14 @@ impl Node {
         Ok(())
     }
 
-    /// Answers [`kind::LEFT`].
+    /// Handles [`rpc_kind::AGENT_LEFT`].
     pub(super) fn take_left(&self, body: Bytes) {
         if let Ok(node) = NodeRow::decode(body) {
             self.shared().agents.note_left(node);
         }
     }
 
-    /// Answers [`kind::DEPART`].
+    /// Handles [`rpc_kind::AGENT_LEAVE`].
     pub(super) async fn take_departure(&self, agent: &str, body: Bytes) -> Bytes {
         let done = match NodeRow::decode(body) {
             Ok(node) if node.node.eq_ignore_ascii_case(agent) => {
@@ -259,7 +264,7 @@ impl Node {
         done_reply(done)
     }
 
-    /// Answers [`kind::HEARD`].
+    /// Handles [`rpc_kind::AGENT_ALIVE`].
     pub(super) fn take_sign_of_life(&self, name: &[u8]) -> Bytes {
         let name = String::from_utf8_lossy(name);
         let leads = self.shared().progress.is_serving();
@@ -267,7 +272,7 @@ impl Node {
         done_reply(heard.then_some(()).ok_or_else(String::new))
     }
 
-    /// Answers [`kind::ATTEND`].
+    /// Handles [`rpc_kind::AGENT_HEARTBEAT`].
     pub(super) async fn take_attendance(&self, forming: &Forming, who: &str, body: Bytes) -> Bytes {
         let Some(formed) = forming.formed() else {
             return AttendReply::default().encode_to_vec().into();
@@ -286,7 +291,7 @@ impl Node {
         }
         let heard = self.tell_leader_of(&agent.node).await;
         let keys = self.keys_for(&agent.node, keys_digest);
-        // After the wait: what is told is to be of now.
+        // Load the state after the RPC to the leader, so that the response is current.
         let view = self.view();
         let index = view.node_index(&agent.node).0;
         let reply = AttendReply {
@@ -303,7 +308,8 @@ impl Node {
         reply.encode_to_vec().into()
     }
 
-    /// The cluster keys, unless an agent has them, whose keys' digest this is.
+    /// Returns the cluster keys to send to an agent, or an empty list if the agent's keyring `digest` is
+    /// already current.
     fn keys_for(&self, agent: &str, digest: Bytes) -> Vec<Bytes> {
         let Some((keys, ours)) = self
             .peers()
@@ -319,7 +325,7 @@ impl Node {
         keys.into_iter().map(Bytes::from).collect()
     }
 
-    /// Tells the leader that an agent lives; whether it heard.
+    /// Relays a client agent's heartbeat to the leader. Returns whether the leader recorded it.
     async fn tell_leader_of(&self, agent: &str) -> bool {
         if self.shared().progress.is_serving() {
             return self.shared().agents.hear(agent);
@@ -351,12 +357,12 @@ fn rows(state: &State, node: &str) -> NodeRows {
 }
 
 impl Node {
-    /// The client agents of the catalog that are no servers.
+    /// Returns the catalog nodes that are client agents.
     pub fn client_agents(&self) -> Vec<Arc<NodeRow>> {
         client_agents(&self.view(), &self.roster()).cloned().collect()
     }
 
-    /// Tells all other servers something that needs no answer.
+    /// Sends an RPC to all other servers without waiting for the responses.
     pub(crate) fn tell_all(&self, kind: u16, body: &Bytes) {
         let Some(net) = self.shared().net.get() else {
             return;

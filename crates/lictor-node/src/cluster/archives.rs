@@ -1,14 +1,15 @@
-//! Archives on their way between servers (rule R9).
+//! Transfers snapshot files between servers during a snapshot restore.
 //!
 //! ```text
-//! PUT /v1/snapshot ──at a follower──> RESTORE stream ──> leader: stages it ──STAGE streams──> the others stage it
-//!                                                        a quorum has it: Restore{digest} goes through the log
-//! a member that meets the entry and has no archive: its apply waits ──FETCH──> any member that has it
-//!                                                                   ──STATE──> else any that has applied the entry
+//! PUT /v1/snapshot ─at a follower─> SNAPSHOT_RESTORE ─> leader stages the file ─SNAPSHOT_STAGE─> other members stage it
+//!                                                       staged on a quorum: Restore{digest} is proposed
+//! a member reaches the entry without the file: apply blocks ─SNAPSHOT_FETCH─> any member that has the file
+//!                                                           ─FETCH_STATE────> else any member that applied the entry
 //! ```
-//! Why a member that waits goes on: a quorum has the archive durably before the entry exists, and each server keeps the
-//! last two that it staged. It stages no others before the leader, which brings them, has applied the entry, so that
-//! where all have let the archive go there is a state to be fetched instead.
+//! A blocked member always makes progress. A quorum persists the file before the entry is proposed, and each
+//! server keeps the last two files that it staged. The leader distributes no further files until it has
+//! applied the entry. So if every server has deleted the file, some server has a state that already includes
+//! the restore.
 
 use std::io;
 use std::path::Path;
@@ -31,26 +32,26 @@ use crate::node::Shared;
 use crate::restore::{Digest, Staged};
 use crate::{Node, ProposeError, RestoreError, Upload};
 
-/// How long the answer to an archive may take that has arrived: it is synced.
+/// Time that a server has to fsync a received snapshot file and respond.
 const STAGED_WITHIN: Duration = Duration::from_secs(60);
-/// The same for the leader, which checks it, sends it on and applies it.
+/// Time that the leader has to verify, distribute and apply a received snapshot file and respond.
 const RESTORED_WITHIN: Duration = Duration::from_secs(600);
-/// The pause before all members are asked anew for an archive.
+/// Delay before asking all members for a snapshot file again.
 const FETCH_AGAIN: Duration = Duration::from_secs(1);
-/// Pieces between a connection and the disk.
+/// Number of chunks buffered between the connection and the disk.
 const PIECES: usize = 4;
 const PIECE_BYTES: usize = 256 * 1024;
 
-/// What became of an archive that was sent.
+/// The result of sending a snapshot file to another server.
 pub(crate) enum Sent {
     Answered(ArchiveReply),
-    /// It has not arrived, and had no effect.
+    /// The file was not delivered and had no effect.
     Lost,
-    /// It has arrived, and nobody knows what became of it.
+    /// The file was delivered, but no valid response arrived.
     Unknown,
 }
 
-/// Streams an archive to a server and waits for its answer.
+/// Streams a snapshot file to a server and waits for the response.
 pub(crate) async fn send(shared: &Shared, to: RaftId, kind: u16, digest: &Digest, path: &Path) -> Sent {
     let Some(net) = shared.net.get() else {
         return Sent::Lost;
@@ -65,7 +66,7 @@ pub(crate) async fn send(shared: &Shared, to: RaftId, kind: u16, digest: &Digest
     };
     if let Err(error) = pour(path, &mut writer).await {
         tracing::debug!(%to, %error, "an archive could not be sent");
-        // Without its end it has no effect.
+        // The receiver discards an incomplete stream.
         return Sent::Lost;
     }
     let time = if kind == kind::ARCHIVE_RESTORE {
@@ -85,7 +86,7 @@ fn head(digest: &Digest) -> Vec<u8> {
     ArchiveHead { sha256 }.encode_to_vec()
 }
 
-/// The file, and the end of the stream.
+/// Writes the file to the stream and finishes the stream.
 async fn pour(path: &Path, writer: &mut BulkWriter) -> io::Result<()> {
     let mut file = tokio::fs::File::open(path).await?;
     let mut piece = vec![0; PIECE_BYTES];
@@ -98,7 +99,7 @@ async fn pour(path: &Path, writer: &mut BulkWriter) -> io::Result<()> {
     }
 }
 
-/// Reads an archive to the end of its stream. Nothing is left of one that breaks off, or is another.
+/// Receives a snapshot file. Deletes the file if the stream fails or the content does not match `digest`.
 async fn receive(node: &Node, digest: &Digest, reader: &mut BulkReader) -> io::Result<Upload> {
     let mut upload = node.upload()?;
     let (pieces, mut arrived) = mpsc::channel::<Bytes>(PIECES);
@@ -110,7 +111,7 @@ async fn receive(node: &Node, digest: &Digest, reader: &mut BulkReader) -> io::R
     });
     while let Some(piece) = moving(reader.read()).await? {
         if pieces.send(piece).await.is_err() {
-            // The disk has refused it, and says so below.
+            // The disk write failed. The error is returned below.
             break;
         }
     }
@@ -125,7 +126,7 @@ async fn receive(node: &Node, digest: &Digest, reader: &mut BulkReader) -> io::R
     Ok(upload)
 }
 
-/// Answers a stream of any of the kinds.
+/// Handles an incoming stream that stages, restores or fetches a snapshot file.
 pub(super) async fn answer(node: Node, kind: u16, head: Bytes, mut stream: BulkStream) {
     let digest = ArchiveHead::decode(head).ok();
     let Some(digest) = digest.and_then(|head| Digest::try_from(&*head.sha256).ok()) else {
@@ -133,7 +134,7 @@ pub(super) async fn answer(node: Node, kind: u16, head: Bytes, mut stream: BulkS
     };
     if kind == kind::ARCHIVE_FETCH {
         let path = node.shared().staging.path(&digest);
-        // Closing the stream tells the other server that the archive is not here.
+        // Closing the stream signals to the peer that this server does not have the file.
         if let Err(error) = pour(&path, &mut stream.writer).await {
             tracing::debug!(%error, "failed to serve snapshot file to peer");
         }
@@ -179,14 +180,15 @@ async fn reply(node: &Node, done: Done, writer: &mut BulkWriter) {
     }
 }
 
-/// Keeps an archive of which another server says that it is sound.
+/// Persists a snapshot file that another server has already verified.
 async fn stage(node: &Node, upload: Upload) -> io::Result<()> {
     let shared = Arc::clone(node.shared());
     let staged = tokio::task::spawn_blocking(move || shared.staging.keep(&upload)).await;
     staged.map_err(io::Error::other)?.map(|_| ())
 }
 
-/// Sends a staged archive to all other members; answers how many of the voters have it then, this one among them.
+/// Sends a staged snapshot file to all other members. Returns the number of voters that have it, including
+/// this server.
 pub(crate) async fn spread(node: &Node, staged: &Staged) -> usize {
     let roster = node.roster();
     let others = roster.servers().map(|server| RaftId(server.raft_id));
@@ -221,15 +223,16 @@ pub(crate) async fn spread(node: &Node, staged: &Staged) -> usize {
     1 + have_it.into_iter().flatten().filter(is_voter).count()
 }
 
-/// What was fetched for an apply thread that has met a restore and has no archive.
+/// The data fetched for an apply thread that reached a restore entry without having the snapshot file.
 pub(crate) enum Fetched {
-    /// The archive, which is staged now.
+    /// The snapshot file was fetched and is now staged.
     Archive,
-    /// The state of a server that has applied the restore, since none has the archive any more.
+    /// No server had the file, so this is the state of a server that has applied the restore.
     State(Box<State>),
 }
 
-/// Fetches an archive, which is that of the restore at `index`, from whoever has it; `None` when the server stops.
+/// Fetches the snapshot file for the restore entry at `index`, or else a state that includes the entry.
+/// Retries until it succeeds. Returns `None` if the server shuts down.
 pub(crate) async fn fetch(shared: Arc<Shared>, digest: Digest, index: LogIndex) -> Option<Fetched> {
     let node = Node::of(shared);
     while !node.shared().progress.is_stopping() {
@@ -263,8 +266,8 @@ async fn fetch_from(node: &Node, from: RaftId, digest: &Digest) -> io::Result<()
 }
 
 impl Node {
-    /// Has the leader restore an archive that has come to this server. [`ProposeError::NoLeader`]: it does not lead, or was not
-    /// reached.
+    /// Forwards an uploaded snapshot file to `leader` for restoring. Returns [`ProposeError::NoLeader`] if
+    /// that server is unreachable or is not the leader.
     pub(crate) async fn restore_at(
         &self,
         leader: RaftId,
@@ -289,7 +292,7 @@ impl Node {
         };
         match done {
             Done::Done(_) => {
-                // Where it cannot be waited for the restore stands all the same.
+                // The restore has succeeded even if this server does not catch up before the deadline.
                 let deadline = Instant::now() + RESTORED_WITHIN;
                 let _ = self.caught_up(LogIndex(applied), deadline).await;
                 Ok(Ok(()))

@@ -1,17 +1,17 @@
-//! Whether all servers hold the same, and what becomes of one that does not.
+//! Consistency check: compares the state hashes of all servers and resyncs any server whose state differs.
 //!
 //! ```text
-//! leader: proposes CompareStates ──log──> every server: takes a digest of its state as of that entry, beside its work
-//!         asks the others for theirs <──────┘
-//!         most voters agree on one ──> whoever has another: told so
-//! told:   serves nothing, stops applying ──> fetches the state from a server that agrees ──> goes on from there
+//! leader: proposes ComputeStateHash ──log──> every server hashes its state as of that entry, in the background
+//!         requests their hashes <───────────────┘
+//!         a quorum of voters agrees ──> notifies each server whose hash differs
+//! notified server: stops serving and applying ──> fetches the state from another server ──> resumes
 //! ```
-//! The digest is computed from a snapshot of the state (a clone shares all rows) by a thread that works a fifth of the
-//! time, so that apply pays nothing for it and the machine little. The raft log is not touched: what a server has said
-//! to have written it still has, only what it made of it was wrong.
+//! The hash is computed from a copy-on-write clone of the state, on a thread with a 20 % duty cycle, so it
+//! does not delay the apply stage and uses little CPU. A resync leaves the Raft log untouched: the server
+//! still has every entry that it acknowledged, and only the state derived from the entries was wrong.
 //!
-//! The majority decides, not the leader: else a leader with a damaged state would have all others take it over. Where
-//! no majority agrees nothing is done but to say so.
+//! The majority decides, not the leader. Otherwise a leader with a corrupt state would spread it to all
+//! servers. If there is no majority, the leader only logs an error.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -32,25 +32,25 @@ use crate::node::Shared;
 use crate::pipeline::ApplyWork;
 use crate::{Node, ProposeError};
 
-/// How often servers are compared at most.
+/// Minimum interval between consistency checks.
 const EVERY: Duration = Duration::from_secs(60);
-/// How often while nothing is written.
+/// Interval between consistency checks while there are no writes.
 const EVERY_IDLE: Duration = Duration::from_secs(3600);
-/// A comparison may take this part of the time between two.
+/// The interval between checks is at least this multiple of the time that the last state hash took.
 const SHARE: u32 = 100;
-/// How often a leader looks whether it is time.
+/// Interval at which the leader tests whether a consistency check is due.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long digests may take to be computed and told.
+/// Timeout for computing a state hash and for the RPCs of the consistency check.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// For each second of work on a digest its thread sleeps so many.
+/// The hashing thread sleeps for this multiple of the time that it works.
 const REST: u32 = 4;
-/// The pause before a state is asked for again that no server gave.
+/// Delay before retrying when no server provided its state.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// SHA-256 of a state.
+/// SHA-256 hash of a state.
 type Digest = [u8; 32];
 
-/// The digest of this server's state as of an entry.
+/// The hash of this server's state as of one log entry.
 #[derive(Debug, Clone, Copy)]
 struct Taken {
     index: LogIndex,
@@ -58,31 +58,31 @@ struct Taken {
     took: Duration,
 }
 
-/// The digests of this server.
+/// Computes this server's state hashes and holds the latest one.
 #[derive(Debug, Default)]
 pub(crate) struct Digests(watch::Sender<Latest>);
 
 #[derive(Debug, Default, Clone, Copy)]
 struct Latest {
     last: Option<Taken>,
-    /// Another is being computed.
+    /// Whether a hash is being computed.
     is_busy: bool,
 }
 
-/// What a comparison found.
+/// The result of a consistency check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
-    /// The entry as of which states were compared.
+    /// Log index as of which the states were compared.
     pub index: LogIndex,
-    /// Servers whose state is not that of most voters; they rebuild it.
+    /// Servers whose state differs from that of a quorum of voters. They were asked to resync.
     pub differing: Vec<RaftId>,
-    /// How long this server's digest took.
+    /// Time that this server took to compute its state hash.
     pub took: Duration,
 }
 
 impl Digests {
-    /// Computes the digest of a state on a thread of its own; told by the apply thread. An earlier one that is still
-    /// under way goes on instead.
+    /// Starts hashing `state` on a new thread. Does nothing if an earlier hash is still being computed.
+    /// Called by the apply thread.
     pub(crate) fn take(shared: &Arc<Shared>, state: State) {
         let begin = |latest: &mut Latest| !std::mem::replace(&mut latest.is_busy, true);
         if !shared.digests.0.send_if_modified(begin) {
@@ -122,7 +122,8 @@ impl Digests {
         });
     }
 
-    /// The last digest, once none is being computed. Apply begins one before it says that it has applied the entry.
+    /// Waits until no hash is being computed and returns the latest one. The apply stage starts hashing
+    /// before it publishes the entry's index.
     async fn settled(&self) -> Option<Taken> {
         let mut latest = self.0.subscribe();
         let settled = latest.wait_for(|latest| !latest.is_busy);
@@ -134,7 +135,7 @@ impl Digests {
     }
 }
 
-/// Has the servers compared now and then while this one leads; ends with the node.
+/// Runs periodic consistency checks while this server is the leader. Returns when the node stops.
 pub(crate) async fn watch_over(shared: Weak<Shared>) {
     let (mut last, mut compared) = (Instant::now(), LogIndex(0));
     let mut pause = EVERY;
@@ -152,7 +153,7 @@ pub(crate) async fn watch_over(shared: Weak<Shared>) {
         if !is_time || !progress.is_serving() || !node.shared().has_others() {
             continue;
         }
-        // Releases may write the same state in different ways.
+        // Different builds may encode the same state differently, so their hashes are not comparable.
         if node.roster().servers().any(|server| server.level != LEVEL_MAX) {
             continue;
         }
@@ -168,12 +169,13 @@ pub(crate) async fn watch_over(shared: Weak<Shared>) {
 }
 
 impl Node {
-    /// Compares the states of all servers, if this one leads, and has those rebuild theirs that differ from most
-    /// voters. Happens by itself every minute in which something was written.
+    /// Runs a consistency check: compares the state hashes of all servers, and asks each server that differs
+    /// from a quorum of voters to resync. The leader also does this automatically, at most once a minute.
     ///
     /// # Errors
-    /// [`ProposeError::NoLeader`] if this server does not lead, [`ProposeError::Overloaded`] while it still computes an
-    /// older digest; else as [`Node::propose`].
+    ///
+    /// Returns [`ProposeError::NoLeader`] if this server is not the leader, [`ProposeError::Overloaded`] if
+    /// it is still computing an earlier hash, and otherwise the same errors as [`Node::propose`].
     pub async fn compare_states(&self) -> Result<Comparison, ProposeError> {
         let shared = self.shared();
         if !shared.progress.is_serving() {
@@ -183,7 +185,7 @@ impl Node {
         let compare = Command::CompareStates(CompareStates {});
         self.propose_in(shared.progress.term(), compare).await?;
         let taken = shared.digests.settled().await;
-        // Else an older one was still being computed.
+        // No new hash exists if an earlier one was still being computed.
         let taken = taken
             .filter(|taken| Some(taken.index) > before)
             .ok_or(ProposeError::Overloaded)?;
@@ -215,7 +217,7 @@ impl Node {
         })
     }
 
-    /// Asks a server for the digest of its state as of an entry.
+    /// Requests the hash of a server's state as of `index`.
     async fn digest_of(&self, server: RaftId, index: LogIndex) -> Option<Digest> {
         let question = DigestOf {
             index: index.0,
@@ -231,7 +233,7 @@ impl Node {
         DigestReply::decode(answer).ok()?.digest[..].try_into().ok()
     }
 
-    /// Tells servers that their states are wrong.
+    /// Notifies the `differing` servers that their state hash does not match the quorum's.
     async fn tell(&self, index: LogIndex, digest: Digest, differing: &[RaftId]) {
         for &server in differing {
             tracing::error!(%server, %index, "the state of a server is not that of the others: it has to rebuild it");
@@ -250,13 +252,13 @@ impl Node {
                 .call(server, kind::REBUILD, body, Instant::now() + PATIENCE)
                 .await;
             if let Err(error) = told {
-                // The next comparison finds the same.
+                // The next consistency check detects the mismatch again.
                 tracing::warn!(%server, %error, "it could not be told");
             }
         }
     }
 
-    /// Answers [`Self::digest_of`] of another server.
+    /// Handles [`rpc_kind::STATE_HASH`].
     pub(super) async fn take_digest_of(&self, body: Bytes) -> Bytes {
         let index = LogIndex(DigestOf::decode(body).map_or(0, |question| question.index));
         let shared = self.shared();
@@ -275,7 +277,7 @@ impl Node {
         .into()
     }
 
-    /// Answers [`Self::tell`] of another server.
+    /// Handles [`rpc_kind::RESYNC`].
     pub(super) fn take_rebuild(&self, body: Bytes) -> Bytes {
         if let Ok(wrong) = DigestOf::decode(body) {
             self.rebuild_if_wrong(&wrong);
@@ -283,7 +285,8 @@ impl Node {
         Bytes::new()
     }
 
-    /// Begins to rebuild the state, if its own digest is another than that of the others.
+    /// Quarantines this server and starts a resync if its state hash at the given index differs from the
+    /// quorum's.
     fn rebuild_if_wrong(&self, wrong: &DigestOf) {
         let shared = self.shared();
         let last = shared.digests.last();
@@ -304,7 +307,8 @@ impl Node {
 #[derive(Debug, PartialEq, Eq)]
 struct Undecided;
 
-/// What most voters have, and who has something else. Who has nothing to show is left alone.
+/// Returns the hash that a quorum of voters reported, and the servers that reported a different one. Servers
+/// that reported no hash are ignored.
 fn decide(
     found: &BTreeMap<RaftId, Option<Digest>>,
     voters: &[RaftId],
@@ -320,7 +324,7 @@ fn decide(
             let others = known().filter(|(_, other)| *other != digest);
             Ok((digest, others.map(|(id, _)| id).collect()))
         }
-        // Too few answered to say anything, but those who did agree.
+        // Too few voters responded to form a quorum, but those that responded agree.
         None if votes.len() <= 1 => {
             let digest = votes.into_keys().next().unwrap_or_default();
             Ok((digest, Vec::new()))
@@ -334,14 +338,14 @@ fn readable(found: &BTreeMap<RaftId, Option<Digest>>) -> BTreeMap<u64, String> {
     found.iter().map(|(id, digest)| (id.0, text(digest))).collect()
 }
 
-/// Fetches the state for an apply thread that stands at the entry which `held` tells, from any server that has it.
-/// Runs on the transport's runtime.
+/// Fetches a replacement state from any other server and delivers it to the apply stage. `paused_at` yields
+/// the index at which the apply stage paused. Runs on the transport's runtime.
 pub(crate) async fn rebuild(
     shared: Arc<Shared>,
     held: oneshot::Receiver<LogIndex>,
     deliver: impl FnOnce(ApplyWork) -> bool + Send,
 ) {
-    // Else the server stops.
+    // The sender is dropped only during shutdown.
     let Ok(at_least) = held.await else { return };
     while !shared.progress.is_stopping() {
         if let Some(state) = fetch_from_any(&shared, at_least).await {
@@ -354,7 +358,7 @@ pub(crate) async fn rebuild(
     }
 }
 
-/// Asks all servers in turn for a state that has this entry, once.
+/// Asks each other server once for a state that includes the entry at `min_index`.
 pub(super) async fn fetch_from_any(shared: &Arc<Shared>, at_least: LogIndex) -> Option<State> {
     for server in sources(shared) {
         match fetch(shared, server, at_least).await {
@@ -365,7 +369,7 @@ pub(super) async fn fetch_from_any(shared: &Arc<Shared>, at_least: LogIndex) -> 
     None
 }
 
-/// Who may have the state: the leader first.
+/// Returns the servers from which to fetch the state, with the leader first.
 fn sources(shared: &Arc<Shared>) -> Vec<RaftId> {
     let node = Node::of(Arc::clone(shared));
     let leader = node.leader();
@@ -397,14 +401,14 @@ async fn fetch(shared: &Shared, server: RaftId, at_least: LogIndex) -> Result<St
     Ok(received.state)
 }
 
-/// Sends this server's state to one that rebuilds its own.
+/// Sends this server's state to a server that is resyncing.
 pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: BulkStream) {
     let Ok(wanted) = DigestOf::decode(head) else {
         return;
     };
     let at_least = LogIndex(wanted.at_least);
     let applied = tokio::time::timeout(PATIENCE, shared.progress.applied(at_least)).await;
-    // Closing the stream tells the other side that there is none.
+    // Closing the stream signals to the peer that no suitable state is available.
     if !matches!(applied, Ok(Ok(()))) || shared.progress.is_barred() {
         return;
     }
@@ -433,12 +437,12 @@ mod tests {
         for (digests, count, wrong) in [
             (&[1, 1, 1][..], 3, &[][..]),
             (&[1, 1, 2], 3, &[3]),
-            // The leader, which is the first, may be it.
+            // The leader (server 1) can be the one that differs.
             (&[2, 1, 1], 3, &[1]),
-            // Who could not tell is neither right nor wrong.
+            // A server that reported no hash is ignored.
             (&[1, 0, 1], 3, &[]),
             (&[1, 1, 0, 2, 1], 5, &[4]),
-            // A server without a vote may be wrong.
+            // A learner can differ too.
             (&[1, 1, 1, 2], 3, &[4]),
         ] {
             let (digest, differing) = decide(&found(digests), &voters(count)).unwrap();
@@ -466,9 +470,9 @@ mod tests {
                 "{digests:?}"
             );
         }
-        // One alone differs from nobody.
+        // A single reported hash cannot be a mismatch.
         assert_eq!(decide(&found(&[1, 0, 0]), &voters(3)).unwrap().1, []);
-        // Those without a vote do not make a majority.
+        // Learners do not count toward the quorum.
         assert_eq!(decide(&found(&[1, 0, 0, 2, 2]), &voters(3)).unwrap().1, []);
     }
 }

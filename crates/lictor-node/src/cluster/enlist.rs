@@ -1,14 +1,16 @@
-//! Servers that are taken in because somebody else asks for it, and how all learn where their HTTP service is.
+//! Adds a server to the cluster at an operator's request, and advertises this server's HTTP address to all
+//! members.
 //!
 //! ```text
-//! enlist(name, address) at the leader ──who is there?──> a server, at that address and of that name
-//!     it becomes a learner, or a member that has moved
-//!     ──hello──> it belongs to no cluster: it now knows the leader, and joins it (form.rs)
-//!                it was a member once: it now knows whom to answer
-//!     it is heard of, and caught up: the keeper lets it vote
-//!     it is not: it is no member any more
+//! add_member(name, address) on the leader ──HELLO──> verifies the name of the server at that address
+//!     the server is added as a learner, or its address is updated
+//!     ──HELLO──> server without a cluster: learns the leader's address and joins (see `bootstrap`)
+//!                former member: learns where to send its responses
+//!     the server responds and catches up: autopilot promotes it to voter
+//!     the server does not respond: it is removed again
 //! ```
-//! Until it votes a newcomer has no part in any decision, so one that dies on the way costs nothing.
+//! A learner does not count toward the quorum, so a new server that fails before promotion does not affect
+//! availability.
 
 use std::time::{Duration, Instant};
 
@@ -22,57 +24,61 @@ use super::form::ask;
 use super::{address, kind};
 use crate::{Node, ProposeError};
 
-/// How long a server is waited for that has made room for the newcomer, or another change of the members.
+/// How long to retry while a member with the same name still counts as alive, or another membership change is
+/// in progress.
 const MAKE_ROOM: Duration = Duration::from_secs(3);
-/// How long a learner may be silent before it is given up.
+/// Time without contact after which a new learner is considered unreachable.
 const REACH: Duration = Duration::from_secs(5);
-/// How long it may take to catch up. It is not given up then: it votes later.
+/// How long to wait for a learner to be promoted. After this timeout it remains a learner and is promoted
+/// later.
 const CATCH_UP: Duration = Duration::from_secs(60);
-/// The pause before a server is greeted again that has not been heard of.
+/// Interval between hellos to a new learner that has not responded yet.
 const GREET_AGAIN: Duration = Duration::from_secs(1);
-/// The pause between two looks.
+/// Interval for polling the membership.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// The pause before a leader is told again where this server's HTTP service is.
+/// Interval between attempts to report this server's HTTP address to the leader.
 const TELL_AGAIN: Duration = Duration::from_secs(1);
 
-/// A server that is to become a member.
+/// A server to add to the cluster.
 #[derive(Debug, Clone)]
 pub struct Newcomer {
-    /// The name of its node.
+    /// Node name of the server.
     pub name: String,
-    /// Where other servers reach it.
+    /// Server RPC address.
     pub address: HostPort,
-    /// Where clients reach its HTTP service, if that is not to be what it says itself.
+    /// HTTP address for clients. If set, it overrides the address that the server advertises.
     pub http_address: Option<HostPort>,
 }
 
-/// Why a server was not taken in.
+/// The reason why [`Node::add_member`] failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EnlistError {
-    /// This server does not lead, or leads no more.
+    /// This server is not the leader, or lost leadership during the operation.
     #[error("this server is not the leader")]
     NotLeader,
-    /// The members are as before.
+    /// The new server is unreachable. The membership is unchanged.
     #[error("failed to reach a server at the given address: {0}")]
     Unreachable(String),
-    /// The members are as before.
+    /// The request was rejected for the given reason. The membership is unchanged.
     #[error("{0}")]
     Refused(String),
-    /// It is a member that does not vote yet, and will once it has caught up.
+    /// The server was added as a learner and will be promoted once it has caught up.
     #[error("the new server did not catch up within {} s; it will be promoted to voter once it does", CATCH_UP.as_secs())]
     Lags,
-    /// The members could not be changed.
+    /// The membership change failed.
     #[error(transparent)]
     Propose(#[from] ProposeError),
 }
 
 impl Node {
-    /// Takes a server in, if this one leads, and waits until it votes. Nothing to do for one that does. A member of this
-    /// name that has moved is known by its new address then.
+    /// Adds a server to the cluster and waits until it is a voter. Must be called on the leader.
+    ///
+    /// If a member with this name already exists, only its address is updated.
     ///
     /// # Errors
-    /// See [`EnlistError`].
+    ///
+    /// Returns an [`AddMemberError`] if the server was not added or not promoted before the timeout.
     pub async fn enlist(&self, newcomer: &Newcomer) -> Result<(), EnlistError> {
         if !self.shared().progress.is_serving() {
             return Err(EnlistError::NotLeader);
@@ -99,7 +105,7 @@ impl Node {
         voted
     }
 
-    /// Whether it votes and was last known to be where the newcomer is said to be.
+    /// Returns whether `new_member` is already a voter with the same address.
     fn is_voter_at(&self, newcomer: &Newcomer) -> bool {
         let roster = self.roster();
         let listed = roster.named(&newcomer.name);
@@ -110,13 +116,13 @@ impl Node {
         })
     }
 
-    /// Asks who is at an address, and checks that it is who it is said to be.
+    /// Queries the server at the address of `new_member` and verifies its name and address.
     async fn who_is_at(&self, newcomer: &Newcomer) -> Result<ServerRow, EnlistError> {
         let refused = |text: String| Err(EnlistError::Refused(text));
         let Some(peers) = self.peers() else {
             return refused("this server has no server RPC port".to_owned());
         };
-        // Without a name of ours: it is not to join before all is checked.
+        // Omit this server's identity, so that the peer does not join before it has been verified.
         let question = Hello {
             server: None,
             expect: 0,
@@ -161,7 +167,8 @@ impl Node {
         }
     }
 
-    /// Makes it a member. A predecessor of its name is taken for alive until it has been silent for a moment.
+    /// Adds the server as a learner. Retries briefly, because a previous member with the same name counts as
+    /// alive for a moment after its last contact.
     async fn make_room_for(&self, server: &ServerRow) -> Result<(), EnlistError> {
         let begun = Instant::now();
         loop {
@@ -177,7 +184,7 @@ impl Node {
         }
     }
 
-    /// Waits for a member; greets it until it has been heard of.
+    /// Waits until a learner is promoted to voter. Sends it hellos until it responds.
     async fn until_it_votes(&self, id: RaftId, newcomer: &Newcomer) -> Result<(), EnlistError> {
         let begun = Instant::now();
         let mut greeted: Option<Instant> = None;
@@ -220,7 +227,7 @@ impl Node {
         silence.is_some_and(|silence| silence < REACH)
     }
 
-    /// Says hello, so that the server there knows this one.
+    /// Sends a hello, so that the server at `to` learns this server's address.
     async fn greet(&self, to: &str) {
         let Some(peers) = self.peers() else { return };
         let hello = Hello {
@@ -233,24 +240,25 @@ impl Node {
         }
     }
 
-    /// Sees to it that all members know where this server's HTTP service is. Ends when they do.
+    /// Reports this server's HTTP address to the leader. Returns once the membership contains it, or the node
+    /// stops.
     pub async fn make_http_address_known(&self) {
         let me = self.identity().server(self.raft_id());
         while !self.shared().progress.is_stopping() {
             let (roster, leader) = (self.roster(), self.leader());
             match roster.get(self.raft_id()) {
                 Some(listed) if lictor_core::renewed(listed, &me).is_none() => return,
-                // A leader's own keeper sees to it.
+                // On the leader, autopilot updates the record.
                 Some(_) if leader != Some(self.raft_id()) => self.tell_leader(leader, me.clone()).await,
-                // One that is no member must not become one by this.
+                // A non-member must not send a join request, which would add it to the cluster.
                 _ => {}
             }
-            // Cut short by a change of the leader; that none came is looked at again.
+            // Wake early on a leader change. A timeout just starts the next iteration.
             let _ = tokio::time::timeout(TELL_AGAIN, self.leader_changed(leader)).await;
         }
     }
 
-    /// Tells a leader where this member is.
+    /// Sends this member's current record to the leader as a join request.
     async fn tell_leader(&self, leader: Option<RaftId>, me: ServerRow) {
         let Some(leader) = leader else {
             return;

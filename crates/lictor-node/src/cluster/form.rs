@@ -1,18 +1,20 @@
-//! How a cluster begins (rule R17), and how a server finds its way into one.
+//! Bootstraps a new cluster or joins an existing one.
 //!
 //! ```text
-//! fresh ──hello to all known addresses──┬─ enough fresh servers, and this one is the first of them: coordinator
-//!                                       │     vow(n servers) kept ──promise?──> the others keep it
-//!                                       │     all n have promised: formed ──> begin as one of n voters
-//!                                       ├─ bound by a vow, and its cluster exists ──> formed ──> begin
-//!                                       └─ a cluster exists already ──join──> its leader adds a learner ──> begin
+//! new server ──hello to all known addresses──┬─ enough new servers, and this one has the lowest Raft ID: coordinator
+//!                                            │     persists a bootstrap record of n servers ──prepare──> they persist it
+//!                                            │     all n have accepted ──> committed ──> start as one of n voters
+//!                                            ├─ holds a record whose cluster exists ──> committed ──> start
+//!                                            └─ a cluster already exists ──join──> its leader adds a learner ──> start
 //! ```
-//! # Why two clusters cannot come out of it
-//! A cluster begins only when all its founders are bound by the same vow, and a server is bound by one vow at a time,
-//! durably. Only the coordinator of a vow declares it formed, so it may give its vow up before that: each attempt has an
-//! id of its own, and one that was given up is never taken up again. A founder is released when its coordinator, asked
-//! directly and after the promise, is bound by something else. Of two coordinators that are in each other's way the one
-//! with the higher id gives up.
+//!
+//! # Why bootstrap cannot create two clusters
+//!
+//! A cluster starts only when all of its initial members have accepted the same bootstrap record, and each
+//! server durably holds at most one record at a time. Only the coordinator commits a record, so it can safely
+//! abort before that. Each attempt has a unique cluster ID, and an aborted attempt is never resumed. A member
+//! discards its record only if the coordinator, queried directly after the member accepted it, no longer
+//! holds that record. If two coordinators conflict, the one with the higher Raft ID aborts.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,33 +34,36 @@ use tokio::sync::Notify;
 use super::{address, kind};
 use crate::pipeline::now;
 
-/// How long one question may take.
+/// Timeout for one discovery RPC.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two rounds, as long as there is something to find out.
+/// Default interval between discovery rounds.
 const ROUND: Duration = Duration::from_millis(200);
-/// A problem is told again after this time.
+/// Minimum interval between log lines about the same problem.
 const TELL_AGAIN: Duration = Duration::from_secs(10);
-/// Servers that are remembered while a cluster is formed.
+/// Maximum number of peers that discovery remembers.
 const KNOWN_MAX: usize = 256;
 
-/// Where a vow is kept.
+/// Durable storage for the bootstrap record.
 pub trait VowStore: Send + Sync + 'static {
-    /// What was kept last.
+    /// Returns the record that was saved last, if any.
     ///
     /// # Errors
-    /// It cannot be read.
+    ///
+    /// Returns an error if the record cannot be read.
     fn load(&self) -> io::Result<Option<Vow>>;
 
-    /// Keeps a vow, or none; durable when it returns.
+    /// Saves the record, or clears it if `None`. The change is durable when this returns.
     ///
     /// # Errors
-    /// It is not kept.
+    ///
+    /// Returns an error if the record cannot be persisted.
     fn save(&self, vow: Option<&Vow>) -> io::Result<()>;
 }
 
-/// The way to servers of which only an address is known. It is what a simulation plays.
+/// Sends RPCs to servers of which only the address is known. The simulator provides its own implementation.
 pub trait Strangers: Sync {
-    /// See [`Peers::call_address`].
+    /// Sends an RPC of the given `kind` to the server at `address` (`host:port`) and returns the response
+    /// body.
     fn call<'a>(
         &'a self,
         address: &'a str,
@@ -80,33 +85,34 @@ impl Strangers for Peers {
     }
 }
 
-/// What this server is bound by, and what it has learned of others before there is a cluster.
+/// Runs the bootstrap protocol. Holds this server's bootstrap record and the peers discovered so far.
 pub struct Forming {
     me: ServerRow,
     expect: u32,
     store: Box<dyn VowStore>,
     state: Mutex<State>,
-    /// Told when another server has said hello: it is there, and need not be waited for.
+    /// Notified when a hello arrives, so that the next discovery round starts without waiting for the retry
+    /// interval.
     greeted: Notify,
 }
 
-/// How often servers are looked for that do not answer.
+/// Retry settings for joining while no other server responds.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct JoinPace {
-    /// The pause between two attempts that nobody answered; a short one if absent.
+    /// Interval after an attempt in which no server responded. Default: 200 ms.
     pub pause: Option<Duration>,
-    /// After so many attempts in a row that nobody answered it is given up.
+    /// Number of consecutive attempts without any response after which joining fails. `None` means unlimited.
     pub attempts_max: Option<u32>,
 }
 
-/// Why a server did not become a member.
+/// The reason why a server could neither bootstrap nor join a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FormError {
-    /// What must be durable could not be kept.
+    /// The bootstrap record could not be persisted.
     #[error("failed to write bootstrap record (file CLUSTER in the data directory): {0}")]
     Io(#[from] io::Error),
-    /// See [`JoinPace::attempts_max`].
+    /// No server responded in [`JoinRetry::attempts_max`] consecutive attempts.
     #[error("failed to join a cluster: no other server responded in {0} attempts (retry_max)")]
     Silence(u32),
 }
@@ -114,15 +120,15 @@ pub enum FormError {
 #[derive(Debug, Default)]
 struct State {
     vow: Option<Vow>,
-    /// Servers that were met, by raft id.
+    /// Discovered peers, by Raft ID.
     known: BTreeMap<u64, Met>,
 }
 
-/// A server as it was when it said so.
+/// The last known record of a peer.
 #[derive(Debug)]
 struct Met {
     server: ServerRow,
-    /// When that was; `None`, long ago.
+    /// When the peer last reported this record itself; `None` if unknown, which counts as oldest.
     heard: Option<Instant>,
 }
 
@@ -136,21 +142,21 @@ impl fmt::Debug for Forming {
     }
 }
 
-/// How a server became a member.
+/// How a server became a member of its cluster.
 #[derive(Debug, Clone)]
 pub enum Formed {
-    /// As a founder: all of them vote, and this one begins with the others.
+    /// The server is one of the initial members, which all start as voters.
     Founder {
-        /// The cluster's uuid as text.
+        /// Cluster ID, a UUID in text form.
         cluster_id: String,
-        /// All founders.
+        /// All initial members.
         servers: Vec<ServerRow>,
     },
-    /// By joining: the leader sends the state.
+    /// The server joined an existing cluster and receives the state from the leader.
     Joined {
-        /// The cluster's uuid as text.
+        /// Cluster ID, a UUID in text form.
         cluster_id: String,
-        /// The servers it knew of when it joined.
+        /// The members at the time of the join.
         servers: Vec<ServerRow>,
     },
 }
@@ -165,7 +171,7 @@ impl Formed {
         })
     }
 
-    /// The cluster's uuid as text.
+    /// Returns the cluster ID, a UUID in text form.
     pub fn cluster_id(&self) -> &str {
         match self {
             Self::Founder { cluster_id, .. } | Self::Joined { cluster_id, .. } => cluster_id,
@@ -174,10 +180,12 @@ impl Formed {
 }
 
 impl Forming {
-    /// Takes up what was kept. `expect` servers are to form the cluster; 0: this one only joins.
+    /// Creates a bootstrapper and loads the saved record. `expect` is the number of initial members
+    /// (`bootstrap_expect`); with 0, this server only joins an existing cluster.
     ///
     /// # Errors
-    /// What was kept cannot be read.
+    ///
+    /// Returns an error if the saved record cannot be read.
     pub fn new(me: ServerRow, expect: u32, store: impl VowStore) -> io::Result<Self> {
         let vow = store.load()?;
         let state = Mutex::new(State {
@@ -193,15 +201,17 @@ impl Forming {
         })
     }
 
-    /// How this server became a member, if it has.
+    /// Returns how this server became a member, or `None` if it is not one yet.
     pub fn formed(&self) -> Option<Formed> {
         self.state.lock().vow.as_ref().and_then(Formed::of)
     }
 
-    /// Notes that this server belongs to a cluster of which it learned in another way: its state says so.
+    /// Persists a committed bootstrap record with this server as the only member. Used when the cluster ID is
+    /// already known from the server's state.
     ///
     /// # Errors
-    /// It cannot be kept.
+    ///
+    /// Returns an error if the record cannot be persisted.
     pub fn note_alone(&self, cluster_id: &str) -> io::Result<()> {
         let vow = Vow {
             cluster_id: cluster_id.to_owned(),
@@ -218,8 +228,8 @@ impl Forming {
         Ok(())
     }
 
-    /// Answers a call of another server's [`form`](Self::form), before there is a cluster and after. The answer to a call
-    /// of another kind, or to one that cannot be read, is empty.
+    /// Handles an RPC from another server's [`run`](Self::run), during or after bootstrap. Returns an empty
+    /// body if the request is malformed or of another kind.
     pub fn answer(&self, kind: u16, body: Bytes) -> Bytes {
         let answer = match kind {
             kind::HELLO => Hello::decode(body).map(|hello| self.hello(hello).encode_to_vec()),
@@ -229,7 +239,7 @@ impl Forming {
         answer.map(Bytes::from).unwrap_or_default()
     }
 
-    /// Answers another server's hello.
+    /// Handles a hello from another server.
     fn hello(&self, hello: Hello) -> HelloReply {
         let mut state = self.state.lock();
         if let Some(server) = hello.server {
@@ -249,7 +259,7 @@ impl Forming {
         }
     }
 
-    /// A server has said where it is.
+    /// Records a peer's own report of its address.
     fn meet(&self, state: &mut State, server: ServerRow) {
         let heard = Some(now());
         self.keep_met(state, Met { server, heard });
@@ -263,8 +273,8 @@ impl Forming {
         }
     }
 
-    /// Takes in what another server answered to a hello of that time. What it tells of others counts if it is newer than
-    /// what is known: for those who have not heard of it, one that moved is still where it was.
+    /// Merges the response to a hello sent at `sent_at`. A report about a third server is used only if it is
+    /// newer than the local one, because the responder may not know that the server has moved.
     fn take_in(&self, state: &mut State, reply: &HelloReply, asked: Instant) {
         if let Some(server) = &reply.server {
             self.meet(state, server.clone());
@@ -281,7 +291,7 @@ impl Forming {
         }
     }
 
-    /// Answers a coordinator.
+    /// Handles a coordinator's request to accept its bootstrap record.
     fn promise(&self, promise: Promise) -> PromiseReply {
         let mut state = self.state.lock();
         let wanted = promise.vow.unwrap_or_default();
@@ -305,10 +315,13 @@ impl Forming {
         }
     }
 
-    /// Works until this server is a member. `contacts` are addresses (`host:port`) to begin with.
+    /// Runs discovery until this server is a member of a cluster. `contacts` are the seed addresses, as
+    /// `host:port`.
     ///
     /// # Errors
-    /// See [`FormError`].
+    ///
+    /// Returns [`BootstrapError::Io`] if the bootstrap record cannot be persisted, and
+    /// [`BootstrapError::NoResponse`] if the retry limit is reached.
     pub async fn form(
         &self,
         peers: &dyn Strangers,
@@ -321,7 +334,8 @@ impl Forming {
             if let Some(formed) = self.formed() {
                 return Ok(formed);
             }
-            // Before anybody is asked: an answer from before a promise says nothing of that promise.
+            // Read the record before sending hellos: a response that predates the record says nothing about
+            // it.
             let vow = self.state.lock().vow.clone();
             let met = self.meet_all(peers, contacts, &mut complaints).await;
             self.settle(peers, vow, &met, &mut complaints).await?;
@@ -344,7 +358,7 @@ impl Forming {
         }
     }
 
-    /// Tells servers at these addresses where this one is, and learns the same of them.
+    /// Exchanges addresses with the servers at `contacts` and all other known peers.
     pub async fn announce(&self, peers: &dyn Strangers, contacts: &[String]) {
         let mut unheard = Complaints {
             is_unheard: true,
@@ -353,7 +367,7 @@ impl Forming {
         self.meet_all(peers, contacts, &mut unheard).await;
     }
 
-    /// Says hello to everybody there is.
+    /// Sends a hello to every known address and returns one response per server.
     async fn meet_all(
         &self,
         peers: &dyn Strangers,
@@ -397,7 +411,8 @@ impl Forming {
         met.into_values().collect()
     }
 
-    /// Draws conclusions from one round, at whose beginning this server was bound by `vow`.
+    /// Acts on the responses of one discovery round. `record` is the bootstrap record held at the start of
+    /// the round.
     async fn settle(
         &self,
         peers: &dyn Strangers,
@@ -428,7 +443,7 @@ impl Forming {
         met.iter().any(|reply| reply.vow.as_ref().is_some_and(is_it))
     }
 
-    /// Becomes the coordinator, if enough fresh servers are there and this is the first of them.
+    /// Becomes the coordinator if enough new servers are available and this one has the lowest Raft ID.
     fn found(&self, met: &[HelloReply]) -> io::Result<()> {
         let fresh = met
             .iter()
@@ -445,19 +460,19 @@ impl Forming {
             cluster_id: uuid::Uuid::new_v4().to_string(),
             coordinator: self.me.raft_id,
             servers,
-            // Alone it needs nobody's promise.
+            // A single server needs no agreement from others.
             formed: self.expect == 1,
         };
         tracing::info!(servers = ?names(&vow.servers), "starting cluster bootstrap as coordinator");
         let mut state = self.state.lock();
-        // Another coordinator may have asked meanwhile.
+        // This server may have accepted another coordinator's record in the meantime.
         if state.vow.is_none() {
             self.keep(&mut state, Some(vow))?;
         }
         Ok(())
     }
 
-    /// The coordinator asks the founders for their promises.
+    /// Asks the other initial members to accept the coordinator's record, and commits it once all have.
     async fn gather(&self, peers: &dyn Strangers, vow: Vow, met: &[HelloReply]) -> io::Result<()> {
         if met
             .iter()
@@ -485,7 +500,8 @@ impl Forming {
             };
             all &= reply.promised;
             let other = reply.vow.filter(|other| other.cluster_id != vow.cluster_id);
-            // Somebody who is bound to a coordinator that is not to yield, or belongs to a cluster.
+            // Abort if the peer already belongs to a cluster or has accepted a coordinator with a lower Raft
+            // ID.
             if other.is_some_and(|other| other.formed || other.coordinator < self.me.raft_id) {
                 tracing::info!(
                     "aborting bootstrap: another server is bootstrapping or has bootstrapped a cluster"
@@ -500,7 +516,8 @@ impl Forming {
         Ok(())
     }
 
-    /// A founder that has promised waits for its coordinator, and is released if that has given up.
+    /// Checks on the coordinator of an accepted record, and discards the record if the coordinator has
+    /// aborted.
     fn look_after(&self, vow: &Vow, met: &[HelloReply], complaints: &mut Complaints) -> io::Result<()> {
         let is_coordinator = |reply: &&HelloReply| {
             reply
@@ -525,7 +542,7 @@ impl Forming {
         self.keep(&mut self.state.lock(), None)
     }
 
-    /// Asks a cluster to take this server in.
+    /// Sends a join request to an existing cluster.
     async fn join(
         &self,
         peers: &dyn Strangers,
@@ -538,7 +555,7 @@ impl Forming {
         let join = Join {
             server: Some(self.me.clone()),
         };
-        // The member that was met, and the leader it names.
+        // Try the discovered member first, then the leader to which it redirects.
         for _ in 0..2 {
             let reply = match ask::<JoinReply>(peers, &to, kind::JOIN, &join).await {
                 Ok(reply) => reply,
@@ -579,7 +596,7 @@ impl Forming {
     }
 }
 
-/// Asks whatever server is at an address (`host:port`).
+/// Sends an RPC to the server at `to` (`host:port`) and decodes the response.
 pub(super) async fn ask<R: Message + Default>(
     peers: &dyn Strangers,
     to: &str,
@@ -601,11 +618,12 @@ fn names(servers: &[ServerRow]) -> Vec<&str> {
     servers.iter().map(|server| server.name.as_str()).collect()
 }
 
-/// Tells each problem once, and again after a while.
+/// Logs each distinct problem at most once per `LOG_REPEAT_INTERVAL`.
 #[derive(Default)]
 struct Complaints {
     told: BTreeMap<String, Instant>,
-    /// They keep nobody out of a cluster, and are of interest for a closer look only.
+    /// Whether to log at debug level. Set when this server is already a member, so the problems do not
+    /// prevent it from joining.
     is_unheard: bool,
 }
 
@@ -685,7 +703,7 @@ mod tests {
         assert_eq!(port_of(&stays, 3), Some(31));
         ask(&late, &stays);
         assert_eq!(port_of(&late, 3), Some(31));
-        // A release that does not tell how old its words are.
+        // An older build does not report the age of its entries.
         let old = HelloReply {
             known: vec![server(3, 30), server(4, 40)],
             ..HelloReply::default()

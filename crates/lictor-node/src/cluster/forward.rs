@@ -1,8 +1,8 @@
-//! Writes and renewals that reach a server which does not lead go to the one that does.
+//! Forwards writes and session renewals from a follower to the leader.
 //!
-//! What was sent and not answered is never sent again: its outcome is unknown. The answer carries how far the leader
-//! had applied, and the server that was asked waits until it has applied as much, so that whoever writes through it
-//! reads its own write there.
+//! A write that was sent but got no response is never retried, because its outcome is unknown. The response
+//! carries the leader's applied index, and the follower waits until it has applied that index too. This gives
+//! read-your-writes consistency to clients of the follower.
 
 use std::time::Instant;
 
@@ -20,11 +20,13 @@ use super::kind;
 use crate::pending::Telling;
 use crate::{Consistency, Node, ProposeError};
 
-/// What the results of a transaction may take on their way from the leader. Below the bound of a call's answer.
+/// Maximum size of the transaction results that the leader returns to a follower. It is below the size limit
+/// of an RPC response.
 const RESULTS_MAX_BYTES: usize = 15 * 1024 * 1024;
 
 impl Node {
-    /// Sends a command to the leader. [`ProposeError::NoLeader`]: it had no effect there and never will.
+    /// Forwards a command to the leader. [`ProposeError::NoLeader`] means that the command had no effect and
+    /// never will.
     pub(crate) async fn forward(
         &self,
         leader: RaftId,
@@ -41,12 +43,12 @@ impl Node {
         journey::add(journey::Stage::Forward, from.elapsed());
         let (applied, written, outcome) = read_reply(answer?)?;
         journey::wrote(written.0);
-        // Where it cannot be waited for the write stands all the same.
+        // The write has succeeded even if this server does not catch up before the deadline.
         let _ = self.caught_up_with(applied, deadline).await;
         Ok(outcome)
     }
 
-    /// Answers [`Self::forward`] of another server.
+    /// Handles a command that another server sent with [`Self::forward`].
     pub(crate) async fn take_forwarded(&self, entry: Bytes, telling: Telling) -> Bytes {
         let Ok(Some(command)) = Command::from_entry_bytes(entry) else {
             return refusal(
@@ -54,8 +56,8 @@ impl Node {
                 "forwarded command is malformed or unknown to this version",
             );
         };
-        // Before anything is written. What rows there are by then, and what the transaction writes itself, shows when
-        // it was applied.
+        // Reject oversized results before anything is written. This is only an estimate: concurrent writes
+        // and the transaction's own writes are known only after it has been applied.
         if let Command::Txn(txn) = &command
             && self.shared().progress.is_serving()
             && let Some(op_index) = self.view().txn_reads_over(txn, RESULTS_MAX_BYTES)
@@ -66,9 +68,9 @@ impl Node {
         self.written_reply(result, journey.index)
     }
 
-    /// Proposes for the client agent of a node what it registers there, whoever leads.
+    /// Proposes a client agent's catalog update, forwarding it to the leader if necessary.
     pub(crate) async fn take_for_agent(&self, agent: &str, proposal: AgentProposal) -> Bytes {
-        // Whose nodes and tokens there are is judged by what is there now.
+        // Node ownership and ACL tokens must be checked against the current state.
         if self.read(Consistency::Default).await.is_err() {
             return reply(to_refusal(&ProposeError::NoLeader));
         }
@@ -106,7 +108,7 @@ impl Node {
         }
     }
 
-    /// Sends a renewal to the leader. `false`: no such session.
+    /// Forwards a session renewal to the leader. Returns `false` if the session does not exist.
     pub(crate) async fn forward_renewal(
         &self,
         leader: RaftId,
@@ -115,7 +117,7 @@ impl Node {
     ) -> Result<bool, ProposeError> {
         let body = Bytes::copy_from_slice(&id.0);
         let answer = self.call_leader(leader, kind::RENEW, body, deadline).await;
-        // Renewing twice does no harm: what may have been lost is asked again.
+        // Renewal is idempotent, so report every failure as `NoLeader`, which triggers a retry.
         let reply: RenewReply = answer.or(Err(ProposeError::NoLeader))?;
         let renewed = match reply.outcome() {
             RenewOutcome::Renewed => true,
@@ -133,7 +135,7 @@ impl Node {
         }
     }
 
-    /// Answers [`Self::forward_renewal`] of another server.
+    /// Handles a renewal that another server sent with [`Self::forward_renewal`].
     pub(crate) async fn take_forwarded_renewal(&self, id: &[u8]) -> Bytes {
         let renewed = match SessionId::from_slice(id) {
             None => Ok(false),
@@ -157,8 +159,9 @@ impl Node {
     }
 }
 
-/// What a server said to a command: how far it had applied the log, the command's entry or 0, and the outcome. A refusal
-/// that had no effect and never will is [`ProposeError::NoLeader`].
+/// Decodes the response to a forwarded command into the responder's applied position, the command's log index
+/// (0 if none) and the outcome. Returns [`ProposeError::NoLeader`] if the command had no effect and can be
+/// retried.
 pub(super) fn read_reply(reply: ProposeReply) -> Result<(LogPosition, LogIndex, Outcome), ProposeError> {
     match reply.result {
         Some(propose_reply::Result::Outcome(outcome)) => Outcome::from_message(outcome)
@@ -179,7 +182,8 @@ fn position(index: u64, term: u64) -> LogPosition {
     }
 }
 
-/// Nothing is done of a transaction whose results could not be told.
+/// Returns the failed outcome of a transaction whose results would be too large to forward. None of its
+/// operations are applied.
 fn reads_too_much(op_index: usize) -> TxnOutcome {
     let what = format!(
         "results of this write transaction exceed the limit of {RESULTS_MAX_BYTES} bytes for \
@@ -216,7 +220,8 @@ fn reply(refusal: Refusal) -> Bytes {
 
 fn to_refusal(error: &ProposeError) -> Refusal {
     let (kind, text, numbers) = match error {
-        // One that stops does not lead for long; members are not changed by commands.
+        // A stopping server is about to lose leadership. `ChangePending` does not occur, because commands do
+        // not change the membership.
         ProposeError::NoLeader | ProposeError::Stopping | ProposeError::ChangePending => {
             (RefusalKind::NotLeader, "", Vec::new())
         }

@@ -1,4 +1,5 @@
-//! Reads that wait for a ReadIndex round. They gather here, so that only the first of a round wakes the raft thread.
+//! Holds the reads that are waiting for a ReadIndex request. Only the first read of each batch wakes the Raft
+//! thread.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use lictor_raft::ReadId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Each is told the index to wait for, or that no round could be had.
+/// Waiting reads. Each receives the read index, or `None` if the ReadIndex request failed.
 type Readers = Vec<oneshot::Sender<Option<LogIndex>>>;
 
 #[derive(Debug, Default)]
@@ -16,15 +17,16 @@ pub(crate) struct Gate(Mutex<Rounds>);
 
 #[derive(Debug, Default)]
 struct Rounds {
-    /// For the next round of each proof.
+    /// Reads waiting for the next ReadIndex request, indexed by read policy.
     gathering: [Readers; 2],
     under_way: BTreeMap<ReadId, Readers>,
-    /// There will be no round any more.
+    /// Whether the node has stopped, so that no further request will start.
     is_closed: bool,
 }
 
 impl Gate {
-    /// Joins the next round. Says whether it is the first to do so, which tells the server.
+    /// Adds a read to the next ReadIndex request. Also returns whether it is the first one, in which case the
+    /// caller must notify the Raft thread.
     pub(crate) fn join(&self, proof: Proof) -> (oneshot::Receiver<Option<LogIndex>>, bool) {
         let (sender, receiver) = oneshot::channel();
         let mut rounds = self.0.lock();
@@ -34,12 +36,12 @@ impl Gate {
         (receiver, rounds.gathering[proof as usize].len() == 1)
     }
 
-    /// How many have joined the next round.
+    /// Returns the number of reads waiting for the next ReadIndex request.
     pub(crate) fn gathering(&self) -> usize {
         self.0.lock().gathering.iter().map(Vec::len).sum()
     }
 
-    /// Ends the wait of all that have joined, and of all that will.
+    /// Fails all current and future reads.
     pub(crate) fn close(&self) {
         *self.0.lock() = Rounds {
             is_closed: true,
@@ -56,7 +58,7 @@ impl Gate {
     pub(crate) fn end(&self, id: ReadId, index: Option<LogIndex>) {
         let readers = self.0.lock().under_way.remove(&id);
         for reader in readers.into_iter().flatten() {
-            // A reader that has gone needs no answer.
+            // Sending fails only if the read was cancelled.
             let _ = reader.send(index);
         }
     }

@@ -1,4 +1,4 @@
-//! What other servers ask of this one.
+//! Dispatches Raft messages, RPCs and streams that arrive from other servers and client agents.
 
 use std::future::ready;
 use std::sync::{Arc, Weak};
@@ -16,10 +16,11 @@ use crate::Node;
 use crate::node::Shared;
 use crate::pending::Telling;
 
-/// Raft messages that may wait for the raft thread; more are dropped, and raft sends them again.
+/// Maximum number of events queued for the Raft thread. Further Raft messages are dropped, and Raft
+/// retransmits them.
 pub(crate) const INBOX_MAX: usize = 16 * 1024;
 
-/// The node as the transport sees it. The node holds the transport, so this holds the node only weakly.
+/// Connects the peer transport to the node. It holds a weak reference, because the node owns the transport.
 #[derive(Debug)]
 pub struct PeerHandler {
     pub(crate) shared: Weak<Shared>,
@@ -32,14 +33,14 @@ impl PeerHandler {
             return;
         };
         if shared.raft.push_if_below(INBOX_MAX, input.into()).is_err() {
-            // A full or closed mailbox loses a message, which raft expects of networks.
+            // The message is dropped if the mailbox is full or closed. Raft tolerates message loss.
             shared.metrics.inbox_refused.one();
         }
         shared.relief.look(|| shared.clock.now());
     }
 }
 
-/// A member that was away may be greeted by a leader that it does not know.
+/// Records the address of a hello's sender, which may be a leader that joined while this member was offline.
 fn note_leader(node: &Node, hello: &Bytes) {
     let (shared, roster) = (node.shared(), node.roster());
     let has_members = roster.members().voters().next().is_some();
@@ -53,12 +54,12 @@ fn note_leader(node: &Node, hello: &Bytes) {
     }
 }
 
-/// The answer to a call that needs none, is not known or cannot be read.
+/// Returns the empty response, used for RPCs that are one-way, unknown or malformed.
 fn nothing() -> BoxFuture<'static, Bytes> {
     Box::pin(ready(Bytes::new()))
 }
 
-/// Reads a question, and writes its reply.
+/// Decodes a request, passes it to `reply` and encodes the response.
 fn answer<Q: Message + Default, R>(body: Bytes, reply: impl FnOnce(Q) -> R) -> BoxFuture<'static, Bytes>
 where
     R: Future<Output: Message> + Send + 'static,
@@ -116,7 +117,8 @@ impl Handler for PeerHandler {
             return nothing();
         }
         match kind {
-            // Of another release, whose states may be written in another way.
+            // A peer with another cluster version may encode the state differently, so its hashes are not
+            // comparable.
             kind::DIGEST | kind::REBUILD if from.level != LEVEL_MAX => nothing(),
             kind::PROPOSE => Box::pin(async move { node.take_forwarded(body, Telling::Whether).await }),
             kind::PROPOSE_EXPLAINED => Box::pin(async move { node.take_forwarded(body, Telling::Why).await }),
@@ -169,7 +171,7 @@ impl Handler for PeerHandler {
             kind::REBUILD => Box::pin(ready(node.take_rebuild(body))),
             kind::BROADCAST => {
                 node.shared().agents.note_event(body.clone());
-                // Nobody may listen.
+                // Sending fails only if there are no subscribers.
                 let _ = node.shared().heard.send(body);
                 nothing()
             }

@@ -1,10 +1,11 @@
-//! How a member that has lost touch finds its cluster again, or learns that it is none of the members any more.
+//! Reconnects a member that has lost contact with the leader, or detects that it was removed from the
+//! cluster.
 //!
 //! ```text
-//! no leader is heard of ──hello to the configured servers──> they know where this one is, and it where they are
-//!     for longer than an election takes ──join──> the leader: ── a member: it hears of the leader now
-//!                                                             ├─ none, since another took its place: a learner again
-//!                                                             └─ none, since a person took it out: it says so, stays out
+//! no leader known ──hello to the configured servers──> both sides learn each other's current address
+//!     for longer than an election ──join──> leader: ── still a member: the leader resumes contact
+//!                                                   ├─ replaced by another server: added again as a learner
+//!                                                   └─ removed by an operator: logs a warning and stays out
 //! ```
 
 use std::time::{Duration, Instant};
@@ -17,23 +18,25 @@ use super::form::ask;
 use super::{Forming, address, kind};
 use crate::Node;
 
-/// The pause before the configured servers are greeted again.
+/// Interval between hellos to the configured servers.
 const GREET_EVERY: Duration = Duration::from_millis(500);
-/// After so long without a leader a member asks whether it is one. An election is over long before.
+/// Time without a leader after which a member sends a join request. It is far longer than an election takes.
 const ASK_AFTER: Duration = Duration::from_secs(2);
-/// The pause before it asks again.
+/// Interval between join requests.
 const ASK_EVERY: Duration = Duration::from_secs(3);
 
 impl Node {
-    /// Sees to it that this member hears of a leader, from its start until the node stops. `contacts` are the configured
-    /// servers, `host:port`: where others are may have changed while this one was away.
+    /// Restores contact with the leader whenever it is lost. Runs until the node stops.
+    ///
+    /// `contacts` are the configured servers, as `host:port`. They are needed because members' addresses may
+    /// have changed while this server was offline.
     pub async fn keep_in_touch(&self, forming: &Forming, contacts: &[String]) {
         let Some(peers) = self.peers() else { return };
         let (mut lost, mut asked) = (Instant::now(), None::<Instant>);
         let mut told = String::new();
         while !self.shared().progress.is_stopping() {
             let leader = self.leader();
-            // One that joined while this server was away cannot be answered until it is known where it is.
+            // A leader that joined while this server was offline is unusable until its address is known.
             if leader.is_some_and(|leader| self.roster().get(leader).is_some()) {
                 self.leader_changed(leader).await;
                 lost = Instant::now();
@@ -50,18 +53,19 @@ impl Node {
                     told = words;
                 }
             }
-            // Cut short when a leader is found; that none was is looked at again.
+            // Wake early when a leader is found. A timeout just starts the next iteration.
             let _ = tokio::time::timeout(GREET_EVERY, self.leader_changed(leader)).await;
         }
     }
 
-    /// Asks the leader, wherever it is found, to take this member in if it is none any more. Answers what the log is to say.
+    /// Asks the leader to add this server again if it is no longer a member. Returns the warning to log, if
+    /// any.
     async fn ask_to_come_back(&self, contacts: &[String]) -> Option<String> {
         let reply = self.ask_to_join(contacts).await?;
         if reply.outcome() == Outcome::Refused {
             return Some(reply.text);
         }
-        // It may be led by one that it has never heard of.
+        // The leader may be a server that this one does not know yet.
         for server in &reply.servers {
             self.shared().net.get()?.note_stranger(&self.roster(), server);
         }
@@ -70,13 +74,15 @@ impl Node {
         reply.is_new.then(|| words.to_owned())
     }
 
-    /// Whether another server leads this cluster, as far as the members and the configured servers say within a second.
+    /// Returns whether the members or the configured servers report, within one second, that this cluster has
+    /// another leader.
     pub async fn is_led_elsewhere(&self, contacts: &[String]) -> bool {
         let reply = tokio::time::timeout(Duration::from_secs(1), self.ask_to_join(contacts)).await;
         let (Ok(Some(reply)), roster) = (reply, self.roster()) else {
             return false;
         };
-        // Who still counts on servers that were taken out here is the older one.
+        // If the responder still lists servers that this server knows to be removed, the responder's
+        // membership is the outdated one.
         let is_older = reply
             .servers
             .iter()
@@ -84,7 +90,8 @@ impl Node {
         reply.outcome() == Outcome::Joined && !is_older || reply.text == TAKEN_OUT
     }
 
-    /// The first answer that takes this server in or refuses it.
+    /// Sends join requests to the members and `contacts`. Returns the first response that accepts or rejects
+    /// this server.
     async fn ask_to_join(&self, contacts: &[String]) -> Option<JoinReply> {
         let (peers, roster) = (self.peers()?, self.roster());
         let others = roster
@@ -94,7 +101,7 @@ impl Node {
         let join = Join {
             server: Some(self.identity().server(self.raft_id())),
         };
-        // Whoever is asked may name the leader, which is asked next.
+        // A server may redirect to the leader, which is tried next.
         let mut left = 2 * to.len();
         while let (Some(next), 1..) = (to.pop(), left) {
             left -= 1;

@@ -1,8 +1,8 @@
-//! The cluster keys of all servers, looked at and changed through any of them.
+//! Lists and changes the keyrings of all servers, through any one server.
 //!
-//! Each server keeps its keys itself: they are what lets it connect, so that they can come neither through the log nor
-//! lie in snapshots. Whoever is asked asks all the others, and tells who did not do it. Client agents get the keys of the
-//! server that they attend.
+//! Each server stores its own keyring. The keys authenticate connections, so they cannot be distributed
+//! through the Raft log or snapshots. The server that receives a request fans it out to all others and
+//! reports which ones failed. Client agents get their keys from their upstream server.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,20 +21,20 @@ use prost::Message as _;
 use super::kind;
 use crate::Node;
 
-/// How long a server may take to answer.
+/// Timeout for a keyring RPC to one server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long a removal waits for client agents that have not got the primary key yet.
+/// How long a key removal waits for client agents to receive the current primary key.
 const AGENTS_PATIENCE: Duration = Duration::from_secs(4);
-/// How often it looks.
+/// Interval for polling the client agents' keyring status.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// An agent that was silent for so long attends this server no more.
+/// Time without a heartbeat after which a client agent no longer counts as connected to this server.
 const ATTENDS_WITHIN: Duration = Duration::from_secs(5);
-/// Agents that are told apart; further ones get keys all the same.
+/// Maximum number of client agents whose keyring status is tracked. Further agents still receive keys.
 const AGENTS_MAX: usize = 16 * 1024;
-/// The lengths that Consul's keys have.
+/// Key lengths in bytes that Consul accepts.
 const KEY_LENGTHS: [usize; 3] = [16, 24, 32];
 
-/// Why the keys of a server were not changed, or not listed.
+/// The reason why a keyring operation failed on one server.
 #[derive(Debug, thiserror::Error)]
 enum KeyringError {
     #[error("Keyring is empty (encryption not enabled)")]
@@ -55,38 +55,38 @@ enum KeyringError {
     Ring(#[from] SecurityError),
 }
 
-/// What one server says of its keys.
+/// The result of a keyring operation on one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerKeys {
-    /// The server's name.
+    /// Node name of the server.
     pub server: String,
-    /// Its answer; none if it gave none in time.
+    /// The server's keyring or error message, or `None` if the RPC failed or timed out.
     pub answer: Option<Result<Keys, String>>,
 }
 
-/// The keys of a server, and who else has them.
+/// A server's keyring and the keyring status of its client agents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keys {
-    /// The primary first.
+    /// The keys, with the primary key first.
     pub keys: Vec<Vec<u8>>,
-    /// The client agents that attend the server.
+    /// Number of client agents connected to the server.
     pub agents: u32,
-    /// How many of these have not got its keys yet.
+    /// Number of connected client agents that do not have the server's current keyring yet.
     pub agents_behind: u32,
 }
 
-/// What is to be done with the keys of all servers.
+/// A change to the keyrings of all servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyringChange {
-    /// The key is accepted from now on.
+    /// Adds a key, which servers accept from then on.
     Install(Vec<u8>),
-    /// The key, which is installed, is the one that servers show.
+    /// Makes an installed key the primary key, which servers use to authenticate themselves.
     MakePrimary(Vec<u8>),
-    /// The key, which is not the primary, is not accepted any more.
+    /// Removes a key other than the primary key.
     Remove(Vec<u8>),
 }
 
-/// The keys that the client agents have which attend this server: when each told last, and the digest of its keys.
+/// Time of the last heartbeat and keyring digest of each client agent connected to this server.
 #[derive(Debug, Default)]
 pub(crate) struct AgentKeys(Mutex<BTreeMap<Bytes, (Instant, Bytes)>>);
 
@@ -101,7 +101,8 @@ impl AgentKeys {
         }
     }
 
-    /// How many there are, and how many of them have other keys than these.
+    /// Returns the number of connected agents, and how many of them have a keyring digest other than
+    /// `digest`.
     fn count(&self, digest: &[u8]) -> (usize, usize) {
         let mut known = self.0.lock();
         known.retain(|_, (heard, _)| heard.elapsed() < ATTENDS_WITHIN);
@@ -111,13 +112,14 @@ impl AgentKeys {
 }
 
 impl Node {
-    /// The cluster keys of all servers that are not known to have failed, this one first.
+    /// Lists the keyring of every server that is not marked as failed, starting with this server.
     pub async fn cluster_keys(&self) -> Vec<ServerKeys> {
         self.order_keys(Order::List(true)).await
     }
 
-    /// Changes the cluster keys of all servers that are not known to have failed, and says what each has then, this one
-    /// first. Servers that refused or did not answer have what they had.
+    /// Applies `change` on every server that is not marked as failed. Returns each server's result, starting
+    /// with this server. The change is not atomic: a server that rejects it or is unreachable keeps its old
+    /// keyring.
     pub async fn change_cluster_keys(&self, change: KeyringChange) -> Vec<ServerKeys> {
         let order = match change {
             KeyringChange::Install(key) => Order::Install(key.into()),
@@ -145,7 +147,8 @@ impl Node {
     async fn order_keys_at(&self, server: &ServerRow, order: &Order) -> ServerKeys {
         let answer = async {
             let peers = self.peers()?;
-            // Without keys here there are none anywhere, and nothing would hide the new one on its way.
+            // If this server has no keys, encryption is off in the whole cluster, and the new key would be
+            // sent in plaintext.
             if peers.keys().is_none() {
                 return Some(Err(none_to(order).to_string()));
             }
@@ -172,7 +175,7 @@ impl Node {
         }
     }
 
-    /// Answers [`kind::KEYRING`].
+    /// Handles [`rpc_kind::KEYRING`].
     pub(super) async fn take_keyring_order(&self, body: Bytes) -> Bytes {
         let order = KeyringOrder::decode(body).ok().and_then(|order| order.order);
         let done = match order {
@@ -194,7 +197,7 @@ impl Node {
         reply.encode_to_vec().into()
     }
 
-    /// Carries out an order on this server's keys.
+    /// Executes a keyring operation on this server.
     async fn obey(&self, order: Order) -> Result<Keys, KeyringError> {
         let Some(peers) = self.peers().filter(|peers| peers.keys().is_some()) else {
             return Err(none_to(&order));
@@ -236,7 +239,7 @@ impl Node {
         })
     }
 
-    /// Off the runtime's threads: the keys are written to disk.
+    /// Changes the local keyring on a blocking thread, because the keys are written to disk.
     async fn change_keys_here(&self, peers: &Peers, order: Order) -> Result<(), KeyringError> {
         let peers = peers.clone();
         let changed = tokio::task::spawn_blocking(move || peers.change_keys(|keys| apply(keys, &order)));
@@ -256,7 +259,7 @@ fn has_failed(state: &State, server: &ServerRow) -> bool {
     check.is_some_and(|check| check.status == "critical")
 }
 
-/// Changes a list of keys, whose first is the primary.
+/// Applies an operation to a list of keys whose first element is the primary key.
 fn apply(keys: &mut Vec<Vec<u8>>, order: &Order) -> Result<(), KeyringError> {
     let place = |key: &[u8]| keys.iter().position(|known| known == key);
     match order {

@@ -1,5 +1,5 @@
-//! The way to the other servers, as far as the pipeline and the requests that wait for it need one. It is what a simulation
-//! plays.
+//! The interface to the peer transport that the pipeline and request forwarding use. The simulator provides
+//! its own implementation.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -13,15 +13,16 @@ use lictor_state::snapshot::Received;
 
 use super::{Net, snapshots};
 
-/// Sends to other servers, and carries out what goes on beside requests.
+/// Sends messages to other servers and spawns background tasks.
 pub trait Link: fmt::Debug + Send + Sync {
-    /// See [`lictor_peer::Peers::send_raft`].
+    /// Queues a Raft message for `to` without blocking. See [`lictor_peer::Peers::send_raft`].
     ///
     /// # Errors
-    /// The message was not taken.
+    ///
+    /// Returns an error if the message was dropped instead of queued.
     fn send_raft(&self, to: RaftId, urgent: bool, message: Bytes) -> Result<(), Dropped>;
 
-    /// See [`lictor_peer::Peers::call`].
+    /// Sends an RPC of the given `kind` to `to` and returns the response body.
     fn call(
         &self,
         to: RaftId,
@@ -30,21 +31,22 @@ pub trait Link: fmt::Debug + Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, CallError>>;
 
-    /// How long ago anything came from a server; `None` if nothing ever did.
+    /// Returns the time since any data arrived from `peer`, or `None` if none ever has.
     fn silence(&self, of: RaftId) -> Option<Duration>;
 
-    /// A member as it should stand in the roster after what it has said of itself, if that is news.
+    /// Returns `member` updated with the name, address and version that the server itself last reported, or
+    /// `None` if nothing changed.
     fn as_it_said(&self, listed: &ServerRow) -> Option<ServerRow>;
 
-    /// The highest cluster level that this server says it can read.
+    /// Returns the highest cluster version that this server supports.
     fn level(&self) -> u32 {
         LEVEL_MAX
     }
 
-    /// The rows that another server sends on a stream of this kind.
+    /// Opens a stream of the given `kind` to `from` and receives a complete state on it.
     fn fetch(&self, from: RaftId, kind: u16, head: Bytes) -> BoxFuture<'static, Result<Received, String>>;
 
-    /// Carries something out that nobody waits for.
+    /// Spawns a detached background task.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 }
 

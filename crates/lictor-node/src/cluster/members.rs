@@ -1,4 +1,4 @@
-//! Requests to take servers in and out, and the signs of life by which the leader looks after the members.
+//! Handles requests to add and remove members, and collects the health data for autopilot.
 
 use std::sync::Arc;
 
@@ -19,14 +19,16 @@ use crate::pending::{Room, Telling};
 use crate::seeking::Unanswered;
 use crate::{Node, ProposeError};
 
-/// Has a task gather the signs. A server without a way to others has nobody to look after.
+/// Spawns a task that collects the input for an autopilot run. Does nothing if the server has no peer
+/// transport.
 pub(crate) fn look(shared: &Arc<Shared>, reign: Reign) {
     let Some(link) = shared.link.get().cloned() else {
         return;
     };
     let node = Node::of(Arc::clone(shared));
     shared.spawn(async move {
-        // Else a verdict could bring back a node whose removal is committed. Fails only at the end.
+        // Wait for all committed entries. Otherwise a health update could re-register a node whose removal is
+        // already committed. This fails only during shutdown.
         let progress = &node.shared().progress;
         let _ = progress.applied(progress.commit_index()).await;
         let roster = node.roster();
@@ -60,7 +62,7 @@ fn refused(text: String) -> JoinReply {
     }
 }
 
-/// Answers a server that wants to join.
+/// Handles a join request from another server.
 pub(super) async fn join(node: &Node, forming: &Forming, join: Join) -> JoinReply {
     let server = join.server.unwrap_or_default();
     let Some(formed) = forming.formed() else {
@@ -97,7 +99,7 @@ pub(super) async fn join(node: &Node, forming: &Forming, join: Join) -> JoinRepl
     }
 }
 
-/// Answers a request to remove a member.
+/// Handles a request to remove a member.
 pub(super) async fn leave(node: &Node, leave: Leave) -> LeaveReply {
     let error = node.remove_here(RaftId(leave.raft_id)).await.err();
     LeaveReply {
@@ -108,8 +110,9 @@ pub(super) async fn leave(node: &Node, leave: Leave) -> LeaveReply {
 }
 
 impl Node {
-    /// Makes a server a learner, if this one leads. Of one that is a member already, takes over where it says it is.
-    /// [`ProposeError::Refused`] if somebody else is in its place, or its release is too old.
+    /// Adds a server as a learner, or updates the address of an existing member. Must be called on the
+    /// leader. Returns [`ProposeError::Refused`] if a live member has the same name or node ID, or if the
+    /// server's build is too old.
     pub(crate) async fn take_in_here(&self, server: ServerRow, is_invited: bool) -> Result<(), ProposeError> {
         if !self.shared().progress.is_serving() {
             return Err(ProposeError::NoLeader);
@@ -138,10 +141,13 @@ impl Node {
             .collect()
     }
 
-    /// Removes a member, whoever leads, and its node from the catalog. Nothing to do for one that is none.
+    /// Removes a member from the cluster and its node from the catalog, forwarding to the leader if
+    /// necessary. Does nothing if `id` is not a member.
     ///
     /// # Errors
-    /// As for [`Node::change_members`] and [`Node::check_removal`]; [`ProposeError::NoLeader`] when it could not be done in time.
+    ///
+    /// Returns the errors of [`Node::change_members`] and [`Node::check_removal`], and
+    /// [`ProposeError::NoLeader`] on timeout.
     pub async fn remove_member(&self, id: RaftId) -> Result<(), ProposeError> {
         if id == self.raft_id() && self.was_removed() {
             return Ok(());
@@ -159,10 +165,13 @@ impl Node {
         reply.left.then_some(()).ok_or(ProposeError::Storage(reply.text))
     }
 
-    /// Whether most of the other voters live. Else the cluster could never decide anything again without this one.
+    /// Checks that a majority of the voters other than `id` is alive. Otherwise removing `id` would lose the
+    /// quorum.
     ///
     /// # Errors
-    /// [`ProposeError::Refused`] with what to do first; [`ProposeError::NoLeader`].
+    ///
+    /// Returns [`ProposeError::Refused`] with the remedy if the quorum would be lost, and
+    /// [`ProposeError::NoLeader`] if no leader is available.
     pub async fn check_removal(&self, id: RaftId) -> Result<(), ProposeError> {
         let roster = self.roster();
         let (it, others): (Vec<_>, Vec<_>) = roster.members().voters().partition(|voter| *voter == id);
@@ -185,22 +194,24 @@ impl Node {
         )))
     }
 
-    /// The names of the servers in the catalog that are no members: they were replaced, or came with a snapshot.
+    /// Returns the names of the servers in the catalog that are not members, because they were replaced or
+    /// were restored from a snapshot.
     pub fn former_servers(&self) -> Vec<String> {
         former_servers(&self.view(), &self.roster())
             .map(|node| node.node.clone())
             .collect()
     }
 
-    /// Takes a node out of the catalog, and with it its sessions.
+    /// Removes a node from the catalog, which also invalidates its sessions.
     ///
     /// # Errors
-    /// As for [`Node::propose`].
+    ///
+    /// Returns the same errors as [`Node::propose`].
     pub async fn deregister(&self, node: &str) -> Result<(), ProposeError> {
         self.propose(deregistration(node)).await.map(drop)
     }
 
-    /// Removes a member, if this server leads.
+    /// Removes a member. Must be called on the leader.
     async fn remove_here(&self, id: RaftId) -> Result<(), ProposeError> {
         let roster = self.roster();
         if !self.shared().progress.is_serving() {
@@ -214,7 +225,7 @@ impl Node {
                 let text = "the last server of a cluster cannot leave it".to_owned();
                 return Err(ProposeError::Storage(text));
             }
-            // Whoever leads next removes this one. If nobody takes over it is tried again.
+            // The next leader removes this server. If the transfer fails, the caller retries.
             let _ = self.transfer(RaftId(0)).await;
             return Err(ProposeError::NoLeader);
         }
@@ -227,13 +238,14 @@ impl Node {
             .await
         {
             Ok(_) => self.deregister(&server.name).await,
-            // So it is asked again.
+            // `NoLeader` makes the caller retry.
             Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
             Err(error) => Err(error),
         }
     }
 
-    /// How the group of servers looks after itself.
+    /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
+    /// configuration.
     pub fn autopilot(&self) -> Arc<Autopilot> {
         match self.roster().autopilot() {
             Some(row) => Arc::new(row.into()),
@@ -241,8 +253,8 @@ impl Node {
         }
     }
 
-    /// How the group of servers is to look after itself until that is set for all of them, by
-    /// [`Self::set_autopilot`]: this server's configuration.
+    /// Sets this server's local autopilot settings. They apply until [`Self::set_autopilot`] stores
+    /// cluster-wide settings.
     pub fn configure_autopilot(&self, autopilot: Autopilot) {
         self.shared().autopilot.store(Arc::new(autopilot));
     }

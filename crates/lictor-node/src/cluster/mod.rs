@@ -1,13 +1,14 @@
-//! The other servers: who they are, what is sent to them, and what they ask of this one.
+//! Communication with other servers and client agents: RPC kinds and handlers, forwarding, membership and
+//! snapshot transfer.
 //!
 //! ```text
-//! propose, renew ──leads here?──no──> forward ──call──> leader's handler ──> its propose, renew
-//! times left ──leads here?──no──call──> leader's handler ──> its timers
-//! read ──lease?──no──> gate ──one ReadIndex round for all that wait──> wait until it is applied here
-//! raft thread ──messages──> peers <──messages── handler <── other servers
-//! compare: digests of all states, as of one entry; who differs from most fetches its state anew
-//! wan: servers of other datacenters, which are listed as members and no more
-//! snapshots: a view is pinned by apply, streamed in bulk, installed by apply at the other end
+//! propose, renew ──not the leader──> forward ──RPC──> leader's handler ──> propose, renew
+//! remaining TTL ──not the leader──RPC──> leader's handler ──> leader's timers
+//! read ──no lease──> one ReadIndex request for all waiting reads ──> wait until the index is applied locally
+//! Raft thread ──messages──> transport <──messages── handler <── other servers
+//! consistency_check: compares state hashes as of one entry; a server that differs from the quorum resyncs
+//! wan: servers of other datacenters, which are only listed as members
+//! raft_snapshot: pinned by the leader's apply stage, streamed, and installed by the follower's apply stage
 //! ```
 
 mod agents;
@@ -59,88 +60,97 @@ pub(crate) use wan::{Wan, look_abroad};
 
 use crate::node::Shared;
 
-/// Calls and streams between servers.
+/// Identifiers of the RPCs and streams between servers and client agents. The values are part of the wire
+/// protocol.
 pub(crate) mod kind {
-    /// Body: a log entry's bytes. Answer: `ProposeReply`.
+    /// Forwards a write to the leader. Request: an encoded log entry. Response: `ProposeReply`.
     pub(crate) const PROPOSE: u16 = 1;
-    /// As `PROPOSE`, and the outcome is to be explained.
+    /// Forwards a write like `PROPOSE`, and requests an explained outcome.
     pub(crate) const PROPOSE_EXPLAINED: u16 = 50;
-    /// Body: a session's 16 bytes. Answer: `RenewReply`.
+    /// Forwards a session renewal to the leader. Request: the 16-byte session ID. Response: `RenewReply`.
     pub(crate) const RENEW: u16 = 2;
-    /// Stream. Head: `SnapshotDescriptor`. The rows come back.
+    /// Stream that fetches a pinned Raft snapshot from the leader. Header: `SnapshotDescriptor`.
     pub(crate) const SNAPSHOT: u16 = 3;
-    /// Body: `Hello`. Answer: `HelloReply`.
+    /// Exchanges addresses and bootstrap status. Request: `DiscoveryRequest`. Response: `DiscoveryReply`.
     pub(crate) const HELLO: u16 = 4;
-    /// Body: `Promise`. Answer: `PromiseReply`.
+    /// Asks a server to accept a bootstrap record. Request: `BootstrapRequest`. Response: `BootstrapReply`.
     pub(crate) const PROMISE: u16 = 5;
-    /// Body: `Join`. Answer: `JoinReply`.
+    /// Asks the leader to add or update a member. Request: `Join`. Response: `JoinReply`.
     pub(crate) const JOIN: u16 = 6;
-    /// Body: `Leave`. Answer: `LeaveReply`.
+    /// Asks the leader to remove a member. Request: `Leave`. Response: `LeaveReply`.
     pub(crate) const LEAVE: u16 = 7;
-    /// Body: anything, for whoever listens in the layer above. Answer: nothing.
+    /// Delivers an opaque payload to the receiver's broadcast subscribers. The response is empty.
     pub(crate) const BROADCAST: u16 = 8;
-    /// Body: `Operate`. Answer: `OperateReply`.
+    /// Forwards an operator request to the leader. Request: `OperatorRequest`. Response: `OperatorReply`.
     pub(crate) const OPERATE: u16 = 9;
-    /// Stream. Head: `ArchiveHead`. An archive to be staged goes there, an `ArchiveReply` comes back.
+    /// Stream that sends a snapshot file to be staged. Header: `SnapshotFileHeader`. Response:
+    /// `SnapshotFileReply`.
     pub(crate) const ARCHIVE_STAGE: u16 = 10;
-    /// The same, for one that the leader is to restore.
+    /// Stream that sends a snapshot file for the leader to restore. Header and response as for
+    /// `SNAPSHOT_STAGE`.
     pub(crate) const ARCHIVE_RESTORE: u16 = 11;
-    /// Stream. Head: `ArchiveHead`. A staged archive comes back.
+    /// Stream that fetches a staged snapshot file. Header: `SnapshotFileHeader`.
     pub(crate) const ARCHIVE_FETCH: u16 = 12;
-    /// Body: `DigestOf`. Answer: `DigestReply`, once the asked server has come to the entry.
+    /// Requests a server's state hash. Request: `StateHashRequest`. Response: `StateHashReply`, sent once the
+    /// server has applied the requested index.
     pub(crate) const DIGEST: u16 = 70;
-    /// Body: `DigestOf`, with what the state's digest should have been. Answer: nothing.
+    /// Notifies a server of a state hash mismatch. Request: `StateHashRequest` with the quorum's hash. The
+    /// response is empty.
     pub(crate) const REBUILD: u16 = 71;
-    /// Stream. Head: `DigestOf`, with where the state must not end before. The rows come back.
+    /// Stream that fetches a server's whole state. Header: `StateHashRequest` with the minimum applied index.
     pub(crate) const STATE: u16 = 72;
-    /// Of client agents. Body: `Attend`. Answer: `AttendReply`.
+    /// Heartbeat from a client agent. Request: `AgentHeartbeat`. Response: `AgentHeartbeatReply`.
     pub(crate) const ATTEND: u16 = 60;
-    /// Of client agents. Body and answer as for `PROPOSE`, but of any server, which finds the leader.
+    /// Write from a client agent. Request and response as for `PROPOSE`, but any server accepts it and
+    /// forwards it to the leader.
     pub(crate) const PROPOSE_FOR: u16 = 61;
-    /// An agent lives. Body: its name. Answer: `DoneReply`.
+    /// Relays a client agent's heartbeat to the leader. Request: the agent's node name. Response: `AckReply`.
     pub(crate) const HEARD: u16 = 62;
-    /// Of client agents. Body: their `NodeRow`. Answer: `DoneReply`.
+    /// Graceful leave of a client agent. Request: the agent's `NodeRow`. Response: `AckReply`.
     pub(crate) const DEPART: u16 = 63;
-    /// An agent has left. Body: its `NodeRow`. Answer: nothing.
+    /// Notifies a server that a client agent has left. Request: the agent's `NodeRow`. The response is empty.
     pub(crate) const LEFT: u16 = 64;
-    /// Of client agents. Stream of HTTP/2, without chunks.
+    /// Unframed stream that carries a client agent's HTTP/2 connection.
     pub(crate) const TUNNEL: u16 = 65;
-    /// Of client agents. Body: `AgentProposal`. Answer: as for `PROPOSE`.
+    /// Write from a client agent with an ACL token. Request: `AgentProposal`. Response: `ProposeReply`.
     pub(crate) const PROPOSE_AS: u16 = 66;
-    /// Of client agents. Body: the secret of a token. Answer: `Granted`.
+    /// Resolves an ACL token for a client agent. Request: the token's secret. Response: `ResolveTokenReply`.
     pub(crate) const GRANTED: u16 = 67;
-    /// All that client agents ask for.
+    /// The only kinds that client agents may use.
     pub(crate) const OF_AGENTS: [u16; 6] = [ATTEND, PROPOSE_FOR, DEPART, TUNNEL, PROPOSE_AS, GRANTED];
-    /// Body: `KeyringOrder`. Answer: `KeyringReply`.
+    /// Lists or changes a server's keyring. Request: `KeyringRequest`. Response: `KeyringReply`.
     pub(crate) const KEYRING: u16 = 80;
-    /// Of servers of other datacenters too, which may ask nothing else. Body and answer: `WanHello`.
+    /// Exchanges WAN member lists. It is the only RPC accepted from other datacenters. Request and response:
+    /// `WanHello`.
     pub(crate) const WAN: u16 = 81;
-    /// Body: `QueueReport`. Answer: `QueueReportReply`.
+    /// Reports a server's lock waiters to the leader. Request: `WaiterReport`. Response: `WaiterReportReply`.
     pub(crate) const QUEUE_REPORT: u16 = 40;
-    /// Body: `TimesOf`. Answer: `TimesReply`.
+    /// Queries remaining TTLs from the leader. Request: `RemainingTtlRequest`. Response: `RemainingTtlReply`.
     pub(crate) const TIMES: u16 = 90;
 }
 
-/// Servers that are remembered while this one does not know its members yet.
+/// Maximum number of peer addresses remembered before this server has loaded its membership.
 const EARLY_MAX: usize = 64;
-/// Servers to which connections are kept although they are no members; see [`Net::note_stranger`].
+/// Maximum number of connections to servers that are not members; see [`Network::add_non_member`].
 const STRANGERS_MAX: usize = 8;
 
-/// The transport, the runtime that it lives on (the pipeline's threads have none), and what other servers have said of
-/// themselves.
+/// The peer transport, its tokio runtime (the pipeline threads have none), and the addresses and versions
+/// that peers reported in their handshakes.
 #[derive(Debug)]
 pub(crate) struct Net {
     pub(crate) peers: Peers,
     pub(crate) runtime: runtime::Handle,
     moved: Mutex<BTreeMap<RaftId, Moved>>,
-    /// The name and release that each member told when it connected last, and the cluster level that it can read.
+    /// Node name, build version and highest supported cluster version of each member, from its latest
+    /// handshake.
     releases: Mutex<BTreeMap<RaftId, (String, String, u32)>>,
 }
 
-/// Where a server said it is, when it connected last.
+/// A peer's self-reported address that differs from its address in the membership.
 #[derive(Debug)]
 struct Moved {
-    /// What the roster said then. Once it says something else, that is the newer word. Nothing if it did not say anything yet.
+    /// The address in the membership at the time of the report, or empty if it had none. If that address
+    /// changes, it supersedes the report.
     from: String,
     to: String,
 }
@@ -155,7 +165,8 @@ impl Net {
         }
     }
 
-    /// A server has connected. Answers why a member is refused: its release cannot read what the others write.
+    /// Records the version from a member's handshake. Returns the reason for rejecting the member if it does
+    /// not support the cluster version.
     fn note_release(&self, roster: &Roster, remote: &Remote) -> Result<(), String> {
         let identity = &remote.identity;
         if roster.get(identity.raft_id).is_none() {
@@ -167,10 +178,11 @@ impl Net {
         Ok(())
     }
 
-    /// A server has connected and said where it is.
+    /// Records the address from a peer's handshake, and reconnects if it has changed.
     pub(crate) fn note_address(&self, roster: &Roster, server: RaftId, address: &str) {
         let Some(known) = roster.get(server).map(self::address) else {
-            // Others may come while this server still opens its state, and do not say it again.
+            // A peer may connect while this server is still loading its state, and does not report its
+            // address again.
             let mut moved = self.moved.lock();
             if roster.servers().next().is_none() && moved.len() < EARLY_MAX {
                 let (from, to) = (String::new(), address.to_owned());
@@ -194,7 +206,7 @@ impl Net {
         }
     }
 
-    /// Where a server said it is, if that is not where the roster says: host and port.
+    /// Returns a server's self-reported host and port if they differ from those in the membership.
     fn moved_to(&self, server: RaftId) -> Option<(String, u32)> {
         let moved = self.moved.lock();
         let (host, port) = moved.get(&server)?.to.rsplit_once(':')?;
@@ -202,8 +214,8 @@ impl Net {
         Some((host.to_owned(), port.parse().ok()?))
     }
 
-    /// A server that is no member here says where it is. This one may have missed that it became one, and must be able to
-    /// answer it.
+    /// Registers the address of a server that is not in the local membership. This server may have missed the
+    /// entry that added it, and must be able to respond to it.
     pub(crate) fn note_stranger(&self, roster: &Roster, server: &ServerRow) {
         let id = RaftId(server.raft_id);
         let known = self.peers.health().len();
@@ -213,7 +225,7 @@ impl Net {
         }
     }
 
-    /// Keeps connections to exactly these servers, beside this one.
+    /// Updates the transport to keep connections to exactly the other servers in `membership`.
     pub(crate) fn follow(&self, shared: &Shared, roster: &Roster) {
         let _context = self.runtime.enter();
         self.moved
@@ -231,8 +243,9 @@ impl Net {
         }
     }
 
-    /// Where a server is: where the roster says, unless the server itself has said otherwise since. When all servers
-    /// have moved, the roster learns of it one by one, and meanwhile names the old addresses of the rest.
+    /// Returns a server's address: the one in the membership, unless the server has since reported another.
+    /// If all servers move at once, the membership is updated one server at a time and still lists old
+    /// addresses for the rest.
     fn newest_address(&self, server: RaftId, listed: String) -> String {
         let mut moved = self.moved.lock();
         match moved.get_mut(&server) {

@@ -1,4 +1,5 @@
-//! What operators ask of the group of servers, at any of them: the leader answers.
+//! Operator RPCs: cluster health, leadership transfer and autopilot settings. Any server accepts them and
+//! forwards them to the leader.
 
 use std::time::Duration;
 
@@ -17,16 +18,17 @@ use crate::pipeline::now;
 use crate::seeking::Unanswered;
 use crate::{Node, ProposeError};
 
-/// How long a leader waits until another has taken over.
+/// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two looks at a server's life.
+/// Interval for polling a server's liveness.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 impl Node {
-    /// The members as the leader knows them, whoever leads.
+    /// Returns the health of all members as seen by the leader.
     ///
     /// # Errors
-    /// [`ProposeError::NoLeader`] when none could be asked in time.
+    ///
+    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout.
     pub async fn census(&self) -> Result<Census, ProposeError> {
         match self.order(Order::Census(true)).await? {
             Done::Census(census) => Ok(census),
@@ -34,15 +36,16 @@ impl Node {
         }
     }
 
-    /// Whether a server gives the leader a sign of life from now on. One that has just died is not taken for alive, as its
-    /// health still says.
+    /// Returns whether the leader hears from a server after this call starts. Unlike the health report, this
+    /// detects a server that has just failed.
     ///
     /// # Errors
-    /// As for [`Self::census`].
+    ///
+    /// Returns the same errors as [`Self::server_health`].
     pub async fn lives(&self, id: RaftId) -> Result<bool, ProposeError> {
         let from = tokio::time::Instant::now();
         loop {
-            // Before the leader looks: its answer may be long on the way.
+            // Measure before sending the request, because the response may be delayed.
             let asked = from.elapsed();
             let census = self.census().await?;
             let health = census.servers.iter().find(|health| health.raft_id == id.0);
@@ -60,21 +63,24 @@ impl Node {
         }
     }
 
-    /// Hands the leadership over, whoever leads: to `to`, or to the most caught-up voter. Waits until the leader has
-    /// let go of it.
+    /// Asks the leader to transfer leadership to `to`, or to the most up-to-date voter if `None`. Waits until
+    /// the leader has stepped down.
     ///
     /// # Errors
-    /// [`ProposeError::Storage`] with the leader's words when it was not possible; [`ProposeError::OutcomeUnknown`].
+    ///
+    /// Returns [`ProposeError::Storage`] with the leader's message if the transfer fails, and
+    /// [`ProposeError::OutcomeUnknown`] if the leader does not respond.
     pub async fn hand_over(&self, to: Option<RaftId>) -> Result<(), ProposeError> {
         let to = to.map_or(0, |to| to.0);
         self.order(Order::TransferTo(to)).await.map(|_| ())
     }
 
-    /// Sets how the group of servers looks after itself, for all of them; with `cas` only if that was set last by the
-    /// entry of this index (0: never). Answers whether it did.
+    /// Stores cluster-wide autopilot settings. With `cas`, does so only if it equals the settings' modify
+    /// index (0 if never set). Returns whether the settings were stored.
     ///
     /// # Errors
-    /// As for [`Self::propose`].
+    ///
+    /// Returns the same errors as [`Self::propose`].
     pub async fn set_autopilot(&self, autopilot: &Autopilot, cas: Option<u64>) -> Result<bool, ProposeError> {
         let set = SetAutopilot {
             autopilot: Some(autopilot.into()),
@@ -84,7 +90,7 @@ impl Node {
         Ok(matches!(done, Done::Done(true)))
     }
 
-    /// Has the leader carry out an order.
+    /// Executes an operator request on the leader.
     async fn order(&self, order: Order) -> Result<Done, ProposeError> {
         let unanswered = match order {
             Order::Census(_) => Unanswered::AskAgain,
@@ -96,7 +102,7 @@ impl Node {
                 self.take_order(order).map(Ok)
             })
             .await?;
-        // Where it cannot be waited for what was done stands all the same.
+        // The operation has taken effect even if this server does not catch up before the deadline.
         let _ = self.caught_up(LogIndex(reply.applied), deadline).await;
         match reply.result.ok_or(ProposeError::OutcomeUnknown)? {
             Done::Refused(text) => Err(ProposeError::Storage(text)),
@@ -104,7 +110,7 @@ impl Node {
         }
     }
 
-    /// Carries out an order, if this server leads.
+    /// Executes an operator request if this server is the leader.
     pub(super) async fn take_order(&self, operate: Operate) -> OperateReply {
         let progress = &self.shared().progress;
         let done = match operate.order {
@@ -153,7 +159,8 @@ impl Node {
         })
     }
 
-    /// Hands the leadership over, if this server leads: to `to`, or for 0 to the most caught-up voter.
+    /// Transfers leadership to `to`, or to the most up-to-date voter if `to` is 0, and waits for the result.
+    /// Must be called on the leader.
     pub(super) async fn transfer(&self, to: RaftId) -> Done {
         let me = self.raft_id();
         let to = (to.0 != 0).then_some(to);
@@ -180,7 +187,7 @@ impl Node {
             autopilot: Some(set),
             ..MembersContext::default()
         };
-        // The members stay as they are: the leader votes already.
+        // The settings travel in a membership change entry. Adding the leader as a voter is a no-op.
         let changes = vec![MemberChange::AddVoter(self.raft_id())];
         match self.change_members_with(changes, &context).await {
             Ok(outcome) => Done::Done(matches!(outcome, Outcome::Bool(true))),

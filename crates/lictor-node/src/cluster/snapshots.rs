@@ -1,15 +1,16 @@
-//! The rows of a snapshot on their way to a follower that is too far behind for the log.
+//! Streams a Raft snapshot to a follower that is too far behind to catch up from the log.
 //!
 //! ```text
-//! leader                                            follower
-//! raft: WantSnapshot ─> apply pins its state
-//!                       SnapshotReady{id} ─ raft ─> Install{id} ─> opens a stream, names the id
-//! pinned state ─> frames ─────────── bulk ────────> rows, checked ─> apply puts them in place of its state
-//! SnapshotSent ─> raft                              Installed ─> raft
+//! leader                                                follower
+//! Raft requests a snapshot ─> apply pins its state
+//!                     SnapshotReady{id} ─ Raft message ─> Install{id} ─> opens a stream for that ID
+//! pinned state ─> frames ──────────────── bulk stream ──> verified rows ─> apply replaces its state
+//! SnapshotSent ─> Raft                                    Installed ─> Raft
 //! ```
-//! A view is pinned by cloning the state, which shares all rows; writes go on. It is let go when it was fetched, when it
-//! was not fetched for a minute or its stream stands still, and when this server leads no more. A follower gives
-//! up a stream that stands still too: while it installs it takes no entries, and with it the cluster may stand.
+//! Pinning is a copy-on-write clone of the state, so writes continue. The leader releases the snapshot when
+//! the transfer ends or stalls, when the follower does not start it within a minute, or when the leader steps
+//! down. The follower also aborts a stalled transfer, because it accepts no entries while installing, which
+//! can block the quorum.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,22 +34,22 @@ use super::{Roster, kind};
 use crate::node::Shared;
 use crate::pipeline::ApplyWork;
 
-/// The longest rest between two pieces of a snapshot, far below what a follower takes for a stream that stands still.
+/// Maximum pause between two chunks of a snapshot. It is far below the follower's stream idle timeout.
 const REST_MAX: Duration = Duration::from_millis(100);
-/// Pieces of a stream between the thread that packs or unpacks and the one that sends or receives.
+/// Number of chunks buffered between the encoding or decoding thread and the network task.
 const PIECES: usize = 4;
-/// The most that a snapshot may hold, unpacked.
+/// Maximum uncompressed size of a Raft snapshot.
 const SNAPSHOT_MAX_BYTES: u64 = 64 << 30;
 
-/// Views that followers may fetch, by their numbers: for whom, the state, and its encoded members.
+/// Pinned Raft snapshots by ID: the follower, the state and the encoded membership.
 pub(crate) type Pinned = Mutex<BTreeMap<u64, (RaftId, State, Vec<u8>)>>;
 
-/// How fast rows are sent: as fast as they are taken, and a quarter of the time while clients write. Whatever is scarce, be it
-/// network, disk or processor, writes keep their share of it.
+/// Throttles a snapshot transfer to a 25 % duty cycle while clients are writing, and not at all otherwise.
+/// Writes thus keep their share of the bottleneck, be it network, disk or CPU.
 pub(super) struct Pace {
-    /// How far this server has applied.
+    /// Returns this server's applied index.
     applied: Box<dyn Fn() -> LogIndex + Send>,
-    /// What that was at the last piece, and when the rest after it ended.
+    /// The applied index at the previous chunk, and the end of the pause that followed it.
     last: (LogIndex, Instant),
 }
 
@@ -65,7 +66,7 @@ impl Pace {
         }
     }
 
-    /// How long to rest after a piece that is taken now.
+    /// Returns how long to pause after a chunk that was sent at `now`.
     fn rest(&mut self, now: Instant) -> Duration {
         let applied = (self.applied)();
         let rest = if applied == self.last.0 {
@@ -78,7 +79,8 @@ impl Pace {
     }
 }
 
-/// The view that a follower asks for by the head of a stream: its number, the state and the members.
+/// Looks up the pinned snapshot that `follower` requests in a stream header and marks its transfer as
+/// started. Returns the ID, the state and the encoded membership.
 pub(crate) fn asked_for(shared: &Shared, by: RaftId, head: &[u8]) -> Option<(u64, State, Vec<u8>)> {
     let view = SnapshotDescriptor::decode(head).ok()?.id;
     let (_, state, members) = shared
@@ -91,9 +93,9 @@ pub(crate) fn asked_for(shared: &Shared, by: RaftId, head: &[u8]) -> Option<(u64
     Some((view, state, members))
 }
 
-/// Sends a pinned view to the follower that asks for it.
+/// Sends a pinned Raft snapshot to the follower that requests it.
 pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: BulkStream) {
-    // Closing the stream tells the follower that there is none.
+    // Closing the stream signals to the follower that the snapshot is not available.
     let Some((view, state, members)) = asked_for(&shared, to, &head) else {
         return;
     };
@@ -107,7 +109,7 @@ pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: B
     shared.tell(Event::Fetched(view, sent.is_ok()));
 }
 
-/// Sends all rows. Answers how many bytes that were.
+/// Streams the whole state and returns the number of bytes sent.
 pub(super) async fn send_rows(
     pace: Pace,
     state: State,
@@ -130,14 +132,14 @@ pub(super) async fn send_rows(
     Ok(bytes)
 }
 
-/// Writes all rows, and the members with them.
+/// Encodes the whole state and the membership to `out`.
 pub(crate) fn write(state: &State, members: Vec<u8>, out: &mut impl io::Write) -> io::Result<()> {
     let mut meta = state.meta();
     meta.conf_state = members.into();
     snapshot::write(state, &meta, out).map(drop)
 }
 
-/// Writes into a channel, waiting while it is full.
+/// A throttled writer that sends chunks to a channel and blocks while the channel is full.
 struct ToChannel(mpsc::Sender<Bytes>, Pace);
 
 impl io::Write for ToChannel {
@@ -155,8 +157,8 @@ impl io::Write for ToChannel {
     }
 }
 
-/// Fetches a snapshot and hands it to apply by `deliver`, which says whether apply takes work still. Runs on the
-/// transport's runtime.
+/// Fetches a Raft snapshot and passes it to the apply stage through `deliver`, which returns `false` if that
+/// stage has stopped. Runs on the transport's runtime.
 pub(crate) async fn install(
     shared: Arc<Shared>,
     from: RaftId,
@@ -202,7 +204,7 @@ pub(crate) async fn install(
     }
 }
 
-/// Fetches rows by a stream of this kind.
+/// Opens a stream of the given `kind` to `from` and receives a complete state on it.
 pub(super) async fn fetch(peers: &Peers, from: RaftId, kind: u16, head: &[u8]) -> Result<Received, String> {
     let stream = peers.bulk(from, kind, head).await;
     receive(stream.map_err(|error| error.to_string())?.reader).await
@@ -219,7 +221,7 @@ async fn receive(mut reader: BulkReader) -> Result<Received, String> {
     });
     while let Some(piece) = moving(reader.read()).await.map_err(|error| error.to_string())? {
         if pieces.send(piece).await.is_err() {
-            // It has stopped at damage, and says so below.
+            // The decoder stopped at corrupt data. The error is returned below.
             break;
         }
     }
@@ -241,7 +243,7 @@ mod tests {
 
     use super::*;
 
-    /// Hands out the streams that are opened to it.
+    /// A handler that passes each incoming stream to the test.
     struct Streams(mpsc::Sender<BulkStream>);
 
     impl Handler for Streams {
@@ -282,7 +284,7 @@ mod tests {
         Peers::new(config, Arc::new(Streams(streams)))
     }
 
-    /// A stream between two servers, both its ends, and what keeps it.
+    /// Returns both ends of a stream between two servers, and the transports that keep it open.
     async fn stream() -> (BulkStream, BulkStream, [Peers; 2]) {
         let (streams, mut opened) = mpsc::channel(1);
         let (here, there) = (peers(1, streams.clone()), peers(2, streams));
@@ -295,7 +297,7 @@ mod tests {
         (ours, theirs, [here, there])
     }
 
-    /// Has the time that it waits for pass at once, until it is done.
+    /// Advances the paused clock until `task` finishes, and returns its result.
     async fn given_up<T>(task: JoinHandle<T>) -> T {
         let began = std::time::Instant::now();
         while !task.is_finished() {
@@ -326,7 +328,7 @@ mod tests {
     async fn a_receiver_that_stands_still_is_given_up() {
         let mut state = State::default();
         let mut noise = 1_u64;
-        // More than any connection holds.
+        // Write more data than the connection can buffer.
         for n in 1..=100_u64 {
             let value: Vec<u8> = std::iter::repeat_with(|| {
                 noise ^= noise << 13;

@@ -1,12 +1,13 @@
-//! How long a bulk stream may stand still. A server that is frozen keeps its connections, so nothing else ends them.
+//! Idle timeout for bulk streams. A frozen server keeps its connections open, so only this timeout ends its
+//! streams.
 
 use std::io;
 use std::time::Duration;
 
-/// A stream on which nothing moves for so long is given up.
+/// Maximum time that a single read or write on a stream may take.
 pub(super) const STALLED: Duration = Duration::from_secs(15);
 
-/// One read or write of a stream, or [`io::ErrorKind::TimedOut`].
+/// Runs one stream read or write. Returns [`io::ErrorKind::TimedOut`] if it exceeds the idle timeout.
 pub(super) async fn moving<T>(done: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let done = tokio::time::timeout(STALLED, done).await;
     done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))

@@ -1,5 +1,5 @@
-//! How long sessions, lock-delays and the leases of fair locks still last. The leader alone knows: what began when, and
-//! who was renewed, is in its memory and in no log.
+//! Queries the remaining TTL of sessions, lock-delays and fair lock leases. Only the leader knows it, because
+//! start times and renewals are kept in its memory and not in the Raft log.
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -11,15 +11,18 @@ use super::kind;
 use crate::seeking::Unanswered;
 use crate::{Consistency, Node, ProposeError};
 
-/// The most that one question may name, all together: the leader's timers are locked while they are looked up.
+/// Maximum total number of items in one remaining TTL request. The leader's timers are locked during the
+/// lookup.
 pub const TIMES_MAX: usize = 256;
 
 impl Node {
-    /// How long the named still last, whoever leads; of more than [`TIMES_MAX`] the rest is not told. `None` if the leader
-    /// is of a release that does not tell.
+    /// Returns the remaining TTL of the requested items, as reported by the leader. Items beyond
+    /// [`TTL_QUERY_MAX`] are omitted. Returns `None` if the leader runs an older build without this RPC.
     ///
     /// # Errors
-    /// [`ProposeError::NoLeader`] when no leader can say it; [`ProposeError::Stopping`].
+    ///
+    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout, and
+    /// [`ProposeError::Stopping`] during shutdown.
     pub async fn times_left(&self, of: TimesOf) -> Result<Option<TimesLeft>, ProposeError> {
         let reply = self.ask_leader(kind::TIMES, &of, Unanswered::AskAgain, || {
             self.times_here(&of).map(Ok)
@@ -30,7 +33,8 @@ impl Node {
         })
     }
 
-    /// As this server knows it, if it leads and nobody else can (rule R16).
+    /// Looks up the remaining TTLs locally, after verifying leadership by lease or ReadIndex. A deposed
+    /// leader would not know about recent renewals.
     pub(super) async fn times_here(&self, of: &TimesOf) -> TimesReply {
         let leads = self.shared().progress.is_serving() && self.read(Consistency::Default).await.is_ok();
         let left = leads.then(|| self.look_at_times(of)).flatten();
@@ -105,7 +109,7 @@ mod tests {
         tokio::task::spawn_blocking(move || node.stop()).await.unwrap();
     }
 
-    /// Releases without the call answer it with an empty body, as all that they do not know.
+    /// Older builds respond to any unknown RPC with an empty body.
     #[test]
     fn a_leader_that_does_not_know_the_call_is_told_from_one_that_does_not_lead() {
         let not_leader = TimesReply {

@@ -1,8 +1,9 @@
-//! A client agent's way to the servers: it attends one of them, proposes what it registers through it, and goes to
-//! another when that one is gone. See `agents` for the other side.
+//! A client agent's connection to the servers. The agent sends heartbeats and catalog updates to one upstream
+//! server, and fails over to another if that server becomes unreachable. See `client_agents` for the server
+//! side.
 //!
-//! There is no log and no state here. The published view holds the agent's own node alone, as the catalog had it when the
-//! server was asked last, so that the agent can tell what is to be registered.
+//! A client agent has no Raft log and no replicated state. Its published state contains only its own node, as
+//! of the last heartbeat response, so that anti-entropy can determine which registrations are missing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -29,49 +30,51 @@ use super::{address, kind};
 use crate::node::LEADER_WAIT;
 use crate::{Node, ProposeError};
 
-/// How often the server is told that this agent lives.
+/// Interval between heartbeats to the upstream server.
 const ATTEND_EVERY: Duration = Duration::from_secs(1);
-/// How long a server may take to answer that.
+/// Timeout for a heartbeat RPC.
 const ATTEND_TIMEOUT: Duration = Duration::from_millis(1500);
-/// A server that did not answer so many times in a row is left for another.
+/// Number of consecutive failed heartbeats after which the agent switches to another server.
 const MISSES_MAX: u32 = 2;
-/// The same for one that answers, but does not reach the leader.
+/// Number of consecutive heartbeats that the upstream server fails to relay to the leader, after which the
+/// agent switches to another server.
 const UNHEARD_MAX: u32 = 3;
-/// The pause after all known servers were tried.
+/// Delay after all known servers have been tried without success.
 const ROUND: Duration = Duration::from_millis(500);
-/// A problem is told again after this time.
+/// Minimum interval between warnings that no server was found.
 const TELL_AGAIN: Duration = Duration::from_secs(10);
-/// The pause before a proposal is tried again.
+/// Delay before retrying a failed RPC.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How long a join or a departure may take.
+/// Timeout for a join or a graceful leave.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
-/// More than the time from when a server answers until that is noted here, so that no event is missed.
+/// Overlap between the event windows of consecutive heartbeats. It exceeds the latency of a response, so that
+/// no event is missed.
 const EVENTS_OVERLAP: Duration = Duration::from_secs(3);
-/// User events that are told apart: more than one answer has.
+/// Number of user events remembered for deduplication. It exceeds the number that one response can contain.
 const EVENTS_KNOWN_MAX: usize = 512;
-/// Addresses to ask that are kept, those of the configuration included.
+/// Maximum number of join addresses, including the configured ones.
 const CONTACTS_MAX: usize = 256;
 
-/// The servers, as a client agent sees them.
+/// A client agent's state about the servers and its current upstream server.
 #[derive(Debug)]
 pub(crate) struct Upstream {
     peers: Peers,
-    /// This agent's node as it is registered.
+    /// The catalog record of this agent's node.
     me: Mutex<NodeRow>,
-    /// Where servers may be, as configured and as asked for by joins.
+    /// Server addresses from the configuration and from join requests.
     contacts: Mutex<Vec<String>>,
-    /// The servers that were heard of last.
+    /// The server list from the latest heartbeat response.
     servers: Mutex<BTreeMap<u64, ServerRow>>,
-    /// The server that is attended.
+    /// The current upstream server.
     current: watch::Sender<Option<RaftId>>,
-    /// Another server is to be looked for.
+    /// Notified to make the agent look for another upstream server.
     elsewhere: Notify,
     own: Mutex<Own>,
     events: Mutex<Events>,
     departed: watch::Sender<bool>,
 }
 
-/// The agent's node in the catalog.
+/// Cached copy of this agent's node in the catalog.
 #[derive(Debug, Default)]
 struct Own {
     state: State,
@@ -79,19 +82,20 @@ struct Own {
     replaced_at: Option<u64>,
 }
 
-/// The user events that were told by one server or another.
+/// Deduplicates the user events that servers deliver in heartbeat responses.
 #[derive(Debug, Default)]
 struct Events {
-    /// When a server was asked first.
+    /// Time of the first heartbeat.
     began: Option<Instant>,
-    /// When a server told last; none before the first.
+    /// Time of the latest heartbeat response, or `None` before the first.
     told: Option<Instant>,
-    /// The last ones, so that each is heard once.
+    /// The most recent events, kept so that each is delivered only once.
     known: VecDeque<Bytes>,
 }
 
 impl Events {
-    /// How far back the next answer must reach, in milliseconds. What was before this agent began is not asked for.
+    /// Returns the maximum age, in milliseconds, of the events to request next. Events from before this agent
+    /// started are excluded.
     fn window_ms(&mut self, now: Instant) -> u32 {
         let began = *self.began.get_or_insert(now);
         self.told.map_or(0, |told| {
@@ -101,7 +105,7 @@ impl Events {
         })
     }
 
-    /// What is new of what a server tells.
+    /// Records the `received` events and returns those that were not seen before.
     fn news(&mut self, told: Vec<Bytes>, now: Instant) -> Vec<Bytes> {
         self.told = Some(now);
         let mut news = Vec::new();
@@ -119,7 +123,7 @@ impl Events {
     }
 }
 
-/// Nobody asks an agent anything.
+/// Rejects all incoming connections, because a client agent serves no RPCs.
 struct NoServer;
 
 impl Handler for NoServer {
@@ -143,8 +147,8 @@ impl Handler for NoServer {
 }
 
 impl Node {
-    /// Makes this the node of a client agent, which never begins: `me` is registered through whatever server is found at
-    /// `contacts` (`host:port`). `peers` makes the transport.
+    /// Runs this node as a client agent; [`Node::start`] must not be called on it. The agent registers `me`
+    /// through the first server that it finds at `contacts` (`host:port`). `peers` builds the transport.
     pub fn attach(
         &self,
         me: NodeRow,
@@ -164,33 +168,33 @@ impl Node {
             departed: watch::Sender::new(false),
         };
         let upstream = Arc::new(upstream);
-        // What it shows is what it has registered itself.
+        // The local state holds only the agent's own registrations, so stale reads are allowed immediately.
         self.shared().progress.show_from(LogIndex(0));
-        // A second one is never used.
+        // Only the first upstream is stored; a second call has no effect on it.
         let _ = self.shared().upstream.set(Arc::clone(&upstream));
         let node = self.clone();
         tokio::spawn(async move {
             let mut departed = upstream.departed.subscribe();
             tokio::select! {
                 () = upstream.attend(&node) => {}
-                // Ends with an error only when the node is dropped.
+                // Fails only if the node has been dropped.
                 _ = departed.wait_for(|departed| *departed) => {}
             }
         });
         peers
     }
 
-    /// Whether this is the node of a client agent.
+    /// Returns whether this node is a client agent.
     pub fn is_client(&self) -> bool {
         self.shared().upstream.get().is_some()
     }
 
-    /// The server that this client agent attends; `None` while it knows of none.
+    /// Returns this client agent's upstream server, or `None` while it has none.
     pub fn attended(&self) -> Option<RaftId> {
         *self.shared().upstream.get()?.current.borrow()
     }
 
-    /// The servers that this client agent knows of.
+    /// Returns the servers that this client agent knows.
     pub fn known_servers(&self) -> Vec<ServerRow> {
         let Some(upstream) = self.shared().upstream.get() else {
             return Vec::new();
@@ -198,7 +202,8 @@ impl Node {
         upstream.servers.lock().values().cloned().collect()
     }
 
-    /// Counts the primary keys that this client agent has had: a tunnel of another era rests on an old one.
+    /// Returns a counter that increases whenever this client agent's primary key changes. A tunnel opened at
+    /// an earlier value was authenticated with an old key.
     pub fn key_era(&self) -> u64 {
         self.shared()
             .upstream
@@ -206,21 +211,22 @@ impl Node {
             .map_or(0, |upstream| upstream.peers.key_era())
     }
 
-    /// Resolves when this client agent attends another server than `known`.
+    /// Waits until this client agent's upstream server is no longer `known`.
     pub async fn attends_another(&self, known: RaftId) {
         let Some(upstream) = self.shared().upstream.get() else {
             return std::future::pending().await;
         };
         let mut current = upstream.current.subscribe();
-        // Ends with an error only when the node is dropped.
+        // Fails only if the node has been dropped.
         let _ = current.wait_for(|current| *current != Some(known)).await;
     }
 
-    /// A way to the HTTP API of the server that this client agent attends, and who it is. Waits for one unless none was
-    /// ever known.
+    /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID. If
+    /// there is no upstream server, waits for one, unless no server was ever known.
     ///
     /// # Errors
-    /// No server was found in time.
+    ///
+    /// Returns an error if no server is available before the timeout or the stream cannot be opened.
     pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSent> {
         let Some(upstream) = self.shared().upstream.get() else {
             return Err(NotSent::UnknownPeer);
@@ -238,7 +244,8 @@ impl Node {
         match upstream.peers.bulk(server, kind::TUNNEL, &[]).await {
             Ok(stream) => {
                 let mut stream = stream.into_raw();
-                // A server that has too many streams of this agent closes them; nothing may be sent there.
+                // A server closes the stream if this agent is over its stream limit, so wait for its first
+                // bytes before sending a request.
                 match tokio::time::timeout(ATTEND_TIMEOUT, stream.heard()).await {
                     Ok(Ok(())) => Ok((server, stream)),
                     Ok(Err(error)) => Err(NotSent::Unreachable(error.to_string())),
@@ -252,7 +259,7 @@ impl Node {
         }
     }
 
-    /// This client agent had trouble with a server: it looks for another, if it still attends that one.
+    /// Reports a failure of `server`. If it is still the upstream server, the agent looks for another one.
     pub fn avoid(&self, server: RaftId) {
         if let Some(upstream) = self.shared().upstream.get()
             && *upstream.current.borrow() == Some(server)
@@ -261,11 +268,13 @@ impl Node {
         }
     }
 
-    /// Makes sure that there is a server at `contact` (`host:port`), which from now on is asked too, and that one is
-    /// attended.
+    /// Verifies that a server responds at `contact` (`host:port`), adds it to the join addresses, and waits
+    /// until this client agent has an upstream server.
     ///
     /// # Errors
-    /// None is there, or none was found in time.
+    ///
+    /// Returns a message if no server responds at that address, the address list is full, or the wait times
+    /// out.
     pub async fn join_at(&self, contact: &str) -> Result<(), String> {
         let Some(upstream) = self.shared().upstream.get() else {
             return Err("this agent is a server, not a client agent".to_owned());
@@ -295,7 +304,8 @@ impl Node {
         }
     }
 
-    /// What a client agent's server knows of the token with this secret; `None` if no server answers.
+    /// Asks the upstream server for the ACL token with this secret and its policies. Returns `None` if no
+    /// server responds.
     pub async fn granted(&self, secret: &str) -> Option<Granted> {
         let upstream = self.shared().upstream.get()?;
         let deadline = Instant::now() + ATTEND_TIMEOUT;
@@ -307,18 +317,20 @@ impl Node {
             let answer = upstream.peers.call(server, kind::GRANTED, body.clone(), deadline);
             match answer.await {
                 Ok(answer) => return Granted::decode(answer).ok(),
-                // It may be asked again, of another.
+                // The lookup is idempotent, so retry it, possibly on another server.
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(_) => return None,
             }
         }
     }
 
-    /// Takes this client agent's node out of the catalog, with all that is registered on it, and registers nothing more.
-    /// Nothing to do for one that never met a server.
+    /// Leaves the cluster gracefully: deregisters this client agent's node with its services and checks, and
+    /// stops all further registration. Skips the deregistration if there is no upstream server.
     ///
     /// # Errors
-    /// Why the servers did not do it; in time they find out by themselves that it is gone.
+    ///
+    /// Returns a message if the deregistration fails. The leader then marks the agent as failed once its
+    /// heartbeats time out.
     pub async fn depart(&self) -> Result<(), String> {
         let Some(upstream) = self.shared().upstream.get() else {
             return Ok(());
@@ -341,10 +353,10 @@ impl Node {
 }
 
 impl Upstream {
-    /// Finds a server, attends it as long as it is there, and goes to the next.
+    /// Sends heartbeats to an upstream server and fails over when necessary. Runs until the node stops.
     async fn attend(&self, node: &Node) {
         let mut told = None;
-        // Agents begin at different servers.
+        // Start at an offset derived from this agent's ID, to spread agents across servers.
         let mut turn = usize::try_from(self.peers.identity().raft_id.0 % 64).unwrap_or_default();
         while !node.shared().progress.is_stopping() {
             let found = self.find(node, turn).await;
@@ -363,14 +375,14 @@ impl Upstream {
                         tracing::warn!(why, "no server was found; trying on");
                         told = Some(Instant::now());
                     }
-                    // Neither outcome matters: all are asked again.
+                    // After either a notification or the timeout, all addresses are tried again.
                     let _ = tokio::time::timeout(ROUND, self.elsewhere.notified()).await;
                 }
             }
         }
     }
 
-    /// Asks one address after the other; the first that answers for a cluster is it.
+    /// Tries each known address in turn and returns the first server that belongs to a cluster.
     async fn find(&self, node: &Node, turn: usize) -> Result<RaftId, String> {
         let mut addresses: Vec<String> = self.servers.lock().values().map(address).collect();
         for contact in self.contacts.lock().iter() {
@@ -405,7 +417,7 @@ impl Upstream {
         Err(why)
     }
 
-    /// Attends a server until it is gone, or another is to be found.
+    /// Sends heartbeats to `server` until it fails or a failover is requested.
     async fn stay_with(&self, node: &Node, server: RaftId) {
         let (mut misses, mut unheard) = (0, 0);
         while misses < MISSES_MAX && unheard < UNHEARD_MAX {
@@ -442,7 +454,7 @@ impl Upstream {
         attend.encode_to_vec().into()
     }
 
-    /// Takes over the cluster keys of the server, which this agent needs to stay connected.
+    /// Replaces the local keyring with the server's keys, which this agent needs to stay connected.
     async fn take_keys(&self, keys: Vec<Bytes>) {
         if keys.is_empty() {
             return;
@@ -457,17 +469,17 @@ impl Upstream {
         match changed.await {
             Ok(Ok(())) => tracing::info!("updated keyring from upstream server"),
             Ok(Err(error)) => tracing::warn!(%error, "failed to update keyring from upstream server"),
-            // The process ends.
+            // The runtime is shutting down.
             Err(_) => {}
         }
     }
 
-    /// Takes in what a server says.
+    /// Processes a heartbeat response.
     async fn take(&self, node: &Node, mut reply: AttendReply) {
         self.take_keys(std::mem::take(&mut reply.keys)).await;
         let told = std::mem::take(&mut reply.events);
         for event in self.events.lock().news(told, Instant::now()) {
-            // Nobody may listen.
+            // Sending fails only if there are no subscribers.
             let _ = node.shared().heard.send(event);
         }
         if !reply.servers.is_empty() {
@@ -480,7 +492,7 @@ impl Upstream {
             .replaced_at
             .replace(reply.replaced_at)
             .is_some_and(|before| before < reply.replaced_at);
-        // A server that lags must not hide what was registered since.
+        // Ignore older rows from a lagging server, which would hide recent registrations.
         if let Some(rows) = reply.rows
             && (applied >= own.state.applied().0 || was_replaced)
         {
@@ -490,16 +502,18 @@ impl Upstream {
         }
         drop(own);
         if was_replaced {
-            // Nothing of this agent may be in the catalog now.
+            // The servers' state was replaced, so this agent's registrations may be missing. Wake
+            // anti-entropy.
             node.watches().wake(&[Dirty::All]);
         }
     }
 
-    /// Proposes a command through the attended server by the right of a token, and waits until it is committed and applied
-    /// there.
+    /// Proposes a command through the upstream server, authorized by `token`, and waits until that server has
+    /// applied it.
     ///
     /// # Errors
-    /// As for [`Node::propose`].
+    ///
+    /// Returns the same errors as [`Node::propose`].
     pub(crate) async fn propose(
         &self,
         node: &Node,
@@ -510,7 +524,7 @@ impl Upstream {
         if !Command::fits(entry.len()) {
             return Err(ProposeError::TooLarge(entry.len()));
         }
-        // Older servers know no tokens.
+        // Older builds do not support the RPC with a token.
         let (kind, body) = if token.is_empty() {
             (kind::PROPOSE_FOR, entry)
         } else {
@@ -549,12 +563,12 @@ impl Upstream {
                 LEADER_WAIT
             };
             let left = deadline.saturating_duration_since(Instant::now());
-            // It is looked at anew in any case.
+            // After either a server change or the timeout, the loop checks again.
             let _ = tokio::time::timeout(pause.min(left), current.changed()).await;
         }
     }
 
-    /// What was registered shows in the view at once, not only when the server is asked next.
+    /// Applies a committed command to the local state, so that it is visible before the next heartbeat.
     fn note(&self, node: &Node, applied: LogIndex, command: &Command) {
         let mut own = self.own.lock();
         let at = applied.max(own.state.applied().0);
@@ -563,7 +577,7 @@ impl Upstream {
     }
 }
 
-/// A state with one node and all on it.
+/// Builds a state that contains one node with its services and checks.
 fn state_of(rows: NodeRows, applied: LogIndex) -> State {
     let mut state = State::default();
     state.apply_empty(applied, Term(0));
@@ -585,7 +599,7 @@ fn state_of(rows: NodeRows, applied: LogIndex) -> State {
     for service in rows.services {
         register(Some(service), Vec::new());
     }
-    // Last: a check is refused without its service.
+    // Register checks last, because a check is rejected if its service does not exist.
     register(None, rows.checks);
     state
 }

@@ -1,4 +1,4 @@
-//! Tells the leader for whom this server keeps places in lines. Nothing of it is logged.
+//! Reports this server's lock waiters to the leader. Reports are not written to the Raft log.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,14 +13,15 @@ use crate::Node;
 use crate::node::Shared;
 use crate::pipeline::now;
 
-/// How long a report may take.
+/// Timeout for a report RPC.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after one that failed.
+/// Delay before retrying a failed report.
 const AGAIN: Duration = Duration::from_millis(100);
-/// While there is nothing to say. Whatever there is ends the pause.
+/// Sleep time while there is nothing to report. Any change ends the sleep early.
 const IDLE: Duration = Duration::from_secs(3600);
 
-/// Reports whenever there is something new, when somebody else leads, and before a wait would lapse; ends with the node.
+/// Sends a report when the waiters change, when the leader changes, and before a waiter's TTL expires.
+/// Returns when the node stops.
 pub(crate) async fn report(weak: Weak<Shared>) {
     let Some((changed, mut roles)) = weak
         .upgrade()
@@ -36,7 +37,7 @@ pub(crate) async fn report(weak: Weak<Shared>) {
             *role
         };
         let shared = weak.upgrade();
-        // Also if the same server leads again: it has forgotten what it was told.
+        // This includes re-election of the same server, which discards earlier reports.
         if let (true, Some(shared)) = (std::mem::take(&mut is_news), &shared) {
             shared.callers.leader_changed();
         }
@@ -60,7 +61,7 @@ pub(crate) async fn report(weak: Weak<Shared>) {
     }
 }
 
-/// Tells the leader, which may be this server; answers when the next report is due.
+/// Sends a report to the leader, which may be this server. Returns the delay until the next report.
 async fn tell(shared: &Arc<Shared>, leader: RaftId) -> Duration {
     let report = shared.callers.report(&shared.view.load());
     let going = if leader == shared.me {
@@ -73,7 +74,8 @@ async fn tell(shared: &Arc<Shared>, leader: RaftId) -> Duration {
     shared.callers.next_report().unwrap_or(IDLE)
 }
 
-/// The entries that the leader takes out; `None` if it was not reached, or leads no more.
+/// Sends a report to a remote leader. Returns the indexes of the queue entries that the leader is removing,
+/// or `None` if it is unreachable or no longer the leader.
 async fn send(shared: &Arc<Shared>, leader: RaftId, report: &QueueReport) -> Option<Vec<u64>> {
     if report.waiting.is_empty() && report.left.is_empty() {
         return Some(Vec::new());
@@ -83,7 +85,7 @@ async fn send(shared: &Arc<Shared>, leader: RaftId, report: &QueueReport) -> Opt
     reply.await.ok().map(|reply: QueueReportReply| reply.going)
 }
 
-/// Answers [`send`] of another server.
+/// Handles a report that another server sent with [`send`].
 pub(super) fn take(shared: &Shared, from: RaftId, report: &QueueReport) -> QueueReportReply {
     let going = shared.take_queue_report(from, report);
     QueueReportReply {
@@ -108,7 +110,7 @@ mod tests {
     use super::*;
     use crate::Link;
 
-    /// A leader that takes all reports in.
+    /// A mock leader that accepts every report.
     #[derive(Debug)]
     struct Leader(UnboundedSender<QueueReport>);
 
@@ -166,7 +168,7 @@ mod tests {
         tokio::spawn(report(Arc::downgrade(shared)));
         assert_eq!(reports.recv().await.unwrap().left, [5]);
 
-        // Too quick for the reporter to see that nobody led in between.
+        // Change the role twice without yielding, so that the reporter never observes the leaderless state.
         follow(shared, None);
         follow(shared, leader);
 

@@ -1,8 +1,8 @@
-//! The servers of other datacenters: that they are there, and whether they live. Nothing else is shared with them.
+//! Tracks the servers of other datacenters and their liveness. No other data is shared with them.
 //!
-//! Servers that were joined tell each other whom they know ([`kind::WAN`]), and go on to ask each of those every few
-//! seconds. Who they are is kept in memory alone: a server that starts anew hears of the others from those who still ask
-//! it.
+//! Joined servers exchange their member lists ([`rpc_kind::WAN_HELLO`]) and then probe each listed server
+//! every few seconds. The list is kept only in memory: a restarted server relearns it from the servers that
+//! still probe it.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -19,21 +19,21 @@ use super::{address, kind};
 use crate::Node;
 use crate::node::Shared;
 
-/// How often each known server is asked.
+/// Interval between probes of each WAN member.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// How long it may take to answer.
+/// Timeout for one probe.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
-/// A server that was silent for so long has failed.
+/// Time without contact after which a WAN member is considered failed.
 const DEAD_AFTER: Duration = Duration::from_secs(15);
-/// A server that was silent for so long is forgotten (Consul: `reconnect_timeout_wan`).
+/// Time without contact after which a WAN member is removed (Consul: `reconnect_timeout_wan`).
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(72 * 60 * 60);
-/// Servers of other datacenters that are known; further ones are not taken in.
+/// Maximum number of WAN members. Further servers are ignored.
 const SERVERS_MAX: usize = 256;
 
-/// Longest name, address, id and datacenter.
+/// Maximum length of a WAN member's name, address, node ID and datacenter.
 const TEXT_MAX_BYTES: usize = 512;
 
-/// The servers of other datacenters, by datacenter and name.
+/// The servers of other datacenters, keyed by datacenter and node name.
 #[derive(Debug, Default)]
 pub(crate) struct Wan(Mutex<BTreeMap<(String, String), Known>>);
 
@@ -43,19 +43,20 @@ struct Known {
     heard: Instant,
 }
 
-/// A server of another datacenter.
+/// A server in another datacenter.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Foreigner {
-    /// Its datacenter.
+    /// Name of the server's datacenter.
     pub datacenter: String,
-    /// Who and where it is.
+    /// Identity and address of the server.
     pub server: ServerRow,
-    /// Whether it was heard of lately.
+    /// Whether there was contact with the server in the last 15 seconds.
     pub is_alive: bool,
 }
 
 impl Wan {
-    /// Takes in what a server said: of itself for sure, of others by hearsay, which makes them known and no more.
+    /// Merges a peer's member list. The peer's own record is authoritative and refreshes its liveness.
+    /// Records of other servers are only added if unknown.
     fn note(&self, own: &str, from: &Remote, hello: WanHello) {
         let mut known = self.0.lock();
         for WanServer { server, datacenter } in hello.servers {
@@ -95,16 +96,18 @@ impl Wan {
 }
 
 impl Node {
-    /// The servers of other datacenters that are known, failed ones included.
+    /// Returns the known servers of other datacenters, including failed ones.
     pub fn foreigners(&self) -> Vec<Foreigner> {
         self.shared().wan.list()
     }
 
-    /// Makes this server and those of the datacenter of the one at `contact` (`host:port`) known to each other. They are
-    /// listed as members and watched; nothing else is shared.
+    /// Exchanges WAN member lists with the server at `contact` (`host:port`). The servers then list and probe
+    /// each other, but share no other data.
     ///
     /// # Errors
-    /// Nobody is there, or it is of another cluster of the same datacenter.
+    ///
+    /// Returns a message if `contact` is unreachable, or belongs to a different cluster with the same
+    /// datacenter name.
     pub async fn join_abroad(&self, contact: &str) -> Result<(), String> {
         let Some(peers) = self.peers() else {
             return Err("this agent has no server RPC transport".to_owned());
@@ -120,7 +123,7 @@ impl Node {
         Ok(())
     }
 
-    /// Tells a server whom this one knows, and learns whom it knows.
+    /// Exchanges member lists with one server.
     async fn ask_abroad(&self, peers: &Peers, contact: &str) -> Result<Remote, String> {
         let deadline = Instant::now() + ASK_TIMEOUT;
         let body = self.wan_hello();
@@ -146,7 +149,7 @@ impl Node {
         join_all(asked).await;
     }
 
-    /// Answers [`kind::WAN`].
+    /// Handles [`rpc_kind::WAN_HELLO`].
     pub(super) fn take_wan_hello(&self, from: &Remote, body: Bytes) -> Bytes {
         if let Ok(hello) = WanHello::decode(body) {
             self.shared().wan.note(&self.identity().datacenter, from, hello);
@@ -175,7 +178,7 @@ impl Node {
     }
 }
 
-/// Asks all known servers of other datacenters, again and again.
+/// Probes all WAN members periodically. Returns when the node stops.
 pub(crate) async fn look_abroad(shared: Weak<Shared>) {
     loop {
         tokio::time::sleep(ASK_EVERY).await;
@@ -244,7 +247,7 @@ mod tests {
             (server(1, 10), "dc1"),
         ]);
         wan.note("dc1", &remote(2, "dc2"), said);
-        // Moved, as it says itself; of another it says what is not so any more.
+        // Server 2 reports its own new address, and a second-hand address for server 3 that must be ignored.
         wan.note(
             "dc1",
             &remote(2, "dc2"),

@@ -1,8 +1,9 @@
-//! The apply stage: turns committed entries into state, publishes it, and answers.
+//! The apply stage: applies committed entries to the state, publishes the state and completes proposals. It
+//! owns the working copy of the state.
 //!
-//! Order within a batch: apply all; fold the effects into the timers, so that whoever asks for a lock next meets
-//! the delays; publish the view; wake watchers; answer proposers; hand the rows to the checkpoint thread.
-//! Owns the working copy of the state.
+//! For each batch, in order, it applies the entries, updates the timers (so that the next lock request sees
+//! new lock-delays), publishes the state, wakes watchers, completes proposals and passes the changed rows to
+//! the checkpoint thread.
 
 mod rebuild;
 
@@ -29,75 +30,78 @@ use crate::restore::Digest;
 use crate::{Roster, WriteSet};
 use rebuild::Rebuild;
 
-/// Entries that are applied before their results are published, so that one huge batch does not hold back the
-/// first answers in it.
+/// Maximum number of entries applied between publications, so that a huge batch does not delay the results of
+/// its first entries.
 const PUBLISH_AFTER: usize = 512;
 
-/// An old state that has so many rows more than the new one is freed elsewhere: after a recursive delete of a million
-/// keys that takes longer than all else together, and everybody would wait for it.
+/// If the old state has this many more keys than the new one, the checkpoint thread frees it. After a
+/// recursive delete of a million keys, freeing takes longer than the rest of the batch and would delay all
+/// clients.
 const GARBAGE_ROWS: usize = 10_000;
 
-/// What the apply stage is told.
+/// A work item for the apply stage.
 #[derive(Debug)]
 pub(crate) enum ApplyWork {
-    /// Committed entries.
+    /// Committed entries to apply.
     Entries(Vec<Committed>),
-    /// A committed change of the members: apply stops there and says so.
+    /// A committed membership change. The apply stage pauses at it and notifies Raft.
     ConfChange(Committed),
-    /// The members after that change: apply goes on.
+    /// The Raft configuration that results from the pending membership change. The apply stage resumes.
     Members {
-        /// The entry at which apply has stopped.
+        /// Index of the entry at which the apply stage paused.
         index: LogIndex,
-        /// The members from there on.
+        /// The Raft configuration from that entry on.
         members: Membership,
     },
-    /// A view of the state is to be kept under this number for a follower.
+    /// Pin the current state as a Raft snapshot with this ID for this follower.
     Pin(u64, RaftId),
-    /// This server is about to serve as the leader.
+    /// Arm the timers, because this server is about to serve as leader.
     Arm(Reign),
-    /// The whole state is another now.
+    /// Replace the whole state with a Raft snapshot.
     Install {
-        /// What it is.
+        /// The snapshot's state.
         state: Box<State>,
-        /// The members as of it.
+        /// The snapshot's membership.
         roster: Box<Roster>,
-        /// Where it stands.
+        /// Log position of the snapshot's last entry.
         position: LogPosition,
     },
-    /// The state is wrong: stop, and say at which entry.
+    /// The state failed the consistency check: pause, and send back the applied index.
     Hold(oneshot::Sender<LogIndex>),
-    /// The state of another server, as of that entry or a later one.
+    /// The state fetched from another server for a resync, as of the paused index or later.
     Rebuilt(Box<State>),
 }
 
-/// What a restore puts in the place of the state.
+/// The data with which a snapshot restore replaces the state.
 enum Replacement {
-    /// The rows of its archive.
+    /// The contents of the snapshot file.
     Archive(Box<State>),
-    /// The state of another server that has applied the restore, and maybe more, since the archive is nowhere.
+    /// The state of a server that has applied the restore and possibly later entries. Used if no server has
+    /// the snapshot file.
     Ahead(Box<State>),
 }
 
-/// The apply stage.
+/// The worker of the apply stage.
 #[derive(Debug)]
 pub(crate) struct ApplyWorker {
     shared: Shared,
     checkpoint: Arc<Mailbox<CheckpointWork>>,
     state: State,
-    /// The members as of the state.
+    /// Membership as of the last entry applied to `state`.
     roster: Arc<Roster>,
     effects: Effects,
     answers: Vec<(ProposalId, LogIndex, Answer)>,
-    /// When the batch began that is not published yet, and with which entry.
+    /// Start time and first index of the batch that is not yet published.
     began: Option<(Instant, LogIndex)>,
-    /// The last entry that was taken off the queue; the state may be ahead of it while it is rebuilt.
+    /// Index of the last entry taken from the queue. During a resync, the state may be ahead of it.
     consumed: LogIndex,
-    /// The last entry that raft was told of, or knows of by itself.
+    /// The highest index that Raft knows to be applied.
     reported: LogIndex,
     rebuild: Rebuild,
-    /// The conf-change entry at which apply has stopped.
+    /// The membership change entry at which the apply stage is paused.
     stopped_at: Option<Committed>,
-    /// The server stops at an entry that could not be applied: nothing behind it may be, the next start goes on here.
+    /// Set if shutdown interrupted the apply of an entry. No later entry may be applied, and the next start
+    /// resumes at that entry.
     gave_up: bool,
 }
 
@@ -168,7 +172,7 @@ impl ApplyWorker {
                     self.publish();
                     unpublished = 0;
                     self.roster = Arc::new(*roster);
-                    // raft hears of it when the copy is durable.
+                    // Raft is notified only once the checkpoint has persisted the snapshot.
                     (self.consumed, self.reported) = (position.index, position.index);
                     self.install(*state, Installation::Snapshot(position));
                     self.mended();
@@ -200,7 +204,7 @@ impl ApplyWorker {
         self.begin(index, proposal.is_some());
         let telling = proposal.map_or(Telling::Whether, |id| self.shared.pending.telling(id));
         let outcome = self.outcome(index, term, data, telling);
-        // In the place of an archive that is nowhere a state may have come that is ahead of the entry.
+        // If the snapshot file of a restore was unavailable, a fetched state may now be ahead of this entry.
         if self.gave_up || self.skips(index, proposal) {
             return;
         }
@@ -210,7 +214,8 @@ impl ApplyWorker {
         }
     }
 
-    /// Takes note of when a batch begins, and of how long the first entry of one that was proposed here came for.
+    /// Records the start of a batch. If its first entry was proposed locally, also records that entry's
+    /// commit latency.
     fn begin(&mut self, index: LogIndex, is_own: bool) {
         if self.began.is_some() {
             return;
@@ -222,7 +227,7 @@ impl ApplyWorker {
         }
     }
 
-    /// Takes note of a batch that was published.
+    /// Records the metrics of a published batch.
     fn end(&mut self, applied: LogIndex) {
         let Some((from, first)) = self.began.take() else {
             return;
@@ -273,7 +278,7 @@ impl ApplyWorker {
         self.publish_with(None);
     }
 
-    /// Publishes, with the encoded members if they changed.
+    /// Publishes the state. `members` is the encoded membership if it has changed.
     fn publish_with(&mut self, members: Option<Vec<u8>>) {
         let applied = self.state.applied();
         let shared = &self.shared;
@@ -292,7 +297,8 @@ impl ApplyWorker {
         shared.progress.set_applied(applied.0);
         self.end(applied.0);
         let shared = &self.shared;
-        // Few are woken here, and have waited longer; many are left to the wake thread.
+        // A few watchers are woken here, before the proposers, because they have waited longer. Large numbers
+        // are left to the watch thread.
         shared.watches.wake(&self.effects.dirty);
         self.effects.dirty.clear();
         shared.pending.answer_all(self.answers.drain(..));
@@ -304,7 +310,7 @@ impl ApplyWorker {
             });
         }
         let writes = std::mem::take(&mut self.effects.writes);
-        // While it is rebuilt the whole copy is about to be replaced.
+        // Skip the checkpoint write during a resync, which replaces the whole checkpoint.
         if writes.is_empty() && members.is_none() || matches!(self.rebuild, Rebuild::Skipping(_)) {
             return;
         }
@@ -326,9 +332,9 @@ impl ApplyWorker {
         }
     }
 
-    /// Puts a staged archive in the place of the state.
+    /// Applies a restore entry: replaces the state with a staged snapshot file.
     fn restore(&mut self, index: LogIndex, term: Term, sha256: &[u8]) -> Outcome {
-        // What was applied before is answered from the state that it was applied to.
+        // Publish first, so that earlier entries complete against the state to which they were applied.
         self.publish();
         let Ok(digest) = sha256.try_into() else {
             fatal("invalid snapshot checksum in restore entry at Raft index", &index)
@@ -350,8 +356,8 @@ impl ApplyWorker {
         Outcome::Bool(true)
     }
 
-    /// The rows of an archive. Waits until it is here, fetched by a task, or what takes its place; `None` if the server
-    /// stops before.
+    /// Returns the contents of a staged snapshot file. If the file is missing, blocks while a task fetches
+    /// it, or a replacement state, from another server. Returns `None` if the server shuts down first.
     fn archive(&self, index: LogIndex, digest: Digest) -> Option<Replacement> {
         loop {
             let error = match self.shared.staging.take(&digest) {
@@ -375,7 +381,7 @@ impl ApplyWorker {
             let shared = Arc::clone(&self.shared);
             net.runtime.spawn(async move {
                 if let Some(what) = archives::fetch(shared, digest, index).await {
-                    // Whoever waited may have given up.
+                    // Sending fails only if the apply thread has stopped waiting.
                     let _ = done.send(what);
                 }
             });
@@ -385,26 +391,26 @@ impl ApplyWorker {
         }
     }
 
-    /// Waits for what a task fetches; `None` if the server stops before.
+    /// Blocks until a task delivers its result. Returns `None` if the server shuts down first.
     fn wait_for<T>(&self, fetched: &mpsc::Receiver<T>) -> Option<T> {
         const LOOK_EVERY: Duration = Duration::from_millis(50);
         loop {
             match fetched.recv_timeout(LOOK_EVERY) {
                 Err(RecvTimeoutError::Timeout) if !self.shared.progress.is_stopping() => {}
                 Ok(what) if !self.shared.progress.is_stopping() => return Some(what),
-                // The runtime ends before the node only when the process ends.
+                // The sender is dropped only when the runtime shuts down at process exit.
                 _ => return None,
             }
         }
     }
 
-    /// Puts another state in the place of the whole state: an archive's, or what a leader sent. Every timer begins anew,
-    /// every watcher wakes, and the durable copy is replaced.
+    /// Replaces the whole state with a restored snapshot or a Raft snapshot. Restarts all timers, wakes all
+    /// watchers and replaces the checkpoint.
     fn install(&mut self, state: State, from: Installation) {
         self.state = state;
         self.effects.clear();
         self.effects.dirty.push(Dirty::All);
-        // Before the view is published, so that whoever asks for a lock next meets the delays.
+        // Rearm before publishing, so that the next lock request sees the new state's lock-delays.
         self.arm_anew();
         let is_snapshot = matches!(from, Installation::Snapshot(_));
         let install = Install {
@@ -450,7 +456,7 @@ impl ApplyWorker {
         self.publish_with(Some(self.roster.encode()));
     }
 
-    /// Keeps the state as it is now for a follower.
+    /// Pins the current state as a Raft snapshot for a follower.
     fn pin(&mut self, view: u64, to: RaftId) {
         self.publish();
         let (index, term) = self.state.applied();
@@ -469,13 +475,14 @@ impl ApplyWorker {
         self.shared.tell(Event::Armed(reign));
     }
 
-    /// A leader has timers for the state that was there before.
+    /// Rebuilds the leader's timers from the current state, after the state was replaced.
     fn arm_anew(&self) {
         let anew = || SessionManager::new(self.shared.clock.now(), Armed::of(&self.state));
         self.shared.timers.with(|timers| *timers = anew());
     }
 
-    /// Told before reads are let in: only then can the state be found wrong again.
+    /// Ends the quarantine. The core is notified first, because a new mismatch can be reported as soon as the
+    /// quarantine is lifted.
     fn mended(&self) {
         self.shared.tell(Event::Mended);
         self.shared.progress.unbar();

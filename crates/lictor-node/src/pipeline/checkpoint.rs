@@ -1,6 +1,8 @@
-//! The checkpoint thread: keeps the durable copy of the state behind the log, off the path of every answer.
+//! The checkpoint thread: writes the state to disk in the background, trailing the Raft log. It owns the
+//! [`Checkpoint`].
 //!
-//! Nothing waits for it but the bound on its mailbox. What it flushed lets the log be cut.
+//! No request waits for this thread unless its mailbox is full, which blocks the apply stage. Each flush
+//! allows the log to be compacted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,60 +15,60 @@ use crate::mailbox::{Drained, Mailbox};
 use crate::restore::Digest;
 use crate::{Checkpoint, CheckpointError, WriteSet};
 
-/// A flush at the latest after this long, so that a quiet server's log does not stay long.
+/// Maximum time that written rows stay unflushed, so that the log is compacted even under light load.
 const FLUSH_AFTER: Duration = Duration::from_secs(30);
-/// A flush after this many rows: they are what a restart has to apply again.
+/// Number of unflushed rows that triggers a flush. It bounds the work to replay after a restart.
 const FLUSH_ROWS: usize = 60_000;
-/// A flush after this many bytes, so that the log stays short.
+/// Size of unflushed rows that triggers a flush. It bounds the size of the log.
 const FLUSH_BYTES: usize = 12 * 1024 * 1024;
-/// Bytes that may wait for this thread; the apply thread stalls above it.
+/// Maximum size of the work queued for this thread. The apply stage blocks above it.
 pub(crate) const BACKLOG_BYTES: usize = 64 * 1024 * 1024;
-/// How long to wait for room on a full disk before the next attempt.
+/// Delay before retrying a checkpoint write that failed because the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
-/// How long this thread lets work gather after it has done some.
+/// Sleep after each batch of work, which lets the next batch accumulate.
 const GATHER: Duration = Duration::from_millis(20);
-/// Bytes of rows that go into the durable copy at once.
+/// Size at which the buffered rows are written to the checkpoint.
 const GATHERED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How often the free space is looked at.
+/// Interval between checks of the free disk space.
 const SPACE_EVERY: Duration = Duration::from_millis(250);
-/// Writes are refused below this much free space, or below an eighth of a small file system.
+/// Writes are rejected when free space is below this, or below one eighth of the file system if that is less.
 pub(crate) const SPACE_MIN_BYTES: u64 = 256 * 1024 * 1024;
 
-/// What this thread is told.
+/// A work item for the checkpoint thread.
 #[expect(
     clippy::large_enum_variant,
     reason = "nearly all items are the large `Write` variant, so boxing would only add allocations"
 )]
 #[derive(Debug)]
 pub(crate) enum CheckpointWork {
-    /// Rows that changed.
+    /// The rows that one applied batch changed.
     Write(WriteSet),
-    /// All rows are others now.
+    /// Replace the whole checkpoint.
     Install(Box<Install>),
-    /// An old state with many rows that are no more: to free them takes a while.
+    /// Drop a large value, such as an old state, that would be slow to free on another pipeline thread.
     Drop(Arc<dyn std::fmt::Debug + Send + Sync>),
-    /// There is news of what the members have acknowledged, which cannot wait for the next write.
+    /// Wake the thread to persist the members' acknowledged log positions without waiting for the next write.
     Wake,
 }
 
-/// A state that takes the place of the whole copy.
+/// A state that replaces the whole checkpoint.
 #[derive(Debug)]
 pub(crate) struct Install {
     pub(crate) state: State,
-    /// The encoded members, if they came with it.
+    /// The encoded membership, or `None` to keep the current one.
     pub(crate) members: Option<Vec<u8>>,
-    /// Where it came from.
+    /// Origin of the state.
     pub(crate) from: Installation,
 }
 
-/// Where a whole state comes from.
+/// The origin of a state that replaces the checkpoint.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Installation {
-    /// An archive, whose file is of no use once the copy is durable.
+    /// A restored snapshot. Its staged file is no longer needed locally once the checkpoint is durable.
     Archive(Option<Digest>),
-    /// Another server, since this one's was wrong.
+    /// Another server's state, fetched for a resync.
     Copy,
-    /// The leader, for this position; raft waits until the copy is durable.
+    /// A Raft snapshot at this position. Raft waits until the checkpoint is durable.
     Snapshot(LogPosition),
 }
 
@@ -74,14 +76,15 @@ pub(crate) struct CheckpointThread<C> {
     shared: Shared,
     inbox: Arc<Mailbox<CheckpointWork>>,
     checkpoint: C,
-    /// What the copy has not been given yet, and its bytes.
+    /// Rows not yet written to the checkpoint, and their size in bytes.
     gathered: Option<(WriteSet, usize)>,
     unflushed: Unflushed,
-    /// The disk is full and the server stops: the next start takes everything from the log.
+    /// Set if the server is shutting down with a full disk. The next start replays the missing rows from the
+    /// Raft log.
     gave_up: bool,
 }
 
-/// What was taken in since the last flush, and when the first of it came.
+/// Amount of data received since the last flush, and the arrival time of the oldest.
 #[derive(Debug, Default)]
 struct Unflushed {
     rows: usize,
@@ -89,9 +92,9 @@ struct Unflushed {
     since: Option<Instant>,
 }
 
-/// The bytes that a row brings to the mailbox's bound.
+/// Returns the approximate size in bytes that a row counts toward the mailbox limit.
 pub(super) fn weight(write: &Write) -> usize {
-    /// About what the fixed part of any row costs.
+    /// Approximate fixed overhead of a row, in bytes.
     const ROW: usize = 64;
     match write {
         Write::Put(TableRow::Kv(row)) => ROW + row.key().len() + row.value().len(),
@@ -116,7 +119,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
         Arc::clone(&self.inbox)
     }
 
-    /// Takes in what has come.
+    /// Processes all queued work without blocking. Used by the simulator.
     pub(crate) fn step(&mut self) {
         let mut work = Vec::new();
         if self.inbox.depth().0 > 0 {
@@ -130,7 +133,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
         let mut look_at_space = Instant::now();
         let mut is_full = false;
         loop {
-            // A server that has nothing to flush and room on its disk sleeps until the next write.
+            // With nothing to flush and enough free space, sleep until the next write.
             let until = (is_full || self.unflushed.since.is_some()).then_some(look_at_space);
             let drained = self.inbox.drain(&mut work, until);
             if let Some(shown) = self.shared.shown.get() {
@@ -141,8 +144,8 @@ impl<C: Checkpoint> CheckpointThread<C> {
                 break;
             }
             if drained == Drained::Items {
-                // Nobody waits for this thread, so it lets work gather: a switch to it for each write would cost
-                // more than the work.
+                // No request waits for this thread, so let work accumulate: a context switch per write would
+                // cost more than the write itself.
                 std::thread::sleep(GATHER);
             }
             let now = Instant::now();
@@ -164,7 +167,8 @@ impl<C: Checkpoint> CheckpointThread<C> {
                 CheckpointWork::Drop(old) => drop(old),
                 CheckpointWork::Wake => {}
                 CheckpointWork::Install(install) => {
-                    // The rows gathered before are replaced with all others; members among them are not.
+                    // The install supersedes the buffered rows, but a buffered membership change must still
+                    // be written.
                     self.gathered.take_if(|(set, _)| set.members.is_none());
                     self.write_gathered();
                     self.install(&install);
@@ -173,7 +177,8 @@ impl<C: Checkpoint> CheckpointThread<C> {
         }
     }
 
-    /// Makes few large batches of many small ones. Nothing is durable before a flush either way.
+    /// Merges small write sets into large ones. This does not affect durability, which starts only at the
+    /// flush.
     fn gather(&mut self, set: WriteSet) {
         let bytes = set.writes.iter().map(weight).sum::<usize>();
         self.shared.metrics.checkpoint_rows.add(set.writes.len() as u64);
@@ -202,7 +207,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
         self.shared.metrics.checkpoint_install.take(from.elapsed());
         self.unflushed = Unflushed::default();
         match install.from {
-            // Other servers may have to fetch it from here.
+            // Keep the file, because other servers may need to fetch it.
             Installation::Archive(Some(digest)) if self.shared.has_others() => {
                 tracing::debug!(archive = hex::encode(digest), "a restored archive is kept");
             }
@@ -216,11 +221,12 @@ impl<C: Checkpoint> CheckpointThread<C> {
             Installation::Archive(_) => Input::Restored(applied),
             Installation::Copy | Installation::Snapshot(_) => Input::Flushed(applied),
         };
-        // As in `flush`.
+        // As after a flush, this allows Raft to compact the log.
         self.shared.tell(durable);
     }
 
-    /// Does work on the copy, again and again while the disk is full; `None` once that was given up.
+    /// Runs `work` on the checkpoint and retries while the disk is full. Returns `None` if the server shuts
+    /// down first.
     fn until_there_is_room<T>(
         &mut self,
         mut work: impl FnMut(&mut C) -> Result<T, CheckpointError>,
@@ -279,7 +285,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
         }
     }
 
-    /// Returns whether the disk is nearly full.
+    /// Checks the free disk space and publishes the result. Returns whether the disk is nearly full.
     fn look_at_space(&self) -> bool {
         let (free, total) = match self.checkpoint.space() {
             Ok(space) => space,

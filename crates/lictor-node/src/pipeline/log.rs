@@ -1,4 +1,5 @@
-//! The log stage: appends what is queued as one batch with one fsync. Owns the log's writer; nothing else syncs it.
+//! The log stage: appends all queued entries to the Raft log as one batch with one fsync. It owns the log
+//! writer, and no other code syncs the log.
 
 use std::time::Instant;
 
@@ -7,21 +8,22 @@ use lictor_raft::{Input, LogPosition, LogTask, LogWriter};
 use super::stage::Worker;
 use super::{Shared, fatal};
 
-/// What waits is synced in parts that are full with this, so that raft sees a busy disk get on.
+/// Size at which a batch is synced even if more entries are queued, so that Raft sees steady progress from a
+/// busy disk.
 const SYNC_BYTES: usize = 4 << 20;
 
-/// What the log stage is told.
+/// A work item for the log stage.
 #[derive(Debug)]
 pub(crate) enum LogWork {
-    /// To append, and to report once it is durable.
+    /// Append entries, and notify Raft once they are durable.
     Append(LogTask),
-    /// Entries up to here are not needed any more.
+    /// Compact the log up to this position.
     Compact(LogPosition),
-    /// The state is a snapshot that ends here: what the log holds is replaced by nothing.
+    /// Discard the whole log, because a Raft snapshot that ends at this position has been installed.
     Reset(LogPosition),
 }
 
-/// The log stage.
+/// The worker of the log stage.
 #[derive(Debug)]
 pub(crate) struct LogWorker<W> {
     pub(crate) shared: Shared,
@@ -46,7 +48,7 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
                 LogWork::Compact(to) => compact_to = Some(to),
                 LogWork::Reset(to) => {
                     self.append(&mut tasks);
-                    // What was to be cut is gone with all the rest.
+                    // The reset supersedes any pending compaction.
                     compact_to = None;
                     if let Err(error) = self.writer.reset(to) {
                         fatal("failed to reset the Raft log", &error);
@@ -70,7 +72,7 @@ impl<W: LogWriter> LogWorker<W> {
         };
         let from = Instant::now();
         if let Err(error) = self.writer.append(tasks) {
-            // Never tried again: after a failed fsync nobody knows what the disk holds.
+            // Never retry: after a failed fsync, the contents of the file on disk are unknown.
             fatal("failed to write the Raft log", &error);
         }
         self.measure(tasks, from);
@@ -80,7 +82,7 @@ impl<W: LogWriter> LogWorker<W> {
         }
     }
 
-    /// Takes note of a batch that was appended.
+    /// Records the metrics of an appended batch.
     fn measure(&self, tasks: &[LogTask], from: Instant) {
         let entries = || tasks.iter().flat_map(|task| &task.entries);
         let (metrics, to) = (&self.shared.metrics, Instant::now());

@@ -1,7 +1,8 @@
-//! The three threads that carry a write, and the one that keeps the durable copy.
+//! The write pipeline: the Raft, log and apply threads, and the checkpoint thread behind them.
 //!
-//! They are plain OS threads: their steps block or burn CPU, and a stalled request task must never delay them.
-//! Each owns what it works on; mailboxes are all that they share, beside what they publish in `Shared`.
+//! They are dedicated OS threads, because their work blocks or is CPU-bound, and a stalled request task must
+//! never delay them. Each thread owns its data. They communicate only through mailboxes and the values that
+//! they publish in `Shared`.
 
 mod apply;
 mod checkpoint;
@@ -24,15 +25,16 @@ pub(crate) use raft::RaftThread;
 pub(crate) use relief::{Desk, Relief};
 pub(crate) use stage::{Stage, Worker};
 
-/// What all pipeline threads share with the handle.
+/// State shared between the pipeline threads and the node handle.
 pub(crate) type Shared = Arc<crate::node::Shared>;
 
-/// A clock that counts from the start of the process, also while the machine is suspended: a lease is not to outlive that.
+/// A monotonic clock that starts with the node. It keeps running while the machine is suspended, so that a
+/// leader lease expires during a suspend.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Clock {
-    /// The machine's, which ran for so long at the start.
+    /// System clock: the time since boot at which the node started.
     Machine(Duration),
-    /// Of a server that is played: when it began, and how fast it runs, in percent.
+    /// Simulated clock: start time, and rate in percent (100 means no drift).
     Played(Instant, u32),
 }
 
@@ -52,7 +54,8 @@ impl Clock {
         MonoTime::of(self.elapsed())
     }
 
-    /// The moment from which this clock reads `time`, unless the machine is suspended before.
+    /// Returns the instant at which this clock reaches `time`, assuming that the machine is not suspended
+    /// before then.
     pub(crate) fn instant(self, time: Duration) -> Option<Instant> {
         match self {
             Self::Machine(_) => Instant::now().checked_add(time.saturating_sub(self.elapsed())),
@@ -61,12 +64,13 @@ impl Clock {
     }
 }
 
-/// The time that decides something. It is the system's, or that of a simulation, which pauses tokio's and moves it on.
+/// Returns the current time for timeouts and deadlines. It reads tokio's clock, which the simulator pauses
+/// and advances.
 pub(crate) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-/// For how long the machine runs, suspended or not.
+/// Returns the time since boot, including time spent suspended.
 fn since_boot() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
     let now = Duration::new(
@@ -80,12 +84,12 @@ fn since_boot() -> Duration {
 
 #[cfg(test)]
 thread_local! {
-    /// For how long the machine was suspended, as this thread sees it.
+    /// Simulated suspend time that tests add to this thread's clock.
     pub(crate) static SUSPENDED: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
 }
 
-/// Ends the process after a failure that must not be survived: what memory holds may no longer be what the
-/// disk holds, and recovery from the log is the only safe way on.
+/// Logs an unrecoverable failure and aborts the process. Memory and disk may no longer agree, so replaying
+/// the Raft log after a restart is the only safe recovery.
 pub(crate) fn fatal(what: &str, error: &dyn fmt::Display) -> ! {
     tracing::error!("{what}: {error}; aborting, the server will recover from the Raft log at its next start");
     std::process::abort();

@@ -1,5 +1,5 @@
-//! The raft thread: tells the server what happened and carries out what it wants done. Owns the server, and leaves it to its
-//! relief when a disk keeps it.
+//! The Raft thread: feeds events to the server core and executes its actions. It owns the core, but lets the
+//! standby thread take over if a disk write stalls.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,22 +16,22 @@ use crate::cluster::{compare, look, snapshots};
 use crate::mailbox::Mailbox;
 use crate::{Linger, ProposeError};
 
-/// After a batch of at most this many events the thread polls for the next before it sleeps; after larger ones there
-/// is enough to do.
+/// After a batch of at most this many events, the thread busy-polls for the next one before it sleeps. Larger
+/// batches indicate enough load to make polling unnecessary.
 const FEW_EVENTS: usize = 2;
 
-/// A follower writes to its log on the raft thread while that does not take longer than this.
+/// A follower appends to its log directly on the Raft thread as long as each write takes at most this long.
 const QUICK_SYNC: Duration = Duration::from_millis(5);
-/// Else it leaves it to the log thread for so long.
+/// After a slow write, a follower uses the log thread for this long.
 const SLOW_DISK: Duration = Duration::from_secs(10);
-/// How often it is noted what the members have acknowledged.
+/// Interval for recording the members' acknowledged log positions.
 const NOTE_EVERY: Duration = Duration::from_millis(20);
 
-/// Entries that the raft thread of a lone server applies itself; more are left to the apply thread, beside which it
-/// can see to the next ones.
+/// Maximum number of entries that a server without peers applies on the Raft thread. Larger batches go to the
+/// apply thread, so that the Raft thread can prepare the next batch in parallel.
 const APPLY_HERE_MAX: usize = 16;
-/// The same among others, where the next ones come with a message, and to apply a quick entry takes some microseconds:
-/// that many keep nobody waiting.
+/// Maximum number of single-key entries that a server with peers applies on the Raft thread. Each takes a few
+/// microseconds, so this many do not delay Raft messages.
 const APPLY_HERE_QUICK_MAX: usize = 64;
 
 pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
@@ -39,17 +39,17 @@ pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
     pub(crate) server: Server<R>,
     pub(crate) log: Arc<Stage<LogWork, LogWorker<W>>>,
     pub(crate) apply: Arc<Stage<ApplyWork, ApplyWorker>>,
-    /// Where apply leaves the rows that changed; it waits while that is full.
+    /// Mailbox of the checkpoint thread. The apply stage blocks while it is full.
     pub(crate) checkpoint: Arc<Mailbox<CheckpointWork>>,
-    /// From when on a follower writes to its log on this thread.
+    /// Earliest time at which a follower may again write its log on this thread.
     pub(crate) sync_here_from: Instant,
-    /// When it is next noted what the members have acknowledged.
+    /// Next time to record the members' acknowledged log positions.
     pub(crate) note_at: Instant,
     pub(crate) actions: Vec<Action>,
 }
 
 impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
-    /// Has the first turn, and answers what the two threads do that have the core by turns from then on.
+    /// Runs the first step. Returns the main functions of the active and the standby Raft thread.
     pub(crate) fn begin(mut self) -> [impl FnOnce() + Send + 'static; 2] {
         self.start();
         let (shared, desk) = (Arc::clone(&self.shared), Arc::new(Desk::default()));
@@ -74,7 +74,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         });
     }
 
-    /// Answers whether all is over; else another thread has the core.
+    /// Runs the event loop. Returns `true` after shutdown, or `false` if the other Raft thread has taken over
+    /// the core.
     fn run(mut self: Box<Self>, desk: &Desk<Box<Self>>) -> bool {
         let mut events = Vec::new();
         let mut linger = Linger::default();
@@ -105,12 +106,13 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         true
     }
 
-    /// When it has its next turn, if nothing comes before.
+    /// Returns the time of the next step if no event arrives first.
     pub(crate) fn wakes_at(&self) -> Option<Instant> {
         self.shared.clock.instant(self.server.wakes_at()?)
     }
 
-    /// Gives the server a turn, and carries out what it wants done. Answers what this thread is to write to the log then.
+    /// Steps the server core and executes its actions. Returns the log work that this thread should write
+    /// itself.
     pub(crate) fn turn(&mut self, events: &mut Vec<Event>) -> Vec<LogWork> {
         let (shared, began) = (&self.shared, super::now());
         let moment = Moment {
@@ -123,14 +125,15 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         let raft = self.server.raft();
         let status = raft.status();
         shared.metrics.stands_for_election(status.is_candidate);
-        // Before a message can tell anybody else of a commit (rule R1).
+        // Publish the commit index before sending messages. Otherwise a follower could serve a value that a
+        // later lease read on the leader does not see.
         shared
             .progress
             .set_raft(&status, raft.is_alone(), MonoTime::of(moment.now));
         if let Some(shown) = shared.shown.get().filter(|_| began >= self.note_at) {
             self.note_at = began + NOTE_EVERY;
             if shown.note_acknowledged(raft.acknowledged(), shared.me) {
-                // Refused where that thread has work, and is awake.
+                // The push fails only if the checkpoint thread has work queued and will wake anyway.
                 let _ = self.checkpoint.push_if_below(1, CheckpointWork::Wake);
             }
         }
@@ -142,7 +145,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         held
     }
 
-    /// What came too late was not proposed, and may be elsewhere.
+    /// Rejects the proposals that arrived after shutdown. They were never proposed, so clients can retry them
+    /// on another server.
     fn refuse_rest(&self, events: &mut Vec<Event>) {
         self.shared.raft.drain(events, Some(Instant::now()));
         for event in events.drain(..) {
@@ -221,10 +225,11 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 }
                 let work = LogWork::Append(task);
                 if raft.is_alone() {
-                    // Nobody waits for a heartbeat, so it may block on its own disk.
+                    // With no peers waiting for heartbeats, this thread may block on the disk.
                     taken(self.log.do_here_or_send(work));
                 } else if !raft.status().is_leader && began >= self.sync_here_from {
-                    // Its leader waits for nothing else. A leader has its disk work beside the others', and must beat meanwhile.
+                    // The leader is waiting only for this write, so a follower does it inline. A leader must
+                    // keep sending heartbeats, and writes its log in parallel with the followers.
                     held.push(work);
                 } else {
                     taken(self.log.send(work));
@@ -257,18 +262,20 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         }
     }
 
-    /// Has another thread drop what may be large.
+    /// Passes a potentially large value to the checkpoint thread to be dropped there.
     fn free(&self, garbage: Arc<dyn std::fmt::Debug + Send + Sync>) {
         taken(self.checkpoint.push(CheckpointWork::Drop(garbage)));
     }
 
-    /// How a task hands apply what it has fetched; says whether apply takes work still.
+    /// Returns a callback with which a task sends work to the apply stage. The callback returns `false` if
+    /// the stage has stopped.
     fn to_apply(&self) -> impl FnOnce(ApplyWork) -> bool + Send + use<R, W> {
         let apply = Arc::clone(&self.apply);
         move |work| apply.send(work).is_ok()
     }
 
-    /// Writes to the log, without the core. `None` if another thread has that now.
+    /// Writes to the log on this thread while the core is parked. Returns `None` if the standby thread took
+    /// over the core in the meantime.
     fn write_here(self: Box<Self>, mut work: Vec<LogWork>, desk: &Desk<Box<Self>>) -> Option<Box<Self>> {
         let (log, shared) = (Arc::clone(&self.log), Arc::clone(&self.shared));
         let Some(mut writer) = log.idle() else {
@@ -277,7 +284,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         };
         let began = Instant::now();
         let left = shared.clock.now();
-        // The writer is held from before the core is left: what the relief sends comes after this.
+        // Lock the writer before parking the core, so that the standby's log work is ordered after this
+        // write.
         let mut back = desk.leave_for(self, &shared.relief, left, || {
             writer.work(&mut work);
             drop(writer);
@@ -288,14 +296,15 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         Some(back)
     }
 
-    /// Has the log thread write this.
+    /// Queues `work` for the log thread.
     pub(crate) fn leave_to_log(&self, work: impl IntoIterator<Item = LogWork>) {
         for work in work {
             taken(self.log.send(work));
         }
     }
 
-    /// Whether this thread applies entries itself: nobody else waits for it, or it is so quick that they will not miss it.
+    /// Returns whether to apply `entries` on this thread: either no peer is waiting for it, or the entries
+    /// are too cheap to delay Raft messages.
     fn applies_here(&self, entries: &[Committed]) -> bool {
         if self.server.raft().is_alone() {
             return entries.len() <= APPLY_HERE_MAX;
@@ -306,7 +315,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
     }
 }
 
-/// The threads behind end only after this one, so their mailboxes are open.
+/// Aborts if a send to another stage failed. That cannot normally happen, because those threads stop only
+/// after the Raft thread.
 fn taken<T>(sent: Result<(), T>) {
     sent.unwrap_or_else(|_| {
         fatal(

@@ -1,13 +1,14 @@
-//! Who has the core while a raft thread is at the disk.
+//! Standby Raft thread, which takes over the core when a log write stalls.
 //!
-//! A follower's raft thread writes to a quick log itself, since to wake another thread for it takes longer. A disk that was
-//! quick may stand still all the same, and the leader must not take this member for dead then. So the thread leaves the core
-//! behind when it goes to the disk. Should it be away for too long, whoever brings a message calls the relief: a second
-//! thread of the same kind, which takes the core and goes on. The one that comes back later is the relief from then on.
+//! A follower with a fast disk appends to its log on the Raft thread, because waking the log thread would
+//! take longer. But a fast disk can still stall, and the follower must keep responding to heartbeats. So the
+//! Raft thread parks the core in a [`CoreSlot`] during the write. If the write takes too long, the next
+//! thread that delivers a message wakes the standby, which takes the core and continues. The stalled thread
+//! then becomes the standby.
 //!
 //! ```text
-//! raft thread:  turn ── leaves the core ── log ── takes it back ── turn      (nobody is woken)
-//!                             └─ a message comes, `PATIENCE` later: the relief takes it ── turn ── turn
+//! Raft thread:  step ── park core ── write log ── reclaim core ── step      (no thread is woken)
+//!                          └─ a message arrives after `TAKEOVER_AFTER_MS`: the standby takes the core ── step ── step
 //! ```
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,13 +16,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lictor_proto::MonoTime;
 use parking_lot::{Condvar, Mutex};
 
-/// Above what a sync takes on a disk that raft threads write to, below a heartbeat interval.
+/// Duration of an inline log write after which the standby takes over. It is above the fsync time of a fast
+/// disk and below the heartbeat interval.
 const PATIENCE_MS: u64 = 20;
 
-/// Calls the relief. Shared by all who bring messages.
+/// Wakes the standby thread. Shared by all threads that deliver Raft messages.
 #[derive(Debug, Default)]
 pub(crate) struct Relief {
-    /// Since when the raft thread is at the disk, in milliseconds, plus 1; 0 while it is not.
+    /// Start time of the current inline write in milliseconds, plus 1; 0 if there is none.
     away_since: AtomicU64,
     call: Mutex<Call>,
     called: Condvar,
@@ -36,22 +38,24 @@ enum Call {
 }
 
 impl Relief {
-    /// Answers what [`Self::is_back`] is to be told.
+    /// Marks the start of an inline write. Returns the token to pass to [`Self::end_write`].
     fn leaves(&self, now: MonoTime) -> u64 {
         let since = now.0 + 1;
         self.away_since.store(since, Ordering::Relaxed);
         since
     }
 
-    /// Whoever was relieved must not take back that the other is away now.
+    /// Marks the end of the write with token `since`. A thread that was replaced must not clear the mark of
+    /// its successor's write.
     fn is_back(&self, since: u64) {
-        // Refused when the relief was called, or is away itself.
+        // Fails if the standby was already woken or has started a write of its own.
         let _ = self
             .away_since
             .compare_exchange(since, 0, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Something waits for the raft thread: calls the relief if it is away for too long.
+    /// Wakes the standby if the Raft thread's inline write has stalled. Called after a message is queued for
+    /// the Raft thread.
     pub(crate) fn look(&self, now: impl FnOnce() -> MonoTime) {
         let since = self.away_since.load(Ordering::Relaxed);
         if since == 0 || now().0 < since - 1 + PATIENCE_MS {
@@ -65,7 +69,7 @@ impl Relief {
         }
     }
 
-    /// Waits for a call; `false` when there will be none any more.
+    /// Blocks until the standby is woken. Returns `false` on shutdown.
     fn wait(&self) -> bool {
         let mut call = self.call.lock();
         while *call == Call::None {
@@ -84,7 +88,7 @@ impl Relief {
     }
 }
 
-/// Where the core is while nobody works with it.
+/// Holds the core while the Raft thread is writing to the log.
 #[derive(Debug)]
 pub(crate) struct Desk<T>(Mutex<Option<T>>);
 
@@ -95,7 +99,7 @@ impl<T> Default for Desk<T> {
 }
 
 impl<T> Desk<T> {
-    /// Leaves the core here while `errand` is done. `None` if another has taken it meanwhile.
+    /// Parks `core` while `write` runs, then reclaims it. Returns `None` if the other thread has taken it.
     pub(super) fn leave_for(
         &self,
         core: T,
@@ -110,14 +114,16 @@ impl<T> Desk<T> {
         self.0.lock().take()
     }
 
-    /// One of the two threads. `work` goes on with a core until all is over, which it says by `true`, or another has it.
-    /// It is told whether it takes it from somebody who is away. The first one begins with the core.
+    /// Runs one of the two Raft threads. The active one starts with the core in `first`.
+    ///
+    /// `work` drives the core and returns `true` on shutdown, or `false` if it lost the core. Its second
+    /// argument is `true` if it is taking over from a stalled thread.
     pub(crate) fn serve(&self, relief: &Relief, first: Option<T>, mut work: impl FnMut(T, bool) -> bool) {
         if first.is_some_and(|core| work(core, false)) {
             return relief.end();
         }
         while relief.wait() {
-            // It may have come back by itself.
+            // The stalled thread may have reclaimed the core in the meantime.
             let left = self.0.lock().take();
             if left.is_some_and(|core| work(core, true)) {
                 return relief.end();
@@ -144,7 +150,7 @@ mod tests {
                 move |core: u32, relieves: bool| {
                     turns.send((name, core, relieves)).unwrap();
                     let left = MonoTime(100);
-                    // The second one ends it all.
+                    // The standby thread, which receives core 1, shuts both threads down.
                     core == 1
                         || desk
                             .leave_for(core + 1, relief, left, || drop(disk.lock()))

@@ -1,11 +1,11 @@
-//! A pipeline thread with its work, and the short cut past it.
+//! A pipeline stage: a worker, its queue, and a fast path that bypasses the stage's thread.
 //!
-//! Handing work to another thread costs two context switches. Where the next stage has nothing to do and the raft thread
-//! can spare the time, it does that stage's work itself: a single client's write to a lone server then wakes one thread
-//! instead of four. Under load the stages run beside each other.
+//! Passing work to another thread costs two context switches. If a stage is idle and the Raft thread has
+//! time, the Raft thread runs the stage's worker inline. A single client's write to a single server then
+//! wakes one thread instead of four. Under load, the stages run in parallel.
 //!
-//! Why the order holds: only the thread that has the core sends to a stage, and it takes the short cut only when all that
-//! was sent before is done (`work_done_by_the_sender_never_overtakes_what_was_sent`).
+//! Order is preserved because only the thread that holds the core sends to a stage, and it runs work inline
+//! only when all earlier work is complete. The test `inline_work_never_overtakes_queued_work` checks this.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,18 +14,18 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::mailbox::{Drained, Mailbox};
 
-/// What a stage does with its work.
+/// Processes the work items of a stage.
 pub(crate) trait Worker<T> {
-    /// Does all of it, in order, and leaves `items` empty.
+    /// Processes all `items` in order and leaves the vector empty.
     fn work(&mut self, items: &mut Vec<T>);
 }
 
-/// A stage of the pipeline. One thread calls [`Self::run`], one other at a time sends.
+/// A stage of the pipeline. One thread calls [`Self::run`], and one other thread at a time sends work.
 #[derive(Debug)]
 pub(crate) struct Stage<T, W> {
     inbox: Mailbox<T>,
     worker: Mutex<W>,
-    /// What was sent and is not done yet.
+    /// Number of items sent but not yet completed.
     backlog: Arc<AtomicUsize>,
 }
 
@@ -38,25 +38,26 @@ impl<T, W: Worker<T>> Stage<T, W> {
         }
     }
 
-    /// Counts what was sent and is not done yet.
+    /// Returns the counter of items sent but not yet completed.
     pub(crate) fn backlog(&self) -> Arc<AtomicUsize> {
         Arc::clone(&self.backlog)
     }
 
-    /// Leaves the item to the stage's thread; gives it back when the stage has ended.
+    /// Queues an item for the stage's thread. Returns the item as the error if the stage is closed.
     pub(crate) fn send(&self, item: T) -> Result<(), T> {
         self.backlog.fetch_add(1, Ordering::Relaxed);
         self.inbox.push(item)
     }
 
-    /// The worker, if all that was sent is done: what it does before it is let go comes before all that is sent later.
+    /// Locks and returns the worker if all queued work is complete. Work done through the guard is ordered
+    /// before all items sent later.
     pub(crate) fn idle(&self) -> Option<MutexGuard<'_, W>> {
-        // Acquire: what the stage's thread did before is seen here.
+        // Acquire makes the earlier writes of the stage's thread visible here.
         let is_done = self.backlog.load(Ordering::Acquire) == 0;
         is_done.then(|| self.worker()).flatten()
     }
 
-    /// Does the work here if the stage has none of its own, else leaves it to the stage's thread.
+    /// Processes `item` on the calling thread if the stage is idle, and queues it otherwise.
     pub(crate) fn do_here_or_send(&self, item: T) -> Result<(), T> {
         if let Some(mut worker) = self.idle() {
             worker.work(&mut vec![item]);
@@ -65,7 +66,7 @@ impl<T, W: Worker<T>> Stage<T, W> {
         self.send(item)
     }
 
-    /// The stage's thread: works until the inbox is closed and empty.
+    /// Runs the stage's thread until the inbox is closed and empty.
     pub(crate) fn run(&self) {
         let mut items = Vec::new();
         while self.inbox.drain(&mut items, None) == Drained::Items {
@@ -73,7 +74,7 @@ impl<T, W: Worker<T>> Stage<T, W> {
         }
     }
 
-    /// What was sent and nobody has begun with.
+    /// Removes and returns the queued items without blocking. Used by the simulator.
     pub(crate) fn take(&self) -> Vec<T> {
         let mut items = Vec::new();
         if self.inbox.depth().0 > 0 {
@@ -82,29 +83,29 @@ impl<T, W: Worker<T>> Stage<T, W> {
         items
     }
 
-    /// Has others believe that it has work.
+    /// Makes the stage appear busy, which disables the inline path. Used by the simulator.
     pub(crate) fn hold(&self) {
         self.backlog.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The end of [`Self::hold`].
+    /// Reverts [`Self::mark_busy`].
     pub(crate) fn let_go(&self) {
         self.backlog.fetch_sub(1, Ordering::Release);
     }
 
-    /// The worker, unless it works.
+    /// Locks and returns the worker, or returns `None` if it is in use.
     pub(crate) fn worker(&self) -> Option<MutexGuard<'_, W>> {
         self.worker.try_lock()
     }
 
-    /// Does work that was taken out of the inbox.
+    /// Processes items that were taken from the inbox.
     pub(crate) fn work(&self, items: &mut Vec<T>) {
         let count = items.len();
         self.worker.lock().work(items);
         self.backlog.fetch_sub(count, Ordering::Release);
     }
 
-    /// Ends the thread once it has done what was sent.
+    /// Closes the inbox. The stage's thread exits after it has processed the queued items.
     pub(crate) fn close(&self) {
         self.inbox.close();
     }

@@ -1,4 +1,4 @@
-//! Three servers in one process, over real sockets.
+//! Cluster tests with three servers in one process, connected over real sockets.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,10 +28,10 @@ use tokio::net::TcpListener;
 use uuid::Uuid;
 
 const CLUSTER: Uuid = Uuid::from_u128(7);
-/// Far above what any step takes.
+/// Timeout for each test step, far above the expected duration.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Nothing has to outlive these servers.
+/// A bootstrap store that persists nothing.
 struct NoVows;
 
 impl VowStore for NoVows {
@@ -44,7 +44,8 @@ impl VowStore for NoVows {
     }
 }
 
-/// Servers begin each life here with an empty state. So nothing is ever said to be durable, and no log is cut.
+/// A checkpoint that never reports anything as durable. The log is thus never compacted, and a server can
+/// restart from an empty state.
 struct NoCopy;
 
 impl Checkpoint for NoCopy {
@@ -79,7 +80,7 @@ impl Server {
     }
 }
 
-/// Where a server of the cluster is before it runs.
+/// The identity and storage of a test server, which persist across restarts.
 struct Place {
     id: RaftId,
     identity: Identity,
@@ -151,7 +152,7 @@ impl Place {
     }
 }
 
-/// A place with a port that is its own.
+/// Creates a server spec, and a listener on a port chosen by the operating system.
 async fn place(folder: &Path, id: u64) -> (Place, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let place = Place {
@@ -170,12 +171,12 @@ async fn place(folder: &Path, id: u64) -> (Place, TcpListener) {
     (place, listener)
 }
 
-/// Three servers that lead or follow.
+/// Starts three servers and waits until each can serve reads.
 async fn cluster(folder: &Path) -> (Vec<Place>, Vec<ServerRow>, Vec<Server>) {
     damaged_cluster(folder, |_, _| {}).await
 }
 
-/// The same, with states that are not as they should be.
+/// Starts three servers, after `corrupt` has modified the initial state of each.
 async fn damaged_cluster(
     folder: &Path,
     damage: impl Fn(RaftId, &mut State),
@@ -212,7 +213,7 @@ async fn try_set(node: &Node, key: &str, value: &str) -> Result<(), ProposeError
     node.propose(Command::KvSet(set)).await.map(|_| ())
 }
 
-/// The value as of now.
+/// Returns the value of `key` from a linearizable read.
 async fn get(node: &Node, key: &str) -> Option<String> {
     let read = tokio::time::timeout(PATIENCE, node.read(Consistency::Default)).await;
     read.unwrap().unwrap();
@@ -238,7 +239,7 @@ fn archives(server: &Server) -> Vec<PathBuf> {
     entries.map(|entry| entry.unwrap().path()).collect()
 }
 
-/// The places of the leader and of the first follower.
+/// Returns the positions in `servers` of the leader and of the first follower.
 fn roles(servers: &[Server]) -> (usize, usize) {
     let leads = |server: &Server| server.node.leader() == Some(server.node.raft_id());
     let leader = servers.iter().position(leads).unwrap();
@@ -253,7 +254,7 @@ async fn servers_that_are_removed_at_once_through_a_follower_go_one_after_the_ot
         let row = place(folder.path(), id).await.0.row();
         let add = || vec![lictor_raft::MemberChange::AddLearner(RaftId(id))];
         let added = async {
-            // Whoever leads.
+            // Try each server, because any of them may be the leader.
             for server in servers.iter().cycle() {
                 if server.node.change_members(add(), vec![row.clone()]).await.is_ok() {
                     break;
@@ -342,7 +343,7 @@ async fn the_leader_decides_on_the_shortest_ttl_whoever_is_asked() {
         refused.to_string(),
         "Invalid Session TTL '1000000000', must be between [10s=24h0m0s]"
     );
-    // The state had a look at it, and knows no such node.
+    // The command passed TTL validation and reached the state machine, which rejected the unknown node.
     assert!(
         matches!(taken, Outcome::Failed(ApplyError::MissingNode)),
         "{taken:?}"
@@ -428,7 +429,7 @@ async fn a_leader_that_takes_a_state_in_place_of_an_archive_minds_its_timers() {
     let (_, _, servers) = cluster(folder.path()).await;
     let (first, later) = roles(&servers);
     let (leader, without) = (&servers[first].node, &servers[later]);
-    // It has no room for archives.
+    // Replace the staging directory with a file, so that this server cannot stage snapshots.
     let _ = std::fs::remove_dir_all(&without.archives);
     std::fs::write(&without.archives, b"in the way").unwrap();
     let set_ttl = KvSetTtl {
@@ -495,7 +496,7 @@ async fn a_server_that_finds_the_archive_nowhere_takes_the_state_of_another() {
     assert_eq!(compare(&servers).await.differing, []);
     servers.pop().unwrap().stop().await;
 
-    // Alone it has nobody to ask.
+    // With all other servers stopped, the restarted server can fetch neither the file nor a state.
     for server in servers {
         server.stop().await;
     }
@@ -514,7 +515,7 @@ async fn a_server_that_finds_the_archive_nowhere_takes_the_state_of_another() {
     waiting.stop().await;
 }
 
-/// More than servers can tell each other in one answer.
+/// The transaction's results exceed the size limit of an RPC response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_through_a_follower_that_reads_too_much_is_refused_or_said_to_be_done() {
     let folder = tempfile::tempdir().unwrap();
@@ -552,7 +553,7 @@ async fn a_transaction_through_a_follower_that_reads_too_much_is_refused_or_said
     };
     assert_eq!((done.results.len(), done.errors.len()), (81, 0));
 
-    // What a transaction writes itself shows only when it is done.
+    // The size of values that the transaction writes itself is known only after it has been applied.
     let mut ops = vec![op(KvVerb::Set, "own", &large)];
     ops.extend((0..40).map(|_| op(KvVerb::Get, "own", "")));
     let done = follower.propose(txn(ops)).await;
@@ -587,7 +588,7 @@ async fn operators_are_answered_by_every_server() {
     }
     let mut heard = servers[leader].node.heard();
     let hears = async {
-        // A word may be lost with a connection.
+        // Retry, because a broadcast can be lost when a connection drops.
         loop {
             node.broadcast(&"hello".into());
             if let Ok(word) = tokio::time::timeout(PATIENCE / 10, heard.recv()).await {
@@ -606,7 +607,7 @@ async fn operators_are_answered_by_every_server() {
     }
 }
 
-/// One byte that is not there in the others.
+/// Corrupts a state by adding a key that the other servers do not have.
 fn damage(state: &mut State) {
     let ghost = KvSet {
         key: "ghost".into(),
@@ -636,7 +637,7 @@ async fn until(what: &str, mut done: impl FnMut() -> bool) {
         .unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
-/// Makes this server the leader.
+/// Transfers leadership to `servers[at]` and waits until it is the leader.
 async fn lead(servers: &[Server], at: usize) {
     let id = servers[at].node.raft_id();
     until("the leadership transfer", || {
@@ -685,7 +686,7 @@ async fn servers_that_hold_the_same_have_nothing_to_rebuild() {
     }
 }
 
-/// A follower, and then the leader itself, which is outvoted and hands over.
+/// Corrupts first a follower and then the leader, which is outvoted and transfers leadership.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_whose_state_differs_serves_nothing_until_it_has_rebuilt_it() {
     for leads in [1, 0] {
@@ -700,9 +701,10 @@ async fn a_server_whose_state_differs_serves_nothing_until_it_has_rebuilt_it() {
         let writes = tokio::spawn({
             let node = servers[2].node.clone();
             async move {
-                // Some of them while the state is fetched.
+                // Some of these writes overlap with the resync.
                 for n in 0..500 {
-                    // What a leader made of a write with a wrong state is not known. These may be made twice.
+                    // A write to a resyncing leader can have an unknown outcome. These writes are idempotent,
+                    // so retry them.
                     while try_set(&node, &format!("k/{n}"), "v").await.is_err() {}
                 }
             }
@@ -724,7 +726,8 @@ async fn a_server_whose_state_differs_serves_nothing_until_it_has_rebuilt_it() {
         set(&servers[0].node, "after", "v").await;
         assert_eq!(get(&servers[0].node, "k/499").await.as_deref(), Some("v"));
         assert_eq!(compare(&servers).await.differing, []);
-        // It still has all it ever acknowledged: with one of the others gone nothing is missing.
+        // The resynced server still has every entry that it acknowledged, so it can form a quorum with one
+        // other server.
         servers.pop().unwrap().stop().await;
         set(&servers[0].node, "with two", "v").await;
         assert_eq!(get(&servers[1].node, "with two").await.as_deref(), Some("v"));

@@ -1,4 +1,4 @@
-//! A part of one server that stands still, and what the others and their clients notice of it.
+//! Tests the effect of a stalled pipeline stage on other servers and on clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,12 +12,12 @@ use lictor_state::State;
 
 use crate::{place, set, until};
 
-/// A write that is not answered after this time waits for the copy.
+/// A write that takes longer than this is assumed to be blocked by the checkpoint.
 const STALLED: Duration = Duration::from_secs(1);
-/// Far more than the copy's queue takes.
+/// Upper bound on the writes needed to fill the checkpoint's mailbox.
 const WRITES_MAX: usize = 1000;
 
-/// A durable copy that takes nothing in while it is told so. Apply waits for it in the end.
+/// A checkpoint whose writes block while `stalled` is set, which eventually blocks the apply stage.
 struct Stalls {
     copy: MemCheckpoint,
     stalled: Arc<AtomicBool>,
@@ -52,7 +52,7 @@ fn write(node: &Node, key: String, value: Vec<u8>) -> impl Future<Output = ()> +
     };
     let node = node.clone();
     async move {
-        // Refused while the queue is full.
+        // Retry, because proposals are rejected while the queue is full.
         while node.propose(Command::KvSet(set.clone())).await.is_err() {}
     }
 }
@@ -80,7 +80,7 @@ async fn a_leader_shows_no_less_than_its_learner_has_shown() {
 
     stalled.store(true, Ordering::Relaxed);
     let mut writes = Vec::new();
-    // Until what is committed is not applied any more.
+    // Write until the apply stage blocks, so that committed entries stay unapplied.
     for n in 0..WRITES_MAX {
         let mut write = tokio::spawn(write(&leader.node, format!("fill/{}", n % 10), vec![0; 500_000]));
         if tokio::time::timeout(STALLED, &mut write).await.is_err() {

@@ -1,9 +1,10 @@
-//! The calling side.
+//! The client side of an RPC connection.
 //!
-//! A call is **not sent** as long as none of its bytes was handed to the connection, and of **unknown outcome** from
-//! then on until its answer is there. Why it is correct: the positions at which calls begin in the stream of bytes are
-//! kept, and compared with the number of bytes that the connection has taken when it ends. A server that stops says how
-//! many of them it has read: a call behind is as good as not sent.
+//! An RPC counts as **not sent** until its first byte is written to the connection. From then until the
+//! response arrives, its **outcome is unknown**. To distinguish the two, the client records the stream offset
+//! of each request, and compares it with the number of bytes written when the connection closes. A server
+//! that shuts down reports how many bytes it has read, and requests beyond that offset also count as not
+//! sent.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,14 +26,14 @@ use crate::wire::{FRAME_HEAD_MAX_BYTES, Frame, NotDone, WriteBuf, read_more, spl
 
 type Answer = Result<Bytes, CallError>;
 
-/// While a connection that is to be made anew waits for its last answers, new calls wait for the next one, for so long. Then
-/// it takes calls again for as long, since one that is under way may take minutes.
+/// How long new RPCs are held back while a connection drains for a key change. The connection then accepts
+/// RPCs for the same duration, and keeps alternating, because an in-flight RPC may take minutes.
 const HELD_BACK: Duration = Duration::from_secs(1);
 
-/// Why a connection ends that the other side closes in good order.
+/// The close reason after the peer announces a graceful shutdown.
 const STOPS: &str = "the peer is shutting down";
 
-/// What callers want of the connection's task.
+/// A command from a caller to the connection task.
 #[derive(Debug)]
 pub(crate) enum Order {
     Call {
@@ -42,7 +43,7 @@ pub(crate) enum Order {
         deadline: Instant,
         reply: oneshot::Sender<Answer>,
     },
-    /// The caller has gone.
+    /// The caller dropped the RPC with this ID.
     Cancel(u64),
 }
 
@@ -56,16 +57,16 @@ impl Weigh for Order {
 }
 
 impl Order {
-    /// Answers a call that does not leave.
+    /// Fails an RPC that was never sent.
     pub(crate) fn fail(self, why: NotSent) {
         if let Self::Call { reply, .. } = self {
-            // The caller may have gone.
+            // The caller may have dropped the receiver.
             let _ = reply.send(Err(why.into()));
         }
     }
 }
 
-/// The callers' end: a queue to the task of the connection, which may come and go.
+/// The handle through which callers queue RPCs. It outlives individual connections.
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) outbox: Outbox<Order>,
@@ -82,7 +83,7 @@ impl Caller {
         }
     }
 
-    /// Makes a call. When the future is dropped, the other side is told that nobody waits any more.
+    /// Sends an RPC and waits for the response. Dropping the future sends a cancellation to the peer.
     pub(crate) async fn call(
         &self,
         kind: u16,
@@ -113,12 +114,13 @@ impl Caller {
         };
         let answer = answer.await;
         waiting.id = None;
-        // The task answers every call it took; only when it is killed, with its runtime, does it not.
+        // The connection task completes every RPC that it dequeues, unless the runtime shuts down and drops
+        // the task.
         answer.unwrap_or_else(|_| Err(Lost::Connection("this server is shutting down".to_owned()).into()))
     }
 }
 
-/// A caller that waits for an answer.
+/// Queues a cancellation if the caller is dropped before the response arrives.
 struct Waiting<'a> {
     outbox: &'a Outbox<Order>,
     id: Option<u64>,
@@ -127,36 +129,40 @@ struct Waiting<'a> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            // If the queue is full, the other side stops at the deadline, which it knows.
+            // If the queue is full, the cancellation is lost, and the peer aborts the RPC at its deadline
+            // instead.
             let _ = self.outbox.push(Order::Cancel(id));
         }
     }
 }
 
-/// A call that has been encoded.
+/// An RPC that has been encoded into the write buffer and awaits its response.
 struct Pending {
     reply: oneshot::Sender<Answer>,
     deadline: Instant,
-    /// Where its frame begins in all that this connection is given to write.
+    /// The offset of the request frame in the connection's outbound byte stream.
     start: u64,
 }
 
-/// One connection's calls.
+/// The client-side state of one RPC connection.
 struct Calls<'a> {
     pending: HashMap<u64, Pending>,
     out: WriteBuf,
-    /// How many bytes the connection has taken.
+    /// Total number of bytes written to the connection.
     handed: u64,
     contact: &'a Contact,
-    /// How many pings were sent since anything was read. Counted rather than timed: after a pause of this process, what
-    /// came meanwhile has not been read yet.
+    /// Number of pings sent since the last read. A count is used instead of a timer because, after this
+    /// process was paused, pongs may be waiting unread in the socket.
     unanswered_pings: u32,
-    /// Why the connection ended.
+    /// The close reason, reported to the RPCs that are still pending.
     why: String,
 }
 
-/// Runs one connection until it ends, and says how it did. Calls that it took are answered then, also when the future
-/// is dropped; those in the outbox stay there. Asks for signs of life if `pings`.
+/// Drives one connection until it closes, and returns the reason. Sends periodic pings if `send_pings` is
+/// set.
+///
+/// All dequeued RPCs are completed when the future returns or is dropped. RPCs that are still queued stay in
+/// the queue.
 pub(crate) async fn drive(
     stream: Stream,
     caller: &Caller,
@@ -182,7 +188,7 @@ pub(crate) async fn drive(
     }
 }
 
-/// Ends the calls of the queue whose time is over before they could leave.
+/// Fails the queued RPCs whose deadline expired before they could be sent.
 pub(crate) fn expire(outbox: &Outbox<Order>, now: Instant) {
     let over = |order: &Order| matches!(order, Order::Call { deadline, .. } if *deadline <= now);
     for order in outbox.remove_if(over) {
@@ -191,7 +197,8 @@ pub(crate) fn expire(outbox: &Outbox<Order>, now: Instant) {
 }
 
 impl Calls<'_> {
-    /// Returns in good order, all calls that were taken being answered, when the connection is to be made anew.
+    /// Runs the I/O loop. Returns `Ok` if a key change requires a reconnect, once all in-flight RPCs have
+    /// completed.
     async fn run(
         &mut self,
         stream: Stream,
@@ -253,7 +260,7 @@ impl Calls<'_> {
         let now = Instant::now();
         outbox.drain(|order| {
             match order {
-                // Nobody waits: it need not leave.
+                // The caller has already dropped the RPC, so skip sending it.
                 Order::Call { reply, .. } if reply.is_closed() => {}
                 Order::Call { deadline, reply, .. } if deadline <= now => {
                     let _ = reply.send(Err(NotSent::Deadline.into()));
@@ -317,7 +324,7 @@ impl Calls<'_> {
                     ));
                 }
             };
-            // Not there any more: its deadline has passed.
+            // The RPC is no longer pending if it timed out or was cancelled.
             if let Some(pending) = self.pending.remove(&id) {
                 let _ = pending.reply.send(answer);
             }
@@ -325,10 +332,11 @@ impl Calls<'_> {
         Ok(())
     }
 
-    /// The other side stops: it has taken calls up to a place in the stream of bytes, and answered them.
+    /// Fails, as not sent, the RPCs that start at or after offset `consumed`. The peer is shutting down and
+    /// has processed only the requests before that offset.
     fn fail_from(&mut self, taken: u64) {
         for (_, pending) in self.pending.extract_if(|_, pending| pending.start >= taken) {
-            // The caller may have gone.
+            // The caller may have dropped the receiver.
             let _ = pending
                 .reply
                 .send(Err(NotSent::Unreachable(STOPS.to_owned()).into()));
@@ -349,17 +357,18 @@ impl Calls<'_> {
         Ok(())
     }
 
-    /// Ends the calls whose time is over.
+    /// Removes the in-flight RPCs that timed out or were dropped by their caller.
     fn sweep(&mut self, now: Instant) {
         let over = |pending: &Pending| pending.deadline <= now || pending.reply.is_closed();
         for (_, pending) in self.pending.extract_if(|_, pending| over(pending)) {
-            // Unknown even if its bytes have not left yet: they may leave later.
+            // The outcome is unknown even if the request is still in the write buffer, because it may be
+            // written later.
             let _ = pending.reply.send(Err(Lost::Deadline.into()));
         }
     }
 }
 
-/// However the connection ends, its calls are told.
+/// Fails all pending RPCs, regardless of how the connection ended.
 impl Drop for Calls<'_> {
     fn drop(&mut self) {
         for (_, pending) in self.pending.drain() {
@@ -381,7 +390,7 @@ mod tests {
 
     use super::*;
 
-    /// More than the sockets of both sides hold, so that some calls cannot leave.
+    /// The requests together exceed both socket buffers, so that some of them cannot be written.
     const CALLS: usize = 30;
     const BODY_BYTES: usize = 1024 * 1024;
 

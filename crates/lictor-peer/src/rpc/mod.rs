@@ -1,4 +1,4 @@
-//! Calls: many at a time on one connection, each with an id, a deadline and one answer.
+//! RPCs multiplexed over one connection. Each has an ID, a deadline and a single response.
 
 mod client;
 mod server;
@@ -8,7 +8,7 @@ pub(crate) use server::serve;
 
 use std::time::Duration;
 
-/// How often deadlines are looked at while calls wait: one timer for all calls of a connection.
+/// Interval between deadline checks while RPCs are pending. One timer serves all RPCs of a connection.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
-/// Nothing more is taken to be written while this much waits.
+/// A connection takes on no more work while this many bytes await writing.
 const WRITE_HIGH_BYTES: usize = 1024 * 1024;

@@ -1,5 +1,7 @@
-//! The answering side. All calls of a connection are polled by the one task of the connection, so a call costs no task,
-//! and all answers that are ready leave in one write.
+//! The server side of an RPC connection.
+//!
+//! The connection's task polls all of its handler futures. No task is spawned per RPC, and all ready
+//! responses are sent in one write.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,7 +22,8 @@ use crate::handler::Handler;
 use crate::stream::{Stream, split};
 use crate::wire::{FRAME_HEAD_MAX_BYTES, Frame, LENGTH_BYTES, NotDone, WriteBuf, read_more, split_frame};
 
-/// A call that is being handled. Becomes its id, and its answer unless it was stopped.
+/// An RPC that is being handled. Resolves to the RPC's ID and its response, which is `None` if the RPC was
+/// aborted.
 struct Running {
     id: u64,
     call: Abortable<BoxFuture<'static, Bytes>>,
@@ -42,18 +45,21 @@ struct Calls<'a> {
     running: FuturesUnordered<Running>,
     stop: HashMap<u64, Stop>,
     out: WriteBuf,
-    /// How many bytes of whole frames were read.
+    /// Total size of the complete frames read so far, including length prefixes.
     taken: u64,
 }
 
-/// How and when to stop a call.
+/// The abort handle and deadline of a running RPC.
 struct Stop {
     handle: AbortHandle,
     deadline: Instant,
 }
 
-/// Answers one connection until it ends, which is always an error. `heard` is told that something came. Once `closing`
-/// is cancelled no call is taken any more, and the connection ends when those that were taken are answered.
+/// Serves RPCs until the connection closes, and returns the error that closed it. Calls `on_contact` whenever
+/// data arrives.
+///
+/// Once `closing` is cancelled, no more requests are read, and the connection closes after the running RPCs
+/// complete.
 pub(crate) async fn serve(
     stream: Stream,
     handler: &dyn Handler,
@@ -107,7 +113,8 @@ impl Calls<'_> {
         while writer.has_work(&self.out) {
             writer.step(&mut self.out).await?;
         }
-        // The other side closes when it has read that. To close first, with calls unread, could cost it the answers.
+        // The client closes the connection when it reads the `Closing` frame. Closing first, with unread
+        // requests in the socket, could reset the connection and discard responses.
         loop {
             incoming.clear();
             read_more(&mut reader, &mut incoming).await?;
@@ -152,7 +159,7 @@ impl Calls<'_> {
         Ok(())
     }
 
-    /// Takes `first` and whatever else is ready.
+    /// Encodes the response of `first` and of other completed RPCs, until the write buffer is full.
     fn take_answers(&mut self, first: (u64, Option<Bytes>)) {
         let mut next = Some(first);
         while let Some((id, answer)) = next {
@@ -165,7 +172,7 @@ impl Calls<'_> {
                     let reason = NotDone::AnswerTooLarge;
                     Frame::NotDone { id, reason }.put(&mut self.out);
                 }
-                // Nobody waits for it.
+                // The RPC was cancelled or timed out, so the client expects no response.
                 None => {}
             }
             if self.out.remaining() >= WRITE_HIGH_BYTES {

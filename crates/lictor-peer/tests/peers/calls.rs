@@ -1,4 +1,4 @@
-//! Calls: deadlines, cancellation, and what is known when a connection ends.
+//! Tests RPC deadlines, cancellation, and the outcome reported when a connection closes.
 
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,7 @@ async fn a_call_past_its_deadline_ends_on_both_sides_with_an_unknown_outcome() {
 #[tokio::test]
 async fn a_call_that_could_not_leave_by_its_deadline_was_not_sent() {
     let a = Plan::new(1).start().await;
-    // Accepts, by its backlog, and says nothing.
+    // The kernel completes the TCP handshake through the listen backlog, but the listener never responds.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peer = RaftId(9);
     a.peers
@@ -105,7 +105,8 @@ async fn a_connection_that_ends_after_the_call_left_makes_its_outcome_unknown() 
     );
 }
 
-/// So a server that stops costs its callers nothing: they know what was done, and what they may ask of another.
+/// A graceful shutdown leaves no outcome unknown: each caller gets a response or can safely retry on another
+/// server.
 #[tokio::test]
 async fn a_server_that_stops_answers_what_it_has_taken_and_says_what_it_has_not() {
     for security in [Security::open(), Security::cluster_key(&[7; 32]).unwrap()] {
@@ -148,7 +149,8 @@ async fn a_call_to_who_cannot_be_reached_or_is_unknown_was_not_sent() {
     let (a, b) = two().await;
     a.call(b.id, ECHO, b"connected").await.unwrap();
     b.peers.stop().await;
-    // Until the loss is noticed a call may leave, and its outcome is unknown; then it is refused, at once.
+    // Until the client detects the disconnect, an RPC may be written and have an unknown outcome. After that,
+    // RPCs fail immediately.
     let error = loop {
         match a.call(b.id, ECHO, b"x").await {
             Err(CallError::NotSent(error)) => break error,
@@ -193,7 +195,7 @@ async fn more_calls_than_the_limit_are_refused_as_not_sent() {
         tokio::spawn(async move { peers.call(RaftId(2), NEVER, Bytes::new(), deadline).await })
     };
 
-    // Two are there, two wait here.
+    // Two RPCs run on the peer, and two more fill the local queue.
     let running = [call(), call()];
     b.event(began(NEVER)).await;
     b.event(began(NEVER)).await;

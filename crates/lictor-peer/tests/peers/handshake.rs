@@ -1,4 +1,4 @@
-//! Who is let in.
+//! Tests which peers the handshake accepts and rejects.
 
 use lictor_peer::certs::{self, Authority, Pair, Request, Use};
 use lictor_peer::{CallError, NotSent, Role, Security, SecurityError};
@@ -94,7 +94,7 @@ async fn a_certificate_of_another_authority_is_refused_and_named() {
 async fn who_has_a_certificate_but_not_a_servers_is_refused_on_both_sides() {
     let authority = authority();
     let b = Plan::secured(2, certified(&authority, "dc1")).start().await;
-    // Of the same authority, for the servers of another datacenter.
+    // This certificate is from the same CA, but for the servers of another datacenter.
     let a = Plan::secured(1, certified(&authority, "dc2")).start().await;
 
     let from_a = a.ask_refused(b.address).await;
@@ -286,7 +286,7 @@ async fn servers_of_other_datacenters_may_ask_from_abroad_and_not_else() {
     assert!(refused.to_string().contains("different cluster key"), "{refused}");
 }
 
-/// Who has the certificate of a client agent may ask, and take no part in raft.
+/// A client agent certificate permits RPCs, but not the streams that are reserved for servers.
 #[tokio::test]
 async fn an_agents_certificate_is_told_from_a_servers() {
     let authority = authority();

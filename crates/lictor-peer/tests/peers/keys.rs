@@ -1,4 +1,4 @@
-//! Cluster keys that change while servers talk.
+//! Tests cluster key rotation while servers are connected.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,7 +20,7 @@ fn shared(keys: &[u8]) -> Security {
     Security::keyring(&keys, |_| Ok(())).unwrap()
 }
 
-/// Gives a server these keys, the primary first.
+/// Replaces a server's keyring with `keys`, primary first.
 fn set(peers: &Peers, keys: &[u8]) {
     let keys = keys.iter().map(|byte| key(*byte)).collect();
     peers
@@ -31,7 +31,7 @@ fn set(peers: &Peers, keys: &[u8]) {
         .unwrap();
 }
 
-/// A call of a server, on a task of its own.
+/// Spawns a task that sends an RPC.
 fn calling(from: &Server, to: RaftId, kind: u16) -> JoinHandle<Result<Bytes, CallError>> {
     let peers = from.peers.clone();
     tokio::spawn(async move {
@@ -54,7 +54,7 @@ async fn a_key_is_changed_for_another_and_no_call_is_lost() {
         set(&a.peers, keys);
         set(&b.peers, keys);
     }
-    // What is under way is answered where it was asked, and only then is the connection made anew.
+    // The in-flight RPC completes on the old connection before the client reconnects.
     let next = calling(&a, b.id, ECHO);
     b.handler.later.notify_one();
     assert_eq!(slow.await.unwrap().unwrap(), "call");
@@ -106,7 +106,7 @@ async fn who_has_a_removed_key_alone_is_cut_and_stays_outside() {
     assert_eq!(text, "the peer uses a different cluster key");
 }
 
-/// Each shows its own primary key to the other, which has it too.
+/// Each server presents its own primary key, which is also in the other server's keyring.
 #[tokio::test]
 async fn servers_with_different_primary_keys_talk() {
     let a = Plan::secured(1, shared(&[1, 2])).start().await;

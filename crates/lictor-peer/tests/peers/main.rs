@@ -1,4 +1,4 @@
-//! Servers that talk over real sockets of this machine.
+//! Integration tests of the peer transport over loopback sockets.
 
 #![expect(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! Who connects and is no server, or a bad one.
+//! Tests with raw sockets that speak another protocol or violate the peer protocol.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::server::{PATIENCE, Plan, Server};
 const RAFT: u8 = 1;
 const RPC: u8 = 3;
 
-/// Waits until the other side closes, and answers what it said.
+/// Reads until the remote side closes the connection, and returns the bytes received.
 async fn rest(mut socket: TcpStream) -> Vec<u8> {
     let mut said = Vec::new();
-    // A reset is an end too.
+    // A connection reset also counts as a close.
     let _ = tokio::time::timeout(PATIENCE, socket.read_to_end(&mut said))
         .await
         .expect("the server should close the connection");
@@ -30,7 +30,7 @@ async fn said(server: &Server, bytes: &[u8]) -> Vec<u8> {
     rest(socket).await
 }
 
-/// Connects as a server of the cluster does.
+/// Opens a socket and completes the handshake as a member of the cluster.
 async fn introduced(server: &Server, lane: u8) -> TcpStream {
     let mut socket = TcpStream::connect(server.address).await.unwrap();
     let preamble = [1, 1, lane, 0];
@@ -70,7 +70,7 @@ async fn garbage_is_closed_without_an_answer_and_disturbs_nobody() {
 
     assert_eq!(said(&a, b"GET / HTTP/1.1\r\n\r\n").await, b"");
     assert_eq!(said(&a, &[0; 4096]).await, b"");
-    // The right beginning, and a hello that is none, or too long.
+    // Send a valid preamble, followed by a hello that is malformed, oversized or empty.
     for hello in [
         &b"\x04\0\0\0\xff\xff\xff\xff"[..],
         b"\xff\xff\xff\xff",
@@ -144,7 +144,7 @@ async fn slow_strangers_are_closed_and_many_are_not_taken() {
     slow.write_all(b"LICT\x01\x01\x03\x00\x40").await.unwrap();
     let mut answered = [0; 8];
     slow.read_exact(&mut answered).await.unwrap();
-    // Both places are taken, so this one is closed before it says anything.
+    // Both handshake permits are in use, so the server closes the third connection immediately.
     assert_eq!(rest(TcpStream::connect(a.address).await.unwrap()).await, b"");
     assert_eq!(rest(half_open).await, b"");
     assert_eq!(rest(slow).await, b"");

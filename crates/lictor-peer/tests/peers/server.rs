@@ -1,4 +1,4 @@
-//! A server for tests: it echoes, waits or blocks as it is asked, and records what happened.
+//! A test server that echoes, delays or blocks on request, and records its events.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,23 +17,23 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use uuid::Uuid;
 
-/// Answers what it is asked.
+/// RPC kind that echoes the request body.
 pub(crate) const ECHO: u16 = 1;
-/// Never answers.
+/// RPC kind that never responds.
 pub(crate) const NEVER: u16 = 2;
-/// Answers what it is asked, once it is told to.
+/// RPC kind that echoes the request body once the test releases it.
 pub(crate) const LATER: u16 = 4;
-/// Answers with more than it may.
+/// RPC kind whose response exceeds the size limit.
 pub(crate) const TOO_MUCH: u16 = 3;
 
-/// Long enough for any machine; nothing waits so long unless it fails.
+/// Generous timeout for slow machines. Only a failing test waits this long.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Happened {
     Raft(RaftId, Bytes),
     Began(u16),
-    /// A call that never answers was dropped.
+    /// The handler future of a [`NEVER`] RPC was dropped.
     Dropped,
     Connected(RaftId),
     Unreachable(RaftId),
@@ -41,13 +41,14 @@ pub(crate) enum Happened {
 
 pub(crate) struct Recorder {
     events: UnboundedSender<Happened>,
-    /// Appends are taken only while it is open. To close it takes a runtime of several threads.
+    /// Append messages block the handler while the gate is closed. Closing it requires a multi-threaded
+    /// runtime.
     gate: (Mutex<bool>, Condvar),
-    /// Lets one call of kind [`LATER`] end.
+    /// Releases one RPC of kind [`DELAYED`].
     pub(crate) later: Arc<Notify>,
     pub(crate) bulk: UnboundedSender<(u16, Bytes, BulkStream)>,
     refused_name: Option<&'static str>,
-    /// Who called last.
+    /// The role of the most recent RPC caller.
     role: Mutex<Option<Role>>,
 }
 
@@ -84,7 +85,8 @@ impl Handler for Recorder {
 
     fn raft(&self, from: RaftId, message: Bytes) {
         if message.starts_with(b"append") && !*self.gate.0.lock() {
-            // A worker that just stood still could be the one that sockets and timers of all tasks wait for.
+            // Use `block_in_place`, because this worker may be the one that drives I/O and timers for all
+            // tasks.
             tokio::task::block_in_place(|| {
                 let mut open = self.gate.0.lock();
                 self.gate.1.wait_while(&mut open, |open| !*open);
@@ -144,7 +146,7 @@ pub(crate) struct Server {
     pub(crate) bulk: UnboundedReceiver<(u16, Bytes, BulkStream)>,
 }
 
-/// How a server is to be.
+/// Configuration of a test server.
 pub(crate) struct Plan {
     pub(crate) id: u64,
     pub(crate) security: Security,
@@ -214,7 +216,7 @@ impl Plan {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // A runtime does not end while somebody stands at the gate: a test that fails is to end too.
+        // The runtime cannot shut down while a handler is blocked on the gate, so a failing test would hang.
         self.handler.open_gate(true);
     }
 }
@@ -224,7 +226,7 @@ impl Server {
         self.peers.set_address(other.id, &other.address.to_string());
     }
 
-    /// The next event that `wanted` makes something of.
+    /// Waits for the next event for which `filter` returns `Some`.
     pub(crate) async fn event<T>(&mut self, wanted: impl Fn(Happened) -> Option<T>) -> T {
         let search = async {
             loop {
@@ -258,13 +260,13 @@ impl Server {
             .await
     }
 
-    /// Calls until the peer can be reached.
+    /// Retries an echo RPC until it succeeds.
     pub(crate) async fn call_until_reached(&self, to: RaftId) -> Bytes {
         let began = Instant::now();
         loop {
             match self.call(to, ECHO, b"there?").await {
                 Ok(answer) => return answer,
-                // An echo may be asked for twice, so one that was lost with an old connection does not matter.
+                // An echo is idempotent, so it is safe to retry even if it was lost with an old connection.
                 Err(CallError::NotSent(_) | CallError::OutcomeUnknown(_)) if began.elapsed() < PATIENCE => {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
@@ -273,7 +275,7 @@ impl Server {
         }
     }
 
-    /// Asks whoever is at an address to echo.
+    /// Sends a one-shot echo RPC to `address`.
     pub(crate) async fn ask(&self, address: SocketAddr) -> Result<(Remote, Bytes), CallError> {
         let deadline = Instant::now() + PATIENCE;
         let hello = Bytes::from_static(b"hello");
@@ -282,7 +284,7 @@ impl Server {
             .await
     }
 
-    /// Why asking does not work.
+    /// Sends a one-shot RPC that must be rejected, and returns the reason.
     pub(crate) async fn ask_refused(&self, address: SocketAddr) -> String {
         match self.ask(address).await {
             Err(CallError::NotSent(NotSent::Refused(why))) => why,

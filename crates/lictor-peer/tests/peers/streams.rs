@@ -1,4 +1,4 @@
-//! Raft messages and bulk streams.
+//! Tests Raft streams and bulk streams.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -24,7 +24,7 @@ async fn two(limits: Limits) -> (Server, Server) {
     (a, b)
 }
 
-/// Sends large appends until no more are taken.
+/// Sends large appends until one is dropped. Returns the number queued and the error.
 fn fill(a: &Server, to: RaftId) -> (usize, Dropped) {
     let message = large_append();
     let mut taken = 0;
@@ -60,7 +60,7 @@ async fn a_full_queue_drops_and_a_lost_connection_reports_what_it_lost() {
     };
     let (mut a, b) = two(limits).await;
     b.handler.open_gate(false);
-    // Until the connection is full as well.
+    // Keep sending until the socket buffers are full too.
     while fill(&a, b.id).0 > 0 {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -117,7 +117,7 @@ async fn nothing_is_taken_for_a_peer_that_is_not_there() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_slow_reader_slows_the_writer_of_a_bulk_stream() {
     const CHUNKS: usize = 192;
-    /// What sockets and TLS of both sides may hold, generously.
+    /// A generous upper bound on the chunks that the socket and TLS buffers of both sides can hold.
     const AHEAD_MAX: usize = 64;
     let key = || Security::cluster_key(&[3; 32]).unwrap();
     for security in [[Security::open(), Security::open()], [key(), key()]] {

@@ -1,7 +1,8 @@
-//! Committed entries on their way to the apply thread.
+//! Dispatches committed entries to the apply thread.
 //!
-//! A conf-change entry is a barrier: apply stops there, raft-rs takes the change in, apply stores the members
-//! with the applied index and goes on. Until then nothing behind it is given out.
+//! A membership change (conf-change entry) is a barrier. The apply thread stops at the entry, raft-rs applies
+//! the change, and the apply thread then stores the new membership together with the applied index. No later
+//! entry is dispatched until then.
 
 use std::collections::VecDeque;
 
@@ -14,17 +15,17 @@ use raft_proto::ConfChangeI as _;
 use super::Core;
 use crate::{Committed, ConfEcho, Config, LogReader, Output};
 
-/// How far apply is.
+/// Tracks the progress of the apply thread.
 pub(super) struct Applying {
-    /// The last entry given out.
+    /// Index of the last entry dispatched to the apply thread.
     given: LogIndex,
-    /// The last entry reported applied.
+    /// Index of the last entry that the apply thread reported as applied.
     applied: LogIndex,
-    /// The conf-change entry apply stands at.
+    /// The dispatched membership change that is not yet applied, if any.
     barrier: Option<Barrier>,
-    /// Committed entries behind the barrier. At most one `Ready`'s worth.
+    /// Committed entries held back by the barrier. They come from at most one `Ready`.
     behind: VecDeque<Entry>,
-    /// What was given out and is not applied: the last index and the bytes of each batch.
+    /// The last index and the size in bytes of each batch that is dispatched but not yet applied.
     batches: VecDeque<(LogIndex, u64)>,
     bytes: u64,
 }
@@ -32,7 +33,7 @@ pub(super) struct Applying {
 struct Barrier {
     index: LogIndex,
     change: ConfChangeV2,
-    /// Whether raft-rs has taken it in.
+    /// Whether the apply thread's decision on the change has been processed.
     done: bool,
 }
 
@@ -48,7 +49,7 @@ impl Applying {
         }
     }
 
-    /// Whether apply stands, or will stand, at a conf change.
+    /// Returns `true` if a membership change is dispatched but not yet applied.
     pub(super) fn is_at_barrier(&self) -> bool {
         self.barrier.is_some()
     }
@@ -59,7 +60,7 @@ impl Applying {
             || self.bytes >= config.max_applying_bytes
     }
 
-    /// The state was replaced by one that ends here.
+    /// Resets the progress after a snapshot that ends at `index` has replaced the state.
     pub(super) fn restart(&mut self, at: LogIndex) {
         *self = Self::new(at);
     }
@@ -79,7 +80,7 @@ impl Applying {
 }
 
 impl<R: LogReader> Core<R> {
-    /// Gives committed entries to apply, up to a barrier.
+    /// Dispatches committed entries to the apply thread, up to and including the next membership change.
     pub(super) fn give(&mut self, entries: Vec<Entry>, out: &mut Vec<Output>) {
         self.applying.behind.extend(entries);
         let mut batch = Vec::new();
@@ -125,7 +126,7 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Apply has done all up to `index`.
+    /// Records that the apply thread has applied all entries up to `index`.
     pub(super) fn applied(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         assert!(
             index <= self.applying.given,
@@ -153,7 +154,8 @@ impl<R: LogReader> Core<R> {
         self.give(Vec::new(), out);
     }
 
-    /// Apply stands at the conf change and has decided about it.
+    /// Handles the apply thread's decision on the membership change at `index`, and outputs the resulting
+    /// membership.
     pub(super) fn conf_reached(&mut self, index: LogIndex, echo: &ConfEcho, out: &mut Vec<Output>) {
         let Some(barrier) = self
             .applying
@@ -166,7 +168,7 @@ impl<R: LogReader> Core<R> {
         barrier.done = true;
         if *echo == ConfEcho::Accept {
             if let Err(error) = self.raw.apply_conf_change(&barrier.change) {
-                // Every member refuses it alike.
+                // The failure is deterministic, so every member rejects the change.
                 tracing::error!(%index, %error, "failed to apply Raft membership change; the membership is unchanged");
             }
             self.lease.end();
@@ -175,7 +177,7 @@ impl<R: LogReader> Core<R> {
             self.resign_without_vote();
             self.publish_lease(out);
             if self.is_leader() {
-                // A new lease, and a first sign of life to new members.
+                // Heartbeat immediately, to acquire a new lease and to contact new members.
                 self.beat();
             }
         }
@@ -187,7 +189,8 @@ impl<R: LogReader> Core<R> {
 }
 
 fn conf_change(entry: &Entry) -> ConfChangeV2 {
-    // Only this crate makes them, and raft-rs decoded them before it appended them.
+    // Decoding cannot fail: only this crate creates these entries, and raft-rs decoded them before appending
+    // them.
     if entry.get_entry_type() == EntryType::EntryConfChange {
         ConfChange::decode(entry.data.as_slice()).map(ConfChange::into_v2)
     } else {

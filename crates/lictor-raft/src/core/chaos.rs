@@ -1,6 +1,8 @@
-//! Three members under random loss, reordering, duplication, slow disks, busy applies and power cuts. Whatever
-//! happens, members agree on every applied entry and no acknowledged command is lost; and once the faults end
-//! they make progress again.
+//! Randomized fault test of three members under message loss, reordering and duplication, slow disks, a slow
+//! apply thread and power loss.
+//!
+//! Checks that the members agree on every applied entry, that no acknowledged command is lost, and that the
+//! cluster makes progress once the faults stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +15,7 @@ use crate::{Config, Input, ProposalId, ReadId, Why};
 const MEMBERS: u64 = 3;
 const STEPS: u64 = 1000;
 
-/// Next to nothing of the log is kept, so that snapshots are needed often.
+/// Returns a configuration that retains almost no log, so that snapshots are needed often.
 fn config(id: u64, incarnation: u64) -> Config {
     Config {
         trailing_entries: 0,
@@ -25,13 +27,13 @@ fn config(id: u64, incarnation: u64) -> Config {
 
 #[derive(Default)]
 struct History {
-    /// What was applied at each index, by whoever was first.
+    /// The entry at each index, as applied by the first member to reach that index.
     applied: BTreeMap<LogIndex, (Term, bytes::Bytes)>,
     leaders: BTreeMap<Term, u64>,
     acknowledged: BTreeSet<bytes::Bytes>,
-    /// What its proposer was told would never be applied.
+    /// Commands that were reported as replaced, and so must never be applied.
     replaced: BTreeSet<bytes::Bytes>,
-    /// The highest index acknowledged when a read began.
+    /// For each read, the highest index that any member had applied when the read started.
     reads: BTreeMap<(u64, ReadId), LogIndex>,
 }
 
@@ -127,7 +129,7 @@ fn step(cluster: &mut Cluster, random: &mut SplitMix, history: &mut History, num
             cluster.node(id).rate = rate;
         }
         93 => {
-            // Long enough for another to lead.
+            // Isolate the leader long enough for another member to be elected.
             let id = cluster.leader().unwrap_or(id);
             cluster.cut_off = BTreeSet::from([id]);
             cluster.propose(id, number * 10..number * 10 + 2);
@@ -139,7 +141,7 @@ fn step(cluster: &mut Cluster, random: &mut SplitMix, history: &mut History, num
         }
         _ => cluster.flush(id),
     }
-    // The network loses, doubles and reorders.
+    // The network drops, duplicates and reorders messages.
     for _ in 0..random.below(3) {
         let count = cluster.network.len() as u64;
         if count > 1 {
@@ -165,7 +167,7 @@ fn members_agree_and_nothing_acknowledged_is_lost_under_any_fault() {
         let mut history = History::default();
         let mut cluster = Cluster::with_settings(MEMBERS, config);
         for (id, rate) in [(1, 95), (2, 100), (3, 105)] {
-            // Each is the slow one in some runs.
+            // Vary with the seed which member has the slow clock.
             cluster.node(1 + (id + seed) % MEMBERS).rate = rate;
         }
         for number in 1..STEPS {

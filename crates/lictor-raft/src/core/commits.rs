@@ -1,17 +1,19 @@
-//! How followers learn what is committed.
+//! Propagates the commit index to followers.
 //!
-//! A leader that told them at once would send each of them a message more for every batch of entries, and get an answer
-//! to it. Clients that wait for a commit send the next write when they have their answer, and the word goes with that:
-//! so it is sent by itself only when nothing comes for a moment ([`Input::Lull`](crate::Input::Lull)).
+//! Broadcasting every commit immediately would cost one more message and response per follower for each
+//! batch. Clients usually send their next write as soon as the previous one commits, so the commit index is
+//! piggybacked on the next append. It is sent on its own only when the leader is briefly idle
+//! ([`Input::Idle`](crate::Input::Idle)).
 //!
-//! A follower that cannot wait so long hears of a commit in another way: with the answer to a read round, or from the
-//! leader that answers a write which went through it ([`Input::Committed`](crate::Input::Committed)).
+//! A follower that needs the commit index sooner gets it from a ReadIndex response, or as a commit hint in
+//! the leader's response to a forwarded write ([`Input::Committed`](crate::Input::Committed)).
 //!
-//! # Why it is correct
-//! Whoever says that an entry is committed names its index and term. There is one entry of that index and term, and what
-//! is before it is the same in all logs that hold it. So a follower whose log holds it may count it and all before as
-//! committed, whatever term it is in, and whoever said it.
-//! `word_of_a_commit_counts_only_where_the_log_holds_that_entry`
+//! # Correctness
+//!
+//! A commit hint names an index and a term. By the Log Matching Property, these identify one entry, and all
+//! logs that contain it agree on every earlier entry. A follower whose log contains the entry may therefore
+//! commit up to it, regardless of its current term and of the hint's source. Test:
+//! `commit_hint_applies_only_if_log_contains_the_entry`.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +22,12 @@ use lictor_proto::LogIndex;
 use super::Core;
 use crate::{LogPosition, LogReader};
 
-/// Word of commits, out and in.
+/// Tracks commit indexes sent to followers, and commit hints received from other members.
 #[derive(Default)]
 pub(super) struct Commits {
-    /// What this leader has told each member.
+    /// The highest commit index that this leader has sent to each member.
     told: BTreeMap<u64, LogIndex>,
-    /// An entry that is committed and was not in this member's log when it heard so.
+    /// A committed entry that was not yet in this member's log when the hint arrived.
     heard: Option<LogPosition>,
 }
 
@@ -35,19 +37,20 @@ impl Commits {
         *told = commit.max(*told);
     }
 
-    /// A reign has begun or is over.
+    /// Clears the sent indexes. Called when the term or this member's role changes.
     pub(super) fn forget_told(&mut self) {
         self.told.clear();
     }
 }
 
 impl<R: LogReader> Core<R> {
-    /// Whether this member leads and another has not been told of all that is committed.
+    /// Returns `true` if this member is the leader and has not sent its latest commit index to every other
+    /// member.
     pub fn owes_commit(&self) -> bool {
         self.is_leader() && self.untold().next().is_some()
     }
 
-    /// Those that have not been told.
+    /// Returns the members that have not been sent the latest commit index.
     fn untold(&self) -> impl Iterator<Item = u64> {
         let raft = &self.raw.raft;
         let commit = LogIndex(raft.raft_log.committed);
@@ -55,7 +58,7 @@ impl<R: LogReader> Core<R> {
         others.filter(move |id| self.commits.told.get(id).is_none_or(|told| *told < commit))
     }
 
-    /// Nothing came that the word could go with.
+    /// Sends the commit index in a separate append, because there are no new entries to carry it.
     pub(super) fn tell_commit(&mut self) {
         if !self.is_leader() {
             return;
@@ -63,7 +66,8 @@ impl<R: LogReader> Core<R> {
         let commit = LogIndex(self.raw.raft.raft_log.committed);
         for id in self.untold().collect::<Vec<_>>() {
             self.raw.raft.send_append(id);
-            // Nothing is sent to a member that is not known to have the entries: the next heartbeat tells it.
+            // raft-rs may send nothing to a member that is not known to have the entries. A later heartbeat
+            // then carries the commit index.
             self.commits.note_told(id, commit);
         }
     }
@@ -76,13 +80,13 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Takes in what was heard, once the log holds it.
+    /// Advances the commit index to the pending hint, if the log now contains that entry.
     pub(super) fn use_heard_commit(&mut self) {
         let Some(heard) = self.commits.heard else {
             return;
         };
         let log = &mut self.raw.raft.raft_log;
-        // A founding entry is in no log.
+        // The bootstrap position has no entry in any log.
         let known = heard.index.0 <= log.committed || heard.term.0 == 0;
         if known || log.maybe_commit(heard.index.0, heard.term.0) {
             self.commits.heard = None;

@@ -1,12 +1,13 @@
-//! How far the log may be cut: never past the durable state, and not past what others still need.
+//! Decides how far the log may be compacted: never beyond the flushed state, and not beyond entries that
+//! other members still need.
 //!
-//! | kept below the durable state | by whom |
+//! | entries retained below the flushed index | applies to |
 //! |---|---|
-//! | nothing | a sole voter without learners |
-//! | `trailing_entries`, none from before a restore | all others: members restart, and any may lead next |
-//! | back to the slowest live follower, and to a snapshot under way | the leader |
-//! | nothing for others while the disk is nearly full | the leader |
-//! | never more than `keep_entries`, `keep_bytes` | all |
+//! | none | a sole voter without learners |
+//! | `trailing_entries`, but none from before a snapshot restore | all other members, since members restart and any voter may become leader |
+//! | those needed by the slowest live follower, or after a Raft snapshot in flight | the leader |
+//! | none for lagging followers while the disk is nearly full | the leader |
+//! | at most `max_retained_entries` and `max_retained_bytes` | all members |
 
 use std::collections::VecDeque;
 
@@ -15,21 +16,23 @@ use lictor_proto::LogIndex;
 use super::Core;
 use crate::{LogEntry, LogReader, Output};
 
-/// A sample is taken each time this many bytes were appended.
+/// Number of appended bytes between two samples.
 const SAMPLE_BYTES: u64 = 1 << 20;
 
-/// How many bytes the log holds, sampled. Counts from the start of the process.
+/// Estimates the size of the log by sampling. Counts only entries appended since the process started.
 #[derive(Default)]
 pub(super) struct LogBytes {
     total: u64,
-    /// Indexes, and the bytes appended up to and with them. At most one a MiB, so bounded by the log's bound.
+    /// Pairs of an index and the total bytes appended up to and including it. There is at most one per MiB,
+    /// so the log's size limit bounds their number.
     samples: VecDeque<(LogIndex, u64)>,
 }
 
 impl LogBytes {
     pub(super) fn append(&mut self, entries: &[LogEntry]) {
         let Some(first) = entries.first() else { return };
-        // Replaced entries are counted as long as no sample lies behind them: a MiB at most.
+        // Drop the samples of overwritten entries. Overwritten entries after the last sample stay counted, an
+        // error of at most 1 MiB.
         while self
             .samples
             .back()
@@ -48,13 +51,14 @@ impl LogBytes {
     }
 
     fn forget_to(&mut self, index: LogIndex) {
-        // One sample at or below the begin of the log is kept: where the next begins to count.
+        // Keep one sample at or before the start of the log, as the baseline for the next sample.
         while self.samples.get(1).is_some_and(|&(next, _)| next <= index) {
             self.samples.pop_front();
         }
     }
 
-    /// An index behind which `bytes` lie, to within a sample, as far as is known.
+    /// Returns the index to compact to in order to retain about `bytes` of entries, accurate to one sample.
+    /// Returns 0 if fewer bytes were counted.
     fn keeping(&self, bytes: u64) -> LogIndex {
         let over = self.samples.iter().rev();
         let mut over = over.skip_while(|&&(_, total)| self.total - total <= bytes);
@@ -63,8 +67,11 @@ impl LogBytes {
 }
 
 impl<R: LogReader> Core<R> {
-    /// What lies before a restore leads to a state that is no more, and whoever is so far behind may find the archive
-    /// nowhere: it gets a snapshot (rule R9).
+    /// Compacts the log after a snapshot restore at `index` has been flushed.
+    ///
+    /// Earlier entries build a state that no longer exists, and the restored snapshot file may no longer be
+    /// available. A member that is this far behind receives a Raft snapshot instead. See
+    /// `docs/internals/invariants.md`.
     pub(super) fn restored(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         self.restored = self.restored.max(index);
         self.flushed(index, out);
@@ -83,7 +90,7 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// The last entry nobody needs, of those up to `flushed`.
+    /// Returns the highest index, at most `flushed`, up to which the log may be compacted.
     fn needed_after(&self, flushed: u64) -> u64 {
         let tracker = self.raw.raft.prs();
         if self.votes_alone() && tracker.conf().learners().is_empty() {
@@ -96,7 +103,8 @@ impl<R: LogReader> Core<R> {
         };
         let trailing = flushed.saturating_sub(config.trailing_entries);
         let mut to = trailing.max(self.restored.0.min(flushed));
-        // On a full disk everybody would stand still: whoever lags gets a snapshot.
+        // A full disk would stall the cluster, so stop retaining entries and send lagging followers a
+        // snapshot instead.
         if self.is_leader() && !self.no_room {
             let live = tracker
                 .iter()

@@ -1,4 +1,5 @@
-//! A few cores, their logs and a network, all driven by hand: nothing happens unless a test says so.
+//! A deterministic test cluster of Raft cores with simulated logs and network. Time and I/O advance only when
+//! a test drives them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,24 +14,24 @@ use crate::{
     RoleChange, SimDisk, StateMark, Why, open,
 };
 
-/// A tick, in hundredths of a millisecond.
+/// The tick interval, in hundredths of a millisecond.
 const TICK: u64 = 2000;
 
-/// A member's state as of some entry: all that was applied, and the members.
+/// A copy of a member's state machine at some index: the applied entries and the membership.
 #[derive(Clone)]
 pub(super) struct View {
     pub(super) mark: StateMark,
     pub(super) applied: Vec<Committed>,
 }
 
-/// What the log thread is to do.
+/// A job for the simulated log thread.
 pub(super) enum LogWork {
     Append(LogTask),
     Compact(LogPosition),
     Reset(LogPosition),
 }
 
-/// What the apply thread is to do.
+/// A job for the simulated apply thread.
 pub(super) enum Work {
     Entries(LogIndex),
     Conf(LogIndex),
@@ -49,23 +50,23 @@ pub(super) struct Node {
     pub(super) core: Core<MemReader>,
     writer: MemWriter,
     pub(super) disk: SimDisk,
-    /// While set, tasks queue up instead of being written.
+    /// While set, log tasks queue up instead of being written.
     pub(super) hold_disk: bool,
     pub(super) log_work: Vec<LogWork>,
-    /// While set, apply does not answer.
+    /// While set, the apply thread makes no progress.
     pub(super) hold_apply: bool,
-    /// While set, an installation does not begin.
+    /// While set, a snapshot installation does not start.
     pub(super) hold_install: bool,
     pub(super) to_apply: VecDeque<Work>,
-    /// Its clock, in hundredths of a millisecond, and the next tick on it.
+    /// The member's local clock, in hundredths of a millisecond. `next_tick` uses the same clock.
     pub(super) clock: u64,
     next_tick: u64,
-    /// How fast it runs, in percent.
+    /// The clock rate in percent. 100 means no drift.
     pub(super) rate: u64,
-    /// While set, it does nothing, but its clock goes on (SIGSTOP).
+    /// While set, the member does nothing but its clock keeps running, as under SIGSTOP.
     pub(super) paused: bool,
     pub(super) lease: Option<MonoTime>,
-    /// For whom it was asked to pin a view, and does not by itself.
+    /// The followers for which the core requested a snapshot that has not been created yet.
     pub(super) wanted: Vec<RaftId>,
     pub(super) hold_pins: bool,
     pub(super) installs: usize,
@@ -83,21 +84,22 @@ pub(super) struct Cluster {
     pub(super) nodes: BTreeMap<u64, Node>,
     pub(super) network: VecDeque<PeerMessage>,
     pub(super) cut_off: BTreeSet<u64>,
-    /// From whom to whom nothing gets through.
+    /// Directed `(from, to)` links on which all messages are dropped.
     pub(super) cut_links: BTreeSet<(u64, u64)>,
     pub(super) now: MonoTime,
-    /// What is durable of each member's state; the founding if nothing was flushed.
+    /// Each member's durable state. A member without an entry starts from the bootstrap state.
     pub(super) flushed: BTreeMap<u64, View>,
-    /// Views that were pinned for snapshots; a descriptor is an index into it.
+    /// The states captured for snapshots. A snapshot descriptor is an index into this list.
     pub(super) views: Vec<View>,
-    /// Installations that succeeded.
+    /// Number of successful snapshot installations.
     pub(super) installed: usize,
-    /// All that was sent since it was last cleared.
+    /// All messages sent since the test last cleared this list.
     pub(super) sent: Vec<Message>,
     state: StateMark,
 }
 
-/// Member `id` always waits `15 + id` ticks for a leader, so the lowest one is elected. Little of the log is kept.
+/// Returns a test configuration that retains little log. The election timeout is fixed at `15 + id` ticks, so
+/// the lowest ID wins.
 pub(super) fn config(id: u64, incarnation: u64) -> Config {
     let timeout = 15 + usize::try_from(id).unwrap();
     Config {
@@ -110,7 +112,7 @@ pub(super) fn config(id: u64, incarnation: u64) -> Config {
 }
 
 impl Cluster {
-    /// Started members 1 to `count`.
+    /// Starts a cluster of members 1 to `count`.
     pub(super) fn of(count: u64) -> Self {
         Self::with_settings(count, config)
     }
@@ -136,7 +138,7 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster that has elected member 1.
+    /// Starts a cluster and waits until member 1 is elected leader.
     pub(super) fn led(count: u64) -> Self {
         let mut cluster = Self::of(count);
         cluster.tick_until(|cluster| cluster.node(1).core.status().is_leader);
@@ -144,7 +146,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a member over what its disk holds, with the state that it flushed last.
+    /// Starts a member from the log on `disk` and its last flushed state.
     pub(super) fn start(&mut self, config: Config, disk: SimDisk) {
         let id = config.id.0;
         let log = MemLog::open(&disk).unwrap();
@@ -188,7 +190,7 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap()
     }
 
-    /// What a member does with an input, before anything else happens.
+    /// Passes an input to member `id` and executes the outputs. Delivers no messages and performs no I/O.
     pub(super) fn input(&mut self, id: u64, input: Input) {
         let mut out = Vec::new();
         let node = self.node(id);
@@ -251,7 +253,7 @@ impl Cluster {
         self.network.push_back(message);
     }
 
-    /// Lets disks, network and apply work until nothing moves. Answers the number of steps.
+    /// Runs the network, disks and apply threads until all are idle. Returns the number of steps.
     pub(super) fn settle(&mut self) -> usize {
         for steps in 0..100_000 {
             if !self.step() {
@@ -261,12 +263,12 @@ impl Cluster {
         panic!("the cluster did not become idle within 100,000 steps");
     }
 
-    /// Lets one thing happen; answers whether anything could.
+    /// Performs one pending action. Returns `false` if there was none.
     pub(super) fn step(&mut self) -> bool {
         for at in 0..self.network.len() {
             let (from, to) = (self.network[at].from.0, self.network[at].to.0);
             if self.nodes.get(&to).is_some_and(|node| node.paused) {
-                // It waits in the socket.
+                // The message stays in the paused member's socket buffer.
                 continue;
             }
             let Some(message) = self.network.remove(at) else {
@@ -283,7 +285,7 @@ impl Cluster {
             || ids.iter().any(|id| !self.node(*id).paused && self.lull(*id))
     }
 
-    /// Nothing else is to be done: the moment to tell of commits.
+    /// Sends [`Input::Idle`] to a leader that has an unsent commit index. Returns `true` if it did.
     fn lull(&mut self, id: u64) -> bool {
         let owes = self.node(id).core.owes_commit();
         if owes {
@@ -292,7 +294,7 @@ impl Cluster {
         owes
     }
 
-    /// Whether a message would arrive.
+    /// Returns `true` if a message from `from` would be delivered to `to`.
     pub(super) fn reaches(&self, from: u64, to: u64) -> bool {
         let cut = |id| self.cut_off.contains(&id);
         !cut(from) && !cut(to) && !self.cut_links.contains(&(from, to)) && self.nodes.contains_key(&to)
@@ -308,7 +310,7 @@ impl Cluster {
         true
     }
 
-    /// A disk that has much to write gets one task done.
+    /// Completes only the oldest log task, like a busy disk.
     pub(super) fn write_first(&mut self, id: u64) {
         let work = self.node(id).log_work.remove(0);
         self.write_all(id, vec![work]);
@@ -355,7 +357,7 @@ impl Cluster {
         true
     }
 
-    /// What a member's state is now.
+    /// Captures a member's current state.
     pub(super) fn view(&mut self, id: u64) -> View {
         let node = self.node(id);
         let index = node.applied_to;
@@ -378,18 +380,18 @@ impl Cluster {
         }
     }
 
-    /// A member's state becomes durable as it is.
+    /// Makes a member's current state durable.
     pub(super) fn flush(&mut self, id: u64) {
         let mut view = self.view(id);
         let index = view.mark.applied.index;
-        // It stays one that was installed until an entry is applied to it.
+        // The state counts as installed until an entry is applied on top of it.
         let flushed = self.flushed.get(&id).map(|flushed| &flushed.mark);
         view.mark.installed = flushed.is_some_and(|mark| mark.installed && mark.applied == view.mark.applied);
         self.flushed.insert(id, view);
         self.input(id, Input::Flushed(index));
     }
 
-    /// A member answers what it was asked for first.
+    /// Fulfills a member's oldest snapshot request.
     pub(super) fn pin(&mut self, id: u64) {
         let to = self.node(id).wanted.remove(0);
         let view = self.view(id);
@@ -422,12 +424,12 @@ impl Cluster {
         }
     }
 
-    /// One tick everywhere, 20 ms later, without letting anything else happen.
+    /// Advances time by one tick interval (20 ms), without running the network or disks.
     pub(super) fn tick(&mut self) {
         self.advance(20);
     }
 
-    /// Lets time go by; who has a tick due gets one.
+    /// Advances time by `ms`, and ticks each member whose tick is due.
     pub(super) fn advance(&mut self, ms: u64) {
         self.now.0 += ms;
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
@@ -435,20 +437,20 @@ impl Cluster {
             let node = self.node(id);
             node.clock += ms * node.rate;
             if node.clock >= node.next_tick && !node.paused {
-                // Missed ones are not made up for.
+                // Missed ticks are not replayed.
                 node.next_tick = node.clock + TICK;
                 self.input(id, Input::Tick);
             }
         }
     }
 
-    /// Whether a member would serve a read by its lease.
+    /// Returns `true` if the member could serve a lease read now.
     pub(super) fn has_lease(&self, id: u64) -> bool {
         let node = &self.nodes[&id];
         node.lease.is_some_and(|until| MonoTime(node.clock / 100) < until)
     }
 
-    /// Nobody leads in a later term than one who has a lease.
+    /// Checks that no member holds a lease while another member is leader in a later term.
     pub(super) fn check_leases(&self) -> Result<(), String> {
         for &id in self.nodes.keys().filter(|&&id| self.has_lease(id)) {
             let term = self.nodes[&id].core.status().term;
@@ -474,7 +476,7 @@ impl Cluster {
         }
     }
 
-    /// Answers the number of ticks it took.
+    /// Ticks until `done` returns `true`, and returns the number of ticks.
     pub(super) fn tick_until(&mut self, mut done: impl FnMut(&mut Self) -> bool) -> usize {
         for ticks in 0..500 {
             if done(self) {
@@ -508,17 +510,18 @@ impl Cluster {
             .collect()
     }
 
-    /// The power of a member is cut; what it had not synced suffers. Answers what its log then holds.
+    /// Simulates a power loss on a member, which may lose unsynced writes. Returns its disk and the recovered
+    /// log state.
     pub(super) fn crash(&mut self, id: u64, seed: u64) -> (SimDisk, Recovered) {
         let mut node = self.nodes.remove(&id).unwrap();
-        // Written but not synced: the tasks that waited for the disk.
+        // Treat the tasks that were waiting for the disk as written but not synced.
         let mut unsynced = std::mem::take(&mut node.log_work);
         for work in &mut unsynced {
             if let LogWork::Append(task) = work {
                 task.must_sync = false;
             }
         }
-        // A reset syncs by itself: the power fails before it.
+        // A reset always syncs, so let the power fail before the first reset.
         let before_reset = |work: &LogWork| !matches!(work, LogWork::Reset(_));
         let lost = unsynced.iter().position(|work| !before_reset(work));
         unsynced.truncate(lost.unwrap_or(unsynced.len()));
@@ -530,7 +533,8 @@ impl Cluster {
 }
 
 impl Node {
-    /// As the log thread does it: what is queued is one batch, except for what must stay in order.
+    /// Executes log jobs as the log thread does: consecutive appends form one batch, and compactions and
+    /// resets keep their order.
     fn carry_out(&mut self, work: Vec<LogWork>, done: &mut Vec<LogTask>) {
         let mut batch = Vec::new();
         for work in work {

@@ -1,31 +1,36 @@
-//! The leader's lease: a time until which nobody else can lead, so that reads need no round.
+//! The leader lease: a deadline before which no other member can become leader, so that the leader can serve
+//! reads without contacting a quorum.
 //!
 //! ```text
-//! tick ── every heartbeat interval: ReadIndex round n, sent at time t ──> voters
-//!                                       answered by a quorum ──> lease until t + lease_ms
+//! tick ── every heartbeat interval: heartbeat round n, sent at time t ──> voters
+//!                                   acknowledged by a quorum ──> lease until t + lease_ms
 //! ```
-//! A round is raft-rs' own ReadIndex with a context of this member's: its heartbeats are the only ones sent, so
-//! a lease costs no message, and raft-rs matches context, term and quorum (a joint one too).
+//! A heartbeat round is a raft-rs ReadIndex request with a lease-specific context. The rounds also serve as
+//! the regular heartbeats, so the lease needs no extra messages, and raft-rs checks the context, term and
+//! quorum (including a joint quorum).
 //!
-//! # Why it is correct
-//! 1. Whoever answers round n has handled a heartbeat of this term at or after t. It then withholds its vote, and
-//!    does not campaign, for `election_ticks.start` ticks (`check_quorum`), at least that less one tick after t
-//!    on its clock. [`crate::Config::lease_ms`] is shorter by a tenth: clocks may differ by that.
-//!    `drifting_clocks_within_bounds_never_break_a_lease`; and late answers of a later term, for which raft-rs would
-//!    forget the leader it has promised that, are not handed to it: `a_late_refusal_of_a_higher_term_frees_no_voter`
-//! 2. A voter that restarts forgets the heartbeat, but holds its vote as long (tikv #15035).
-//!    `a_restarted_voter_cannot_break_a_lease`
-//! 3. `MsgTimeoutNow` makes a voter campaign at once, and all vote: from the moment one is *sent* there is no
-//!    lease for the rest of the term (tikv #1593, #4680; raft-rs sends it late, on an append response, so the
-//!    outgoing message is watched). `a_lease_ends_before_timeout_now_is_sent`
-//! 4. Consecutive configurations have overlapping quorums, and a leader is at most one change behind. The lease
-//!    ends at each applied change all the same, and rounds sent before it do not count.
-//!    `a_lease_ends_at_each_applied_conf_change`
-//! 5. Commit is published before any message that carries it (R1, see [`crate::Output::Send`]), and a new
-//!    leader has a lease only when its no-op is applied: all acknowledged before is then in its state.
-//!    `a_new_leader_has_no_lease_before_its_no_op_is_applied`
-//! 6. The lease is a time, not a flag: a leader that was paused finds it over.
-//!    `a_paused_leader_wakes_up_without_a_lease`
+//! # Correctness
+//!
+//! 1. A voter that acknowledges round n has processed a heartbeat of this term at or after t. It then neither
+//!    votes nor campaigns for `election_ticks.start` ticks (`check_quorum`), which on its clock is at least
+//!    that duration minus one tick. [`crate::Config::lease_ms`] is 10% shorter, to tolerate clock drift. A
+//!    late response from a higher term would make raft-rs forget its leader, so the core drops such
+//!    responses. Tests: `clock_drift_within_bounds_never_breaks_a_lease`,
+//!    `late_response_from_higher_term_does_not_release_a_vote`.
+//! 2. A restarted voter has forgotten the heartbeat, so it withholds its vote for the same duration (tikv
+//!    #15035). Test: `restarted_voter_cannot_break_a_lease`.
+//! 3. `MsgTimeoutNow` makes a voter campaign immediately, and the other voters grant that vote. Once the
+//!    message is *sent*, the leader therefore has no lease for the rest of the term (tikv #1593, #4680).
+//!    raft-rs may send it late, on an append response, so the core watches outgoing messages. Test:
+//!    `lease_ends_before_timeout_now_is_sent`.
+//! 4. Consecutive configurations have overlapping quorums, and a leader is at most one change behind. The
+//!    lease nevertheless ends at each applied membership change, and rounds sent before the change do not
+//!    renew it. Test: `lease_ends_at_each_applied_conf_change`.
+//! 5. The commit index is published to readers before any message that carries it is sent (see
+//!    [`crate::Output::Send`]). A new leader has no lease until its no-op is applied, so its state contains
+//!    every write acknowledged earlier. Test: `new_leader_has_no_lease_before_its_no_op_is_applied`.
+//! 6. The lease is a deadline, not a flag, so a leader that resumes after a pause finds it expired. Test:
+//!    `paused_leader_resumes_without_a_lease`.
 
 use std::collections::VecDeque;
 
@@ -34,29 +39,30 @@ use lictor_proto::Term;
 use super::Core;
 use crate::{Config, LogReader, MonoTime, Output};
 
-/// Rounds under way; more are not told apart from the oldest, which then renews nothing.
+/// Maximum number of tracked heartbeat rounds. Beyond it the oldest round is dropped and can no longer renew
+/// the lease.
 const MAX_ROUNDS: usize = 64;
 
-/// The lease of one member.
+/// The lease state of this member.
 pub(super) struct Lease {
     length_ms: u64,
-    /// Begins each round's context: member and incarnation.
+    /// The prefix of each round's context: Raft ID, incarnation and a tag byte.
     prefix: Vec<u8>,
-    /// Rounds sent and not answered: number and when.
+    /// The number and send time of each unacknowledged round.
     rounds: VecDeque<(u64, MonoTime)>,
     last_round: u64,
     /// Ticks since the last heartbeat.
     ticks: usize,
-    /// Until when a quorum withholds its votes from others.
+    /// The time until which a quorum grants no vote to another member.
     until: Option<MonoTime>,
-    /// A term in which `MsgTimeoutNow` was sent.
+    /// The latest term in which this member sent `MsgTimeoutNow`.
     handed_over: Option<Term>,
     published: Option<MonoTime>,
 }
 
 impl Lease {
     pub(super) fn new(config: &Config) -> Self {
-        // The last byte tells a round of the lease from a caller's.
+        // The tag byte distinguishes a lease round from a caller's ReadIndex request.
         let words = [config.id.0, config.incarnation];
         let mut prefix: Vec<u8> = words.iter().flat_map(|word| word.to_be_bytes()).collect();
         prefix.push(b'l');
@@ -72,7 +78,7 @@ impl Lease {
         }
     }
 
-    /// Ends the lease; rounds that are under way do not renew it.
+    /// Ends the lease. Rounds that are already in flight cannot renew it.
     pub(super) fn end(&mut self) {
         self.until = None;
         self.rounds.clear();
@@ -89,7 +95,7 @@ impl Lease {
         context
     }
 
-    /// A quorum has answered a round of this context.
+    /// Extends the lease after a quorum acknowledged the round with this context. Ignores other contexts.
     fn renew(&mut self, context: &[u8]) {
         let Some(number) = context.strip_prefix(self.prefix.as_slice()) else {
             return;
@@ -110,7 +116,7 @@ impl Lease {
 }
 
 impl<R: LogReader> Core<R> {
-    /// One more tick of a leader.
+    /// Counts a tick, and sends heartbeats if this member is the leader and they are due.
     pub(super) fn beat_when_due(&mut self) {
         self.lease.ticks += 1;
         if self.is_leader() && self.lease.ticks >= self.config.heartbeat_ticks {
@@ -118,11 +124,12 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Sends heartbeats, as a round of the lease where raft-rs would answer one.
+    /// Sends heartbeats. They form a lease round, unless raft-rs would not run a ReadIndex round now.
     pub(super) fn beat(&mut self) {
         self.lease.ticks = 0;
         if self.raw.raft.prs().is_singleton() || !self.has_committed {
-            // raft-rs sends no heartbeats for a sole voter's round, but learners want them.
+            // raft-rs sends no heartbeats for a sole voter's ReadIndex or before the term's first commit, but
+            // the other members still need them.
             self.raw.ping();
         } else {
             let context = self.lease.begin_round(self.now);
@@ -130,7 +137,7 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Whether nobody else can lead now.
+    /// Returns `true` if this member is the leader and holds a valid lease.
     pub(super) fn has_lease(&self) -> bool {
         self.is_leader() && self.lease.published.is_some_and(|until| self.now < until)
     }
@@ -139,14 +146,14 @@ impl<R: LogReader> Core<R> {
         self.lease.renew(context);
     }
 
-    /// `MsgTimeoutNow` is about to be sent.
+    /// Gives up the lease for the rest of the term. Must be called before `MsgTimeoutNow` is sent.
     pub(super) fn hand_over_lease(&mut self, out: &mut Vec<Output>) {
         self.lease.end();
         self.lease.handed_over = Some(Term(self.raw.raft.term));
         self.publish_lease(out);
     }
 
-    /// Tells of the lease if it has changed.
+    /// Emits [`Output::Lease`] if the lease deadline has changed.
     pub(super) fn publish_lease(&mut self, out: &mut Vec<Output>) {
         let raft = &self.raw.raft;
         let may_have = self.is_leader()

@@ -1,50 +1,48 @@
-//! The driver around `RawNode`.
+//! [`Core`], the driver around the `RawNode` of raft-rs.
 //!
 //! ```text
-//! handle(input) ── step raft-rs ── notice a change of role ── pump: for each `Ready`
-//!                                                              send, append, read answers, apply
+//! handle(input) ── step raft-rs ── detect role change ── for each `Ready`:
+//!                                                        send, append, complete reads, apply
 //! ```
-//! Every call drains raft-rs completely, except for entries to apply, which are held back while apply is busy.
+//! Every call drains raft-rs completely, except that committed entries are held back while the apply thread
+//! is busy.
 //!
-//! # What raft-rs 0.7 does not guard against
+//! # Workarounds for raft-rs 0.7
 //!
-//! Each with its guard, and the test that shows it.
-//! * It forwards a follower's proposal silently: proposals are refused there.
-//!   `a_follower_rejects_proposals_and_names_the_leader`
-//! * It leads on behind a stuck disk, applying nothing: [`Core::leave_slow_disk`].
-//!   `r8_a_leader_with_a_stuck_disk_hands_over`
-//! * It serves stale reads with its own lease reads: rounds, and a lease of ours.
-//!   [`lease`]
-//! * It lets a member vote that forgot a lease in a restart: votes are withheld.
-//!   `a_restarted_voter_cannot_break_a_lease`
-//! * It sends `MsgTimeoutNow` late: the outgoing message ends the lease.
-//!   `a_lease_ends_before_timeout_now_is_sent`
-//! * It drops a round before the first commit of the term: asked again.
-//!   `a_followers_read_before_the_first_commit_of_a_new_leader_is_answered_after_it`
-//! * It takes equal contexts for one round: contexts name member and life.
-//!   `r2_equal_read_ids_of_two_followers_and_two_lives_do_not_collide`
-//! * It may go back below what a follower has (#555): none needed: it recovers.
-//!   `a_stale_rejection_while_probing_does_not_stop_replication`
-//! * It loads all unapplied entries to campaign (#530): no campaign while they are many.
-//!   `a_follower_far_behind_in_applying_does_not_campaign_but_votes`
-//! * It may never leave a joint step after a change of leader: [`Core::leave_joint`].
-//!   `a_new_leader_leaves_a_joint_step_it_did_not_enter`
-//! * It panics if a leader loses its vote: it resigns.
-//!   `a_leader_that_is_removed_resigns_and_the_others_go_on`
-//! * It draws election timeouts from no seed: [`Config::election_ticks_fixed`].
-//!   Every test of this module.
-//! * It sends one entry a message by default: [`Config::max_append_bytes`].
-//!   `a_batch_of_proposals_is_one_append_message_per_follower_and_one_task`
-//! * It sends a member that it probes everything again with each heartbeat: some do.
-//!   `a_member_that_comes_back_is_not_sent_the_same_with_each_read`
-//! * It panics when a leader counts on entries that this member has lost: they are sent again.
-//!   [`old_copy`]
-//! * It panics over messages that no sound member sends: they are refused.
-//!   `what_raft_rs_would_panic_over_is_refused`
-//! * It forgets its log for a snapshot that may not come: it gets it when the rows are there.
-//!   [`snapshots`]
-//! * It waits for ever for a snapshot nobody heard of: told again.
-//!   `word_of_a_snapshot_that_is_lost_is_sent_again`
+//! Each item names a behaviour of raft-rs, the core's workaround, and the test or module that covers it.
+//! * A follower silently forwards proposals. The core rejects them instead:
+//!   `follower_rejects_proposals_with_leader_hint`.
+//! * A leader with a stalled disk keeps leading but applies nothing. The core calls
+//!   [`Core::transfer_if_disk_stalled`]: `leader_with_stalled_disk_transfers_leadership`.
+//! * The built-in lease reads can be stale. The core uses ReadIndex and its own [`lease`].
+//! * A restarted member forgets a lease that it granted and may vote. The core withholds votes after a
+//!   restart: `restarted_voter_cannot_break_a_lease`.
+//! * `MsgTimeoutNow` may be sent late. The core ends the lease when the message goes out:
+//!   `lease_ends_before_timeout_now_is_sent`.
+//! * A ReadIndex request before the term's first commit is dropped. The core resends it:
+//!   `follower_read_waits_for_first_commit_of_new_leader`.
+//! * ReadIndex requests with equal contexts are treated as one. Contexts therefore include the Raft ID and
+//!   incarnation: `read_ids_do_not_collide_across_followers_and_restarts`.
+//! * A follower's next index can fall below its matched index (raft-rs #555). Replication recovers without a
+//!   workaround: `stale_rejection_while_probing_does_not_stop_replication`.
+//! * Campaigning loads all unapplied entries (raft-rs #530). A member with a large backlog does not campaign:
+//!   `follower_with_apply_backlog_votes_but_does_not_campaign`.
+//! * A new leader may never leave joint consensus. The core calls [`Core::leave_joint`]:
+//!   `new_leader_leaves_inherited_joint_consensus`.
+//! * A leader that is no longer a voter panics. The core steps down first:
+//!   `removed_leader_steps_down_and_cluster_continues`.
+//! * Election timeouts cannot be seeded. Tests set [`Config::election_ticks_fixed`].
+//! * By default a message carries one entry. The core sets [`Config::max_append_bytes`]:
+//!   `proposal_batch_is_one_append_per_follower_and_one_log_task`.
+//! * Every heartbeat response from a probed follower triggers a full resend. The core throttles these
+//!   responses: `reads_do_not_trigger_repeated_appends_to_a_probed_follower`.
+//! * A follower panics if it has lost entries that it acknowledged. The core has the leader resend them:
+//!   [`log_reversion`].
+//! * Malformed messages cause panics. The core rejects them:
+//!   `messages_that_would_panic_raft_rs_are_rejected`.
+//! * A follower discards its log for a snapshot whose data may never arrive. The core steps the message only
+//!   after the data is installed: [`snapshots`].
+//! * A leader waits forever if `MsgSnapshot` is lost. The core resends it: `lost_snapshot_message_is_resent`.
 
 mod apply;
 mod commits;
@@ -86,22 +84,23 @@ use proposals::{Load, Pending};
 use reads::Reads;
 use snapshots::Snapshots;
 
-/// A member that may not campaign takes its leader for lost after so many times the longest election timeout.
+/// A member that cannot campaign considers its leader lost after this many maximum election timeouts without
+/// contact.
 const LOST_AFTER: usize = 2;
 
-/// The consensus core of one member. Owned by the raft thread.
+/// The Raft state machine of one member. Performs no I/O except log reads. Owned by the Raft thread.
 pub struct Core<R: LogReader> {
     raw: RawNode<LogView<R>>,
     config: Config,
     now: MonoTime,
-    /// Ticks since the start, as far as the vote hold-off counts them.
+    /// Ticks since startup. Times the period in which a restarted member withholds its vote.
     ticks: usize,
-    /// Whether this member may have voted or answered reads in an earlier life.
+    /// Whether this member may have voted or acknowledged a lease round before it restarted.
     has_past: bool,
     role: RoleChange,
-    /// Since when this member has led, if it does.
+    /// When this member became leader. Meaningful only while it is the leader.
     leads_since: MonoTime,
-    /// Whether the leader that this member is has committed in its term.
+    /// Whether this leader has committed an entry in its current term.
     has_committed: bool,
     lease: Lease,
     contacts: Contacts,
@@ -112,36 +111,36 @@ pub struct Core<R: LogReader> {
     applying: Applying,
     snapshots: Snapshots,
     log_bytes: LogBytes,
-    /// Whether there is no room for entries of a leader.
+    /// Whether the disk has no free space for entries from the leader.
     no_room: bool,
-    /// The last restore that is durable here.
+    /// Index of the latest snapshot restore that is durable on this member.
     restored: LogIndex,
-    /// Tasks given to the log thread and not reported persisted.
+    /// Tasks sent to the log thread and not yet reported as persisted, oldest first.
     writing: VecDeque<Writing>,
-    /// When the log thread reported last.
+    /// When the log thread last reported progress.
     persisted_at: MonoTime,
-    /// The last `Ready` taken.
+    /// Number of the latest `Ready` taken from raft-rs.
     last_ready: u64,
-    /// As of the last task that carried it.
+    /// The hard state most recently sent to the log thread.
     written_hard_state: HardState,
 }
 
-/// A task on the log thread.
+/// A task that the log thread has not completed yet.
 struct Writing {
     ready_no: ReadyNo,
     since: MonoTime,
-    /// The first entry it writes.
+    /// Index of the first entry in the task, if any.
     first: Option<LogIndex>,
-    /// The last entry it writes.
+    /// Index of the last entry in the task, if any.
     last: Option<LogIndex>,
-    /// When it was found that enough others had written this to commit it.
+    /// When the core noticed that a quorum of other members had committed the task's entries.
     committed_at: Option<MonoTime>,
-    /// Whether it makes a term or a vote durable.
+    /// Whether the task persists a new term or vote.
     votes: bool,
 }
 
 impl<R: LogReader> Core<R> {
-    /// A core over a log that was checked against the state.
+    /// Creates a core from a log that has already been validated against the state.
     pub(crate) fn new(config: Config, reader: R, log: &Recovered, state: &StateMark) -> raft::Result<Self> {
         let view = LogView::new(
             reader,
@@ -188,10 +187,12 @@ impl<R: LogReader> Core<R> {
         })
     }
 
-    /// Takes in what happened and adds to `out` what must be done, in order.
+    /// Processes one input and appends the resulting actions to `out`. The caller must perform them in order.
     ///
     /// # Panics
-    /// When an invariant of raft is broken, or the log cannot be read: going on would risk divergence.
+    ///
+    /// Panics if a Raft invariant is violated or the log cannot be read, because continuing could make
+    /// members diverge.
     pub fn handle(&mut self, input: Input, now: MonoTime, out: &mut Vec<Output>) {
         self.now = self.now.max(now);
         match input {
@@ -230,7 +231,7 @@ impl<R: LogReader> Core<R> {
         self.evict();
     }
 
-    /// Where consensus stands.
+    /// Returns the current term, leader and log indexes.
     pub fn status(&self) -> Status {
         let log = &self.raw.raft.raft_log;
         Status {
@@ -250,38 +251,43 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// A reader of the log for others. It has all entries that are applied and not cut from the log.
+    /// Returns a reader that can read every applied entry that has not been compacted.
     pub fn log_reader(&self) -> R {
         self.raw.store().reader().clone()
     }
 
-    /// Whether this member leads and is the only voter: then no other can lead, and a read needs no round.
-    /// It must still wait until [`RoleChange::no_op`] is applied.
+    /// Returns `true` if this member is the leader and the only voter.
+    ///
+    /// No other member can become leader, so reads need no ReadIndex request. They must still wait until
+    /// [`RoleChange::no_op`] is applied.
     pub fn is_sole_voter(&self) -> bool {
         self.is_leader() && self.votes_alone()
     }
 
-    /// Whether this member leads and is the only one: it has nobody to hear from, so it need not tick.
+    /// Returns `true` if this member is the leader and there are no other voters or learners. It then needs
+    /// no ticks.
     pub fn is_alone(&self) -> bool {
         self.is_sole_voter() && self.raw.raft.prs().iter().nth(1).is_none()
     }
 
-    /// Whether this member leads and is handing over: proposals are refused until it has, or has given it up.
+    /// Returns `true` while this leader is transferring leadership. Proposals are rejected until the transfer
+    /// completes or is aborted.
     pub fn is_handing_over(&self) -> bool {
         self.is_leader() && self.raw.raft.lead_transferee.is_some()
     }
 
-    /// While set, entries of a leader are let go as if they were lost: the disk has no room for them. It sends them again.
+    /// Sets whether the disk is full. While it is, appends that carry entries are dropped as if lost, and the
+    /// leader resends them later.
     pub fn set_no_room(&mut self, no_room: bool) {
         self.no_room = no_room;
     }
 
-    /// How many proposals made here wait for their outcome.
+    /// Returns the number of local proposals whose outcome is not yet known.
     pub fn pending(&self) -> usize {
         self.pending.len()
     }
 
-    /// The members as of the last change that was applied.
+    /// Returns the membership as of the last applied membership change.
     pub fn members(&self) -> Membership {
         Membership::from_raft(self.raw.raft.prs().conf().to_conf_state())
     }
@@ -292,24 +298,25 @@ impl<R: LogReader> Core<R> {
 
     fn leader(&self) -> Option<RaftId> {
         let raft = &self.raw.raft;
-        // Whoever may not campaign never gives its leader up by itself: a learner, also one that was removed before it
-        // heard that it had become a voter.
+        // raft-rs forgets an unresponsive leader only by campaigning, so a member that cannot campaign needs
+        // its own timeout. One example is a learner that was promoted and removed without learning of either
+        // change.
         let is_lost = !self.is_leader()
             && (!raft.promotable() || self.is_old_copy())
             && raft.election_elapsed > LOST_AFTER * self.config.election_ticks.end;
         (raft.leader_id != 0 && !is_lost).then_some(RaftId(raft.leader_id))
     }
 
-    /// Whether this member is the only voter, leading or not.
+    /// Returns `true` if this member is the only voter, whether or not it is the leader.
     fn votes_alone(&self) -> bool {
         self.raw.raft.prs().is_singleton() && self.raw.raft.promotable()
     }
 
-    /// A sole voter has nobody to wait for. raft-rs refuses while a conf change is not applied yet, so this is
-    /// tried again at each applied one.
+    /// Starts an election immediately if this member is the only voter. raft-rs refuses while a membership
+    /// change is unapplied, so this is retried whenever entries are applied.
     fn campaign_alone(&mut self) {
         if self.votes_alone() && !self.is_leader() && self.writing.is_empty() && !self.is_old_copy() {
-            // Stepping a local message that needs no quorum has no error to report.
+            // This local message needs no quorum, so there is no error worth reporting.
             let _ = self.raw.campaign();
         }
     }
@@ -325,7 +332,8 @@ impl<R: LogReader> Core<R> {
         self.tell_again(out);
         self.leave_joint();
         self.leave_slow_disk();
-        // What is committed cannot be applied here before it is written: behind a stuck disk waiting is of no use.
+        // A committed entry cannot be applied here until it is persisted, so waiting is pointless while the
+        // disk is stalled.
         let patience = if self.is_disk_stuck() {
             0
         } else {
@@ -339,12 +347,13 @@ impl<R: LogReader> Core<R> {
         if self.is_leader() {
             return true;
         }
-        // A sole voter that was made a follower by a stranger's term would win its election on the spot, with
-        // entries still on their way to the disk; raft-rs asserts that a new leader has none.
+        // A sole voter demoted by a higher term from a non-member would win its election immediately, with
+        // entries still unpersisted. raft-rs asserts that a new leader has no such entries.
         if self.votes_alone() && !self.writing.is_empty() {
             return false;
         }
-        // Not elected while it cannot campaign, but old enough to vote for others.
+        // Skip the tick that would start an election, but advance the election timer so that this member can
+        // vote for others.
         let raft = &mut self.raw.raft;
         let would_campaign = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
         if would_campaign && !self.may_campaign() {
@@ -354,8 +363,10 @@ impl<R: LogReader> Core<R> {
         true
     }
 
-    /// raft-rs looks through all entries that are committed and not applied before it campaigns, in memory
-    /// (#530), and panics if a snapshot has taken their place.
+    /// Returns `true` if this member may start an election.
+    ///
+    /// Before campaigning, raft-rs loads all committed but unapplied entries into memory (raft-rs #530), and
+    /// it panics if a snapshot has replaced them.
     fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         !self.snapshots.is_following()
@@ -377,8 +388,8 @@ impl<R: LogReader> Core<R> {
         }
         let drop = match kind {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.holds_votes(),
-            // Its request left with the report that all before it is durable; if that report was overtaken,
-            // raft-rs would find a new leader whose entries are not persisted, and panic.
+            // The vote request was sent together with the `Persisted` report for all earlier writes. If the
+            // response overtook that report, raft-rs would become leader with unpersisted entries and panic.
             MessageType::MsgRequestVoteResponse => self.writing.iter().any(|task| task.first.is_some()),
             MessageType::MsgHeartbeatResponse => self.answers_too_often(message.from),
             MessageType::MsgTimeoutNow => self.votes_alone() || !self.may_campaign(),
@@ -414,15 +425,16 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// A member that has just restarted may have helped a leader to a lease it does not remember: no vote
-    /// until that has run out (tikv #15035).
+    /// Returns `true` during the first election timeout after a restart. The member may have granted a lease
+    /// that it no longer remembers, so it must not vote until that lease has expired (tikv #15035).
     fn holds_votes(&self) -> bool {
         self.has_past && self.ticks < self.config.election_ticks.start
     }
 
-    /// Whether this is the answer to a question that a follower does not have any more, in a later term than its own.
-    /// raft-rs would forget the leader for it, and with it the promise to vote for nobody else while that has a lease.
-    /// A follower needs no answers: of a later term it hears when its leader has been silent for long enough.
+    /// Returns `true` for a response from a higher term that reaches a follower in contact with its leader.
+    ///
+    /// raft-rs would forget the leader, and could then vote while that leader holds a lease. A follower needs
+    /// no responses: it learns of the higher term once its leader times out.
     fn is_late_answer(&self, message: &Message) -> bool {
         let raft = &self.raw.raft;
         let is_answer = matches!(
@@ -464,7 +476,8 @@ impl<R: LogReader> Core<R> {
         if reign_new {
             self.has_committed = false;
             self.leads_since = self.now;
-            // Nothing can have been appended after it yet: a change of role is noticed in the call it happens.
+            // The last entry is the no-op, because a role change is detected in the same call in which it
+            // happens.
             self.role.no_op = LogIndex(self.raw.raft.raft_log.last_index());
         } else if !is_leader {
             self.role.no_op = LogIndex(0);
@@ -479,7 +492,7 @@ impl<R: LogReader> Core<R> {
         self.ask_reads_again();
     }
 
-    /// Entries may leave the cache once they are durable and no task that is under way rewrites them.
+    /// Evicts cached entries that are durable and that no pending log task overwrites.
     fn evict(&mut self) {
         let log = &self.raw.raft.raft_log;
         let rewritten = self.writing.iter().filter_map(|task| task.first).min();

@@ -1,21 +1,24 @@
-//! A member whose log is an old copy: its machine was restored from a backup, say. It has forgotten entries that it acknowledged,
-//! and the others count on it to have them.
+//! Detects and recovers from log reversion: a member starts with a stale data directory, for example one
+//! restored from a backup. The member has lost entries that it acknowledged, although the others rely on it
+//! to have them.
 //!
-//! It cannot know that by itself, so all members keep track of what each has [`Acknowledged`]. The leader says it with its
-//! heartbeats, a candidate with its request for votes, and every voter again and again while nobody leads.
+//! The member cannot detect this alone, so all members track each other's [`AckedPositions`]. The leader
+//! piggybacks them on heartbeats, and a candidate on vote requests. While there is no leader, every voter
+//! broadcasts them periodically.
 //!
 //! ```text
-//! another                                      member
-//! you have all up to 70                ──>     has 50: does not vote until a leader has sent it the rest
-//! counts on nothing that it has        <──     answer: refused, with 50
+//! peer                                         reverted member
+//! "you acknowledged up to 70"          ──>     has 50: does not vote until a leader has resent the rest
+//! resets the member's matched index    <──     append rejection, last index 50
 //! ```
-//! No sound member is told of an entry that it does not have: what is counted is committed, and was on its disk.
+//! There are no false positives, because a position is recorded only if the entry is committed and was on
+//! that member's disk.
 //!
-//! Where so many are old copies that the rest is no quorum, as after all machines were restored, they vote for a candidate
-//! who has all that they are known to have had.
+//! If the intact members cannot form a quorum, for example after all machines were restored, reverted members
+//! vote for a candidate that has every entry they are known to have acknowledged.
 //!
-//! Old copies that nobody told in time may have gone on by themselves. Raft cannot join two histories: a member that meets the
-//! leader of another one takes no part any more.
+//! Reverted members that were not notified in time may have committed new entries on their own. Raft cannot
+//! merge diverged logs, so a member that meets a leader with a diverged log stops participating.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,24 +29,25 @@ use raft::eraftpb::{Message, MessageType};
 use super::Core;
 use crate::{LogPosition, LogReader, Output, PeerMessage};
 
-/// The context of the member's answer.
+/// The context that marks an append rejection as a report of log reversion.
 const OLD_COPY: &[u8] = b"old copy";
 
-/// Nobody here can tell which of two histories is to count.
+/// The cause and remedy that are logged for diverged logs. Only an operator can decide which log to keep.
 const TWO_HISTORIES: &str = "the Raft logs have diverged (split brain) because servers were started with stale data directories. \
  Save a snapshot of each server (`lictor snapshot save -stale`), empty the data directories of the \
  servers that were restored from a backup, and restart the others. If no leader is elected after \
  that, run `lictor recover`";
 
-/// An entry. In this order, as in an election, a log that holds it ends with no lower one.
+/// The term and index of an entry, ordered as in Raft's election restriction. A log that contains the entry
+/// ends at an equal or greater position.
 type Entry = (Term, LogIndex);
 
-/// For each member a committed entry that it had on its disk.
+/// For each member, a committed entry that the member is known to have persisted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Acknowledged(BTreeMap<u64, Entry>);
 
 impl Acknowledged {
-    /// Id, term and index of each member, big-endian, 8 bytes each.
+    /// Encodes the Raft ID, term and index of each member as 8-byte big-endian integers.
     pub fn encode(&self) -> Vec<u8> {
         let numbers = self
             .0
@@ -52,7 +56,7 @@ impl Acknowledged {
         numbers.flat_map(u64::to_be_bytes).collect()
     }
 
-    /// Reads what [`Self::encode`] wrote. Bytes at the end that are too few for a member are passed over.
+    /// Decodes the output of [`Self::encode`]. Ignores an incomplete record at the end.
     pub fn decode(bytes: &[u8]) -> Self {
         let members = bytes
             .as_chunks()
@@ -68,12 +72,13 @@ impl Acknowledged {
         )
     }
 
-    /// Whether a member had an entry that a log lacks which ends with `last`.
+    /// Returns `true` if `member` acknowledged an entry that a log ending at `last` cannot contain.
     pub fn is_beyond(&self, member: RaftId, last: LogPosition) -> bool {
         self.of(member.0) > (last.term, last.index)
     }
 
-    /// Whether a member is among them. Among its own it is only while it knows that it is an old copy.
+    /// Returns `true` if a position is recorded for `member`. A member records its own position only while it
+    /// knows that its log has reverted.
     pub fn names(&self, member: RaftId) -> bool {
         self.0.contains_key(&member.0)
     }
@@ -87,11 +92,11 @@ impl Acknowledged {
     }
 }
 
-/// What one member says of all. It lies where a message has room for a snapshot, so that releases which know nothing of it
-/// pass over it.
+/// The acknowledged positions that one member piggybacks on a message. They travel in the otherwise unused
+/// snapshot field, so that older builds ignore them.
 struct Hearsay {
     acknowledged: Acknowledged,
-    /// Without old copies there is no quorum.
+    /// Whether the candidate needs the votes of reverted members to reach a quorum.
     needs_old_copies: bool,
 }
 
@@ -112,17 +117,18 @@ impl Hearsay {
     }
 }
 
-/// What is known of old copies.
+/// The state of log reversion detection on this member.
 #[derive(Default)]
 pub(super) struct OldCopies {
     acknowledged: Acknowledged,
-    /// The last term whose leader was told that this member is one.
+    /// The latest term in which this member reported its own reversion to the leader.
     told_in: u64,
-    /// While this member leads or wants to: the voters who said that they are.
+    /// The voters that reported a reversion while this member was leader or candidate.
     others: BTreeSet<u64>,
-    /// While it leads: those who know of committed entries beyond its log.
+    /// The members that reported a commit index beyond the end of this leader's log.
     ahead: BTreeSet<u64>,
-    /// This member has committed other entries than a leader.
+    /// Whether this member's committed entries conflict with those of another member. If so, it no longer
+    /// participates.
     has_forked: bool,
 }
 
@@ -143,19 +149,19 @@ impl OldCopies {
         self.ahead.clear();
     }
 
-    /// Those who do not vote any more are no danger.
+    /// Forgets the reverted members that are no longer voters, because they cannot affect an election.
     pub(super) fn keep(&mut self, votes: impl Fn(u64) -> bool) {
         self.others.retain(|&member| votes(member));
     }
 }
 
 impl<R: LogReader> Core<R> {
-    /// What the next life is to be told as [`crate::Config::acknowledged`].
+    /// Returns the positions to persist and to pass as [`crate::Config::acked_positions`] after a restart.
     pub fn acknowledged(&self) -> &Acknowledged {
         &self.old_copies.acknowledged
     }
 
-    /// Whether this member may lack entries that it had, or has others in their place.
+    /// Returns `true` if this member may have lost acknowledged entries, or if its log has diverged.
     pub(super) fn is_old_copy(&self) -> bool {
         self.old_copies.has_forked || self.acknowledged().names(self.config.id)
     }
@@ -165,13 +171,15 @@ impl<R: LogReader> Core<R> {
         (Term(log.last_term()), LogIndex(log.last_index()))
     }
 
-    /// Of a leader: the last committed entry up to `index`, if that is one of its own term.
+    /// On a leader, returns the last committed position at or below `index`, if that entry is from the
+    /// current term.
     fn committed_up_to(&self, index: u64) -> Option<Entry> {
         let index = LogIndex(index.min(self.raw.raft.raft_log.committed));
         (self.role.is_leader && index >= self.role.no_op).then_some((self.role.term, index))
     }
 
-    /// A leader counts what the others have, an old copy looks whether it is one still, and where nobody leads all are told.
+    /// Runs the periodic work. A leader records the followers' positions, a reverted member checks whether it
+    /// has caught up, and a voter without a leader broadcasts the known positions.
     pub(super) fn tick_old_copies(&mut self, out: &mut Vec<Output>) {
         if self.old_copies.has_forked {
             return;
@@ -179,7 +187,8 @@ impl<R: LogReader> Core<R> {
         let (raft, log) = (&self.raw.raft, &self.raw.raft.raft_log);
         let others = raft.prs().iter().filter(|(id, _)| **id != raft.id);
         if self.is_leader() {
-            // A leader has all that is committed: what lies beyond was lost, and nobody can get it back.
+            // A leader has every committed entry, so a position beyond its log refers to entries that are
+            // lost permanently.
             let last = self.last_entry();
             let counts =
                 |id: &u64, had: &mut Entry| *id != raft.id && raft.prs().get(*id).is_some() && *had <= last;
@@ -191,7 +200,8 @@ impl<R: LogReader> Core<R> {
             }
             return;
         }
-        // It may have had more than anybody knows. An entry of this leader comes after all that those before committed.
+        // The member may have acknowledged more than was recorded. Require a committed entry from the current
+        // term, which follows all entries committed in earlier terms.
         let has = log.committed.min(log.persisted);
         if self.is_old_copy()
             && log.match_term(has, raft.term)
@@ -208,7 +218,8 @@ impl<R: LogReader> Core<R> {
             && self.ticks.is_multiple_of(self.config.heartbeat_ticks)
         {
             for &to in self.acknowledged().0.keys().filter(|id| **id != raft.id) {
-                // An answer in a term without a leader means nothing else to any release.
+                // Use a heartbeat response from the bootstrap term, which never had a leader, so that older
+                // builds ignore it.
                 let mut word = Message {
                     from: raft.id,
                     to,
@@ -233,7 +244,8 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Adds what is known of the members to a message that may be the first which one gets after its start.
+    /// Piggybacks the acknowledged positions on a message that could be the first one a member receives after
+    /// it starts.
     pub(super) fn tell_acknowledged(&self, message: &mut Message) {
         let members = self.raw.raft.prs();
         let is_probed = || {
@@ -256,7 +268,8 @@ impl<R: LogReader> Core<R> {
         self.hearsay(needs_old_copies).put(message);
     }
 
-    /// Takes in what a message says of old copies. Answers whether raft is to get it.
+    /// Checks an inbound message for evidence of log reversion or divergence. Returns `true` if the message
+    /// should be passed to raft-rs.
     pub(super) fn hear_of_old_copies(&mut self, message: &mut Message, out: &mut Vec<Output>) -> bool {
         let kind = message.get_msg_type();
         if kind == MessageType::MsgSnapshot || self.old_copies.has_forked {
@@ -301,8 +314,9 @@ impl<R: LogReader> Core<R> {
             known.retain(|id, _| [me, message.from].contains(id));
             known.append(&mut said);
         }
-        // A heartbeat names what this member acknowledged to that leader, who sends none of it again until it is told. raft-rs
-        // would take whatever lies there for committed.
+        // A heartbeat's commit index is at most the index that this member acknowledged, and the leader does
+        // not resend those entries unless asked. After a reversion, raft-rs would commit the wrong entries,
+        // so the commit index must be ignored.
         let mut is_counted_on = false;
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             let (last, commit) = (self.last_entry(), LogIndex(message.commit));
@@ -321,7 +335,8 @@ impl<R: LogReader> Core<R> {
     fn may_vote(&self, request: &Message, said: Option<Hearsay>, out: &mut Vec<Output>) -> bool {
         match said {
             Some(said) if self.is_old_copy() && !said.needs_old_copies => self.own_up(request, out),
-            // A release that says nothing of the members would take the answer for one of a later term.
+            // The candidate is an older build, which would mistake a reversion report for a response from a
+            // later term.
             None if self.is_old_copy() => {}
             _ => {
                 let had = self
@@ -334,7 +349,8 @@ impl<R: LogReader> Core<R> {
         false
     }
 
-    /// Somebody knows that this member had this entry.
+    /// Marks this member as reverted if its log ends before `acked`, a position that it is known to have
+    /// acknowledged.
     fn check_memory(&mut self, had: Entry) {
         let last = self.last_entry();
         if had <= last {
@@ -360,7 +376,7 @@ impl<R: LogReader> Core<R> {
             "this server takes no part any more: {TWO_HISTORIES}"
         );
         if self.votes_alone() {
-            // Else it would lead again at its next start.
+            // Record an unreachable position, or this sole voter would become leader again after a restart.
             self.old_copies
                 .acknowledged
                 .note(self.config.id.0, (Term(u64::MAX), LogIndex(u64::MAX)));
@@ -374,12 +390,13 @@ impl<R: LogReader> Core<R> {
         self.raw.raft.become_follower(term, raft::INVALID_ID);
     }
 
-    /// Whether a leader has committed an entry that cannot be in one log with those committed here. A sole voter needs nobody to
-    /// go on, and so listens to everybody.
+    /// Returns `true` if `message` proves that a leader committed an entry that conflicts with the entries
+    /// committed here. A sole voter can commit without any other member, so it accepts this evidence from
+    /// every sender.
     fn is_of_another_history(&self, message: &Message, had: Entry) -> bool {
         let (log, kind) = (&self.raw.raft.raft_log, message.get_msg_type());
         let contradicts = |term: u64, index: u64| match log.term(index.min(log.committed)) {
-            // Cut from one of the logs.
+            // The entry was compacted from one of the logs, so the terms cannot be compared.
             Ok(0) | Err(_) => false,
             _ if term == 0 => false,
             Ok(here) if index <= log.committed => here != term,
@@ -396,7 +413,8 @@ impl<R: LogReader> Core<R> {
             && (contradicts(sent.0, sent.1) || contradicts(had.0.0, had.1.0))
     }
 
-    /// Whether an answer to this leader comes from a member with another history. It says that it has whatever it is sent.
+    /// Returns `true` if a response to this leader comes from a member with a diverged log. Such a member
+    /// acknowledges every append, so its responses must not count toward a quorum.
     fn is_ahead(&mut self, answer: &Message) -> bool {
         let raft = &self.raw.raft;
         if !self.is_leader() || answer.term != raft.term {
@@ -429,7 +447,8 @@ impl<R: LogReader> Core<R> {
         out.push(Output::Send(PeerMessage::from_raft(&answer)));
     }
 
-    /// Takes a member's word that it lacks entries.
+    /// Handles a member's report of its log reversion. A leader resets the member's progress and resends the
+    /// missing entries.
     fn told_of_old_copy(&mut self, answer: &Message) {
         let raft = &mut self.raw.raft;
         if raft.state == raft::StateRole::Follower || answer.term < raft.term {
@@ -458,7 +477,8 @@ mod tests {
     use crate::core::harness::{Cluster, config};
     use crate::{Config, Input, MemberChange, ProposalId, SimDisk};
 
-    /// Three members of which 1 leads. All have some entries; then 3 begins anew with what it had first.
+    /// Returns a three-member cluster led by member 1, in which member 3 restarted with an empty disk after
+    /// 20 entries were committed.
     fn restored() -> Cluster {
         let mut cluster = Cluster::led(3);
         cluster.propose(1, 0..20);
@@ -501,7 +521,8 @@ mod tests {
         cluster.cut_off.insert(2);
         cluster.propose(1, 0..20);
         cluster.ticks(10);
-        // 3 alone knows beside the leader what was committed, and forgets it. It hears one heartbeat, and the leader is gone.
+        // Only the leader and member 3 have the committed entries. Member 3 loses them and receives one
+        // heartbeat, and then the leader is isolated.
         cluster.nodes.remove(&3);
         cluster.start(config(3, 2), SimDisk::default());
         cluster.cut_links.insert((3, 1));
@@ -526,7 +547,7 @@ mod tests {
         assert_eq!(commands.count(), 20);
     }
 
-    /// A member dies and starts again, with all that it knew.
+    /// Crashes and restarts a member, preserving its disk and its acknowledged positions.
     fn restart(cluster: &mut Cluster, id: u64) {
         let acknowledged = cluster.node(id).core.acknowledged().clone();
         let (disk, _) = cluster.crash(id, 0);

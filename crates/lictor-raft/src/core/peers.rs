@@ -1,4 +1,5 @@
-//! What is known of the other members: who was heard of when, who lags, who could take over.
+//! Tracks the other members' last contact and replication progress, and decides when and to which voter to
+//! transfer leadership.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +9,11 @@ use raft::ProgressState;
 use super::Core;
 use crate::{LogReader, MonoTime, PeerProgress, PeerStage};
 
-/// When members were last heard of, in the current term and role.
+/// The time of the last message from each member. Cleared when the term or this member's role changes.
 #[derive(Default)]
 pub(super) struct Contacts {
     last: BTreeMap<u64, MonoTime>,
-    /// When those that are probed answered a heartbeat last.
+    /// When the last heartbeat response from each probed member was accepted.
     probed: BTreeMap<u64, MonoTime>,
 }
 
@@ -28,7 +29,8 @@ impl Contacts {
 }
 
 impl<R: LogReader> Core<R> {
-    /// The other members as the leader sees them; empty on others.
+    /// Returns the replication progress of the other members, sorted by Raft ID. Empty unless this member is
+    /// the leader.
     pub fn peers(&self) -> Vec<PeerProgress> {
         if !self.is_leader() {
             return Vec::new();
@@ -57,8 +59,10 @@ impl<R: LogReader> Core<R> {
         peers
     }
 
-    /// The most caught-up other voter that was heard of lately: who a leader hands over to. `None` if there is
-    /// none, or this member does not lead.
+    /// Returns the best target for a leadership transfer: the recently active voter with the highest matched
+    /// index.
+    ///
+    /// Returns `None` if there is no such voter, or if this member is not the leader.
     pub fn best_successor(&self) -> Option<RaftId> {
         if !self.is_leader() {
             return None;
@@ -70,8 +74,11 @@ impl<R: LogReader> Core<R> {
         fit.max_by_key(|peer| (peer.matched, peer.id)).map(|peer| peer.id)
     }
 
-    /// Whether a member answers heartbeats more often than need be. With each answer raft-rs sends all entries again to one
-    /// that it probes, and where many read there are hundreds of heartbeats a second.
+    /// Returns `true` if a heartbeat response from a probed member should be dropped, because one was
+    /// accepted within the last heartbeat interval.
+    ///
+    /// Each response makes raft-rs resend entries to the member, and a heavy read load causes hundreds of
+    /// heartbeats per second.
     pub(super) fn answers_too_often(&mut self, member: u64) -> bool {
         let progress = self.raw.raft.prs().get(member);
         if !self.is_leader() || progress.is_none_or(|progress| progress.state != ProgressState::Probe) {
@@ -86,7 +93,7 @@ impl<R: LogReader> Core<R> {
         too_often
     }
 
-    /// A message of the current term came in.
+    /// Records that a message of the current term arrived from `from`.
     pub(super) fn note_contact(&mut self, from: u64) {
         let raft = &self.raw.raft;
         if raft.leader_id == from || raft.prs().get(from).is_some() {
@@ -94,8 +101,10 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// raft-rs leaders apply only what they have persisted: behind a stuck disk writes would hang while
-    /// heartbeats go on (R8).
+    /// Transfers leadership if this leader's disk has stalled and the followers' disks have not.
+    ///
+    /// A raft-rs leader applies only entries that it has persisted. With a stalled disk, writes would hang
+    /// while heartbeats prevent an election. See `docs/internals/invariants.md`.
     pub(super) fn leave_slow_disk(&mut self) {
         let committed = LogIndex(self.raw.raft.raft_log.committed);
         for task in &mut self.writing {
@@ -112,8 +121,8 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Whether the log thread has work and has got none done for too long. One that has much to write is not stuck: the next
-    /// leader's disk would have as much.
+    /// Returns `true` if the log thread has work but has completed none for `max_sync_ms`. A disk that is
+    /// busy but progressing does not count, because the next leader would have the same load.
     pub(super) fn is_disk_stuck(&self) -> bool {
         let oldest = self.writing.front();
         oldest.is_some_and(|task| {
@@ -122,8 +131,10 @@ impl<R: LogReader> Core<R> {
         })
     }
 
-    /// Whether others have long written what this member still writes. Where all disks are busy alike, the next leader would
-    /// hand over as well, and with each of them the time of every session begins anew.
+    /// Returns `true` if a quorum persisted, long ago, entries that this member is still writing.
+    ///
+    /// If all disks are equally slow, each new leader would transfer leadership again, and every transfer
+    /// restarts all session TTLs.
     fn are_others_faster(&self) -> bool {
         let first = self
             .writing
@@ -135,9 +146,10 @@ impl<R: LogReader> Core<R> {
         })
     }
 
-    /// A leader that has just lost its vote must not lead on: raft-rs would panic at its next commit, since it
-    /// looks for the leader among the members. Nobody can be told to take over, since nobody campaigns before it
-    /// has applied the change: to save the others an election timeout, hand over before the change.
+    /// Steps down if this leader is no longer a voter, because raft-rs would panic at the next commit.
+    ///
+    /// A transfer is not possible at this point, because no member campaigns before it has applied the
+    /// change. To avoid an election timeout, transfer leadership before proposing the change.
     pub(super) fn resign_without_vote(&mut self) {
         if self.is_leader() && !self.raw.raft.promotable() {
             let term = self.raw.raft.term;

@@ -1,4 +1,5 @@
-//! Proposals: into the log in one message, and found again by (term, index).
+//! Appends proposals to the log in batches, and matches committed entries to their proposals by term and
+//! index.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,28 +10,28 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use super::Core;
 use crate::{LogReader, MemberChange, MonoTime, Output, Proposal, ProposalId, Why, member};
 
-/// Proposals whose entries are in some log and not known to be committed, by index.
+/// Local proposals that were appended to the log and are not yet known to be committed.
 ///
-/// A leader that is deposed does not know what becomes of its last entries: the next leader may have them and commit
-/// them, or replace them. Both show when *some* entry is committed at their index: the same one, which is then applied
-/// here as if nothing had happened, or one of another term, and then theirs can never be committed. An entry that has
-/// only been replaced in this member's own log says nothing: others may still commit it.
-/// `a_deposed_leader_tells_what_became_of_its_last_entries`
+/// The next leader may commit or replace a deposed leader's last entries. The outcome is known only when
+/// *some* entry is committed at the proposal's index. If the terms match, the proposal succeeded and is
+/// applied normally. Otherwise it can never be committed. An entry that was overwritten only in this member's
+/// log is still undecided, because other members may commit it. Test:
+/// `deposed_leader_reports_replaced_proposals`.
 #[derive(Default)]
 pub(super) struct Pending {
-    /// Those of the reign that lasts, in the order of the log.
+    /// Proposals from the current leadership, in log order.
     waiting: VecDeque<(LogIndex, ProposalId)>,
     term: Term,
-    /// Those of reigns that are over.
+    /// Proposals from earlier terms in which this member was leader.
     orphans: BTreeMap<(LogIndex, Term), Orphan>,
 }
 
-/// Whose proposals they are.
+/// The origin of a batch of proposals, which determines whether backpressure applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Load {
-    /// Clients', refused while too many are under way.
+    /// Client writes, which are rejected while too many proposals are in flight.
     Clients,
-    /// The leader's own, which its runtime bounds.
+    /// Proposals that the leader generates itself. The caller limits their number.
     Own,
 }
 
@@ -50,7 +51,8 @@ impl Pending {
         self.waiting.len() + self.orphans.len()
     }
 
-    /// Whose entry this is, the next that is committed. Others of the same index have lost.
+    /// Returns the proposal that created the next committed entry, if any. Rejects all other proposals up to
+    /// `index` as replaced.
     pub(super) fn find(&mut self, index: LogIndex, term: Term, out: &mut Vec<Output>) -> Option<ProposalId> {
         let mut found = None;
         while let Some(&(waiting, id)) = self.waiting.front()
@@ -76,7 +78,7 @@ impl Pending {
         found
     }
 
-    /// The leadership they were proposed under is over.
+    /// Marks all waiting proposals as orphaned, because this member lost leadership.
     pub(super) fn orphan(&mut self, now: MonoTime) {
         let term = self.term;
         let orphans = self.waiting.drain(..);
@@ -84,7 +86,7 @@ impl Pending {
             .extend(orphans.map(|(index, id)| ((index, term), Orphan { id, since: now })));
     }
 
-    /// Gives up those that nothing was heard of for too long.
+    /// Rejects, with an unknown outcome, the proposals that were orphaned before `cutoff`.
     pub(super) fn give_up(&mut self, before: MonoTime, out: &mut Vec<Output>) {
         self.orphans.retain(|&(_, term), orphan| {
             let stays = orphan.since >= before;
@@ -95,7 +97,8 @@ impl Pending {
         });
     }
 
-    /// The state became one that ends at this entry: what was committed on the way is not told.
+    /// Rejects, with an unknown outcome, the orphans covered by a snapshot that ends at `upto`. A snapshot
+    /// does not reveal which entries were committed.
     pub(super) fn skip(&mut self, upto: LogIndex, out: &mut Vec<Output>) {
         while let Some(first) = self.orphans.first_entry()
             && first.key().0 <= upto
@@ -152,7 +155,7 @@ impl<R: LogReader> Core<R> {
         } else if let Some(why) = self.refusal(Load::Own, 1) {
             Some(why)
         } else {
-            // raft-rs would append an empty entry instead, and not say so.
+            // raft-rs would silently replace the change with an empty entry.
             (joint || self.raw.raft.has_pending_conf()).then_some(Why::ChangePending)
         };
         if let Some(why) = why {
@@ -163,8 +166,8 @@ impl<R: LogReader> Core<R> {
         self.append(&[id], vec![conf_entry(data)], out);
     }
 
-    /// A leader elected in the middle of a joint step must leave it itself: raft-rs does so only on the leader
-    /// that entered it.
+    /// Proposes leaving joint consensus if this leader inherited it. raft-rs does so automatically only on
+    /// the leader that entered it.
     pub(super) fn leave_joint(&mut self) {
         let conf = self.raw.raft.prs().conf().to_conf_state();
         let joint = !conf.voters_outgoing.is_empty();
@@ -180,7 +183,8 @@ impl<R: LogReader> Core<R> {
         let raft = &self.raw.raft;
         let unapplied = raft.raft_log.committed - raft.raft_log.applied;
         if !self.is_leader() {
-            // raft-rs would forward it, answer Ok, and nobody would ever learn its outcome.
+            // raft-rs would forward the proposal and return `Ok`, and the caller would never learn the
+            // outcome.
             Some(Why::NotLeader {
                 leader: self.leader(),
             })
@@ -196,7 +200,7 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// One message, whatever the number of entries: one append message for each follower.
+    /// Proposes all entries in one message, so that each follower receives a single append.
     fn append(&mut self, ids: &[ProposalId], entries: Vec<Entry>, out: &mut Vec<Output>) {
         if entries.is_empty() {
             return;
@@ -210,7 +214,7 @@ impl<R: LogReader> Core<R> {
         message.set_msg_type(MessageType::MsgPropose);
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, count = ids.len(), "failed to append proposals to the Raft log");
-            // A leader refuses for one reason only that was not checked: too many bytes are uncommitted.
+            // The only cause that was not checked earlier is the limit on uncommitted bytes.
             out.extend(ids.iter().map(|&id| Output::Rejected(id, Why::Overloaded)));
             return;
         }
@@ -234,7 +238,7 @@ fn conf_entry(data: Vec<u8>) -> Entry {
 mod tests {
     use super::*;
 
-    /// Its own log does not hold the entries any more, but another may still commit them.
+    /// The entries are gone from this member's log, but another member may still commit them.
     #[test]
     fn entries_that_were_replaced_only_here_are_not_given_up() {
         let mut pending = Pending::default();
@@ -242,7 +246,7 @@ mod tests {
         pending.add(LogIndex(5), Term(2), ProposalId(1));
         pending.add(LogIndex(6), Term(2), ProposalId(2));
         pending.orphan(MonoTime(0));
-        // It leads again, over a shorter log.
+        // The member becomes leader again, with a shorter log.
         pending.add(LogIndex(5), Term(4), ProposalId(3));
         pending.add(LogIndex(6), Term(4), ProposalId(4));
         pending.orphan(MonoTime(9));

@@ -1,12 +1,14 @@
-//! ReadIndex rounds.
+//! ReadIndex requests (Raft thesis, section 6.4).
 //!
-//! raft-rs drops a round silently when there is no leader, or one that has committed nothing in its term yet,
-//! and a message may be lost: a round is asked for again until it is answered or too old. It keeps its context,
-//! so asking twice is harmless: the leader answers with an index taken after the first time it heard of it.
+//! raft-rs silently drops a request if there is no leader, or if the leader has not committed an entry in its
+//! term, and messages can be lost. The core therefore resends a request until it completes or times out. A
+//! retry keeps its context and is harmless, because the leader takes the read index after it first receives
+//! the request.
 //!
-//! A round that is marked so may be answered by a leader that has a lease, from what it knows: two messages instead of
-//! six. Its lease is asked about at a time that was read after the round had come, so whatever was acknowledged before
-//! is committed in its log. `a_leased_round_costs_two_messages_and_is_a_full_one_without_the_lease`
+//! If a request allows it, a leader with a valid lease responds without contacting a quorum, which takes two
+//! messages instead of six. The leader checks the lease against a time read after the request arrived, so its
+//! commit index covers every write acknowledged earlier. Test:
+//! `lease_read_needs_two_messages_and_falls_back_to_quorum`.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +18,12 @@ use raft::eraftpb::{Message, MessageType};
 use super::Core;
 use crate::{Config, LogReader, MonoTime, Output, PeerMessage, ReadId};
 
-/// In a round's context: a leader may answer under its lease.
+/// The tag byte in a request context that allows the leader to respond under its lease.
 const LEASED: u8 = b'd';
 const LEASED_AT: usize = 16;
 const LEASED_BYTES: usize = LEASED_AT + 1 + 8;
 
-/// Rounds that wait for an answer.
+/// The ReadIndex requests that await a response.
 pub(super) struct Reads {
     raft_id: u64,
     incarnation: u64,
@@ -29,7 +31,7 @@ pub(super) struct Reads {
 }
 
 struct Round {
-    /// See [`crate::Input::ReadIndex`].
+    /// Whether the leader may respond under its lease. See [`crate::Input::ReadIndex`].
     leased: bool,
     since: MonoTime,
     asked: MonoTime,
@@ -44,8 +46,11 @@ impl Reads {
         }
     }
 
-    /// raft-rs knows a round by this alone, on the leader and for all members: bare counters of two followers,
-    /// or of two lives of one, would collide (R2).
+    /// Returns a context that is unique across members and restarts: Raft ID, incarnation, optional lease tag
+    /// and request ID.
+    ///
+    /// The leader's raft-rs identifies requests by context alone and drops duplicates, so plain counters
+    /// would collide.
     fn context(&self, id: ReadId, leased: bool) -> Vec<u8> {
         let words = [self.raft_id, self.incarnation]
             .into_iter()
@@ -86,15 +91,14 @@ impl<R: LogReader> Core<R> {
         self.raw.read_index(self.reads.context(id, leased));
     }
 
-    /// Whether this leader may answer another member's round without asking the others: its lease says that nobody else
-    /// leads, as for a read of its own.
+    /// Returns `true` if a follower's request allows a lease read and this leader holds a valid lease.
     pub(super) fn may_answer_alone(&self, message: &Message) -> bool {
         let entry = message.entries.first();
         entry.is_some_and(|entry| entry.data.len() == LEASED_BYTES && entry.data[LEASED_AT] == LEASED)
             && self.has_lease()
     }
 
-    /// Answers with the commit index, which covers all that was acknowledged before the round was asked for (rule R1).
+    /// Responds with the commit index, which covers every write acknowledged before the request was made.
     pub(super) fn answer_alone(&mut self, asked: Message, out: &mut Vec<Output>) {
         let raft = &self.raw.raft;
         let mut answer = Message {
@@ -106,7 +110,7 @@ impl<R: LogReader> Core<R> {
             ..Message::default()
         };
         answer.set_msg_type(MessageType::MsgReadIndexResp);
-        // With it goes the word of the commit.
+        // The response also informs the follower of the commit index.
         self.commits.note_told(asked.from, LogIndex(answer.index));
         out.push(Output::Send(PeerMessage::from_raft(&answer)));
     }
@@ -124,7 +128,8 @@ impl<R: LogReader> Core<R> {
         self.ask(|round| now - round.asked.0 >= retry);
     }
 
-    /// After a change of leader, and after a leader's first commit: who asked before was not heard.
+    /// Resends all pending requests. Called after a leader change and after a leader's first commit, because
+    /// raft-rs dropped earlier requests.
     pub(super) fn ask_reads_again(&mut self) {
         self.ask(|_| true);
     }

@@ -1,4 +1,4 @@
-//! From raft-rs' `Ready` to outputs, and back with what was persisted.
+//! Converts each raft-rs `Ready` into outputs, and reports persisted writes back to raft-rs.
 
 use lictor_proto::{LogIndex, RaftId, ReadyNo, Term};
 use raft::Ready;
@@ -9,8 +9,10 @@ use crate::log::storage::from_raft;
 use crate::{HardState, LogEntry, LogReader, LogTask, Output, PeerMessage};
 
 impl<R: LogReader> Core<R> {
-    /// Drains raft-rs. Ends because each round takes what it found, and nothing but [`Self::handle`] puts
-    /// anything in; entries that are held back from apply leave an empty `Ready`.
+    /// Processes every pending `Ready`.
+    ///
+    /// The loop terminates because each iteration consumes its `Ready`, and only [`Self::handle`] adds work.
+    /// Entries held back from the apply thread yield an empty `Ready`, which also ends the loop.
     pub(super) fn pump(&mut self, out: &mut Vec<Output>) {
         while self.raw.has_ready() {
             let hold = self.applying.is_held(&self.config) || self.snapshots.is_installing();
@@ -23,7 +25,7 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Answers whether there was anything in it.
+    /// Processes one `Ready`. Returns `false` if it was empty.
     fn take(&mut self, mut ready: Ready, out: &mut Vec<Output>) -> bool {
         self.last_ready = ready.number();
         let mut any = ready.ss().is_some() || ready.hs().is_some() || !ready.snapshot().is_empty();
@@ -49,7 +51,7 @@ impl<R: LogReader> Core<R> {
         let committed = ready.take_committed_entries();
         any |= !entries.is_empty() || !messages.is_empty() || !reads.is_empty() || !committed.is_empty();
 
-        // raft-rs reads them from the log the moment the Ready is given back.
+        // raft-rs reads the entries from storage as soon as the `Ready` is advanced.
         self.raw.mut_store().append(&entries);
         self.log_bytes.append(&entries);
         let must_sync = ready.must_sync();
@@ -61,7 +63,7 @@ impl<R: LogReader> Core<R> {
         }
         self.give(committed, out);
         if self.is_leader() && !self.has_committed && self.raw.raft.raft_log.committed >= self.role.no_op.0 {
-            // raft-rs dropped the rounds that were asked for before this.
+            // raft-rs dropped the ReadIndex requests made before this first commit.
             self.has_committed = true;
             self.ask_reads_again();
             self.beat();
@@ -69,10 +71,14 @@ impl<R: LogReader> Core<R> {
         any
     }
 
-    /// A follower's messages wait for the disk, but for those that say nothing about what it holds: a slow disk must not look
-    /// like a dead member. The answer to a heartbeat also promises to vote for nobody else for a while, which a member
-    /// may forget in a restart before its term or vote is durable. Until then it goes out without the round that it
-    /// answers, and says no more than that the member lives; the whole answer follows.
+    /// Sends the follower messages that need not wait for the disk, and returns the rest.
+    ///
+    /// ReadIndex requests and heartbeat responses make no claim about the log. They are sent immediately, so
+    /// that a slow disk does not look like a dead member.
+    ///
+    /// A heartbeat response with a context also grants a lease, which a restart could forget while the term
+    /// or vote is not durable. In that case the response is sent without its context, as a liveness signal
+    /// only, and the full response follows after the sync.
     fn split_messages(
         &self,
         messages: Vec<Message>,
@@ -105,7 +111,7 @@ impl<R: LogReader> Core<R> {
         waiting
     }
 
-    /// Makes the task for the log thread, if there is something for it.
+    /// Emits a task for the log thread, if anything must be written or must wait for earlier writes.
     fn write(
         &mut self,
         entries: Vec<LogEntry>,
@@ -115,7 +121,8 @@ impl<R: LogReader> Core<R> {
     ) {
         let hard_state = self.hard_state();
         let votes = hard_state.votes_differ(self.written_hard_state);
-        // A new commit index alone is not worth a write: it travels with the next one (R5).
+        // A commit index change alone is not written. It is persisted with the next write, and `open` raises
+        // a stale commit index to the applied index.
         if !must_sync && self.writing.is_empty() {
             out.extend(messages.into_iter().map(Output::Send));
             self.raw.on_persist_ready(self.last_ready);
@@ -151,7 +158,7 @@ impl<R: LogReader> Core<R> {
         while self.writing.front().is_some_and(|task| task.ready_no <= number) {
             self.writing.pop_front();
         }
-        // What followed without a task had nothing to persist.
+        // A later `Ready` that produced no task had nothing to persist, so it counts as persisted too.
         let upto = self
             .writing
             .front()

@@ -1,23 +1,25 @@
-//! Snapshots: a leader's word that the state itself must be fetched, and what becomes of it.
+//! Raft snapshots. `MsgSnapshot` carries only a descriptor, and the follower fetches the data separately.
 //!
 //! ```text
 //! leader                                         follower
-//! raft-rs wants one: WantSnapshot                MsgSnapshot: Install, held back from raft-rs
-//! SnapshotReady: raft-rs sends MsgSnapshot  ──>    rows are fetched, checked, put in place of the state
-//!   (again each `snapshot_retry_ms`)             Installed: raft-rs takes MsgSnapshot
-//! SnapshotSent: raft-rs probes behind it             ResetLog, Append ──> log thread
-//!                                                Persisted: answers the leader, goes on
+//! raft-rs needs a snapshot: WantSnapshot         MsgSnapshot: Install, withheld from raft-rs
+//! SnapshotReady: raft-rs sends MsgSnapshot  ──>    data is fetched, verified and replaces the state
+//!   (resent every `snapshot_retry_ms`)           Installed: raft-rs steps MsgSnapshot
+//! SnapshotSent: raft-rs resumes probing              ResetLog, Append ──> log thread
+//!                                                Persisted: responds to the leader and resumes
 //! ```
-//! raft-rs expects a snapshot that it has accepted to be there: it forgets its log at once. So a follower steps
-//! the message only when the state *is* the snapshot. A fetch that fails then needs no way back, a crash before
-//! leaves the old state and the old log, and one between state and log is mended when they are opened (R6).
+//! raft-rs discards its log as soon as it accepts a snapshot, so a follower steps the message only after the
+//! snapshot has replaced its state. A failed fetch then needs no rollback. A crash before the installation
+//! leaves the old state and log intact. After a crash between the installation and the log reset, `open`
+//! resets the log to match the state.
 //!
-//! # Why what happens meanwhile does no harm
-//! The member's log does not hold the snapshot's last entry, else raft-rs gets the message at once and ignores
-//! it. Nor does the log grow, since appends are dropped. That entry is committed, so without it the member wins
-//! no election, and its commit index stays below. Whatever the term is at the end, then, the state is ahead of a
-//! log that only has to follow: the snapshot is restored without regard to the message's term.
-//! `a_snapshot_is_installed_although_the_leader_changed_meanwhile`
+//! # Correctness during an installation
+//!
+//! The follower's log does not contain the snapshot's last entry; otherwise raft-rs receives the message
+//! immediately and ignores it. The log cannot grow, because appends are dropped. That entry is committed, so
+//! the follower cannot win an election without it, and its commit index stays below it. When the installation
+//! ends, the state is therefore ahead of the log, and the snapshot is restored regardless of the message's
+//! term. Test: `snapshot_installs_despite_leader_change`.
 
 use std::collections::BTreeMap;
 
@@ -28,44 +30,44 @@ use raft::{ProgressState, SnapshotStatus};
 use super::Core;
 use crate::{LogPosition, LogReader, Membership, MonoTime, Output, PeerMessage};
 
-/// Snapshots to and from others.
+/// The Raft snapshots that this member is sending or receiving.
 #[derive(Default)]
 pub(super) struct Snapshots {
     outgoing: BTreeMap<u64, Outgoing>,
     incoming: Option<Incoming>,
 }
 
-/// What a leader knows of a follower's snapshot.
+/// The leader's progress in sending a snapshot to one follower.
 enum Outgoing {
-    /// [`Output::WantSnapshot`] is out.
+    /// [`Output::WantSnapshot`] was emitted, and the snapshot is not ready yet.
     Asked,
-    /// There is one; raft-rs has not sent it yet.
+    /// A snapshot at this index is ready, but raft-rs has not sent it yet.
     Ready(LogIndex),
-    /// The follower is told.
+    /// `MsgSnapshot` was sent to the follower.
     Told { message: Box<Message>, at: MonoTime },
 }
 
-/// A snapshot on its way into this member.
+/// This member's progress in receiving a snapshot.
 enum Incoming {
-    /// [`Output::Install`] is out.
+    /// [`Output::Install`] was emitted and has not completed.
     Installing(Box<Message>),
-    /// The state is it; the log thread is told to follow.
+    /// The snapshot has replaced the state, and the log reset is not durable yet.
     Following { position: LogPosition, task: ReadyNo },
 }
 
 impl Snapshots {
-    /// While a snapshot is on its way in, nothing is applied or appended.
+    /// Returns `true` while a snapshot is being received. No entries are applied or appended in that time.
     pub(super) fn is_installing(&self) -> bool {
         self.incoming.is_some()
     }
 
-    /// While raft-rs has the snapshot and does not know it applied yet, its log begins behind what it believes
-    /// applied: it would panic over an election.
+    /// Returns `true` while raft-rs has restored the snapshot but does not yet consider it applied. Its log
+    /// then starts after its applied index, so campaigning would panic.
     pub(super) fn is_following(&self) -> bool {
         matches!(self.incoming, Some(Incoming::Following { .. }))
     }
 
-    /// The first entry that followers will need behind a snapshot under way.
+    /// Returns the lowest index of any outgoing snapshot. The receiver needs all entries after that index.
     pub(super) fn first_under_way(&self) -> Option<LogIndex> {
         let under_way = self.outgoing.values().filter_map(|outgoing| match outgoing {
             Outgoing::Asked => None,
@@ -75,14 +77,14 @@ impl Snapshots {
         under_way.min()
     }
 
-    /// The leadership is over.
+    /// Discards the outgoing snapshots after a loss of leadership.
     pub(super) fn forget_outgoing(&mut self) {
         self.outgoing.clear();
     }
 }
 
 impl<R: LogReader> Core<R> {
-    /// Asks the runtime for what raft-rs asked for.
+    /// Emits [`Output::WantSnapshot`] for each follower for which raft-rs requested a snapshot.
     pub(super) fn want_snapshots(&mut self, out: &mut Vec<Output>) {
         let wanted = self.raw.store().take_wanted();
         let outgoing = &mut self.snapshots.outgoing;
@@ -95,14 +97,14 @@ impl<R: LogReader> Core<R> {
             });
         }
         for to in wanted {
-            // One that was ready and is asked for all the same was too old.
+            // A repeated request for a snapshot that was ready means that the snapshot was too old.
             if !matches!(outgoing.insert(to, Outgoing::Asked), Some(Outgoing::Asked)) {
                 out.push(Output::WantSnapshot { to: RaftId(to) });
             }
         }
     }
 
-    /// The runtime has pinned a view.
+    /// Passes a snapshot that the runtime has prepared to raft-rs.
     pub(super) fn snapshot_ready(
         &mut self,
         to: RaftId,
@@ -114,7 +116,8 @@ impl<R: LogReader> Core<R> {
         if !matches!(outgoing.get(&to.0), Some(Outgoing::Asked)) {
             return;
         }
-        // The log may have been cut meanwhile, or the view be older than the member: raft-rs asks again.
+        // The log may have been compacted past the snapshot, or the snapshot may predate the follower's
+        // membership. raft-rs then requests another.
         let begin = self.raw.store().truncated().index;
         if position.index < begin || !members.names(to) {
             tracing::warn!(%to, %position, "a snapshot came too late");
@@ -133,7 +136,7 @@ impl<R: LogReader> Core<R> {
         self.raw.raft.send_append(to.0);
     }
 
-    /// The runtime is done with a snapshot.
+    /// Reports the result of a snapshot transfer to raft-rs.
     pub(super) fn snapshot_sent(&mut self, to: RaftId, ok: bool) {
         self.raw.mut_store().withdraw_snapshot(to.0);
         if let Some(Outgoing::Told { .. }) = self.snapshots.outgoing.remove(&to.0) {
@@ -146,7 +149,7 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// A `MsgSnapshot` goes out.
+    /// Records an outgoing `MsgSnapshot`, so that it can be resent.
     pub(super) fn note_told(&mut self, message: &Message) {
         let told = Outgoing::Told {
             message: Box::new(message.clone()),
@@ -155,7 +158,8 @@ impl<R: LogReader> Core<R> {
         self.snapshots.outgoing.insert(message.to, told);
     }
 
-    /// raft-rs sends it once, and then waits for the report of a transfer that may never have begun.
+    /// Resends overdue `MsgSnapshot` messages. raft-rs sends the message once, and would wait forever for the
+    /// transfer if it was lost.
     pub(super) fn tell_again(&mut self, out: &mut Vec<Output>) {
         let now = self.now;
         for outgoing in self.snapshots.outgoing.values_mut() {
@@ -168,7 +172,7 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// A leader tells of a snapshot.
+    /// Handles a `MsgSnapshot` from the leader, and starts the installation if the snapshot is needed.
     pub(super) fn told_of_snapshot(&mut self, message: Message, out: &mut Vec<Output>) {
         let raft = &self.raw.raft;
         let position = position_of(message.get_snapshot());
@@ -180,7 +184,7 @@ impl<R: LogReader> Core<R> {
             self.step(message);
             return;
         }
-        // The sign of life in it does not wait.
+        // Treat the message as a heartbeat now, because the installation may take a long time.
         let mut heartbeat = Message {
             from: message.from,
             to: message.to,
@@ -189,7 +193,7 @@ impl<R: LogReader> Core<R> {
         };
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
         self.step(heartbeat);
-        // Apply that stands at a conf change gets its members first; the leader tells again.
+        // A pending membership change must be applied first. The leader resends the message.
         let busy = self.snapshots.is_installing() || self.applying.is_at_barrier();
         if busy || self.is_leader() || !members.names(self.config.id) {
             return;
@@ -203,7 +207,7 @@ impl<R: LogReader> Core<R> {
         self.snapshots.incoming = Some(Incoming::Installing(Box::new(message)));
     }
 
-    /// The state is the snapshot, or could not become it.
+    /// Handles the result of a snapshot installation.
     pub(super) fn installed(&mut self, position: LogPosition, ok: bool, out: &mut Vec<Output>) {
         let due = |incoming: &mut Incoming| match incoming {
             Incoming::Installing(message) => position_of(message.get_snapshot()) == position,
@@ -214,7 +218,7 @@ impl<R: LogReader> Core<R> {
             return;
         };
         if !ok {
-            // The leader tells again, or asks what this member has.
+            // The leader resends the snapshot message or probes this member's log.
             return;
         }
         if message.term == self.raw.raft.term {
@@ -232,12 +236,12 @@ impl<R: LogReader> Core<R> {
         );
         self.applying.restart(position.index);
         self.pending.skip(position.index, out);
-        // The task's number is not known before the Ready is taken.
+        // Use a placeholder: the task number is unknown until the `Ready` is taken.
         let task = ReadyNo(u64::MAX);
         self.snapshots.incoming = Some(Incoming::Following { position, task });
     }
 
-    /// raft-rs gives the snapshot out, in the Ready of this number.
+    /// Resets the log to the snapshot that raft-rs returned in the `Ready` with this number.
     pub(super) fn reset_log(&mut self, snapshot: &Snapshot, number: u64, out: &mut Vec<Output>) {
         let position = position_of(snapshot);
         self.raw.mut_store().reset(position);
@@ -247,7 +251,7 @@ impl<R: LogReader> Core<R> {
         self.snapshots.incoming = Some(Incoming::Following { position, task });
     }
 
-    /// The log is durable up to and with the task of this number.
+    /// Completes the installation if the log reset is among the tasks up to `upto`, which are now durable.
     pub(super) fn log_follows(&mut self, upto: u64) {
         let done = |incoming: &mut Incoming| match incoming {
             Incoming::Following { task, .. } => task.0 <= upto,

@@ -259,7 +259,7 @@ fn r2_equal_read_ids_of_two_followers_and_two_lives_do_not_collide() {
             leased: false,
         },
     );
-    // A second life of member 2 asks under the same number while the first one's round is under way.
+    // Member 2 restarts and reuses the read ID while its earlier request is still in flight.
     let network = std::mem::take(&mut cluster.network);
     let disk = cluster.node(2).disk.clone();
     cluster.start(config(2, 2), disk);
@@ -284,7 +284,7 @@ fn r2_equal_read_ids_of_two_followers_and_two_lives_do_not_collide() {
     assert_eq!(contexts.len(), 3);
 }
 
-/// What a member applied, as text.
+/// Returns the non-empty commands that a member has applied, as strings.
 fn commands(cluster: &mut Cluster, id: u64) -> Vec<String> {
     let applied = cluster.node(id).applied.iter();
     applied
@@ -311,7 +311,7 @@ fn a_deposed_leader_tells_what_became_of_its_last_entries() {
     cluster.cut_off.clear();
     cluster.ticks(5);
 
-    // The next leader's no-op and its command stand at their places.
+    // The new leader's no-op and command now occupy the indexes of the two proposals.
     let lost = [0, 1].map(|id| (ProposalId(id), Why::Replaced));
     assert_eq!(cluster.node(1).rejected, lost);
     assert_eq!(cluster.node(1).core.pending(), 0);
@@ -323,7 +323,7 @@ fn a_deposed_leader_tells_what_became_of_its_last_entries() {
 #[test]
 fn a_deposed_leader_answers_what_the_next_one_commits() {
     let mut cluster = Cluster::led(3);
-    // The others have the entry, and nobody can tell the leader so.
+    // The followers receive the entry, but their acknowledgments do not reach the leader.
     cluster.propose(1, 0..1);
     cluster.cut_links.extend([(2, 1), (3, 1)]);
     cluster.settle();
@@ -621,7 +621,7 @@ fn a_member_that_restarted_gives_no_vote_for_one_election_timeout() {
 #[test]
 fn a_vote_that_overtakes_the_report_of_the_disk_does_not_break_raft() {
     let mut cluster = Cluster::led(3);
-    // Member 2 is left with entries on their way to its disk, and becomes a candidate.
+    // Member 2 becomes a candidate while it still has unpersisted entries.
     cluster.node(2).hold_disk = true;
     cluster.propose(1, 0..1);
     cluster.settle();
@@ -681,7 +681,7 @@ fn a_sole_voter_demoted_by_a_stranger_waits_for_its_disk_and_leads_again() {
             .count(),
         1
     );
-    // Its disk was stuck for too long to go on waiting.
+    // The disk stalled for so long that the proposal was reported with an unknown outcome.
     let term = Term(2);
     assert_eq!(
         cluster.node(1).rejected,
@@ -702,14 +702,14 @@ fn r8_a_leader_with_a_stuck_disk_hands_over() {
         (19..=25).contains(&ticks),
         "expected a transfer after 400 ms (20 ticks), took {ticks} ticks"
     );
-    // Whoever proposed something there is not kept waiting for its disk.
+    // The old leader fails its pending proposal instead of waiting for the disk.
     let term = Term(2);
     cluster.ticks(2);
     let unknown = Why::OutcomeUnknown { term };
     assert_eq!(cluster.node(1).rejected, [(ProposalId(0), unknown)]);
 }
 
-/// The others would have as much to write.
+/// A transfer would not help, because the next leader would have the same write load.
 #[test]
 fn a_leader_whose_disk_is_busy_but_gets_on_stays() {
     let mut cluster = Cluster::led(3);
@@ -727,7 +727,7 @@ fn a_leader_whose_disk_is_busy_but_gets_on_stays() {
     assert!(cluster.node(1).rejected.is_empty());
 }
 
-/// Each that takes over would hand over again, and sessions get their whole time with each leader.
+/// Each new leader would transfer leadership again, and every transfer restarts all session TTLs.
 #[test]
 fn a_leader_stays_where_all_disks_are_slow() {
     let mut cluster = Cluster::led(3);
@@ -736,7 +736,7 @@ fn a_leader_stays_where_all_disks_are_slow() {
         cluster.propose(1, n..n + 1);
         cluster.settle();
         cluster.ticks(50);
-        // The others are done after a second, and this leader's disk takes a second more.
+        // The followers' writes complete after one second, and the leader's write takes one second longer.
         (2..=3).for_each(|id| cluster.node(id).hold_disk = false);
         cluster.ticks(50);
         cluster.node(1).hold_disk = false;
@@ -898,7 +898,7 @@ fn a_sole_voter_with_a_learner_is_not_alone() {
     assert!(!cluster.node(1).core.is_alone());
 }
 
-/// It may have become a voter and been removed before it heard of either.
+/// The learner may have been promoted and removed without learning of either change.
 #[test]
 fn a_learner_that_hears_of_no_leader_for_long_knows_none() {
     let mut cluster = Cluster::led(3);

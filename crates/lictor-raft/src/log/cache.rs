@@ -1,4 +1,4 @@
-//! The newest entries in memory: all that are not durable yet, and the last few MiB before them.
+//! An in-memory cache of the newest log entries: all that are not yet durable, plus a few MiB before them.
 
 use std::collections::VecDeque;
 
@@ -6,10 +6,10 @@ use lictor_proto::LogIndex;
 
 use super::LogEntry;
 
-/// What an entry costs beside its data.
+/// Estimated memory use of a cached entry, excluding its payload.
 const ENTRY_OVERHEAD: usize = size_of::<LogEntry>() + 64;
 
-/// Contiguous entries up to the end of the log.
+/// A contiguous run of entries that ends at the end of the log.
 #[derive(Debug, Default)]
 pub(crate) struct EntryCache {
     entries: VecDeque<LogEntry>,
@@ -17,18 +17,18 @@ pub(crate) struct EntryCache {
 }
 
 impl EntryCache {
-    /// The first entry held.
+    /// Returns the index of the oldest cached entry.
     pub(crate) fn first(&self) -> Option<LogIndex> {
         self.entries.front().map(|entry| entry.index)
     }
 
-    /// An entry, if it is held.
+    /// Returns the entry at `index`, if it is cached.
     pub(crate) fn get(&self, index: LogIndex) -> Option<&LogEntry> {
         let at = index.0.checked_sub(self.first()?.0)?;
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// Puts entries at the end, replacing those at or after the first of them.
+    /// Appends entries, first removing any cached entries at or after the first new index.
     pub(crate) fn append(&mut self, entries: &[LogEntry]) {
         let Some(first) = entries.first() else { return };
         while self
@@ -47,12 +47,12 @@ impl EntryCache {
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// Drops entries up to and with `durable` while more than `keep_bytes` are held.
+    /// Evicts the oldest entries, up to and including `durable`, while the cache exceeds `keep_bytes`.
     pub(crate) fn evict(&mut self, durable: LogIndex, keep_bytes: usize) {
         while self.bytes > keep_bytes && self.first().is_some_and(|first| first <= durable) {
             self.bytes -= self.entries.pop_front().as_ref().map_or(0, cost);
         }
-        // A burst leaves a large ring behind: give it back.
+        // Release the excess capacity that a burst of writes leaves behind.
         if self.entries.capacity() > 1024 && self.entries.len() < self.entries.capacity() / 8 {
             self.entries.shrink_to(self.entries.len() * 2);
         }

@@ -1,11 +1,11 @@
-//! How entries and marks are written; shared by all stores.
+//! The on-disk encoding of log entries and sync marks, shared by all log stores.
 //!
-//! | value | bytes |
+//! | value | fields (size in bytes) |
 //! |---|---|
-//! | entry | kind (1), term (varint), data (the rest); the index is in the key |
-//! | mark | version 1 (1), vote (8, little-endian), term, commit, synced-through (varints) |
+//! | entry | kind (1), term (varint), data (the rest); the index is stored in the key |
+//! | sync mark | version, always 1 (1); vote (8, little-endian); term, commit and `synced_through` (varints) |
 //!
-//! A varint has seven bits a byte, low bits first, the high bit set on all but the last.
+//! A varint stores seven bits per byte, low bits first, with the high bit set on all but the last byte.
 
 use bytes::Bytes;
 use lictor_proto::{LogIndex, RaftId, Term};
@@ -14,19 +14,19 @@ use super::{DecodeError, EntryKind, HardState, LogEntry};
 
 const MARK_VERSION: u8 = 1;
 
-/// What a store writes beside the entries of each synced batch.
+/// The metadata that a store writes with each synced batch. It lets recovery distinguish a torn write from
+/// corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Mark {
-    /// The hard state.
+    /// The hard state as of this batch.
     pub hard_state: HardState,
-    /// The log had durably reached this index before the batch that carries the mark was written. An end of
-    /// the log below a mark that can be read is therefore a loss; the batch with the newest mark itself may
-    /// be torn.
+    /// The log was durable up to this index before this batch was written. A log that ends below a readable
+    /// mark has therefore lost data, whereas the batch with the newest mark may itself be torn.
     pub synced_through: LogIndex,
 }
 
 impl Mark {
-    /// The bytes to store.
+    /// Encodes the mark for storage.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(24);
         out.push(MARK_VERSION);
@@ -37,10 +37,11 @@ impl Mark {
         out
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`] for other bytes.
+    ///
+    /// Returns [`DecodeError`] if the bytes are malformed or have an unknown version.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
         let (&version, rest) = bytes.split_first().ok_or(DecodeError)?;
         let (vote, rest) = rest.split_first_chunk().ok_or(DecodeError)?;
@@ -62,7 +63,7 @@ impl Mark {
 }
 
 impl LogEntry {
-    /// Adds the bytes to store, without the index.
+    /// Appends the encoded entry, without its index, to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(match self.kind {
             EntryKind::Normal => 0,
@@ -73,10 +74,11 @@ impl LogEntry {
         out.extend_from_slice(&self.data);
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`] as the entry at `index`.
     ///
     /// # Errors
-    /// [`DecodeError`] for other bytes.
+    ///
+    /// Returns [`DecodeError`] if the bytes are malformed.
     pub fn decode(index: LogIndex, bytes: &[u8]) -> Result<Self, DecodeError> {
         let (kind, term, data) = Self::parts(bytes)?;
         Ok(Self {
@@ -87,10 +89,11 @@ impl LogEntry {
         })
     }
 
-    /// Reads the term alone.
+    /// Decodes only the term of an encoded entry.
     ///
     /// # Errors
-    /// As for [`Self::decode`].
+    ///
+    /// Returns [`DecodeError`] if the bytes are malformed.
     pub fn decode_term(bytes: &[u8]) -> Result<Term, DecodeError> {
         Self::parts(bytes).map(|(_, term, _)| term)
     }
@@ -117,10 +120,11 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value.to_le_bytes()[0]);
 }
 
-/// Takes a varint off the front.
+/// Decodes a varint and advances `bytes` past it.
 ///
 /// # Errors
-/// [`DecodeError`] when it is cut short or does not fit 64 bits.
+///
+/// Returns [`DecodeError`] if the varint is truncated or overflows 64 bits.
 pub(super) fn take_varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
     let mut value = 0u64;
     for shift in (0..64).step_by(7) {

@@ -1,11 +1,12 @@
-//! A simulated disk: one file that a power cut treats as badly as a real disk may.
+//! A simulated disk with one file. A simulated power loss can drop, tear and reorder unsynced writes.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const SECTOR: usize = 512;
 
-/// A simulated disk holding one append-only file. Cloning shares it; it outlives the log that is on it.
+/// A simulated disk that holds one append-only file. Clones share the file, so it outlives the log stored on
+/// it.
 #[derive(Clone, Default)]
 pub struct SimDisk {
     inner: Arc<Mutex<Inner>>,
@@ -15,13 +16,13 @@ type SyncHook = Box<dyn FnMut() -> Result<(), String> + Send>;
 
 #[derive(Default)]
 struct Inner {
-    /// What a reader sees.
+    /// The file contents, including unsynced data.
     bytes: Vec<u8>,
-    /// How much of it survives a power cut.
+    /// The length of the prefix that survives a power loss.
     durable_len: usize,
-    /// Syncs so far.
+    /// Total number of syncs.
     syncs: u64,
-    /// Runs in each sync; may block (a slow disk) or fail.
+    /// A hook that runs on each sync. It may block to simulate a slow disk, or fail.
     on_sync: Option<SyncHook>,
 }
 
@@ -36,9 +37,10 @@ impl fmt::Debug for SimDisk {
 }
 
 impl SimDisk {
-    /// Cuts the power: of what was not synced each sector is there, lost or torn, independently of the others
-    /// and whatever their order; the same seed on the same disk does the same damage. Open logs must not be
-    /// used any more.
+    /// Simulates a power loss. Each unsynced sector independently survives, is lost or is torn.
+    ///
+    /// The result is deterministic for a given seed and file. Logs that are open on this disk must not be
+    /// used afterwards.
     pub fn crash(&self, seed: u64) {
         let mut random = SplitMix(seed);
         let mut inner = self.lock();
@@ -60,7 +62,7 @@ impl SimDisk {
         inner.durable_len = inner.bytes.len();
     }
 
-    /// Another disk with what is durable on this one now.
+    /// Returns an independent copy of the data that is currently durable.
     #[must_use]
     pub fn image(&self) -> Self {
         let (image, inner) = (Self::default(), self.lock());
@@ -68,29 +70,30 @@ impl SimDisk {
         image
     }
 
-    /// Flips all bits of one byte, durable or not; a position past the end does nothing.
+    /// Inverts the byte at `offset`, whether it is durable or not. Does nothing if `offset` is past the end.
     pub fn damage(&self, at: usize) {
         if let Some(byte) = self.lock().bytes.get_mut(at) {
             *byte = !*byte;
         }
     }
 
-    /// Sets what happens in each sync: the closure may block, as a slow disk does, or fail it.
+    /// Sets a hook that runs on each sync. It may block to simulate a slow disk, or return an error to fail
+    /// the sync.
     pub fn on_sync(&self, hook: impl FnMut() -> Result<(), String> + Send + 'static) {
         self.lock().on_sync = Some(Box::new(hook));
     }
 
-    /// Syncs so far.
+    /// Returns the total number of syncs.
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
     }
 
-    /// Length of the file in bytes.
+    /// Returns the length of the file in bytes.
     pub fn len_bytes(&self) -> usize {
         self.lock().bytes.len()
     }
 
-    /// How much of the file a power cut cannot touch.
+    /// Returns the length of the prefix that survives a power loss.
     pub fn durable_bytes(&self) -> usize {
         self.lock().durable_len
     }
@@ -99,9 +102,9 @@ impl SimDisk {
         self.lock().bytes.extend_from_slice(bytes);
     }
 
-    /// All that was appended before the call is durable after it.
+    /// Makes all data appended before this call durable.
     pub(super) fn sync(&self) -> Result<(), String> {
-        // The hook may block: readers of the disk must not wait for it.
+        // The hook may block, so run it without holding the lock that readers need.
         let (hook, len) = {
             let mut inner = self.lock();
             inner.syncs += 1;
@@ -117,7 +120,7 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Replaces the file atomically and durably, as writing a second file and renaming it does.
+    /// Replaces the file atomically and durably, like writing a temporary file and renaming it.
     pub(super) fn replace(&self, bytes: Vec<u8>) {
         let mut inner = self.lock();
         inner.durable_len = bytes.len();
@@ -129,18 +132,18 @@ impl SimDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // No step under this lock leaves the bytes half changed.
+        // Ignore poisoning, because no critical section leaves the data inconsistent.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A small generator with one word of state, its seed (Steele, Lea, Flood 2014). For simulations, so that a seed
-/// replays; not for secrets.
+/// The `SplitMix64` pseudorandom number generator (Steele, Lea and Flood, 2014). Its seed makes simulations
+/// reproducible. Not cryptographically secure.
 #[derive(Debug, Clone)]
 pub struct SplitMix(pub u64);
 
 impl SplitMix {
-    /// Any number.
+    /// Returns the next pseudorandom number.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.0;
@@ -149,7 +152,7 @@ impl SplitMix {
         word ^ (word >> 31)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a pseudorandom number in `0..bound`. `bound` must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.draw() % bound
     }

@@ -1,13 +1,13 @@
-//! A log in memory: alone for servers that keep nothing, or on a simulated disk for tests and simulation; from the bytes
-//! of that it recovers as a real one does.
+//! An in-memory Raft log. Development mode uses it without a disk. Tests and the simulator back it with a
+//! [`SimDisk`], from which it recovers like a real log.
 //!
-//! The disk's file is a sequence of records. Each: magic (4), payload length (4), CRC-32C of the payload (4), payload.
-//! The payload: mark (length-prefixed), flags (1: forget all entries first), truncated index and term
-//! (varints), then per entry its index and its length-prefixed bytes. All numbers but the header's are
-//! varints; the header is little-endian.
+//! The file is a sequence of records: magic (4 bytes), payload length (4), CRC-32C of the payload (4), and
+//! payload. The payload holds the length-prefixed sync mark, flags (1: discard all entries first), the index
+//! and term of the last compacted entry, and then the index and length-prefixed bytes of each entry. Header
+//! fields are little-endian, and all other numbers are varints.
 //!
-//! Reading ends at the first record that is not whole: a torn tail. Sync marks in whole records *behind* that
-//! place tell damage from a tear: a mark proves that all before its index was once durable.
+//! Recovery stops at the first invalid record. Sync marks in valid records *after* that point distinguish
+//! corruption from a torn write, because a mark proves that the log was once durable up to its index.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,24 +23,24 @@ use super::{
 const MAGIC: [u8; 4] = *b"lrec";
 const HEADER: usize = 12;
 const FORGET: u64 = 1;
-/// The file is rewritten when it has grown to this many times its size after the last rewrite.
+/// The file is rewritten when it has grown to this multiple of its size after the previous rewrite.
 const REWRITE_FACTOR: usize = 4;
 const REWRITE_MIN_BYTES: usize = 256 << 10;
 
-/// A log in memory. [`MemLog::default`] is on no disk.
+/// An in-memory Raft log. [`MemLog::default`] creates one without a backing disk.
 #[derive(Debug, Default)]
 pub struct MemLog {
     disk: Option<SimDisk>,
     contents: Contents,
 }
 
-/// Reads a [`MemLog`].
+/// The reader half of a [`MemLog`].
 #[derive(Debug, Clone)]
 pub struct MemReader {
     shared: Arc<Mutex<Contents>>,
 }
 
-/// Writes a [`MemLog`].
+/// The writer half of a [`MemLog`].
 #[derive(Debug)]
 pub struct MemWriter {
     shared: Arc<Mutex<Contents>>,
@@ -53,11 +53,11 @@ struct Contents {
     entries: VecDeque<LogEntry>,
     truncated: LogPosition,
     mark: Mark,
-    /// The last entry of the last synced batch.
+    /// The index of the last entry in the last synced batch.
     synced: LogIndex,
 }
 
-/// A batch on its way to the disk or from it.
+/// The decoded form of one record in the file.
 #[derive(Debug, Default)]
 struct Record {
     mark: Mark,
@@ -67,10 +67,11 @@ struct Record {
 }
 
 impl MemLog {
-    /// Opens what is on the disk; cuts a torn tail off it.
+    /// Recovers the log from `disk`, and truncates a torn write at the end of the file.
     ///
     /// # Errors
-    /// [`LogError::Corrupt`] when a whole record makes no sense.
+    ///
+    /// Returns [`LogError::Corrupt`] if a record has a valid checksum but cannot be decoded.
     pub fn open(disk: &SimDisk) -> Result<Self, LogError> {
         let bytes = disk.read();
         let mut contents = Contents::default();
@@ -82,7 +83,8 @@ impl MemLog {
             contents.take_in(record);
             at = next;
         }
-        // Marks behind the damage; the length field may be damaged too, so every place is tried.
+        // Look for sync marks after the invalid record. Its length field may be corrupt too, so try every
+        // offset.
         let behind = (at..bytes.len()).filter_map(|place| record_at(&bytes, place));
         let proven = behind.filter_map(|(payload, _)| Record::decode(payload).ok());
         let proven = proven
@@ -227,7 +229,7 @@ impl MemWriter {
     }
 }
 
-/// Writes the contents anew, as one record; answers its bytes.
+/// Rewrites the file as a single record, and returns the new file size.
 fn rewrite(disk: &SimDisk, shared: &Mutex<Contents>) -> usize {
     let mut contents = lock(shared);
     let record = Record {
@@ -258,7 +260,7 @@ impl Contents {
             .ok_or_else(|| LogError::Corrupt(format!("entry {index} is missing")))
     }
 
-    /// The record that carries a task out.
+    /// Returns the record that stores `task`.
     fn record_of(&self, task: &LogTask) -> Record {
         let kept = task.entries.first().map_or(u64::MAX, |entry| entry.index.0 - 1);
         Record {
@@ -340,7 +342,8 @@ impl Record {
     }
 }
 
-/// The payload of a whole record at `at`, and where the next begins.
+/// Returns the payload of the record at offset `at` and the offset of the next record, or `None` if the
+/// record is invalid.
 fn record_at(bytes: &[u8], at: usize) -> Option<(&[u8], usize)> {
     let (header, rest) = bytes.get(at..)?.split_first_chunk::<HEADER>()?;
     let word = |from: usize| {
@@ -350,7 +353,8 @@ fn record_at(bytes: &[u8], at: usize) -> Option<(&[u8], usize)> {
         return None;
     }
     let payload = rest.get(..usize::try_from(word(4)).ok()?)?;
-    // A header torn after its magic reads as an empty payload, whose checksum is 0: no record is empty.
+    // A header torn after its magic reads as an empty payload with a valid checksum of 0. Real records are
+    // never empty, so reject it.
     (!payload.is_empty() && crc32c::crc32c(payload) == word(8))
         .then_some((payload, at + HEADER + payload.len()))
 }
@@ -368,6 +372,6 @@ fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
 }
 
 fn lock(shared: &Mutex<Contents>) -> MutexGuard<'_, Contents> {
-    // No step under this lock leaves the contents half changed.
+    // Ignore poisoning, because no critical section leaves the contents inconsistent.
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

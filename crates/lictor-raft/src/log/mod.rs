@@ -1,10 +1,11 @@
-//! The raft log as the core sees it: the traits a store implements, and what travels through them.
+//! The Raft log interface: the traits that a log store implements, and the types that they exchange with the
+//! core.
 //!
 //! ```text
-//! raft thread: Core ── entries not yet durable, and the last few MiB, from memory ── LogReader (the rest)
+//! Raft thread: Core ── entry cache (unpersisted entries and the last few MiB) ── LogReader (older entries)
 //! log thread:  LogWriter::append(tasks) = one batch, one sync
 //! ```
-//! The core alone knows where the log begins and ends *now*; a store knows it once, when it is opened.
+//! Only the core tracks the current first and last index. A store reports them once, when it is opened.
 
 mod cache;
 mod codec;
@@ -25,28 +26,28 @@ use lictor_proto::{LogIndex, RaftId, ReadyNo, Term};
 
 use crate::PeerMessage;
 
-/// An entry's place and term.
+/// The index and term of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct LogPosition {
-    /// Its place.
+    /// The entry's log index.
     pub index: LogIndex,
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
 }
 
 impl LogPosition {
-    /// Before the first entry of an empty log.
+    /// The position before the first entry of an empty log.
     pub const ZERO: Self = Self {
         index: LogIndex(0),
         term: Term(0),
     };
-    /// Where a new cluster begins; see [`crate::StateMark::fresh`].
+    /// The position at which a newly bootstrapped cluster starts. See [`crate::StateMetadata::bootstrap`].
     pub const FOUNDING: Self = Self {
         index: LogIndex(1),
         term: Term(1),
     };
 
-    /// A position.
+    /// Creates a position from a raw index and term.
     pub const fn new(index: u64, term: u64) -> Self {
         Self {
             index: LogIndex(index),
@@ -61,138 +62,144 @@ impl fmt::Display for LogPosition {
     }
 }
 
-/// What an entry holds.
+/// The type of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
-    /// A command, or nothing (a leader's no-op).
+    /// A command, or a leader's empty no-op.
     Normal,
-    /// A change of members, in raft's old form.
+    /// A membership change in the legacy `ConfChange` format.
     Conf,
-    /// A change of members.
+    /// A membership change in the `ConfChangeV2` format.
     ConfV2,
 }
 
-/// An entry of the log. Cloning shares its bytes.
+/// A Raft log entry. Clones share the payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its place.
+    /// The entry's log index.
     pub index: LogIndex,
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
-    /// What it holds.
+    /// The entry's type.
     pub kind: EntryKind,
-    /// The bytes.
+    /// The entry's payload.
     pub data: Bytes,
 }
 
-/// What a member must remember beside the log.
+/// The Raft state that a member must persist in addition to the log entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
-    /// The last term seen.
+    /// The latest term that this member has seen.
     pub term: Term,
-    /// Who got the vote of that term; 0 for nobody.
+    /// The candidate that this member voted for in `term`, or 0 if it has not voted.
     pub vote: RaftId,
-    /// A commit index known then; may be behind the truth (it is not synced for its own sake).
+    /// A lower bound on the commit index. It may lag, because a commit index change alone is not synced.
     pub commit: LogIndex,
 }
 
-/// One piece of work for the log thread.
+/// One write for the log thread.
 #[derive(Debug, Clone)]
 pub struct LogTask {
-    /// Reported in [`crate::Input::Persisted`].
+    /// The number to report in [`crate::Input::Persisted`].
     pub ready_no: ReadyNo,
-    /// To append; contiguous. What the log has at or after the first of them is replaced.
+    /// Contiguous entries to append. They replace any existing entries at or after the first one's index.
     pub entries: Vec<LogEntry>,
-    /// To remember.
+    /// The hard state to persist, if it has changed.
     pub hard_state: Option<HardState>,
-    /// Whether it must be durable before `messages` are sent and the task is reported.
+    /// Whether the write must be synced before `messages` are sent and the task is reported as persisted.
     pub must_sync: bool,
-    /// To send once this task, and all before it, are durable. [`crate::Input::Persisted`] is queued *before*
-    /// they are sent: the answer to a vote must not overtake it.
+    /// Messages to send once this task and all earlier tasks are durable. [`crate::Input::Persisted`] must be
+    /// queued *before* they are sent, so that a vote response cannot overtake it.
     pub messages: Vec<PeerMessage>,
 }
 
-/// Why the log failed. After a failed write nothing that was not durable before may be trusted: the caller
-/// ends the process.
+/// A failure of the log store. After a failed write, only data that was already durable can be trusted, so
+/// the caller must exit the process.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
-    /// The disk or the database failed.
+    /// The disk or the database returned an error.
     #[error("Raft log I/O error: {what}")]
     Io {
-        /// What was tried.
+        /// A description of the operation that failed.
         what: &'static str,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// What was read makes no sense.
+    /// The stored data is invalid or incomplete.
     #[error("the Raft log is corrupt: {0}")]
     Corrupt(String),
 }
 
-/// What opening a store found.
+/// The state of a log store when it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Recovered {
-    /// The last hard state.
+    /// The last persisted hard state.
     pub hard_state: HardState,
-    /// The last entry cut from the front.
+    /// The position of the last compacted entry.
     pub truncated: LogPosition,
-    /// The last entry, or `truncated` if there is none.
+    /// The position of the last entry, or `truncated` if the log is empty.
     pub last: LogPosition,
-    /// An index the log is proven to have durably reached.
+    /// The highest index that a sync mark proves to have been durable.
     pub synced_through: LogIndex,
 }
 
-/// Reads entries that were given to the writer; used on the raft thread. The core asks only for what it knows
-/// to be there.
+/// Reads entries that the [`LogWriter`] has written. Used on the Raft thread. The core requests only entries
+/// that it knows to exist.
 pub trait LogReader: Clone + Send + 'static {
-    /// Entries `low..high`, as many as fit in `max_bytes` of data but at least one.
+    /// Returns the entries in `low..high` whose payloads fit in `max_bytes`, but always at least one.
     ///
     /// # Errors
-    /// [`LogError`], also if an entry is missing.
+    ///
+    /// Returns [`LogError`] if reading fails or an entry is missing.
     fn entries(&self, low: LogIndex, high: LogIndex, max_bytes: u64) -> Result<Vec<LogEntry>, LogError>;
 
-    /// The term of an entry.
+    /// Returns the term of the entry at `index`.
     ///
     /// # Errors
-    /// As for [`Self::entries`].
+    ///
+    /// Returns [`LogError`] if reading fails or the entry is missing.
     fn term(&self, index: LogIndex) -> Result<Term, LogError>;
 }
 
-/// Writes the log; used on the log thread.
+/// Writes the log. Used on the log thread.
 pub trait LogWriter: Send + 'static {
-    /// Writes all tasks as one batch, with one sync if any of them must be durable.
+    /// Writes all tasks as one batch, with a single sync if any task requires it.
     ///
     /// # Errors
-    /// [`LogError`]; the caller ends the process and never tries again.
+    ///
+    /// Returns [`LogError`] if the write or sync fails. The caller must exit the process and must not retry.
     fn append(&mut self, tasks: &[LogTask]) -> Result<(), LogError>;
 
-    /// Forgets the entries up to and with `to`. Not synced: a crash may bring them back.
+    /// Deletes the entries up to and including `to`. The deletion is not synced, so the entries may reappear
+    /// after a crash.
     ///
     /// # Errors
-    /// As for [`Self::append`].
+    ///
+    /// Fails like [`Self::append`].
     fn compact(&mut self, to: LogPosition) -> Result<(), LogError>;
 
-    /// Forgets all entries; the next one follows `to`. Synced.
+    /// Durably deletes all entries. The next appended entry follows `to`.
     ///
     /// # Errors
-    /// As for [`Self::append`].
+    ///
+    /// Fails like [`Self::append`].
     fn reset(&mut self, to: LogPosition) -> Result<(), LogError>;
 }
 
-/// An opened log.
+/// An open log store, which is split into a reader and a writer.
 pub trait LogStore {
-    /// The half for the raft thread.
+    /// The reader, used on the Raft thread.
     type Reader: LogReader;
-    /// The half for the log thread.
+    /// The writer, used on the log thread.
     type Writer: LogWriter;
 
-    /// What opening found, and the two halves.
+    /// Returns the recovered log state, the reader and the writer.
     fn split(self) -> (Recovered, Self::Reader, Self::Writer);
 }
 
-/// A stored entry's bytes make no sense.
+/// A stored log entry or sync mark is malformed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("failed to decode a Raft log record: the data is malformed")]
 pub struct DecodeError;

@@ -1,4 +1,4 @@
-//! What raft-rs reads: the cache, and the store's reader below it.
+//! The `Storage` implementation for raft-rs: the entry cache, backed by the log store's reader.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,10 +11,10 @@ use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 use super::cache::EntryCache;
 use super::{EntryKind, HardState, LogEntry, LogPosition, LogReader};
 
-/// What raft-rs counts for an entry beside its data, roughly.
+/// The approximate size that raft-rs counts for an entry in addition to its payload.
 const ENTRY_BYTES: u64 = 16;
 
-/// The log as of now, written or on its way. Owned by the core.
+/// The current log, including entries that are not yet persisted. Owned by the core.
 pub(crate) struct LogView<R> {
     reader: R,
     cache: EntryCache,
@@ -22,12 +22,12 @@ pub(crate) struct LogView<R> {
     last: LogPosition,
     hard_state: HardState,
     members: ConfState,
-    /// While set, no entries are given out to apply. raft-rs cannot be told to hold them back; it only asks
-    /// for them inside `RawNode::ready`, and takes no entries for an answer.
+    /// While set, no committed entries are returned for applying. raft-rs has no option to pause applying,
+    /// but it fetches these entries only inside `RawNode::ready` and accepts an empty result.
     pub(crate) hold_apply: Cell<bool>,
-    /// Snapshots that raft-rs may take when it asks, by receiver. At most one for each member.
+    /// The snapshots that are ready for raft-rs, keyed by the receiver's Raft ID.
     offered: RefCell<BTreeMap<u64, Snapshot>>,
-    /// For whom raft-rs asked for one in vain.
+    /// The members for which raft-rs requested a snapshot that was not ready.
     wanted: RefCell<BTreeSet<u64>>,
 }
 
@@ -62,7 +62,7 @@ impl<R: LogReader> LogView<R> {
         self.truncated
     }
 
-    /// The entries can be read from now on, although no disk has them.
+    /// Makes the entries readable immediately, before they are persisted.
     pub(crate) fn append(&mut self, entries: &[LogEntry]) {
         self.cache.append(entries);
         if let Some(last) = entries.last() {
@@ -77,13 +77,13 @@ impl<R: LogReader> LogView<R> {
         self.cache.evict(durable, keep_bytes);
     }
 
-    /// Forgets the entries up to and with `to`.
+    /// Discards the entries up to and including `to`.
     pub(crate) fn compact(&mut self, to: LogPosition) {
         self.truncated = to;
         self.cache.evict(to.index, 0);
     }
 
-    /// Forgets all entries; the next one follows `to`.
+    /// Discards all entries. The next appended entry follows `to`.
     pub(crate) fn reset(&mut self, to: LogPosition) {
         self.cache = EntryCache::default();
         (self.truncated, self.last) = (to, to);
@@ -101,12 +101,12 @@ impl<R: LogReader> LogView<R> {
         self.offered.get_mut().clear();
     }
 
-    /// For whom raft-rs wants a snapshot.
+    /// Returns and clears the set of members for which raft-rs requested a snapshot.
     pub(crate) fn take_wanted(&self) -> BTreeSet<u64> {
         self.wanted.take()
     }
 
-    /// The position of an entry of the log, or of the one before the first.
+    /// Returns the position of the entry at `index`, which may also be the last compacted entry.
     pub(crate) fn position(&self, index: LogIndex) -> raft::Result<LogPosition> {
         self.term(index.0).map(|term| LogPosition {
             index,
@@ -131,7 +131,7 @@ impl<R: LogReader> LogView<R> {
             }
         }
         for index in low + found.len() as u64..high {
-            // A store may stop short of what it has; nothing may be skipped.
+            // The store may return fewer entries than requested. Stop here instead of leaving a gap.
             let Some(entry) = self.cache.get(LogIndex(index)) else {
                 break;
             };
@@ -240,7 +240,8 @@ fn to_raft(entry: &LogEntry) -> Entry {
     made
 }
 
-/// The entry's `context` is not kept: Lictor puts nothing there, and a conf change carries one of its own.
+/// Converts a raft-rs entry. Drops its `context`, which Lictor does not use; a membership change carries its
+/// own.
 pub(crate) fn from_raft(entry: Entry) -> LogEntry {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => EntryKind::Normal,

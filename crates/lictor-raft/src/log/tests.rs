@@ -1,4 +1,4 @@
-//! What any crash must leave of a log: all that was synced, nothing that was never written.
+//! Crash tests of [`MemLog`]: recovery must return all synced data, and no data that was never written.
 
 use bytes::Bytes;
 use lictor_proto::{LogIndex, RaftId, ReadyNo, Term};
@@ -8,7 +8,7 @@ use super::*;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Appends entries, the first of them this far back from the end.
+    /// Appends `count` entries, overwriting up to `back` entries at the end of the log.
     Append {
         count: u64,
         back: u64,
@@ -37,7 +37,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// A log as plainly as it can be kept: the durable one, and every later version that a crash may leave.
+/// A reference model of one version of the log. The test keeps every version that a crash could leave behind.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Model {
     entries: Vec<LogEntry>,
@@ -89,7 +89,7 @@ fn task(model: &Model, number: u64, count: u64, back: u64, must_sync: bool) -> L
         ]),
     };
     let entries: Vec<LogEntry> = (first..first + count).map(entry).collect();
-    // Half of the tasks bring a hard state along.
+    // Every second task also carries a hard state.
     let hard_state = number.is_multiple_of(2).then_some(HardState {
         term,
         vote: RaftId(number),
@@ -111,7 +111,7 @@ proptest! {
     fn a_crash_loses_nothing_that_was_synced_and_invents_nothing(steps in steps()) {
         let disk = SimDisk::default();
         let (_, mut reader, mut writer) = MemLog::open(&disk).unwrap().split();
-        // Versions since the last sync, the durable one first, the newest last.
+        // The versions of the log since the last sync, from the durable one to the newest.
         let mut versions = vec![Model::default()];
         for (number, step) in (1..).zip(steps) {
             let mut next = versions.last().unwrap().clone();

@@ -15,7 +15,7 @@ fn entry(index: u64, term: u64) -> LogEntry {
     }
 }
 
-/// A disk whose log has entries 1 to `last` of term 1, and a commit index.
+/// Returns a disk whose log has entries 1 to `last` in term 1, and the given commit index.
 fn disk(last: u64, commit: u64) -> SimDisk {
     let disk = SimDisk::default();
     let (_, _, mut writer) = MemLog::open(&disk).unwrap().split();
@@ -216,9 +216,10 @@ fn r7_damage_before_a_synced_mark_is_corruption() {
         let damaged = disk(20, 3);
         damaged.damage(at);
 
-        // The state flushed little, so only the log itself can tell.
+        // The state is at index 1, so only the log's own sync marks can reveal the loss.
         match opened(&damaged, &state(1, 1, true)) {
-            // The newest mark proves the batch before its own; the last two may be taken for a tear.
+            // The newest mark proves only the batch before it, so corruption in the last two batches may look
+            // like a torn write.
             Ok(core) => assert!(
                 core.status().last >= LogIndex(18),
                 "after corrupting byte {at}, the log opened with last index {}",

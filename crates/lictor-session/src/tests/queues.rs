@@ -1,4 +1,4 @@
-//! Leases in fair queues.
+//! Tests the leases of fair lock entries and lock waiters.
 
 use lictor_proto::v1::QueueDropRef;
 use lictor_proto::{MonoTime, RaftId};
@@ -21,7 +21,7 @@ fn lease(index: u64, ttl_ms: u64, holds: bool) -> QueueLease {
     }
 }
 
-/// The same, granted or renewed once more.
+/// Returns the next lease of the same entry, as after a grant or renewal.
 fn again(lease: &QueueLease) -> QueueLease {
     QueueLease {
         lease: lease.lease + 1,
@@ -34,7 +34,7 @@ fn dropped(manager: &mut SessionManager, now: u64) -> Vec<QueueDropRef> {
     manager.queues_expired(at(now), BATCH, |_| false)
 }
 
-/// Asks at each 100 ms, as the caller's loop does, and answers what lapsed and when.
+/// Polls every 100 ms, as the real caller does. Returns the index and time of each eviction.
 fn run(manager: &mut SessionManager, from: u64, to: u64) -> Vec<(u64, u64)> {
     let mut seen = Vec::new();
     for now in (from..=to).step_by(100) {
@@ -80,7 +80,7 @@ fn an_entry_waits_for_longer_than_its_ttl_while_somebody_says_so() {
         assert_eq!(gone, []);
     }
 
-    // Server 2 fell silent at 4,800 ms; here a client waits on.
+    // The other server last reported entry 1 at 4,800 ms. A local client still waits on entry 2.
     for now in (5_000..5_800).step_by(100) {
         assert_eq!(manager.queues_expired(at(now), BATCH, |index| index == 2), []);
     }
@@ -110,7 +110,7 @@ fn whoever_waits_no_more_keeps_nobody_alive_that_holds() {
     assert_eq!(run(&mut manager, 900, 3_000), [(1, 1_000)]);
 }
 
-/// As one more comes to it.
+/// Returns the same lease after more callers have joined, `callers` in total.
 fn joined(lease: &QueueLease, callers: u64) -> QueueLease {
     QueueLease {
         callers,
@@ -137,7 +137,8 @@ fn an_entry_goes_when_all_who_came_are_known_to_have_left() {
     assert_eq!((gone[0].lease, gone[0].callers), (None, Some(3)));
 }
 
-/// The command of the second is applied; its server has not heard of it yet when the first leaves.
+/// The second caller's command is applied, but its server has not seen the result when the first caller
+/// leaves.
 #[test]
 fn one_who_is_on_the_way_keeps_the_entry() {
     let waiting = lease(1, 60_000, false);
@@ -194,7 +195,8 @@ fn somebody_who_comes_meanwhile_keeps_it() {
     assert_eq!(run(&mut manager, 12, 50_000), []);
 }
 
-/// Its client vanished between the grant and the answer; a lock without a TTL would be held for ever.
+/// The client disconnected between the grant and the response. Without eviction, a lock with no TTL would be
+/// held forever.
 #[test]
 fn a_new_leader_ends_a_lock_that_nobody_was_told_of() {
     let held = |index, callers| joined(&lease(index, 0, true), callers);

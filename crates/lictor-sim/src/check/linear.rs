@@ -1,65 +1,66 @@
-//! Linearizability of one key.
+//! Checks that the history of one key is linearizable.
 //!
-//! The search of Wing and Gong (1993) with the memory of Lowe (2017): operations are put in an order one by one, each
-//! only while no other had returned before it was called; a set of operations in a state that was reached before is not
-//! tried again. Keys are independent of each other, so a history is checked key by key (Herlihy and Wing's locality).
+//! This is the search of Wing and Gong (1993) with the memoization of Lowe (2017). Operations are linearized
+//! one at a time, and an operation can be next only if no remaining operation returned before it was invoked.
+//! A combination of linearized operations and key value is never explored twice. Linearizability is local
+//! (Herlihy and Wing), so each key is checked independently.
 //!
-//! Values are unique: what a read or a compare-and-set names, one write wrote.
+//! Every write has a unique value, so each value that a read or CAS observes identifies one write.
 
 use std::collections::BTreeSet;
 
-/// What a key holds: the number of the write that wrote it.
+/// The value of a key: the unique number of the write that set it, or `None` if the key is absent.
 pub type Value = Option<u64>;
 
-/// What a client did, and what it was told.
+/// A client operation and its observed result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Found this.
+    /// A read that returned this value.
     Read(Value),
-    /// Wrote this; if it was not told so, perhaps.
+    /// A write of this value. If it was not acknowledged, it may or may not have taken effect.
     Write(u64),
-    /// Removed the key; if it was not told so, perhaps.
+    /// A delete. If it was not acknowledged, it may or may not have taken effect.
     Delete,
-    /// Wrote `new` if the key held `expected`. `done` is the answer, `None` without one.
+    /// A compare-and-set that writes `new` if the key holds `expected`.
     Cas {
-        /// What the key had to hold.
+        /// The value that the key must have.
         expected: Value,
-        /// What it was to hold then.
+        /// The value to write.
         new: u64,
-        /// Whether it did.
+        /// Whether the CAS succeeded, or `None` if there was no response.
         done: Option<bool>,
     },
 }
 
-/// An action with the times at which it was called and answered.
+/// An action with its invocation and completion times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Operation {
-    /// When it was called.
+    /// Logical time of the invocation.
     pub called: u64,
-    /// When it was answered; `None` if it never was, so that it may take effect at any later time, or never.
+    /// Logical time of the response. If `None`, the operation may take effect at any later time, or never.
     pub answered: Option<u64>,
-    /// What was done.
+    /// The operation and its result.
     pub action: Action,
 }
 
-/// What the checker found.
+/// The result of a linearizability check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order that explains every answer.
+    /// Some order of the operations is consistent with every response.
     Linearizable,
-    /// There is none.
+    /// No order of the operations is consistent with all responses.
     Violation,
-    /// Too many orders to try.
+    /// The search reached its state limit without a result.
     Undecided,
 }
 
-/// States visited before the search gives up.
+/// Maximum number of states that the search visits.
 const MAX_STATES: usize = 200_000;
 
-/// Whether an order of these operations on a key that held `initial` explains all answers.
+/// Checks whether `operations` on a key with the value `initial` are linearizable.
 pub fn check(operations: &[Operation], initial: Value) -> Verdict {
     let mut sorted: Vec<Operation> = operations.to_vec();
-    // Reads that were not answered say nothing.
+    // A read without a response places no constraint on the order.
     sorted.retain(|operation| operation.answered.is_some() || !matches!(operation.action, Action::Read(_)));
     sorted.sort_by_key(|operation| operation.called);
     let mut seen: BTreeSet<(Vec<u64>, Value)> = BTreeSet::new();
@@ -76,7 +77,7 @@ pub fn check(operations: &[Operation], initial: Value) -> Verdict {
             return Verdict::Undecided;
         }
         let mut next: Vec<_> = possible(&sorted, &done).collect();
-        // Those that were answered first are tried first: they are on the top of the stack.
+        // Try the operations that completed earliest first, by pushing them onto the stack last.
         next.sort_by_key(|&at| std::cmp::Reverse(sorted[at].answered.unwrap_or(u64::MAX)));
         for at in next {
             if let Some(after) = outcome(sorted[at].action, value) {
@@ -98,7 +99,8 @@ fn is_complete(operations: &[Operation], done: &[u64]) -> bool {
     all.all(|(at, operation)| operation.answered.is_none() || is_done(done, at))
 }
 
-/// The operations that may come next: called before any other that is left was answered.
+/// Returns the operations that can be linearized next: those invoked before any remaining operation
+/// completed.
 fn possible<'a>(operations: &'a [Operation], done: &'a [u64]) -> impl Iterator<Item = usize> + 'a {
     let left = move |at: &usize| !is_done(done, *at);
     let first_answer = (0..operations.len())
@@ -111,7 +113,8 @@ fn possible<'a>(operations: &'a [Operation], done: &'a [u64]) -> impl Iterator<I
         .filter(left)
 }
 
-/// What may come next and leaves the key as it is may as well come now: it hinders nothing that comes later.
+/// Linearizes all eligible operations that leave the value unchanged. Doing this eagerly cannot rule out a
+/// valid order.
 fn take_what_changes_nothing(operations: &[Operation], done: &mut [u64], value: Value) {
     loop {
         let idle = possible(operations, done).find(|&at| {
@@ -131,7 +134,7 @@ fn take_what_changes_nothing(operations: &[Operation], done: &mut [u64], value: 
     }
 }
 
-/// What the key holds after an action, if its answer is possible.
+/// Returns the key's value after `action`, or `None` if the action's result is impossible for `value`.
 fn outcome(action: Action, value: Value) -> Option<Value> {
     match action {
         Action::Read(found) => (found == value).then_some(value),

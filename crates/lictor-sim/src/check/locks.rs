@@ -1,6 +1,7 @@
-//! Sessions and locks as their clients see them: one live holder, none inside a delay, none expired early.
+//! Checks sessions and locks from the clients' point of view: a lock has at most one live holder, no lock is
+//! acquired during its lock-delay, and no session expires early.
 //!
-//! Times are the observer's, in milliseconds, while servers' clocks run up to [`DRIFT_PERCENT`] off.
+//! Times are true simulation times in milliseconds. Server clocks drift by up to [`DRIFT_PERCENT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,46 +10,47 @@ use lictor_proto::SessionId;
 
 use super::{Breach, Checked, ensure};
 
-/// How far a server's clock may be off.
+/// Maximum drift of a server's clock, in percent.
 pub(super) const DRIFT_PERCENT: u64 = 5;
 
-/// What is known of sessions, locks and delays.
+/// Tracks sessions, lock holders and lock-delays, and checks their invariants.
 #[derive(Debug, Default)]
 pub struct Locks {
     sessions: BTreeMap<SessionId, Session>,
     holders: BTreeMap<Bytes, BTreeSet<SessionId>>,
-    /// Until when no lock may be taken.
+    /// The earliest time at which each key's lock-delay may end.
     delays: BTreeMap<Bytes, u64>,
 }
 
 #[derive(Debug)]
 struct Session {
     ttl_ms: u64,
-    /// When the last acknowledged sign of life was sent.
+    /// The time at which the last acknowledged create or renew request was sent.
     sign: u64,
-    /// Its client has asked for its end.
+    /// Whether the client has requested that the session be destroyed.
     given_up: bool,
-    /// When it ended.
+    /// The time at which the session was removed from the state.
     ended: Option<u64>,
 }
 
 impl Session {
-    /// Until when its client may rely on it.
+    /// Returns the time until which the client may rely on the session.
     fn good_until(&self) -> u64 {
         self.sign + at_least(self.ttl_ms)
     }
 }
 
-/// A time on a server's clock, if that runs fast.
+/// Returns the shortest true duration that a fast server clock can measure as `ms`.
 pub(super) fn at_least(ms: u64) -> u64 {
     ms * 100 / (100 + DRIFT_PERCENT)
 }
 
 impl Locks {
-    /// A session's creation, sent at `sent`, was acknowledged.
+    /// Records that the creation of a session, requested at `sent`, was acknowledged.
     ///
     /// # Errors
-    /// If it has ended too early already.
+    ///
+    /// Returns a violation if the session has already expired too early.
     pub fn created(&mut self, id: SessionId, ttl_ms: u64, sent: u64) -> Checked {
         self.sessions.entry(id).or_insert(Session {
             ttl_ms,
@@ -59,10 +61,11 @@ impl Locks {
         self.renewed(id, sent)
     }
 
-    /// A renewal, sent at `sent`, was acknowledged.
+    /// Records that a renewal, requested at `sent`, was acknowledged.
     ///
     /// # Errors
-    /// If it has ended too early already.
+    ///
+    /// Returns a violation if the session has already expired too early.
     pub fn renewed(&mut self, id: SessionId, sent: u64) -> Checked {
         let Some(session) = self.sessions.get_mut(&id) else {
             return Ok(());
@@ -71,22 +74,23 @@ impl Locks {
         no_early_end(id, session)
     }
 
-    /// Its client asks for its end.
+    /// Records that the client requested the destruction of its session.
     pub fn given_up(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get_mut(&id) {
             session.given_up = true;
         }
     }
 
-    /// Whether its client asked for its end.
+    /// Returns whether the client requested the destruction of its session.
     pub fn is_given_up(&self, id: SessionId) -> bool {
         self.sessions.get(&id).is_some_and(|session| session.given_up)
     }
 
-    /// It ended in the state.
+    /// Records that a session was removed from the state.
     ///
     /// # Errors
-    /// If it is too early.
+    ///
+    /// Returns a violation if the session expired before its TTL had elapsed.
     pub fn ended(&mut self, id: SessionId, now: u64) -> Checked {
         let Some(session) = self.sessions.get_mut(&id) else {
             return Ok(());
@@ -95,10 +99,11 @@ impl Locks {
         no_early_end(id, session)
     }
 
-    /// A lock was acknowledged to its client.
+    /// Records that a lock acquisition was acknowledged to a client.
     ///
     /// # Errors
-    /// If both it and another holder may rely on it.
+    ///
+    /// Returns a violation if another live session also holds the lock.
     pub fn locked(&mut self, key: &Bytes, id: SessionId, now: u64) -> Checked {
         let good = |id: &SessionId| {
             let session = self.sessions.get(id);
@@ -115,23 +120,24 @@ impl Locks {
         })
     }
 
-    /// A client gives a lock back.
+    /// Records that a client is releasing a lock.
     pub fn released(&mut self, key: &Bytes, id: SessionId) {
         if let Some(holders) = self.holders.get_mut(key) {
             holders.remove(&id);
         }
     }
 
-    /// A session that held the key ended in the state, with this delay.
+    /// Records the lock-delay that starts when a session holding `key` is invalidated.
     pub fn delayed(&mut self, key: &Bytes, delay_ms: u64, now: u64) {
         let end = self.delays.entry(key.clone()).or_default();
         *end = (*end).max(now + at_least(delay_ms));
     }
 
-    /// The key was locked in the state by somebody who did not hold it.
+    /// Checks that a free lock may be acquired at `now`.
     ///
     /// # Errors
-    /// If a delay runs.
+    ///
+    /// Returns a violation if the key's lock-delay is still in effect.
     pub fn taken(&self, key: &Bytes, now: u64) -> Checked {
         let end = self.delays.get(key).copied().unwrap_or(0);
         ensure(now >= end, || {

@@ -1,4 +1,5 @@
-//! What must always hold. Each checker is told what happens, keeps what it needs, and answers the first breach.
+//! Invariant checkers. Each checker is notified of events, keeps the state that it needs, and returns the
+//! first violation.
 
 pub mod linear;
 mod locks;
@@ -12,14 +13,14 @@ pub(crate) use model::digest_of;
 pub use queues::Queues;
 pub use raft::Raft;
 
-/// A breach of what must always hold.
+/// A description of a violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Breach(pub String);
 
-/// What a checker answers.
+/// The result of an invariant check.
 pub type Checked = Result<(), Breach>;
 
-/// Answers a breach unless `holds`.
+/// Returns a violation with the given message unless `holds` is true.
 pub(crate) fn ensure(holds: bool, breach: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(Breach(breach())) }
 }

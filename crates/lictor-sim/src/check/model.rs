@@ -1,5 +1,6 @@
-//! One more state, to which every committed entry is applied once, when a server shows it first: what it does is told to
-//! the other checkers, and the states of all servers must equal it.
+//! A reference state machine. Each committed entry is applied to it once, when the first server applies the
+//! entry. The entry's effects are passed to the other checkers, and every server's state must match the
+//! reference.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +13,16 @@ use lictor_state::{Effect, Effects, State, snapshot};
 use super::{Breach, Checked, ensure};
 use crate::server::Context;
 
-/// States are compared each time their index is a multiple of this.
+/// States are compared at indexes that are multiples of this value.
 const COMPARE_EVERY: u64 = 64;
-/// So many of them are kept for servers that lag.
+/// Number of past reference states kept for comparison with lagging servers.
 const KEPT: usize = 250;
 
-/// The state that all servers should have.
+/// The reference state that all servers must match.
 #[derive(Debug)]
 pub struct Model {
     state: State,
-    /// Earlier ones.
+    /// Past reference states, by log index.
     states: BTreeMap<LogIndex, State>,
 }
 
@@ -37,7 +38,8 @@ impl Default for Model {
 }
 
 impl Model {
-    /// A server shows this state, having applied `entries`.
+    /// Advances the reference to the applied index of `server_state`, using the server's log `entries`, and
+    /// compares the two states.
     pub(crate) fn follow(
         context: &mut Context<'_>,
         server: u64,
@@ -102,7 +104,7 @@ fn apply(entry: &LogEntry, context: &mut Context<'_>) -> Checked {
     note_queues(index.0, &effects, ends_ttls, context)
 }
 
-/// What an entry does to sessions and locks.
+/// Passes an entry's effects on sessions and locks to the checkers.
 fn note_effects(effects: &[Effect], taken: Option<&Bytes>, context: &mut Context<'_>) -> Checked {
     let now = context.now / 1000;
     if let Some(key) = taken {
@@ -123,7 +125,7 @@ fn note_effects(effects: &[Effect], taken: Option<&Bytes>, context: &mut Context
     Ok(())
 }
 
-/// What an entry does to queues, lines and TTLs.
+/// Passes an entry's effects on fair locks, lock queues and key TTLs to the queue checker.
 fn note_queues(index: u64, effects: &Effects, ends_ttls: bool, context: &mut Context<'_>) -> Checked {
     let now = context.now / 1000;
     let state = &context.model.state;
@@ -167,7 +169,7 @@ fn note_queues(index: u64, effects: &Effects, ends_ttls: bool, context: &mut Con
     Ok(())
 }
 
-/// A digest of all rows and indexes.
+/// Returns a hash of all rows and indexes of `state`.
 pub(crate) fn digest_of(state: &State) -> Result<[u8; 32], Breach> {
     let written = snapshot::write(state, &state.meta(), &mut std::io::sink());
     let summary =

@@ -1,7 +1,8 @@
-//! Fair queues, lines for the locks of keys, and TTLs of keys: order, one holder, nothing before its time.
+//! Checks fair locks, lock queues and key TTLs: waiters are served in order, a fair lock has one holder, and
+//! no lease or key expires early.
 //!
-//! Times are the observer's, in milliseconds, while servers' clocks run up to [`DRIFT_PERCENT`](super::locks::DRIFT_PERCENT)
-//! off.
+//! Times are true simulation times in milliseconds. Server clocks drift by up to
+//! [`DRIFT_PERCENT`](super::locks::DRIFT_PERCENT).
 
 use std::collections::BTreeMap;
 
@@ -10,22 +11,23 @@ use bytes::Bytes;
 use super::locks::at_least;
 use super::{Breach, Checked, ensure};
 
-/// What is known of queues and of keys with a TTL.
+/// Tracks queues and keys with a TTL, and checks their invariants. A waiter is identified by the log index at
+/// which it was enqueued.
 #[derive(Debug, Default)]
 pub struct Queues {
-    /// Those who stand there, the holders of fair locks included: by name and place.
+    /// The waiters of each queue by index, including the holders of fair locks.
     standing: BTreeMap<Bytes, BTreeMap<u64, Place>>,
-    /// Leases that clients rely on, by place.
+    /// The leases that clients rely on, by waiter index.
     leases: BTreeMap<u64, Lease>,
-    /// Of each line the entry that gave the lock last, and to whom.
+    /// For each lock queue, the log index of the last grant and the session that received it.
     last: BTreeMap<Bytes, (u64, String)>,
-    /// By key: when its TTL was set, and how long it is.
+    /// For each key with a TTL, the time at which the TTL was set and its duration.
     ttls: BTreeMap<Bytes, (u64, u64)>,
 }
 
 #[derive(Debug)]
 struct Place {
-    /// Who gets the lock; "" for a place of a fair lock.
+    /// The session that waits for the lock. Empty for a fair lock.
     session: String,
     holds: bool,
 }
@@ -33,17 +35,18 @@ struct Place {
 #[derive(Debug, Default)]
 struct Lease {
     good_until: u64,
-    /// Its client has asked for its end.
+    /// Whether the client has requested a release.
     is_given_up: bool,
-    /// When it left its queue.
+    /// The time at which the waiter left its queue.
     gone: Option<u64>,
 }
 
 impl Queues {
-    /// An entry came into a queue or line. `session` gets the lock of a line.
+    /// Records that a waiter joined a queue. `session` is the waiting session in a lock queue.
     ///
     /// # Errors
-    /// If it came before one that stands there.
+    ///
+    /// Returns a violation if the waiter's index is not above those of all existing waiters.
     pub fn entered(&mut self, name: &Bytes, place: u64, session: &str) -> Checked {
         let line = self.standing.entry(name.clone()).or_default();
         let last = line.last_key_value().map(|(place, _)| *place);
@@ -54,27 +57,29 @@ impl Queues {
         })
     }
 
-    /// Whether an entry is known to stand there.
+    /// Returns whether `waiter` is in the queue `name`.
     pub fn stands(&self, name: &Bytes, place: u64) -> bool {
         self.standing
             .get(name)
             .is_some_and(|line| line.contains_key(&place))
     }
 
-    /// What a place stands in line for.
+    /// Returns the name of the queue that contains `waiter`.
     ///
     /// # Errors
-    /// If it stands nowhere.
+    ///
+    /// Returns a violation if the waiter is not in any queue.
     pub fn name_of(&self, place: u64) -> Result<Bytes, Breach> {
         let line = self.standing.iter().find(|(_, line)| line.contains_key(&place));
         line.map(|(name, _)| name.clone())
             .ok_or_else(|| Breach(format!("waiter {place} is not in any queue")))
     }
 
-    /// An entry of a fair queue was given the lock.
+    /// Records that a waiter was granted a fair lock.
     ///
     /// # Errors
-    /// If it is not the first.
+    ///
+    /// Returns a violation if the waiter is not first in the queue or the lock has another holder.
     pub fn holds(&mut self, name: &Bytes, place: u64) -> Checked {
         let line = self.standing.entry(name.clone()).or_default();
         let first = line.first_key_value().map(|(first, _)| *first);
@@ -91,10 +96,12 @@ impl Queues {
         })
     }
 
-    /// A place in the line for a key's lock was given it, by the entry at `index`.
+    /// Records that the log entry at `index` granted a key's lock to a waiter.
     ///
     /// # Errors
-    /// If others come before, but for places of the session that was just given it.
+    ///
+    /// Returns a violation if the waiter is not first in the queue, unless the same entry just granted the
+    /// lock to the same session.
     pub fn granted(&mut self, name: &Bytes, place: u64, index: u64) -> Checked {
         let line = self.standing.entry(name.clone()).or_default();
         let first = line.first_key_value().map(|(first, _)| *first);
@@ -111,10 +118,11 @@ impl Queues {
         })
     }
 
-    /// A lock that was free was taken by somebody who does not stand in line.
+    /// Checks that a free lock may be acquired without queueing.
     ///
     /// # Errors
-    /// If others do.
+    ///
+    /// Returns a violation if the lock's queue has waiters.
     pub fn taken_past(&self, name: &Bytes) -> Checked {
         let line = self.standing.get(name).filter(|line| !line.is_empty());
         ensure(line.is_none(), || {
@@ -122,10 +130,11 @@ impl Queues {
         })
     }
 
-    /// An entry left its queue.
+    /// Records that a waiter left its queue.
     ///
     /// # Errors
-    /// If its client still relies on it.
+    ///
+    /// Returns a violation if the waiter's lease is still valid.
     pub fn gone(&mut self, place: u64, now: u64) -> Checked {
         for line in self.standing.values_mut() {
             line.remove(&place);
@@ -135,35 +144,37 @@ impl Queues {
         lease.check(place)
     }
 
-    /// A renewal of `ttl_ms`, sent at `sent`, was acknowledged.
+    /// Records that a renewal for `ttl_ms`, requested at `sent`, was acknowledged.
     ///
     /// # Errors
-    /// If the entry was taken out too early.
+    ///
+    /// Returns a violation if the waiter has already been removed too early.
     pub fn renewed(&mut self, place: u64, ttl_ms: u64, sent: u64) -> Checked {
         let lease = self.leases.entry(place).or_default();
         lease.good_until = lease.good_until.max(sent + at_least(ttl_ms));
         lease.check(place)
     }
 
-    /// Its client relies on no renewal so far.
+    /// Records that the client no longer relies on its earlier renewals.
     pub fn forgotten(&mut self, place: u64) {
         self.leases.entry(place).or_default().good_until = 0;
     }
 
-    /// Its client asks for its end.
+    /// Records that the client requested a release.
     pub fn given_up(&mut self, place: u64) {
         self.leases.entry(place).or_default().is_given_up = true;
     }
 
-    /// A key was written with a TTL.
+    /// Records that a key was written with a TTL.
     pub fn ttl_set(&mut self, key: &Bytes, ttl_ms: u64, now: u64) {
         self.ttls.insert(key.clone(), (now, ttl_ms));
     }
 
-    /// A key was deleted because its TTL was over.
+    /// Records that a key was deleted by TTL expiry.
     ///
     /// # Errors
-    /// If it was not.
+    ///
+    /// Returns a violation if the key has no TTL or the TTL has not elapsed.
     pub fn ttl_over(&mut self, key: &Bytes, now: u64) -> Checked {
         let set = self.ttls.remove(key);
         let early = set.is_none_or(|(set, ttl_ms)| now < set + at_least(ttl_ms));

@@ -1,4 +1,4 @@
-//! Consensus: one leader a term, logs that match, leases that exclude.
+//! Checks Raft's invariants: election safety, log matching, and exclusive leader leases.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,20 @@ use lictor_proto::{LogIndex, Term};
 
 use super::{Breach, Checked, ensure};
 
-/// What all members have shown so far.
+/// The leaders and log entries observed on all servers so far.
 #[derive(Debug, Default)]
 pub struct Raft {
     leaders: BTreeMap<Term, u64>,
-    /// By place and term: the entry's digest and the term of the one before it, where that was seen.
+    /// For each (index, term): the entry's checksum and, if known, the term of the preceding entry.
     entries: BTreeMap<(LogIndex, Term), (u32, Option<Term>)>,
 }
 
 impl Raft {
-    /// Election safety. Answers whether the leader is new.
+    /// Checks election safety. Returns whether this is the first time that a leader is seen in `term`.
     ///
     /// # Errors
-    /// If another member led in that term.
+    ///
+    /// Returns a violation if another server was the leader in the same term.
     pub fn leads(&mut self, member: u64, term: Term) -> Result<bool, Breach> {
         let Some(&first) = self.leaders.get(&term) else {
             self.leaders.insert(term, member);
@@ -30,10 +31,12 @@ impl Raft {
         Ok(false)
     }
 
-    /// Log matching: entries of one place and term are equal, and follow equal ones.
+    /// Checks log matching: entries with the same index and term are identical, and their preceding entries
+    /// have the same term.
     ///
     /// # Errors
-    /// If another log holds something else.
+    ///
+    /// Returns a violation if the entry conflicts with one seen in another log.
     pub fn appends(
         &mut self,
         member: u64,
@@ -61,11 +64,12 @@ impl Raft {
         Ok(())
     }
 
-    /// Nobody leads in a later term than a member that has a lease. Takes of each member its number, its term, whether
-    /// it leads and whether it has a lease.
+    /// Checks that no server is the leader of a later term while another server holds a lease. Each tuple is
+    /// (server ID, term, is leader, has lease).
     ///
     /// # Errors
-    /// If somebody does.
+    ///
+    /// Returns a violation if a lease overlaps with a later leader.
     pub fn leases(members: &[(u64, Term, bool, bool)]) -> Checked {
         for &(holder, term, _, _) in members.iter().filter(|member| member.3) {
             let rival = members

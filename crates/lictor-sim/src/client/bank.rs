@@ -1,4 +1,4 @@
-//! Transfers between accounts in transactions: whoever looks sees the same total.
+//! The bank workload: transactions transfer money between accounts, and every read must see the same total.
 
 use bytes::Bytes;
 use lictor_proto::Command;
@@ -10,10 +10,10 @@ use crate::request::{Mode, Query, Reply, Request, Row};
 
 const ACCOUNTS: u64 = 4;
 const EACH: u64 = 100;
-/// What all accounts hold together.
+/// The sum of all account balances.
 pub(crate) const TOTAL: u64 = ACCOUNTS * EACH;
 
-/// A client that moves money.
+/// A client that transfers money between accounts.
 #[derive(Debug, Default)]
 pub(crate) struct Bank {
     rows: Option<Vec<Row>>,
@@ -41,7 +41,7 @@ impl Bank {
     }
 }
 
-/// All accounts or none, and what they hold.
+/// Checks that either no account exists or the balances add up to `TOTAL`.
 pub(crate) fn check_total(rows: &[Row]) -> Checked {
     let mut total = 0;
     for row in rows {

@@ -1,5 +1,5 @@
-//! A client that locks, at once or in line: a session, a lock, signs of life for a while, then release, an orderly
-//! end, or silence.
+//! The lock workload. A client creates a session, acquires a lock directly or through the lock queue, and
+//! renews the session for a while. It then releases the lock, destroys the session or stops renewing.
 
 use bytes::Bytes;
 use lictor_proto::v1::{
@@ -16,13 +16,13 @@ use crate::request::{Reply, Request};
 const KEYS: u64 = 3;
 const NODE: &str = "client";
 
-/// A client that locks.
+/// A client that acquires locks with a session.
 #[derive(Debug, Default)]
 pub(crate) struct Locker {
     session: Option<Session>,
     asked: Option<(Asked, u64)>,
     registered: bool,
-    /// It plays dead until then.
+    /// The client simulates a crash by sending no requests until this time.
     silent_until: u64,
 }
 
@@ -30,7 +30,7 @@ pub(crate) struct Locker {
 struct Session {
     id: SessionId,
     ttl_ms: u64,
-    /// When its last acknowledged sign of life was sent.
+    /// The time at which the last acknowledged create or renew request was sent.
     sign: u64,
     holds: Option<Bytes>,
 }
@@ -69,7 +69,7 @@ impl Locker {
                     (Asked::Destroy, destroy(session.id))
                 }
                 (_, 35..42) => {
-                    // No word any more: the session has to run out.
+                    // Stop renewing, so that the session has to expire.
                     self.silent_until = around.now_ms + around.random.below(3 * session.ttl_ms);
                     self.session = None;
                     return None;
@@ -118,12 +118,13 @@ impl Locker {
                     around.locks.locked(&key, session.id, around.now_ms)?;
                     session.holds = Some(key);
                 }
-                // It may hold the lock or not, or its session is gone: it begins anew.
+                // Either the outcome is unknown or the session is gone, so start over with a new session.
                 (_, None, Reply::Unknown | Reply::Done(_)) => self.session = None,
                 _ => {}
             },
             Asked::Destroy => self.session = None,
-            // It may be done yet, and would take away a lock that this session has by then.
+            // The release may still be applied later, and would then drop a lock that this session has
+            // reacquired.
             Asked::Unlock if matches!(reply, Reply::Unknown) => self.session = None,
             Asked::Create(_) | Asked::Unlock => {}
         }

@@ -1,5 +1,5 @@
-//! A client of fair locks: it stands in line, renews what it has, gives it back or falls silent. In between it writes keys
-//! that go by themselves.
+//! The fair lock workload. A client queues for a fair lock, renews its lease, and then releases the lock or
+//! stops renewing. Between locks, it writes keys with a TTL.
 
 use bytes::Bytes;
 use lictor_proto::Command;
@@ -13,18 +13,18 @@ use crate::request::{Reply, Request};
 const NAMES: u64 = 2;
 const KEYS: u64 = 3;
 
-/// A client of fair locks.
+/// A client that acquires fair locks.
 #[derive(Debug, Default)]
 pub(crate) struct Queuer {
-    /// By which it is found again; 0 before it has one.
+    /// A unique value that identifies the client's queue entry on a retry. Zero until it is assigned.
     number: u64,
     has: Option<Had>,
     asked: Option<(Asked, u64)>,
-    /// It plays dead until then.
+    /// The client simulates a crash by sending no requests until this time.
     silent_until: u64,
 }
 
-/// A lock that it has, as far as it knows.
+/// A fair lock that the client believes it holds.
 #[derive(Debug, Clone)]
 struct Had {
     name: Bytes,
@@ -61,7 +61,8 @@ impl Queuer {
                 (Asked::Other, Command::QueueRelease(release))
             }
             (Some(had), 35..45) => {
-                // No word any more: the lock has to lapse, or it comes back, and may ask for less time.
+                // Stop renewing. Either the lease expires, or the client returns first and may request a
+                // shorter TTL.
                 around.queues.forgotten(had.place);
                 self.silent_until = around.now_ms + around.random.below(2 * had.ttl_ms);
                 self.has = None;
@@ -129,7 +130,7 @@ impl Queuer {
     }
 }
 
-/// A key with a TTL, or a plain write that ends it.
+/// Returns a write with a TTL, or a plain write that clears the key's TTL.
 fn write_for_a_while(around: &mut Surroundings<'_>) -> Command {
     let set = KvSet {
         key: Bytes::from(format!("ttl/{}", around.random.below(KEYS))),

@@ -1,5 +1,6 @@
-//! Registers and counters: reads, writes, compare-and-sets and deletes of a few keys, all written down. Policies of access
-//! control are registers too: whoever may do something by one must not be told of an older one.
+//! The register workload: reads, writes, CAS operations and deletes on a few keys, recorded for the
+//! linearizability check. An ACL policy is treated as one more register, because authorization must never use
+//! a stale policy.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,8 @@ const POLICIES: u64 = 1;
 
 const POLICY: &[u8] = b"0123456789abcdef";
 
-/// What a client knows of a key: the write it last read, its index, and a counter's number.
+/// The result of a client's last read of a key: the write that it saw, the modify index and the counter
+/// value.
 #[derive(Debug, Clone, Copy, Default)]
 struct Seen {
     value: Value,
@@ -27,7 +29,7 @@ struct Seen {
     count: u64,
 }
 
-/// A client of registers and counters.
+/// A client that operates on registers and counters.
 #[derive(Debug, Default)]
 pub(crate) struct Registers {
     seen: BTreeMap<Bytes, Seen>,
@@ -39,11 +41,11 @@ struct Asked {
     key: Bytes,
     called: u64,
     action: Action,
-    /// Whether a stale answer is allowed.
+    /// Whether the request is a stale read.
     stale: bool,
 }
 
-/// The number of the write that wrote a row, and a counter's number: `write:count`.
+/// Parses a value of the form `write:count` into the number of the write and the counter value.
 pub(crate) fn parse(row: &Row) -> Result<(u64, u64), Breach> {
     let text = std::str::from_utf8(&row.value).unwrap_or_default();
     let parts = text.split_once(':');
@@ -179,13 +181,15 @@ impl Registers {
                 }
                 operation.action = Action::Read(seen.value);
                 if asked.stale {
-                    // What it names was true once: a compare-and-set may still be tried with it.
+                    // A stale read is not part of the history, but its result was once current and can be the
+                    // basis of a CAS.
                     self.seen.insert(asked.key, seen);
                     return Ok(());
                 }
                 self.seen.insert(asked.key.clone(), seen);
             }
-            // There is a policy already, or none yet: nothing was done, and that is looked at again.
+            // The write failed because the client was wrong about whether the policy exists. Nothing changed,
+            // so only correct that assumption.
             Reply::Done(outcome) if matches!(**outcome, Outcome::Failed(_)) && asked.key == "policy" => {
                 let is_known = self.seen.entry(asked.key).or_default();
                 is_known.value = is_known.value.xor(Some(0));

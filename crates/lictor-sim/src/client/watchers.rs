@@ -1,4 +1,4 @@
-//! Clients that wait for changes: each query names what the last one found.
+//! The blocking query workload. Each query waits for a change from the result of the previous one.
 
 use bytes::Bytes;
 
@@ -6,12 +6,12 @@ use super::Surroundings;
 use crate::check::{Checked, ensure};
 use crate::request::{Query, Reply, Request, Version};
 
-/// What is watched: single keys, and prefixes of all lengths.
+/// The watched targets: single keys, followed by prefixes of different lengths.
 const WATCHED: [&str; 6] = ["reg/0", "count/5", "lock/0", "reg/", "lock/", ""];
-/// Of [`WATCHED`], how many are single keys.
+/// Number of entries at the start of [`WATCHED`] that are single keys.
 const KEYS: usize = 3;
 
-/// A client that waits.
+/// A client that sends blocking queries.
 #[derive(Debug, Default)]
 pub(crate) struct Watcher {
     known: [Version; WATCHED.len()],

@@ -1,4 +1,5 @@
-//! What survives a process: the durable copy of its state, and its log, of which it is noted what is written there.
+//! The simulated storage that survives a process crash: the state checkpoint, and a Raft log that records its
+//! writes for the checkers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +15,15 @@ use lictor_raft::{
 use lictor_state::{LoadError, Loader, State, Table, Write};
 use parking_lot::Mutex;
 
-/// The rows of a state, and where it stands.
+/// The rows and metadata of a checkpoint.
 #[derive(Debug, Clone, Default)]
 struct Rows {
     meta: MetaRow,
     rows: BTreeMap<(Table, Bytes), Vec<u8>>,
 }
 
-/// The durable copy of a state. A clone is the same disk, with nothing written that was not flushed.
+/// An in-memory checkpoint. A clone shares the flushed data and discards unflushed writes, like a process
+/// restarted on the same disk.
 #[derive(Debug, Default)]
 pub(super) struct Copy {
     flushed: Arc<Mutex<Rows>>,
@@ -38,7 +40,8 @@ impl Clone for Copy {
 }
 
 impl Copy {
-    /// The state, its members, and whether it was installed whole; `None` before the first flush.
+    /// Loads the flushed state and membership, and whether that state came from a full install. Returns
+    /// `None` before the first flush.
     pub(super) fn open(&self) -> Result<Option<(State, Roster, bool)>, LoadError> {
         let Rows { meta, rows } = &*self.flushed.lock();
         let Some(roster) = Roster::decode(&meta.conf_state).filter(|_| !meta.conf_state.is_empty()) else {
@@ -52,7 +55,7 @@ impl Copy {
         Ok(Some((loader.finish(), roster, is_installed)))
     }
 
-    /// Another disk with what is flushed on this one now.
+    /// Returns an independent copy of the flushed data.
     pub(super) fn image(&self) -> Self {
         let flushed = Arc::new(Mutex::new(self.flushed.lock().clone()));
         Self {
@@ -61,7 +64,7 @@ impl Copy {
         }
     }
 
-    /// The first moment of a cluster.
+    /// Writes the initial state and membership of a new cluster.
     pub(super) fn found(&mut self, state: &State, members: &Roster) {
         self.replace(state, members.encode().into());
     }
@@ -126,17 +129,17 @@ impl Checkpoint for Copy {
     }
 }
 
-/// What was done to a log.
+/// A write to the Raft log.
 #[derive(Debug)]
 pub(super) enum Note {
     Entry(LogEntry),
-    /// Nothing of what it held is of use any more.
+    /// All entries of the log were discarded.
     Reset,
 }
 
 pub(super) type Notes = Arc<Mutex<Vec<Note>>>;
 
-/// A log of which it is noted what is written there.
+/// A log wrapper that records every append and reset.
 #[derive(Debug)]
 pub(super) struct Noted<L> {
     log: L,

@@ -1,4 +1,4 @@
-//! A request as a handler serves it.
+//! Serves simulated client requests in the same way as the HTTP handlers.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use lictor_state::{Area, KvRow, Outcome, State};
 use super::Counts;
 use crate::request::{Mode, Query, Reply, Request, Row, Version};
 
-/// How long a query waits for a change.
+/// Timeout of a blocking query.
 const WAIT: Duration = Duration::from_secs(1);
 
-/// An answer for a client.
+/// The reply to a completed client request.
 #[derive(Debug)]
 pub(super) struct Served {
     pub(super) client: usize,
     pub(super) call: u64,
     pub(super) reply: Reply,
-    /// Of a read: whether it had not to wait.
+    /// For a non-stale read, whether it was served without waiting.
     pub(super) at_once: Option<bool>,
 }
 
@@ -58,7 +58,7 @@ async fn read(node: &Node, query: &Query, mode: Mode) -> (Reply, Option<bool>) {
     (reply, (mode != Mode::Stale).then_some(at_once))
 }
 
-/// Registers, reads a moment later, and sleeps while it finds what the client knows.
+/// Runs a blocking query: registers the watch, yields once, and then waits while the result matches `known`.
 async fn watch(node: &Node, query: &Query, known: Version) -> Reply {
     let topic = match query {
         Query::Key(key) => Topic::Key(key),
@@ -120,7 +120,7 @@ fn refusal(error: &ProposeError) -> Reply {
     }
 }
 
-/// What a query finds.
+/// Returns the rows that match `query`.
 pub(crate) fn rows(state: &State, query: &Query) -> Vec<Row> {
     let row = |row: &KvRow| Row {
         key: Bytes::copy_from_slice(row.key()),
@@ -142,7 +142,7 @@ pub(crate) fn rows(state: &State, query: &Query) -> Vec<Row> {
     }
 }
 
-/// The same, as far as a change of it can be told.
+/// Returns the keys and modify indexes that match `query`, which suffice to detect a change.
 pub(super) fn version(state: &State, query: &Query) -> Version {
     let rows = rows(state, query).into_iter();
     rows.map(|row| (row.key, row.modify_index)).collect()

@@ -1,4 +1,5 @@
-//! The tasks of a process: requests of clients, and what goes on beside them. They go on when they are woken.
+//! A deterministic executor for the client requests and background tasks of one process. Tasks are polled
+//! only after they are woken.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ pub(super) struct Tasks {
     all: BTreeMap<u64, Task>,
     last: u64,
     woken: Arc<Mutex<Vec<u64>>>,
-    /// The tasks of clients' calls.
+    /// The task ID of each in-flight request, by (client, request ID).
     calls: BTreeMap<(usize, u64), u64>,
     served: Arc<Mutex<Vec<Served>>>,
 }
@@ -28,11 +29,11 @@ struct Task {
     future: BoxFuture<'static, ()>,
     alarm: Arc<Alarm>,
     waker: Waker,
-    /// What it waits for a change of.
+    /// The query and known version, if the task is a blocking query.
     watches: Option<(Query, Version)>,
 }
 
-/// Wakes a task.
+/// The waker of one task.
 struct Alarm {
     task: u64,
     is_set: AtomicBool,
@@ -91,7 +92,7 @@ impl Tasks {
         }
     }
 
-    /// Answers that are to go to clients.
+    /// Takes the replies that are ready to be sent to clients.
     pub(super) fn take_served(&mut self) -> Vec<Served> {
         let served = std::mem::take(&mut *self.served.lock());
         for served in &served {
@@ -105,7 +106,7 @@ impl Tasks {
         task.and_then(|task| self.all.remove(&task));
     }
 
-    /// Clients that wait for an answer.
+    /// Returns the (client, request ID) pairs of the requests in flight.
     pub(super) fn callers(&self) -> Vec<(usize, u64)> {
         self.calls.keys().copied().collect()
     }
@@ -114,10 +115,10 @@ impl Tasks {
         !self.woken.lock().is_empty()
     }
 
-    /// Has all that are woken go on.
+    /// Polls all woken tasks.
     pub(super) fn poll(&mut self) {
         let mut woken = std::mem::take(&mut *self.woken.lock());
-        // Whom tokio wakes first, no seed decides.
+        // Sort the tasks, because tokio's wake order does not depend on the seed.
         woken.sort_unstable();
         for id in woken {
             let Some(task) = self.all.get_mut(&id) else {
@@ -131,7 +132,7 @@ impl Tasks {
         }
     }
 
-    /// Whoever waits for a change is woken once it shows.
+    /// Checks that every blocking query whose result has changed in `state` has been woken.
     pub(super) fn nobody_sleeps_on(&self, server: u64, state: &State) -> Checked {
         for task in self.all.values() {
             let Some((query, known)) = &task.watches else {

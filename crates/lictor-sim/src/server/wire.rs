@@ -1,4 +1,4 @@
-//! What a server sends. The network is the run's.
+//! The simulated peer transport of one server. It queues outgoing messages for the simulated network.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,12 +15,12 @@ use tokio::sync::oneshot;
 
 use crate::request::Body;
 
-/// The most that a state may hold, packed.
+/// Maximum size of a serialized state in a Raft snapshot.
 const STATE_MAX_BYTES: u64 = 64 << 20;
-/// A stream on which nothing comes for so long is given up.
+/// Timeout for fetching a Raft snapshot.
 const STALLED: Duration = Duration::from_secs(2);
 
-/// A server's end of all its connections.
+/// The transport between one server and all its peers.
 #[derive(Debug)]
 pub(super) struct Wire(Mutex<Ends>);
 
@@ -28,12 +28,12 @@ pub(super) struct Wire(Mutex<Ends>);
 struct Ends {
     out: Vec<(u64, Body)>,
     tasks: Vec<BoxFuture<'static, ()>>,
-    /// Who waits for the answer to a call.
+    /// The in-flight RPCs, by request ID.
     calls: BTreeMap<u64, oneshot::Sender<Option<Bytes>>>,
     last_call: u64,
-    /// When each server was heard last, and the cluster level that it reads.
+    /// For each peer, the time of last contact and the highest cluster version that it supports.
     heard: BTreeMap<u64, (tokio::time::Instant, u32)>,
-    /// The level that this one reads.
+    /// The highest cluster version that this server supports.
     reads: u32,
 }
 
@@ -46,7 +46,8 @@ impl std::fmt::Debug for Ends {
 }
 
 impl Wire {
-    /// Calls of another life are never taken for those of this.
+    /// Creates the transport. Request IDs include the incarnation, so responses to an earlier process are
+    /// never matched.
     pub(super) fn new(life: u64, reads: u32) -> Self {
         Self(Mutex::new(Ends {
             last_call: life << 32,
@@ -72,10 +73,10 @@ impl Wire {
         self.0.lock().heard.insert(from, (now, reads));
     }
 
-    /// `None`: the call never came to the other server, or there is nothing of what was asked for.
+    /// Completes an RPC. `None` means that the peer was unreachable or did not have the requested data.
     pub(super) fn answered(&self, call: u64, answer: Option<Bytes>) {
         if let Some(waits) = self.0.lock().calls.remove(&call) {
-            // Whoever asked may have gone.
+            // The caller may have timed out and dropped the receiver.
             let _ = waits.send(answer);
         }
     }

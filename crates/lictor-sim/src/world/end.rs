@@ -1,4 +1,5 @@
-//! The faults end: the cluster has to come back, agree, have empty queues, and explain all that it ever answered.
+//! The end of a run. After the faults stop, the cluster must recover, converge and drain its queues, and all
+//! client histories must be valid.
 
 use bytes::Bytes;
 use lictor_proto::LEVEL_MAX;
@@ -11,7 +12,7 @@ use crate::request::{Query, Row};
 use crate::server::serve::rows;
 use crate::server::{Micros, Server};
 
-/// How long the cluster may take to come back, and to end all sessions.
+/// Maximum time for the cluster to recover and expire all sessions.
 const HEALING: Micros = 30 * SECOND;
 
 impl World {
@@ -31,7 +32,7 @@ impl World {
         self.schedule(3 * SECOND, Event::Look);
     }
 
-    /// Whether all is well, or else not yet too late.
+    /// Ends the run if the cluster has recovered, and fails it if the recovery timeout has passed.
     pub(super) fn look(&mut self) -> Checked {
         self.done = self.is_well();
         ensure(self.done || self.now < self.heals_at + HEALING, || {
@@ -83,7 +84,7 @@ impl World {
         servers.collect()
     }
 
-    /// Answers the number of keys whose history could not be decided.
+    /// Runs the end-of-run checks. Returns the number of keys whose linearizability could not be decided.
     pub(super) fn final_checks(&mut self) -> Result<u64, Breach> {
         let mut digest = None;
         for server in self.servers.values() {
@@ -124,7 +125,7 @@ impl World {
         check_total(&self.rows(b"bank/"))
     }
 
-    /// Each key's history, with a last read of what the state holds now.
+    /// Checks each key's history for linearizability, after appending a read of the key's final value.
     fn check_histories(&mut self) -> Result<u64, Breach> {
         let mut undecided = 0;
         let mut all = self.rows(b"");

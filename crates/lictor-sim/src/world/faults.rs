@@ -1,4 +1,4 @@
-//! What goes wrong, and the operator who replaces servers.
+//! Fault injection, and a simulated operator that replaces and upgrades servers.
 
 use lictor_node::Roster;
 use lictor_proto::{LEVEL_MAX, RaftId};
@@ -7,12 +7,12 @@ use super::{Event, SECOND, World, clock};
 use crate::check::Checked;
 use crate::server::{Process, Server, member};
 
-/// Who looks after the machines.
+/// The state of the simulated operator.
 #[derive(Debug, Default)]
 pub(super) struct Operator {
-    /// A server that was lost, until those that are there are the voters.
+    /// A lost server, until its replacement is complete and the voters match the existing servers.
     lost: Option<u64>,
-    /// Whether a server was given an old copy of its disks. No other loses anything in that run.
+    /// Whether a server was restored from a stale disk image. If so, no other server loses data in this run.
     has_restored: bool,
 }
 
@@ -92,8 +92,9 @@ impl World {
         Ok(())
     }
 
-    /// A follower is cut off from the leader and wants to lead; soon after, the voter that refuses it, since it hears from
-    /// the leader, forgets that in a restart. Nobody writes meanwhile, so that the tempted one's log is as good as any.
+    /// Tries to elect a second leader during the first one's lease. A follower is partitioned from the leader
+    /// and campaigns. A voter that rejects it because of recent contact with the leader is then restarted,
+    /// which erases that knowledge. Clients stay idle, so that the challenger's log remains up to date.
     fn tempt(&mut self) {
         let (tempted, voter) = (self.pick(), self.pick());
         let Some(leader) = self.leader() else { return };
@@ -103,7 +104,7 @@ impl World {
         self.say(|| format!("provoking server {tempted} to campaign against leader {leader}"));
         let after = 500_000 + self.random.below(600_000);
         self.quiet_until = self.now + 2 * after;
-        // What is under way comes to its end first.
+        // Let in-flight requests finish first.
         self.schedule(100_000, Event::CutOff { leader, tempted });
         self.schedule(after, Event::RestartApart { leader, voter });
     }
@@ -153,7 +154,8 @@ impl World {
         self.say(|| format!("degrading the network: {network:?}"));
     }
 
-    /// A machine is backed up, and now and then put back to that: once all others know that it has had more.
+    /// Takes a disk image of a server, and occasionally restores it once all other servers know that the
+    /// server acknowledged later entries.
     fn restore(&mut self, id: u64) -> Checked {
         let Some(last) = self.servers.get_mut(&id).and_then(Server::back_up) else {
             return Ok(());
@@ -171,7 +173,7 @@ impl World {
         Ok(())
     }
 
-    /// Its disk is lost: another server takes its place.
+    /// Destroys a server with its disk and starts a replacement.
     fn replace(&mut self, old: u64) -> Checked {
         if self.operator.lost.is_some() || self.operator.has_restored {
             return Ok(());
@@ -201,13 +203,14 @@ impl World {
         leads.max().map(|(_, id)| id)
     }
 
-    /// Whether exactly the servers that are there vote, as this one knows.
+    /// Returns whether the voters in `membership` are exactly the existing servers.
     pub(super) fn is_whole(&self, roster: &Roster) -> bool {
         let voters = roster.members().voters().map(|voter| voter.0);
         !roster.members().is_joint() && voters.eq(self.servers.keys().copied())
     }
 
-    /// Who runs and is no member asks to be taken in. Who votes, and in whose place, the leader decides.
+    /// Runs one step of the operator. A running server that is not a member requests to join; the leader
+    /// decides on promotions and replacements.
     pub(super) fn operate(&mut self) -> Checked {
         self.schedule(SECOND / 5, Event::Operate);
         if self.random.below(10) == 0 {
@@ -228,7 +231,8 @@ impl World {
             return self.at_process(leader, |process| process.take_in(server));
         }
         if !self.is_whole(&roster) {
-            // Whose place another took before it was known to be dead is taken out by hand.
+            // If the replacement became a voter before the lost server was declared dead, remove the lost
+            // server manually.
             let votes = |id: &u64| roster.members().voters().any(|voter| voter.0 == *id);
             return match self.operator.lost.filter(|_| self.servers.keys().all(votes)) {
                 Some(old) => self.at_process(leader, |process| process.take_out(old)),
@@ -242,8 +246,8 @@ impl World {
         self.upgrade(&roster)
     }
 
-    /// One server after the other gets the new release, and some the old one again. Nobody goes on before the cluster knows what
-    /// all of them run.
+    /// Upgrades one server, or occasionally downgrades one. Waits until the membership records the current
+    /// version of every server before each change.
     fn upgrade(&mut self, roster: &Roster) -> Checked {
         let is_known = |server: &Server| {
             let listed = roster.get(RaftId(server.id));

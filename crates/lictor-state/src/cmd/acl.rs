@@ -1,4 +1,5 @@
-//! Access control: who writes it has been allowed to before, and has drawn ids, secrets and times.
+//! Commands that write ACL objects. The proposer has already authorized the request and generated the IDs,
+//! secrets and timestamps.
 
 use std::sync::Arc;
 
@@ -17,12 +18,12 @@ fn refused<T>(text: impl Into<String>) -> Result<T, ApplyError> {
     Err(ApplyError::Other(text.into()))
 }
 
-/// Ids as people see them.
+/// Formats a binary ID as a UUID string.
 fn text(id: &[u8]) -> String {
     SessionId::from_slice(id).map_or_else(String::new, |id| id.to_string())
 }
 
-/// The bytes of a command are part of its log entry, which a row must not keep in memory.
+/// Copies IDs out of the command, so that the row does not keep the whole log entry in memory.
 fn own(ids: &[Bytes]) -> Vec<Bytes> {
     ids.iter().map(|id| Bytes::copy_from_slice(id)).collect()
 }
@@ -59,7 +60,7 @@ impl Apply<'_> {
             return refused("Invalid Token: SecretID is already in use");
         }
         if is_new && !row.auth_method.is_empty() && state.acl_auth_method(&row.auth_method).is_none() {
-            // It went while somebody logged in by it, and its tokens with it.
+            // The auth method was deleted during the login, and its tokens must not outlive it.
             return refused(format!("auth method {:?} not found", row.auth_method));
         }
         self.acl_links(&row.policies, &row.roles)?;
@@ -77,7 +78,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Policies and roles must be there when something is given them; later they may go.
+    /// Checks that the linked policies and roles exist. They may be deleted later, which leaves the links
+    /// dangling.
     fn acl_links(&self, policies: &[Bytes], roles: &[Bytes]) -> Result<(), ApplyError> {
         let missing = policies.iter().find(|id| self.state.acl_policy(id).is_none());
         if let Some(id) = missing {
@@ -196,7 +198,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Answers whether there was one.
+    /// Deletes an ACL object and returns whether it existed.
     pub(super) fn acl_delete(&mut self, delete: &AclDelete) -> bool {
         match &delete.row {
             Some(acl_delete::Row::Token(id)) => self.acl_token_gone(id),
@@ -254,7 +256,8 @@ impl Apply<'_> {
         was_there
     }
 
-    /// The first management token, or another after a reset that names the bootstrap before.
+    /// Creates the initial management token. After the first bootstrap, `reset_index` must be the index of
+    /// the previous bootstrap.
     pub(super) fn acl_bootstrap(&mut self, bootstrap: &AclBootstrap) -> Result<bool, ApplyError> {
         let last = self.state.acl_bootstrap_index;
         if bootstrap.reset_index != last {

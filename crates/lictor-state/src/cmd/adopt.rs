@@ -1,7 +1,8 @@
-//! What a store takes over from another one that its clients come from.
+//! The `Adopt` command, which imports indexes, sessions and locks when clients migrate from another cluster.
 //!
-//! They bring indexes, ids of sessions and the locks that these hold. An index from there must be below all that they are told
-//! here: a query that waits beyond it is then answered at once, and misses nothing.
+//! Migrating clients keep their indexes, session IDs and locks. Every index from the source cluster must be
+//! lower than any index that this cluster returns. A blocking query with an old index then returns
+//! immediately and misses no change.
 
 use lictor_proto::v1::{self, TableIndexes};
 
@@ -33,7 +34,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Has this command and all after it write higher indexes. Tables and lists without a later change show the new one.
+    /// Raises the index offset so that this command and all later ones write indexes above `index`. Every
+    /// table index is set to the new index, so unchanged tables and prefixes report it too.
     fn rise_above(&mut self, index: u64) {
         let Some(missing) = (index + 1).checked_sub(self.index).filter(|by| *by > 0) else {
             return;

@@ -1,4 +1,4 @@
-//! Nodes, services and checks.
+//! Commands that register and deregister nodes, services and checks.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use crate::key::Key;
 use crate::row::Mark;
 use crate::{ApplyError, Area, Table, TableRow};
 
-/// The check that says whether a node is alive.
+/// The ID of the check that reports whether a node is alive.
 const SERF_HEALTH: &str = "serfHealth";
 
 impl Apply<'_> {
-    /// Writes a node, and what the command holds of a service and checks on it.
+    /// Registers a node, along with the service and checks in the command.
     pub(super) fn register(&mut self, register: &v1::Register) -> Result<(), ApplyError> {
         let node = register.node.as_ref().ok_or(ApplyError::MissingNode)?;
         let known = self.state.catalog.node(&node.node).is_some();
@@ -31,7 +31,8 @@ impl Apply<'_> {
             .try_for_each(|check| self.ensure_check(check))
     }
 
-    /// Removes a check, a service, or a node with all on it; nothing that is not there.
+    /// Deregisters a check, a service, or a node with all its services and checks. Does nothing if the target
+    /// does not exist.
     pub(super) fn deregister(&mut self, deregister: &v1::Deregister) {
         let node = &deregister.node;
         if !deregister.check_id.is_empty() {
@@ -43,8 +44,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Writes a node. One that comes with the id of a node of another name is that node under a new name: the
-    /// old name goes with all that was registered under it.
+    /// Creates or updates a node. If a node with the same ID exists under another name, this is a rename: the
+    /// old name is deregistered along with its services and checks.
     pub(super) fn ensure_node(&mut self, row: &NodeRow) -> Result<(), ApplyError> {
         let mut row = row.clone();
         let named = self.state.catalog.node(&row.node).cloned();
@@ -52,7 +53,8 @@ impl Apply<'_> {
             if row.id.is_empty() {
                 row.id.clone_from(&named.id);
             }
-            // Only the agent itself says that it is one; others register services on its node.
+            // Only the client agent itself sets this field. Preserve it when another client registers a
+            // service on the node.
             if row.client.is_none() {
                 row.client.clone_from(&named.client);
             }
@@ -87,7 +89,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// A name belongs to the id that it was registered with, as long as that node is alive.
+    /// Rejects the registration if the node name belongs to a live node with a different ID.
     fn check_name_is_free(&self, row: &NodeRow, named: &NodeRow) -> Result<(), ApplyError> {
         if named.id.is_empty() || named.id.eq_ignore_ascii_case(&row.id) {
             return Ok(());
@@ -107,7 +109,7 @@ impl Apply<'_> {
         )))
     }
 
-    /// Writes a service on a registered node.
+    /// Creates or updates a service on a registered node.
     pub(super) fn ensure_service(&mut self, row: &ServiceRow) -> Result<(), ApplyError> {
         let node = self
             .state
@@ -139,7 +141,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Writes a check on a registered node, and ends the sessions that depend on it if it is critical.
+    /// Creates or updates a check on a registered node. If the check is critical, invalidates the sessions
+    /// that depend on it.
     pub(super) fn ensure_check(&mut self, row: &CheckRow) -> Result<(), ApplyError> {
         let catalog = &self.state.catalog;
         let node = catalog.node(&row.node).ok_or(ApplyError::MissingNode)?;
@@ -185,7 +188,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Removes a node with its services and checks, and ends its sessions.
+    /// Removes a node with its services and checks, and invalidates its sessions.
     pub(super) fn delete_node(&mut self, node: &str) {
         let Some(row) = self.state.catalog.node(node).cloned() else {
             return;
@@ -205,7 +208,7 @@ impl Apply<'_> {
         self.gone(Table::Node, key.into_bytes());
     }
 
-    /// Removes a service with its checks.
+    /// Removes a service and its checks.
     pub(super) fn delete_service(&mut self, node: &str, id: &str) {
         let checks: Vec<_> = self.state.catalog.checks_of_service(node, id).cloned().collect();
         for check in checks {
@@ -218,7 +221,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Removes a check and ends the sessions that depend on it.
+    /// Removes a check and invalidates the sessions that depend on it.
     pub(super) fn delete_check(&mut self, node: &str, id: &str) {
         let key = Key::name(node).and_name(id);
         if let Some(row) = self.state.catalog.checks.remove(&key) {
@@ -241,7 +244,8 @@ impl Apply<'_> {
         self.touch(Area::Services, Bytes::new());
     }
 
-    /// A check of a service concerns that service, a check of the node all services on it.
+    /// Marks the scopes affected by a check as dirty. A service check affects its service, and a node check
+    /// affects all services on the node.
     fn check_changed(&mut self, row: &CheckRow) {
         self.state.indexes.checks = self.index;
         self.touch_name(Area::Node, &row.node);
@@ -260,7 +264,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Raises the index of a service, or forgets it with its last instance: the table's index is as high.
+    /// Sets the index of a service to the current index. If the service has no instances left, drops its
+    /// index instead: reads then fall back to the table index, which is at least as high.
     pub(super) fn raise_service(&mut self, folded: &[u8]) {
         let name = String::from_utf8_lossy(folded);
         let key = Key::name(&name);
@@ -274,7 +279,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Raises the index of a node, or forgets it with the node.
+    /// Sets the index of a node to the current index, or drops its index if the node was removed.
     pub(super) fn raise_node(&mut self, folded: &[u8]) {
         let name = String::from_utf8_lossy(folded);
         let key = Key::name(&name);

@@ -1,4 +1,4 @@
-//! Writes and deletes of keys, and the reaping of what deletes leave behind.
+//! Commands that write and delete keys and reap tombstones.
 
 use bytes::Bytes;
 use lictor_proto::SessionId;
@@ -10,8 +10,11 @@ use crate::tree::{Row, Tree};
 use crate::{Dirty, Effect, Table, TableRow};
 
 impl Apply<'_> {
-    /// Writes a key (Consul: KV set and cas). The holder stays, LockIndex becomes 0. `cas` is the ModifyIndex
-    /// that the key must have, 0 if it must not exist. Answers whether the key now is as asked for.
+    /// Writes a key (Consul's `set` and `cas` operations). The lock holder is preserved and `LockIndex` is
+    /// reset to 0.
+    ///
+    /// `cas` is the `ModifyIndex` that the key must have, or 0 if the key must not exist. Returns `false` on
+    /// a mismatch.
     pub(super) fn kv_set(&mut self, key: &Bytes, value: &[u8], flags: u64, cas: Option<u64>) -> bool {
         let old = self.state.kv.rows.get(key).cloned();
         let found = old.as_ref().map_or(0, KvRow::modify_index);
@@ -33,8 +36,8 @@ impl Apply<'_> {
         true
     }
 
-    /// Replaces `old`, the present row of `key`, by value, flags, session and LockIndex of `new`; writing what
-    /// is there already changes nothing.
+    /// Replaces `old`, the current row of `key`, with the value, flags, session and `LockIndex` of `new`.
+    /// Does nothing if all four are unchanged.
     pub(super) fn kv_write(&mut self, key: &Bytes, old: Option<&KvRow>, new: &KvParts<'_>) {
         let same = |old: KvParts<'_>| {
             (old.flags, old.lock_index, old.session, old.value)
@@ -61,8 +64,8 @@ impl Apply<'_> {
         self.put(TableRow::Kv(row));
     }
 
-    /// Deletes a key (Consul: KV delete and delete-cas). Answers false only if `cas` names another ModifyIndex
-    /// than that of an existing key.
+    /// Deletes a key (Consul's `delete` and `delete-cas` operations). Returns `false` only if the key exists
+    /// and its `ModifyIndex` differs from `cas`.
     pub(super) fn kv_delete(&mut self, key: &Bytes, cas: Option<u64>) -> bool {
         let Some(row) = self.state.kv.rows.get(key) else {
             return true;
@@ -80,12 +83,13 @@ impl Apply<'_> {
         true
     }
 
-    /// Deletes all keys below a prefix (Consul: KV delete-tree). One mark at the prefix takes the place of all
-    /// older tombstones and marks below it; "" needs none, since its index is that of the table, and the horizon of
-    /// tombstones says that nothing before it is known.
+    /// Deletes all keys under a prefix (Consul's `delete-tree` operation).
+    ///
+    /// One prefix tombstone replaces all older tombstones under the prefix. The empty prefix needs none: its
+    /// index is the table index, and the tombstone horizon is raised instead.
     pub(super) fn kv_delete_tree(&mut self, prefix: &Bytes) {
         let before = self.state.kv.rows.clone();
-        // No row is looked at: of a million most would have to be fetched from memory.
+        // The callback does not read the rows. With a million keys, most reads would be cache misses.
         let removed = self.state.kv.rows.remove_prefix(prefix, |_| {});
         if removed == 0 {
             return;
@@ -96,7 +100,7 @@ impl Apply<'_> {
         self.tree_gone(Table::Kv, prefix);
         self.drop_marks_below(prefix);
         if prefix.is_empty() {
-            // What was before is forgotten at once.
+            // All earlier deletion history is discarded immediately.
             self.state.indexes.tombstone_horizon = self.index;
         } else {
             let mark = Mark::new(prefix, self.index);
@@ -111,8 +115,9 @@ impl Apply<'_> {
         self.out.dirty.push(Dirty::Tree(prefix.clone()));
     }
 
-    /// Takes the keys below a prefix, which had `count` rows in `before`, out of the table of held keys. Looks through
-    /// whichever is the smaller.
+    /// Removes the keys under `prefix` from the index of held keys. `before` is the KV table before the
+    /// deletion, in which the prefix had `count` rows. Scans either the held keys or the deleted rows,
+    /// whichever set is smaller.
     fn release_below(&mut self, prefix: &[u8], before: &Tree<KvRow>, count: usize) {
         const SESSION_BYTES: usize = 16;
         let held = &self.state.kv.held;
@@ -169,7 +174,8 @@ impl Apply<'_> {
         self.tombstone_event();
     }
 
-    /// A key that exists again needs no tombstone: its ModifyIndex is higher.
+    /// Removes the tombstone of a key that is being recreated. The new row has a higher `ModifyIndex`, so the
+    /// tombstone is redundant.
     fn drop_tombstone(&mut self, key: &Bytes) {
         if let Some(old) = self.state.kv.tombstones.remove(key) {
             self.state
@@ -180,7 +186,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Tells the leader once per command that something will have to be reaped.
+    /// Notifies the leader, once per command, that there is a new tombstone to reap later.
     fn tombstone_event(&mut self) {
         let effect = Effect::Tombstone { index: self.index };
         if self.out.events.last() != Some(&effect) {
@@ -188,7 +194,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Drops tombstones and tree marks up to and with an index and raises the horizon to the highest of them.
+    /// Removes all tombstones and prefix tombstones up to and including index `up_to`, and raises the
+    /// tombstone horizon to the highest index removed.
     pub(super) fn reap_tombstones(&mut self, up_to: u64) {
         let due = self.state.kv.reap.iter().take_while(|row| row.index() <= up_to);
         let due: Vec<Mark> = due.cloned().collect();
@@ -211,7 +218,8 @@ impl Apply<'_> {
         self.state.indexes.tombstone_horizon = self.state.indexes.tombstone_horizon.max(horizon);
     }
 
-    /// Keeps the table of held keys in step. Sessions are compared as they were written (rule R13).
+    /// Updates the index of held keys when the lock holder changes. Session IDs are compared exactly as the
+    /// client sent them, including case.
     fn move_lock(&mut self, key: &[u8], from: Option<&str>, to: Option<&str>) {
         if from == to {
             return;

@@ -1,19 +1,20 @@
-//! Sessions that stand in line for the lock of a key, in the order of the log.
+//! Commands on KV lock queues, in which sessions wait for a lock in log order.
 //!
-//! A line is of those that wait; whoever gets the lock leaves it, and has an ordinary lock then. So all that ends a lock
-//! ends it as ever, and at the end of the command that did the next in line has it, at the same index.
+//! A queue contains only waiters. A session that is granted the lock leaves the queue and then holds an
+//! ordinary lock, which is released in the usual ways. At the end of the command that releases it, the lock
+//! is granted to the next waiter at the same index.
 //!
-//! # Why it is correct
+//! # Invariants
 //!
-//! * Nobody jumps the line: a lock that is free while somebody stands there is refused to all others
-//!   (`nobody_gets_past_the_line`), and only [`Apply::grant_next`] gives it, to the first.
-//! * Nobody is forgotten: the lock of a key with a line is held, or its lock-delay has a row. What frees a key notes it
-//!   in `freed`, and the end of a lock-delay is a command that notes it too (`behaves_like_the_naive_model` checks it
-//!   after each command).
-//! * All that a transaction does comes before the grant, and what it undoes frees nothing
-//!   (`a_transaction_ends_before_the_next_has_the_lock`).
-//! * A session that gets a lock has it for all its requests, which are then done in their order, as they would be one by
-//!   one (`all_requests_of_a_session_are_done_when_it_gets_the_lock`).
+//! * Waiters are served in order. While a queue is not empty, a free lock is refused to all other sessions,
+//!   and only [`Apply::grant_next`] grants it, to the first waiter (test `acquire_cannot_bypass_the_queue`).
+//! * No waiter is stranded. If a key has waiters, it is either locked or has a lock-delay row. Every command
+//!   that releases a lock or expires a lock-delay records the key in `released_keys` (test
+//!   `state_matches_the_reference_model`).
+//! * A transaction completes before the lock is granted, and a transaction that is rolled back releases no
+//!   lock (test `lock_is_granted_only_after_the_transaction_commits`).
+//! * When a session is granted the lock, all its queued requests for that key succeed, in queue order (test
+//!   `grant_completes_all_requests_of_the_session`).
 
 use std::sync::Arc;
 
@@ -27,7 +28,8 @@ use crate::row::{Author, KvRow};
 use crate::{ApplyError, Area, Effect, Explained, Outcome, QueueAnswer, QueueLease, Table, TableRow};
 
 impl Apply<'_> {
-    /// Takes a lock as [`Self::kv_lock`] does, or stands in line for it.
+    /// Acquires a lock like [`Self::kv_lock`], or adds the session to the lock queue if the lock is not
+    /// available.
     pub(super) fn kv_lock_enter(&mut self, enter: &v1::KvLockEnter) -> Result<Outcome, ApplyError> {
         let lock = enter.lock.as_ref().ok_or(ApplyError::MissingSession)?;
         if let Some(mine) = self.state.kv.lines.by_request(&lock.key, &enter.request) {
@@ -43,7 +45,7 @@ impl Apply<'_> {
             });
             return Ok(Outcome::Explained(granted));
         }
-        // Copies: the command's bytes are part of its log entry, which a row must not keep in memory.
+        // Copy the bytes, so that the row does not keep the whole log entry in memory.
         let row = Arc::new(LockWaitRow {
             key: Bytes::copy_from_slice(&lock.key),
             index: self.index,
@@ -63,34 +65,35 @@ impl Apply<'_> {
         Ok(Outcome::Queue(QueueAnswer::Waits { index: self.index }))
     }
 
-    /// Takes a place out that its client has left, if it is one in a line for a key's lock.
+    /// Removes a waiter that its client has abandoned. Does nothing if the entry is not in a KV lock queue.
     pub(super) fn drop_wait(&mut self, gone: &QueueDropRef) {
         if let Some(row) = self.state.kv.lines.place(&gone.name, gone.index).cloned() {
             self.leave_line(&row);
         }
     }
 
-    /// Takes all places of a session out, when it ends.
+    /// Removes all waiters of a session that is being invalidated.
     pub(super) fn leave_lines(&mut self, session: SessionId) {
         for row in self.state.kv.lines.of_session(session, None) {
             self.leave_line(&row);
         }
     }
 
-    /// The lock of a key may have become free; at the end of the command the next in line gets it.
+    /// Records that the lock on `key` may have become available. It is granted to the next waiter at the end
+    /// of the command.
     pub(super) fn freed(&mut self, key: &[u8]) {
         if !self.state.kv.lines.is_empty() {
             self.freed.insert(Bytes::copy_from_slice(key));
         }
     }
 
-    /// The same for all keys below a prefix.
+    /// Records that the locks on all keys under `prefix` may have become available.
     pub(super) fn freed_below(&mut self, prefix: &[u8]) {
         let keys = self.state.kv.lines.keys_below(prefix);
         self.freed.extend(keys);
     }
 
-    /// Gives the lock of a key that is free to the first in line, if there is one.
+    /// Grants the lock on `key` to the first waiter, unless the key is locked or has a lock-delay.
     pub(super) fn grant_next(&mut self, key: &Bytes) {
         let kv = &self.state.kv;
         let is_held = kv.rows.get(key).is_some_and(|row| row.session().is_some());
@@ -103,12 +106,13 @@ impl Apply<'_> {
         let Some(session) = SessionId::parse(&first.session) else {
             return;
         };
-        // Sessions are compared as they were written (rule R13).
+        // Session IDs are compared exactly as the client sent them, including case.
         let holder = first.session.clone();
         let freed_by = self.author;
         for row in kv.lines.of_session(session, Some(key)) {
             if row.session == holder {
-                // It is the waiter who writes, and now: not whoever freed the lock, and not when he came.
+                // Attribute the write to the waiter's token, with the timestamp of the command that released
+                // the lock.
                 self.author = row.author.as_ref().map(|author| Author {
                     at_ms: freed_by.map_or(0, |author| author.at_ms),
                     ..Author::of(author)
@@ -126,7 +130,7 @@ impl Apply<'_> {
         self.author = freed_by;
     }
 
-    /// What is said of a lock that was just taken.
+    /// Returns the write details of a lock that was just acquired.
     fn granted(&self, key: &[u8]) -> Explained {
         let row = self.state.kv.rows.get(key);
         Explained {
@@ -146,7 +150,7 @@ impl Apply<'_> {
         self.gone(Table::LockWait, key.into_bytes());
     }
 
-    /// A line, or whether the lock that it stands for can be had.
+    /// Records a change to a lock queue or to a lock-delay, and wakes the watchers of the lock queues.
     pub(super) fn lines_changed(&mut self) {
         self.state.indexes.lock_waits = self.index;
         self.touch(Area::LockWaits, Bytes::new());

@@ -1,4 +1,5 @@
-//! Locks on keys, and the delays that keep a lock from passing on at once when its session ends.
+//! Commands that acquire and release KV locks, and the lock-delays that block acquisition after the holder's
+//! session is invalidated.
 
 use std::sync::Arc;
 
@@ -12,8 +13,10 @@ use crate::row::{KvParts, KvRow};
 use crate::{ApplyError, Effect, Table, TableRow};
 
 impl Apply<'_> {
-    /// Takes a lock (Consul: KV acquire). `checked_at` is the index up to which the proposer knew of
-    /// lock-delays: one that was set later refuses the lock (rule R15).
+    /// Acquires a lock (Consul's `acquire` operation) and returns whether it succeeded.
+    ///
+    /// `checked_at` is the index up to which the leader had taken lock-delays into account. A lock-delay that
+    /// was set after that index makes the acquisition fail.
     pub(super) fn kv_lock(
         &mut self,
         key: &Bytes,
@@ -26,7 +29,7 @@ impl Apply<'_> {
             return Ok(false);
         }
         self.check_session(session)?;
-        // Whoever has it may take it again, and nobody else gets past those who wait.
+        // The holder may reacquire the lock. Any other session must not bypass the lock queue.
         let is_free_to = match self.state.kv.rows.get(key).and_then(KvRow::session) {
             Some(holder) => holder == session,
             None => self.state.kv.lines.line(key).next().is_none(),
@@ -37,7 +40,7 @@ impl Apply<'_> {
         Ok(is_free_to)
     }
 
-    /// Makes a session the holder of a key that nobody else holds.
+    /// Makes `session` the lock holder. The caller must have checked that no other session holds the lock.
     pub(super) fn take_lock(&mut self, key: &Bytes, value: &[u8], flags: u64, session: &str) {
         let old = self.state.kv.rows.get(key).cloned();
         let lock_index = match &old {
@@ -56,8 +59,8 @@ impl Apply<'_> {
         self.kv_write(key, old.as_ref(), &new);
     }
 
-    /// Gives a lock back (Consul: KV release); false unless this session holds it. Value and flags are written
-    /// too.
+    /// Releases a lock (Consul's `release` operation) and writes the value and flags. Returns `false` if
+    /// `session` does not hold the lock.
     pub(super) fn kv_unlock(
         &mut self,
         key: &Bytes,
@@ -93,7 +96,7 @@ impl Apply<'_> {
         Ok(true)
     }
 
-    /// Whether a lock-delay was set on the key after the proposer looked.
+    /// Returns whether a lock-delay was set on `key` after index `checked_at`.
     pub(super) fn delayed(&self, key: &[u8], checked_at: u64) -> bool {
         self.state
             .kv
@@ -102,7 +105,7 @@ impl Apply<'_> {
             .is_some_and(|delay| delay.set_index > checked_at)
     }
 
-    /// Sessions are found without regard to the case in which a client writes them.
+    /// Checks that the session exists. The lookup ignores the case of the ID.
     pub(super) fn check_session(&self, session: &str) -> Result<(), ApplyError> {
         if session.is_empty() {
             return Err(ApplyError::MissingSession);
@@ -113,7 +116,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Releases or deletes a key that a session held when it ended, and delays the next lock on it.
+    /// Releases or deletes a key that an invalidated session held, and starts the key's lock-delay.
     pub(super) fn lose_lock(&mut self, key: &Bytes, session: &SessionRow) {
         let Some(old) = self.state.kv.rows.get(key).cloned() else {
             return;
@@ -155,7 +158,7 @@ impl Apply<'_> {
         self.lines_changed();
     }
 
-    /// Removes the lock-delays that ran out, but not a later one on the same key.
+    /// Removes expired lock-delays. A newer lock-delay on the same key is left in place.
     pub(super) fn lock_delay_over(&mut self, over: &v1::LockDelayOver) {
         for ended in &over.delays {
             let delay = self.state.kv.lock_delays.get(&ended.key);
@@ -178,8 +181,8 @@ impl Apply<'_> {
     }
 }
 
-/// What a lock-delay acts for: nothing if it is not positive, [`LOCK_DELAY_MAX`] at most, and never less than
-/// what was asked for within that.
+/// Returns the effective lock-delay in milliseconds: rounded up, capped at [`LOCK_DELAY_MAX`], and 0 if the
+/// requested value is not positive.
 fn acting_delay_ms(lock_delay_ns: i64) -> u64 {
     let most = u64::try_from(LOCK_DELAY_MAX.as_millis()).unwrap_or(u64::MAX);
     u64::try_from(lock_delay_ns)

@@ -1,4 +1,4 @@
-//! One module per family of commands; all of them work on an [`Apply`].
+//! Applies commands to the state. Each submodule adds the methods for one group of commands to [`Apply`].
 
 mod acl;
 mod adopt;
@@ -23,20 +23,22 @@ use crate::{ApplyError, Area, Dirty, Effect, Effects, Outcome, QueueAnswer, Stat
 
 pub(crate) use txn::{txn_read, txn_reads_over};
 
-/// One command at work: the state, the index that all its writes carry, and where its effects go.
+/// The context for applying one command: the state, the index assigned to all of the command's writes, and
+/// the output for its effects.
 pub(crate) struct Apply<'a> {
     state: &'a mut State,
     index: u64,
     out: &'a mut Effects,
-    /// Who writes, where that is noted.
+    /// The author to record on written keys, if the command has one.
     author: Option<Author>,
-    /// Rows beside KV that changed; each is reported once, at the end.
+    /// The non-KV rows that changed. Each is reported to watchers once, at the end of the command.
     touched: BTreeSet<(Area, Bytes)>,
-    /// Keys whose locks may have become free while somebody waits for one; the next gets it at the end.
+    /// Keys whose locks may have been released. At the end of the command, each lock is granted to its next
+    /// waiter.
     freed: BTreeSet<Bytes>,
 }
 
-/// The lengths that effects are cut back to when a command is undone.
+/// The lengths to which the effect lists are truncated when a command is rolled back.
 struct Mark {
     events: usize,
     dirty: usize,
@@ -106,7 +108,7 @@ impl<'a> Apply<'a> {
                 self.kv_ttl_over(over);
                 Ok(true)
             }
-            // Whoever applies it looks at the state; nothing in it changes.
+            // The caller hashes the state. The command itself changes nothing.
             Command::CompareStates(_) => Ok(true),
             Command::PreparedQuerySet(set) => self.query_set(set),
             Command::PreparedQueryDelete(delete) => Ok(self.query_delete(&delete.id)),
@@ -119,7 +121,8 @@ impl<'a> Apply<'a> {
             Command::QueueRelease(release) => return self.queue(|apply| apply.queue_release(release)),
             Command::QueueDrop(drop) => return self.queue(|apply| apply.queue_drop(drop)),
             Command::QueueForget(forget) => return self.queue(|apply| apply.queue_forget(forget.index)),
-            // The archive is not here: whoever has it calls `State::restored` instead.
+            // The command does not contain the snapshot. The caller loads it and calls `State::restored`
+            // instead.
             Command::Restore(_) => Err(ApplyError::Other(
                 "cannot apply a restore command without its snapshot".to_owned(),
             )),
@@ -128,14 +131,14 @@ impl<'a> Apply<'a> {
         done.map_or_else(Outcome::Failed, Outcome::Bool)
     }
 
-    /// A command on fair queues, which never fails but answers in terms of its own.
+    /// Runs a queue command. Queue commands never fail; they report their result as a [`QueueOutcome`].
     fn queue(mut self, work: impl FnOnce(&mut Self) -> QueueAnswer) -> Outcome {
         let answer = work(&mut self);
         self.flush();
         Outcome::Queue(answer)
     }
 
-    /// Undoes what `work` did if it fails.
+    /// Runs `work`, and rolls back its changes if it fails.
     fn all_or_nothing(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<(), ApplyError>,
@@ -161,17 +164,17 @@ impl<'a> Apply<'a> {
         self.freed.clear();
     }
 
-    /// Has a row stored.
+    /// Records a row to be written to the checkpoint.
     fn put(&mut self, row: TableRow) {
         self.out.writes.push(Write::Put(row));
     }
 
-    /// Has the row under a key removed.
+    /// Records the deletion of a row from the checkpoint.
     fn gone(&mut self, table: Table, key: impl Into<Bytes>) {
         self.out.writes.push(Write::Gone(table, key.into()));
     }
 
-    /// Has all rows below a prefix removed.
+    /// Records the deletion of all rows under a prefix from the checkpoint.
     fn tree_gone(&mut self, table: Table, prefix: &Bytes) {
         self.out.writes.push(Write::TreeGone(table, prefix.clone()));
     }
@@ -188,8 +191,8 @@ impl<'a> Apply<'a> {
         self.touch(area, fold_name(name));
     }
 
-    /// Ends a command: gives the locks that it freed to those who wait for them, reports the rows beside KV that changed,
-    /// and raises the indexes of services and nodes.
+    /// Finishes the command: grants released locks to their waiters, updates the per-service and per-node
+    /// indexes, and reports the changed non-KV rows.
     fn flush(&mut self) {
         for key in std::mem::take(&mut self.freed) {
             self.grant_next(&key);

@@ -1,4 +1,4 @@
-//! Prepared queries.
+//! Commands that write and delete prepared queries.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use super::Apply;
 use crate::{ApplyError, Area, Table, TableRow};
 
 impl Apply<'_> {
-    /// Writes a prepared query whose id its proposer has settled. Its name must be no other's, and its session must live.
+    /// Creates or updates a prepared query with the ID that the proposer chose. The name must be unique, and
+    /// the session, if set, must exist.
     pub(super) fn query_set(&mut self, set: &v1::PreparedQuerySet) -> Result<bool, ApplyError> {
         let missing = || ApplyError::Other("missing prepared query".to_owned());
         let row = set
@@ -21,7 +22,7 @@ impl Apply<'_> {
         self.check_query(row)?;
         let old = self.state.queries.get(&row.id);
         let row = Arc::new(PreparedQueryRow {
-            // The command's bytes are part of its log entry, which a row must not keep in memory.
+            // Copy the ID, so that the row does not keep the whole log entry in memory.
             id: Bytes::copy_from_slice(&row.id),
             create_index: old.map_or(self.index, |old| old.create_index),
             modify_index: self.index,
@@ -44,7 +45,7 @@ impl Apply<'_> {
                 format!("name '{name}' aliases an existing query name")
             });
         }
-        // Queries are looked up by their ids first: nobody may pass for another.
+        // Queries are looked up by ID first, so a name must not equal the ID of an existing query.
         let as_id = SessionId::parse(name);
         if as_id.is_some_and(|id| queries.get(&id.0).is_some()) {
             return refused(format!("name '{name}' aliases an existing query ID"));
@@ -56,7 +57,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Removes a prepared query; it is no error if there is none.
+    /// Deletes a prepared query. Succeeds even if the query does not exist.
     pub(super) fn query_delete(&mut self, id: &[u8]) -> bool {
         if self.state.queries.remove(id).is_some() {
             self.queries_changed();
@@ -65,7 +66,7 @@ impl Apply<'_> {
         true
     }
 
-    /// Removes the prepared queries that are bound to a session.
+    /// Deletes the prepared queries that are bound to a session.
     pub(super) fn end_queries_of_session(&mut self, session: SessionId) {
         for id in self.state.queries.of_session(session) {
             self.query_delete(&id);

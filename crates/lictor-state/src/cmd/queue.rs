@@ -1,20 +1,24 @@
-//! Fair queues: entries that stand in line for a lock, in the order of the log.
+//! Commands on fair locks, which are granted in log order.
 //!
-//! The entry with the lowest index of a queue holds its lock. Indexes are those of the commands that entered the
-//! entries, so that no two are equal and none is given out again. An entry's lease has a number: whoever decided by
-//! the clock that it is over names that number, and a renewal or grant that came first wins. An entry also counts the
-//! requests that came to it: it is given up only when all of them are known to have gone without an answer.
+//! The entry with the lowest index in a queue holds the lock. An entry's index is that of the command that
+//! added it, so indexes are unique and never reused.
 //!
-//! # Why it is correct
+//! Leases are numbered. A command that expires a lease names its number, so a renewal or grant that is
+//! committed first takes precedence. An entry also counts the requests that have used it, and is treated as
+//! abandoned only when all of them have left without being granted the lock.
 //!
-//! * One holder: only [`Apply::advance`] grants, and only to the first entry; nothing is entered before another
-//!   (`tests/queue.rs`, against a model).
-//! * A renewal changes neither order nor holder, and an entry that leaves from the middle grants nobody
-//!   (`nobody_but_the_next_is_let_in`).
-//! * A command that is applied twice finds what it entered (`a_request_that_is_applied_twice_has_one_place`), or that it
-//!   came to an entry (`a_request_that_comes_to_an_entry_twice_counts_once`).
-//! * Entries that lapse together are all taken out before one is granted, so that the lock does not pass through
-//!   those that are gone (`what_lapses_together_is_granted_to_none_of_it`).
+//! # Invariants
+//!
+//! * A lock has at most one holder. Only the first entry is granted the lock, when it is added to an empty
+//!   queue or by [`Apply::grant_first_entry`], and entries are only appended (test
+//!   `fair_locks_match_the_reference_model`).
+//! * A renewal changes neither the order nor the holder, and removing a waiting entry does not grant the lock
+//!   (test `renewal_or_waiter_removal_does_not_grant_the_lock`).
+//! * Applying an acquire command twice neither adds a second entry (test
+//!   `duplicate_request_creates_one_entry`) nor counts the request twice (test
+//!   `duplicate_join_is_counted_once`).
+//! * Entries that expire together are all removed before the lock is granted, so the lock never passes
+//!   through an expired entry (test `entries_that_expire_together_are_never_granted`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,11 +31,12 @@ use crate::key::entry_key;
 use crate::row::Mark;
 use crate::{Area, Effect, QueueAnswer, QueueLease, Table, TableRow};
 
-/// Requests that an entry remembers of those that came to it: more than are proposed again at a time.
+/// How many joined request IDs an entry remembers for deduplication. This exceeds the number of requests that
+/// are re-proposed at the same time.
 const JOINED_MAX: usize = 8;
 
 impl Apply<'_> {
-    /// Stands in line, or finds the place of the same request or value.
+    /// Adds an entry to the queue of a fair lock, or reuses the entry with the same request ID or value.
     pub(super) fn queue_enter(&mut self, enter: &v1::QueueEnter) -> QueueAnswer {
         let queues = &self.state.queues;
         if let Some(mine) = queues.entries.by_request(&enter.name, &enter.request).cloned() {
@@ -53,7 +58,7 @@ impl Apply<'_> {
         if enter.at_once && !is_first {
             return QueueAnswer::Busy;
         }
-        // Copies: the command's bytes are part of its log entry, which a row must not keep in memory.
+        // Copy the bytes, so that the row does not keep the whole log entry in memory.
         let row = QueueEntryRow {
             name: Bytes::copy_from_slice(&enter.name),
             index: self.index,
@@ -71,7 +76,7 @@ impl Apply<'_> {
         self.put_entry(row);
         let index = self.index;
         if is_first {
-            // Servers that apply it later have clients that wait for it already.
+            // On a server that applies this command late, a client may already be waiting for the entry.
             self.touch_entry(index);
             QueueAnswer::Granted { index }
         } else {
@@ -79,7 +84,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Comes to an entry of the same value: renews it if it holds the lock, else waits with it.
+    /// Joins the existing entry with the same value. Renews the entry if it holds the lock; otherwise the
+    /// request waits on it.
     fn join(&mut self, same: &QueueEntryRow, enter: &v1::QueueEnter) -> QueueAnswer {
         let index = same.index;
         if same.granted_index > 0 {
@@ -104,7 +110,7 @@ impl Apply<'_> {
         QueueAnswer::Waits { index }
     }
 
-    /// Begins the lease of an entry anew, and may give it another value.
+    /// Restarts the lease of an entry, and optionally changes its value.
     pub(super) fn queue_renew(&mut self, renew: &v1::QueueRenew) -> QueueAnswer {
         let found = match self.find_entry(&renew.name, renew.index, renew.value.as_ref()) {
             Ok(found) => found,
@@ -124,7 +130,8 @@ impl Apply<'_> {
         QueueAnswer::Done
     }
 
-    /// Whoever renews a lock knows that he has it: the entry is his, whoever else came for it and is gone.
+    /// Starts a new lease. Renewing a held lock also increments the request count: the renewing client knows
+    /// that it holds the lock, so the entry must not be evicted as abandoned when the other requests leave.
     fn renew(&mut self, old: &QueueEntryRow, ttl_ms: u64, value: Option<Bytes>) {
         let row = QueueEntryRow {
             value,
@@ -136,7 +143,7 @@ impl Apply<'_> {
         self.put_entry(row);
     }
 
-    /// Takes an entry out, whether it holds the lock or waits.
+    /// Removes an entry, whether it holds the lock or is waiting.
     pub(super) fn queue_release(&mut self, release: &v1::QueueRelease) -> QueueAnswer {
         match self.find_entry(&release.name, release.index, release.value.as_ref()) {
             Ok(found) => {
@@ -148,7 +155,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Takes out those of the entries that are still as the leader saw them, and then grants.
+    /// Removes the listed entries that have not changed since the leader saw them, then grants the affected
+    /// locks.
     pub(super) fn queue_drop(&mut self, drop: &v1::QueueDrop) -> QueueAnswer {
         let mut shortened = BTreeSet::new();
         for gone in &drop.entries {
@@ -170,7 +178,7 @@ impl Apply<'_> {
         QueueAnswer::Done
     }
 
-    /// Forgets the names that are free since an index or longer.
+    /// Removes the names of fair locks that became idle at or before index `up_to`.
     pub(super) fn queue_forget(&mut self, up_to: u64) -> QueueAnswer {
         let free = self.state.queues.free.iter();
         let due: Vec<Bytes> = free
@@ -202,7 +210,8 @@ impl Apply<'_> {
         })
     }
 
-    /// Grants the lock to the first entry of a queue, unless it holds it, or notes that nobody stands there.
+    /// Grants the lock to the first entry in the queue, unless that entry already holds it. If the queue is
+    /// empty, marks the lock as idle.
     fn advance(&mut self, name: &Bytes) {
         match self.state.queues.holder(name).cloned() {
             Some(first) if first.granted_index > 0 => {}
@@ -224,7 +233,7 @@ impl Apply<'_> {
         }
     }
 
-    /// A name needs no row of its own: somebody stands in line, or it is forgotten.
+    /// Removes the idle marker of a fair lock, because the lock is in use again or its name is being reaped.
     fn known(&mut self, name: &Bytes) {
         if self.state.queues.free.remove(name).is_some() {
             self.gone(Table::QueueFree, Bytes::copy_from_slice(name));

@@ -1,4 +1,5 @@
-//! Sessions: their creation, and their end with all that hangs on it.
+//! Commands that create and destroy sessions. Invalidating a session also removes its locks, lock waiters and
+//! prepared queries.
 
 use std::sync::Arc;
 
@@ -11,12 +12,12 @@ use crate::key::Key;
 use crate::tables::bound_checks;
 use crate::{ApplyError, Area, Effect, Table, TableRow};
 
-/// The status that ends sessions.
+/// The check status that invalidates dependent sessions.
 pub(super) const CRITICAL: &str = "critical";
 
 impl Apply<'_> {
-    /// Registers a session whose id, TTL and delay its proposer has settled. Its node must be registered, its
-    /// checks too, and none of them critical.
+    /// Creates a session with the ID, TTL and lock-delay that the proposer chose. The session's node and
+    /// checks must be registered, and no check may be critical.
     pub(super) fn session_create(&mut self, row: &SessionRow) -> Result<bool, ApplyError> {
         let id = SessionId::from_slice(&row.id).ok_or(ApplyError::MissingSession)?;
         if self.state.sessions.get(&id.0).is_some() {
@@ -41,7 +42,7 @@ impl Apply<'_> {
             }
         }
         let row = Arc::new(SessionRow {
-            // The command's bytes are part of its log entry, which a row must not keep in memory.
+            // Copy the ID, so that the row does not keep the whole log entry in memory.
             id: Bytes::copy_from_slice(&row.id),
             create_index: self.index,
             modify_index: self.index,
@@ -58,7 +59,7 @@ impl Apply<'_> {
         Ok(true)
     }
 
-    /// Ends a session; it is no error if there is none.
+    /// Destroys a session. Succeeds even if the session does not exist.
     pub(super) fn session_destroy(&mut self, id: &[u8]) -> bool {
         if let Some(id) = SessionId::from_slice(id) {
             self.end_session(id);
@@ -66,14 +67,14 @@ impl Apply<'_> {
         true
     }
 
-    /// Ends the sessions that are bound to a check.
+    /// Invalidates the sessions that depend on a check.
     pub(super) fn end_sessions_of_check(&mut self, node: &str, check: &str) {
         for id in self.state.sessions.of_check(node, check) {
             self.end_session(id);
         }
     }
 
-    /// Ends the sessions of a node.
+    /// Invalidates all sessions of a node.
     pub(super) fn end_sessions_of_node(&mut self, node: &str) {
         for id in self.state.sessions.of_node(node) {
             self.end_session(id);

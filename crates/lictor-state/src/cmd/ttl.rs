@@ -1,5 +1,7 @@
-//! Keys that are deleted after a while. The leader's clock decides when, and says so by a command that names the write it
-//! means: a later write of the key, whatever it is, has ended that TTL.
+//! Commands for keys with a TTL.
+//!
+//! The leader's clock decides when a TTL expires. The expiry command names the index at which the TTL was
+//! set, so it has no effect if the key has been written since.
 
 use std::sync::Arc;
 
@@ -10,8 +12,8 @@ use super::Apply;
 use crate::{Effect, Table, TableRow};
 
 impl Apply<'_> {
-    /// Writes a key as [`Self::kv_set`] does, and sets its TTL; also where the key is as asked for already, so that
-    /// writing it again and again keeps it without a change that anybody wakes for.
+    /// Writes a key like [`Self::kv_set`] and sets its TTL. The TTL is restarted even if the key is
+    /// unchanged, so a client can keep a key alive without waking its watchers.
     pub(super) fn kv_set_ttl(&mut self, command: &v1::KvSetTtl) -> bool {
         let Some(set) = &command.set else { return false };
         if !self.kv_set(&set.key, &set.value, set.flags, set.cas) {
@@ -32,7 +34,7 @@ impl Apply<'_> {
         true
     }
 
-    /// Deletes the keys whose TTLs ran out, but none that was written since.
+    /// Deletes keys whose TTL has expired, except those that have been written since the TTL was set.
     pub(super) fn kv_ttl_over(&mut self, over: &v1::KvTtlOver) {
         for ended in &over.ttls {
             let ttl = self.state.kv.ttls.get(&ended.key);
@@ -42,7 +44,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Ends the TTL of a key that is written or deleted.
+    /// Removes the TTL of a key that is being written or deleted.
     pub(super) fn end_ttl(&mut self, key: &Bytes) {
         if self.state.kv.ttls.is_empty() {
             return;
@@ -56,7 +58,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Ends the TTLs of all keys below a prefix.
+    /// Removes the TTLs of all keys under a prefix.
     pub(super) fn end_ttls_below(&mut self, prefix: &Bytes) {
         let gone = self.state.kv.ttls.remove_below(prefix);
         if !gone.is_empty() {

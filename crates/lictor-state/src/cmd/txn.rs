@@ -1,4 +1,4 @@
-//! Transactions: all operations at one index, or none.
+//! Transactions. Either all operations are applied, at the same index, or none is.
 
 use std::sync::Arc;
 
@@ -11,13 +11,14 @@ use crate::quote::quote;
 use crate::row::{KvParts, KvRow};
 use crate::{ApplyError, Outcome, State, TxnError, TxnOutcome, TxnResult};
 
-/// Verbs are checked before a transaction is proposed; this is for one that slipped through.
+/// The error for an unknown verb. It is only a fallback, because verbs are validated before a transaction is
+/// proposed.
 const UNKNOWN_KV: &str = "unknown KV operation: ";
 
-/// An operation's rows, or the text that says why it failed.
+/// The rows that an operation returns, or its error message.
 type Done = Result<Vec<TxnResult>, String>;
 
-/// Evaluates a transaction that writes nothing.
+/// Evaluates a read-only transaction.
 pub(crate) fn txn_read(state: &State, txn: &Txn) -> TxnOutcome {
     collect(&txn.ops, |op| {
         read(state, op)
@@ -25,7 +26,7 @@ pub(crate) fn txn_read(state: &State, txn: &Txn) -> TxnOutcome {
     })
 }
 
-/// The operation with which the rows that a transaction would read now take more than `max_bytes` as a message.
+/// Returns the position of the operation at which the encoded read results would exceed `max_bytes`, if any.
 pub(crate) fn txn_reads_over(state: &State, txn: &Txn, max_bytes: usize) -> Option<usize> {
     let mut bytes = 0;
     txn.ops.iter().position(|op| {
@@ -37,8 +38,9 @@ pub(crate) fn txn_reads_over(state: &State, txn: &Txn, max_bytes: usize) -> Opti
     })
 }
 
-/// Every operation is tried, later ones after a failure too, so that all errors are told at once. Only results beyond
-/// their bounds end it, so that a small request cannot ask for many times the whole store.
+/// Runs all operations and collects their results. Continues after a failure, so that all errors are reported
+/// together. Stops early only if the results exceed their size limits, which prevents a small request from
+/// reading the whole store many times over.
 fn collect(ops: &[TxnOp], mut run: impl FnMut(&Op) -> Done) -> TxnOutcome {
     let mut outcome = TxnOutcome::default();
     let mut size = Size::default();
@@ -59,7 +61,7 @@ fn collect(ops: &[TxnOp], mut run: impl FnMut(&Op) -> Done) -> TxnOutcome {
     outcome
 }
 
-/// How much a transaction answers with.
+/// The accumulated size of a transaction's results.
 #[derive(Debug, Default)]
 struct Size {
     rows: usize,
@@ -67,7 +69,8 @@ struct Size {
 }
 
 impl Size {
-    /// Counts a row; whether it is within the bounds. Rows of the catalog count as rows only: each operation shows one.
+    /// Adds a row and returns whether the results are still within the limits. The bytes of catalog rows are
+    /// not counted, because a catalog operation returns at most one row.
     fn add(&mut self, row: &TxnResult) -> bool {
         self.rows += 1;
         if let TxnResult::Kv { row, with_value } = row {
@@ -91,7 +94,7 @@ fn too_large(op_index: usize) -> TxnOutcome {
     }
 }
 
-/// Carries out an operation that only reads; `None` for one that writes.
+/// Evaluates a read operation. Returns `None` for a write operation.
 fn read(state: &State, op: &Op) -> Option<Done> {
     match op {
         Op::Kv(op) => read_kv(state, op),
@@ -119,7 +122,7 @@ fn read_kv(state: &State, op: &KvTxnOp) -> Option<Done> {
         },
         KvVerb::GetTree => {
             let rows = state.kv_list(&op.key);
-            // One more than may be shown tells that there are too many.
+            // Take one row more than the limit, so that the caller detects the overflow.
             Ok(rows
                 .take(TXN_RESULT_ROWS_MAX + 1)
                 .map(|row| TxnResult::Kv {
@@ -172,7 +175,7 @@ fn shown(row: &KvRow, with_value: bool) -> Vec<TxnResult> {
     }]
 }
 
-/// What get-or-empty shows of a missing key: the operation as a row.
+/// Returns the row that `get-or-empty` reports for a missing key, which echoes the fields of the operation.
 fn echo(op: &KvTxnOp) -> KvRow {
     KvRow::new(&KvParts {
         key: &op.key,
@@ -186,7 +189,7 @@ fn echo(op: &KvTxnOp) -> KvRow {
     })
 }
 
-/// A node is asked for by its id if one is given, else by its name.
+/// Looks up a node by its ID if the operation has one, otherwise by its name.
 fn read_node(state: &State, op: &NodeTxnOp) -> Done {
     let wanted = op.node.clone().unwrap_or_default();
     let found = if wanted.id.is_empty() {
@@ -238,7 +241,7 @@ fn check_name(node: &str, id: &str) -> String {
     )
 }
 
-/// Whether an operation can fail, so that the state before the transaction must be kept for it.
+/// Returns whether an operation can fail, in which case the previous state must be retained for rollback.
 fn can_fail(op: &TxnOp) -> bool {
     match &op.op {
         None => false,

@@ -1,4 +1,4 @@
-//! Outcomes on their way from the leader to the server that was asked.
+//! Converts outcomes to and from the protobuf messages that the leader returns for forwarded commands.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::{ApplyError, Outcome, TxnError, TxnOutcome, TxnResult};
 use crate::{Explained, KvParts, KvRow, QueueAnswer, Refused};
 
 impl Outcome {
-    /// As a message.
+    /// Converts this outcome to its protobuf message.
     pub fn to_message(&self) -> OutcomeMessage {
         let kind = match self {
             Self::Bool(done) => outcome_message::Kind::Done(*done),
@@ -30,7 +30,8 @@ impl Outcome {
         OutcomeMessage { kind: Some(kind) }
     }
 
-    /// Reads [`Self::to_message`]; `None` for what a later release may say.
+    /// Converts a protobuf message to an outcome. Returns `None` if the message uses a variant that this
+    /// build does not know.
     pub fn from_message(message: OutcomeMessage) -> Option<Self> {
         Some(match message.kind? {
             outcome_message::Kind::Done(done) => Self::Bool(done),
@@ -46,7 +47,7 @@ impl Outcome {
 }
 
 impl TxnOutcome {
-    /// The bytes that this takes as a message, or a few more; told without making one.
+    /// Returns a close upper bound on the size of the encoded message, without encoding it.
     pub fn message_bytes(&self) -> usize {
         let results: usize = self.results.iter().map(TxnResult::message_bytes).sum();
         let errors = self.errors.iter().map(|error| FIXED_BYTES + error.what.len());
@@ -55,7 +56,7 @@ impl TxnOutcome {
 }
 
 impl TxnResult {
-    /// As [`TxnOutcome::message_bytes`].
+    /// Returns a close upper bound on the encoded size of this row.
     pub(crate) fn message_bytes(&self) -> usize {
         let own = match self {
             Self::Kv { row, with_value } => {
@@ -70,7 +71,7 @@ impl TxnResult {
     }
 }
 
-/// At least what numbers, tags and lengths take of one row or error.
+/// Upper bound on the bytes that integers, tags and length prefixes add to one row or error.
 const FIXED_BYTES: usize = 96;
 
 fn result_to_message(result: &TxnResult) -> TxnResultMessage {

@@ -1,23 +1,25 @@
-//! A whole state as a stream of bytes: what a follower that is far behind receives, and what an archive holds.
+//! Serializes the entire state as a byte stream. Both Raft snapshots and snapshot files use this format.
 //!
 //! ```text
-//! State (a clone, so that writes go on) ──write──> frames ──> any io::Write
-//! bytes as they come ──Decoder::push──> rows ──Loader──> State        (Receiver is both)
+//! State (a clone, so writes can continue) ──write──> frames ──> any io::Write
+//! incoming bytes ──Decoder::push──> rows ──Loader──> State     (SnapshotLoader does both)
 //! ```
-//! | part | bytes |
+//!
+//! | part | contents |
 //! |---|---|
-//! | head | `LICTOR-SNAPSHOT` and a line feed, then the format, 4 bytes |
-//! | frame, repeated | length `R` when unpacked, 4 bytes, above 0; length `P` as it stands here, 4 bytes; `P` bytes |
-//! | trailer | 0, 4 bytes; length, 4 bytes; `SnapshotTrailer` |
+//! | header | `LICTOR-SNAPSHOT` and a line feed, then the format version (4 bytes) |
+//! | frame, repeated | uncompressed length `R` > 0 (4 bytes), stored length `P` (4 bytes), `P` bytes of data |
+//! | trailer | 0 (4 bytes), length (4 bytes), `SnapshotTrailer` |
 //!
-//! Numbers are little-endian. A frame's bytes are an LZ4 block, or plain where `P` equals `R`. Unpacked, all frames
-//! together are records of Protocol Buffers, each after its length as a varint, and none is split between frames: first a
-//! `MetaRow`, which says where the state stands, then a `SnapshotRow` a row, table by table in the order of their
-//! numbers, by key within each. The trailer carries the number of rows of each table that the format knows, and
-//! the SHA-256 of everything before it.
+//! Integers are little-endian. The data of a frame is an LZ4 block, or is uncompressed if `P` equals `R`.
 //!
-//! A reader refuses a stream that is cut off, damaged, of another format, or larger than its caller allows, and holds one
-//! frame at a time beside what it makes of the rows.
+//! The uncompressed frames contain protobuf records, each prefixed with its length as a varint. A record
+//! never spans frames. The first record is a `MetaRow` with the applied index. It is followed by one
+//! `SnapshotRow` per row, ordered by table number and then by key. The trailer holds the row count of every
+//! table in the format, and the SHA-256 digest of all preceding bytes.
+//!
+//! The reader rejects a stream that is truncated, corrupt, in an unsupported format or larger than the
+//! caller's limit. It buffers only one frame at a time.
 
 mod read;
 #[cfg(test)]
@@ -29,77 +31,80 @@ pub use write::{measure, write};
 
 use crate::{LoadError, Table};
 
-/// The highest format that this build reads and writes. It reads those before, too: 1 knows no fair queues, prepared queries
-/// and TTLs of keys, 2 no lines for the locks of keys, 3 no access control. What has none is written as 3, since then
-/// releases may have to read it that know no other.
+/// The newest snapshot format that this build reads and writes.
+///
+/// Older formats can also be read. Format 2 added fair locks, prepared queries and key TTLs, format 3 added
+/// KV lock queues, and format 4 added ACLs. A state without ACL objects is written as format 3, so that older
+/// builds can read it.
 pub const FORMAT: u32 = 4;
-/// The format of releases that know no cluster levels.
+/// The snapshot format of builds that only support cluster version 0.
 pub(crate) const FORMAT_OF_LEVEL_0: u32 = 3;
 
-/// What a stream begins with.
+/// The magic bytes at the start of a snapshot stream.
 pub const MAGIC: &[u8; 16] = b"LICTOR-SNAPSHOT\n";
 
-/// A frame is closed once it holds this much: large enough to pack well, small enough to wait for.
+/// A frame is finished once it reaches this size, which is large enough to compress well and small enough to
+/// keep latency low.
 const FRAME_BYTES: usize = 256 * 1024;
-/// The most that a frame may hold, so that a row of the greatest size still fits.
+/// Maximum uncompressed size of a frame. It leaves space for the largest possible row.
 const FRAME_MAX_BYTES: usize = 8 * 1024 * 1024;
-/// The most that a trailer may hold; it is far smaller.
+/// Maximum size of the trailer. Real trailers are much smaller.
 const TRAILER_MAX_BYTES: usize = 4 * 1024;
-/// What the fields of a `SnapshotRow` begin with.
+/// The protobuf tags of the fields of a `SnapshotRow`.
 const TABLE_TAG: u8 = 0x08;
 const KEY_TAG: u8 = 0x12;
 const VALUE_TAG: u8 = 0x1a;
-/// The tables that have rows in a stream. A later format has more of them, at the end.
+/// The tables that a snapshot contains. Newer formats append tables to this list.
 const TABLES: [Table; Table::OF_STATE.len()] = Table::OF_STATE;
 
-/// How many of them a format knows; `None` for a format that this build does not read.
+/// Returns the number of tables in a format, or `None` if this build cannot read the format.
 fn table_count(format: u32) -> Option<usize> {
     let known = TABLES.iter().filter(|table| table.format() <= format);
     (1..=FORMAT).contains(&format).then(|| known.count())
 }
 
-/// What a stream holds.
+/// The row counts and digest of a snapshot stream.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Summary {
-    /// The number of rows of each table, in the order of [`Table::ALL`] without the meta row.
+    /// The row count of each table, in the order of [`Table::ALL`] without the meta table.
     pub rows: [u64; TABLES.len()],
-    /// SHA-256 over the stream up to its trailer.
+    /// The SHA-256 digest of the stream, excluding the trailer.
     pub sha256: [u8; 32],
 }
 
 impl Summary {
-    /// All tables with their number of rows.
+    /// Returns each table with its row count.
     pub fn tables(&self) -> impl Iterator<Item = (Table, u64)> + '_ {
         TABLES.into_iter().zip(self.rows)
     }
 }
 
-/// Why bytes are no snapshot.
+/// The error returned when a snapshot stream cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// They do not begin as a snapshot does.
+    /// The stream does not start with the magic bytes.
     #[error("not a Lictor snapshot")]
     NotASnapshot,
-    /// A later release wrote it.
+    /// The format version is not supported, probably because a newer build wrote the stream.
     #[error("unsupported snapshot format {found}; this build supports formats 1 to {FORMAT}")]
     OtherFormat {
-        /// The format of the stream.
+        /// The format version in the stream's header.
         found: u32,
     },
-    /// It ends before its trailer.
+    /// The stream ended before the trailer.
     #[error("the snapshot is truncated")]
     CutOff,
-    /// What is there is not what was written.
+    /// The stream is malformed or does not match its digest.
     #[error("the snapshot is corrupt: {0}")]
     Damaged(&'static str),
-    /// It holds more than the caller allows.
+    /// The uncompressed stream exceeds the caller's size limit.
     #[error("the snapshot exceeds the size limit of {limit_bytes} bytes")]
     TooLarge {
-        /// What is allowed, unpacked.
+        /// The limit on the uncompressed size.
         limit_bytes: u64,
     },
-    /// Its rows do not make a state.
+    /// The rows could not be loaded into a state.
     #[error("the snapshot is corrupt: {0}")]
     Rows(#[from] LoadError),
 }

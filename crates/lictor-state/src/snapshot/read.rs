@@ -1,4 +1,4 @@
-//! Reads a stream as its bytes come.
+//! Incremental decoding of a snapshot stream.
 
 use std::io;
 
@@ -18,41 +18,44 @@ const HEAD_LEN: usize = MAGIC.len() + 4;
 const LENGTHS_LEN: usize = 8;
 const NO_RECORD: SnapshotError = SnapshotError::Damaged("failed to decode a record");
 
-/// What a stream holds, piece by piece.
+/// One decoded record of a snapshot stream.
 #[derive(Debug)]
 pub enum Piece<'a> {
-    /// Where the state stands; comes first and once.
+    /// The meta row with the applied index. It is always the first record and occurs only once.
     Meta(Box<MetaRow>),
-    /// A row: its table, its key, its value.
+    /// A row, as its table, key and value.
     Row(Table, &'a [u8], &'a [u8]),
 }
 
-/// Whether a reader wants more.
+/// Whether the decoder needs more input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// The stream goes on.
+    /// The stream is not complete yet.
     More,
-    /// The trailer is read and right; `unused` bytes of the last push are not part of the stream.
+    /// The trailer has been read and verified.
     Done {
-        /// How many bytes at the end of the push were not looked at.
+        /// The number of bytes at the end of the last push that are not part of the stream.
         unused: usize,
     },
 }
 
-/// Takes a stream apart. Checks its form and its digest, but not what the rows mean: rows are given out before the digest
-/// is known, so nothing may be made of them until [`Progress::Done`].
+/// Splits a snapshot stream into records. It verifies the framing and the digest, but not the contents of the
+/// rows.
+///
+/// Records are emitted before the digest is verified, so the caller must not act on them until it receives
+/// [`DecodeStatus::Done`].
 #[derive(Debug)]
 pub struct Decoder {
-    /// Bytes that do not make a whole frame yet.
+    /// Buffered input that does not form a complete frame yet.
     pending: BytesMut,
-    /// Room for a frame when it is unpacked.
+    /// A reusable buffer for the decompressed frame.
     plain: Vec<u8>,
     at: At,
     digest: Sha256,
     rows: [u64; TABLES.len()],
-    /// How many tables the format knows.
+    /// The number of tables in the stream's format.
     table_count: usize,
-    /// The number of the table that the last row belonged to.
+    /// The table number of the previous row.
     table: u32,
     unpacked_bytes: u64,
     limit_bytes: u64,
@@ -67,7 +70,7 @@ enum At {
 }
 
 impl Decoder {
-    /// A reader that refuses a stream of more than `limit_bytes`, unpacked.
+    /// Creates a decoder that rejects streams larger than `limit_bytes` after decompression.
     pub fn new(limit_bytes: u64) -> Self {
         Self {
             pending: BytesMut::new(),
@@ -82,10 +85,12 @@ impl Decoder {
         }
     }
 
-    /// Takes the next bytes, of any number, and hands out the pieces that they complete.
+    /// Consumes a chunk of any size, and calls `each` for every record that the chunk completes.
     ///
     /// # Errors
-    /// See [`SnapshotError`]; also what `each` answers. The reader is of no use after an error.
+    ///
+    /// Returns a [`SnapshotError`] if the stream is invalid or `each` fails. The decoder must not be used
+    /// after an error.
     pub fn push(
         &mut self,
         bytes: &[u8],
@@ -118,10 +123,11 @@ impl Decoder {
         Ok(Progress::More)
     }
 
-    /// What the whole stream held.
+    /// Returns the summary of the complete stream.
     ///
     /// # Errors
-    /// [`SnapshotError::CutOff`] before [`Progress::Done`].
+    ///
+    /// Returns [`SnapshotError::Truncated`] if the trailer has not been read.
     pub fn finish(self) -> Result<Summary, SnapshotError> {
         match self.at {
             At::End => Ok(Summary {
@@ -132,7 +138,7 @@ impl Decoder {
         }
     }
 
-    /// Whether the head is there.
+    /// Parses the header once enough bytes are buffered, and returns whether it has been parsed.
     fn head(&mut self) -> Result<bool, SnapshotError> {
         let known = self.pending.len().min(MAGIC.len());
         if self.pending[..known] != MAGIC[..known] {
@@ -184,7 +190,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Counts a row of the table with this number.
+    /// Counts a row and returns its table. Rejects unknown and out-of-order table numbers.
     fn count(&mut self, number: u32) -> Result<Table, SnapshotError> {
         let found = TABLES
             .into_iter()
@@ -221,7 +227,8 @@ fn split(lengths: [u8; LENGTHS_LEN]) -> (usize, usize) {
     (lengths.get_u32_le() as usize, lengths.get_u32_le() as usize)
 }
 
-/// Before anything of that length is waited for.
+/// Validates the lengths of a frame before its data is buffered, so that a corrupt length cannot exhaust
+/// memory.
 fn check_lengths(plain_len: usize, len: usize) -> Result<(), SnapshotError> {
     let is_right = match plain_len {
         0 => len <= TRAILER_MAX_BYTES,
@@ -232,7 +239,7 @@ fn check_lengths(plain_len: usize, len: usize) -> Result<(), SnapshotError> {
         .ok_or(SnapshotError::Damaged("invalid frame length"))
 }
 
-/// The next `SnapshotRow`, read where it lies: the number of its table, its key, its value.
+/// Parses the next `SnapshotRow` without copying. Returns its table number, key and value.
 fn row<'a>(records: &mut &'a [u8]) -> Option<(u32, &'a [u8], &'a [u8])> {
     let delimited = |bytes: &mut &'a [u8]| {
         let len = usize::try_from(decode_varint(bytes).ok()?).ok()?;
@@ -251,26 +258,26 @@ fn row<'a>(records: &mut &'a [u8]) -> Option<(u32, &'a [u8], &'a [u8])> {
     Some((table, key, value))
 }
 
-/// Makes a [`State`] of a stream.
+/// Builds a [`State`] from a snapshot stream.
 pub struct Receiver {
     decoder: Decoder,
-    /// The meta row and what the rows become; `None` before it has come.
+    /// The meta row and the loader for the rows; `None` until the meta row has been read.
     loading: Option<(Box<MetaRow>, Loader)>,
 }
 
-/// What a whole stream held.
+/// The contents of a fully loaded snapshot.
 #[derive(Debug)]
 pub struct Received {
-    /// Where the state stands, and what its owner said beyond that.
+    /// The meta row, with the applied index and the fields that the writer added, such as the membership.
     pub meta: MetaRow,
-    /// The state.
+    /// The loaded state.
     pub state: State,
-    /// Counts and digest.
+    /// The row counts and digest.
     pub summary: Summary,
 }
 
 impl Receiver {
-    /// As for [`Decoder::new`].
+    /// Creates a loader that rejects streams larger than `limit_bytes` after decompression.
     pub fn new(limit_bytes: u64) -> Self {
         Self {
             decoder: Decoder::new(limit_bytes),
@@ -278,10 +285,11 @@ impl Receiver {
         }
     }
 
-    /// Takes the next bytes, of any number.
+    /// Consumes a chunk of any size.
     ///
     /// # Errors
-    /// See [`SnapshotError`]. The reader is of no use after an error.
+    ///
+    /// Returns a [`SnapshotError`] if the stream is invalid. The loader must not be used after an error.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Progress, SnapshotError> {
         let loading = &mut self.loading;
         self.decoder
@@ -298,10 +306,11 @@ impl Receiver {
             })
     }
 
-    /// Reads a whole stream.
+    /// Loads a complete snapshot from `source`.
     ///
     /// # Errors
-    /// Those of `source`, and [`SnapshotError`] as [`io::ErrorKind::InvalidData`].
+    ///
+    /// Returns any I/O error of `source`. A [`SnapshotError`] is returned as [`io::ErrorKind::InvalidData`].
     pub fn read(mut self, source: &mut impl io::Read) -> io::Result<Received> {
         let invalid = |error: SnapshotError| io::Error::new(io::ErrorKind::InvalidData, error);
         let mut buffer = vec![0; super::FRAME_BYTES];
@@ -322,10 +331,11 @@ impl Receiver {
         self.finish().map_err(invalid)
     }
 
-    /// The state.
+    /// Returns the loaded snapshot.
     ///
     /// # Errors
-    /// [`SnapshotError::CutOff`] before [`Progress::Done`].
+    ///
+    /// Returns [`SnapshotError::Truncated`] if the trailer has not been read.
     pub fn finish(self) -> Result<Received, SnapshotError> {
         let summary = self.decoder.finish()?;
         let (meta, loader) = self.loading.ok_or(SnapshotError::CutOff)?;

@@ -7,7 +7,7 @@ use prost::Message as _;
 use super::*;
 use crate::{Effects, State};
 
-/// A state of `keys` keys and a node.
+/// Returns a state with `keys` keys and one node.
 fn state(keys: u64) -> State {
     let mut state = State::default();
     let mut out = Effects::default();
@@ -49,11 +49,11 @@ fn read(stream: &[u8]) -> Result<Received, SnapshotError> {
 fn a_stream_has_the_documented_bytes() {
     let stream = stream(&State::default());
 
-    // An empty meta row but for its empty table indexes: too short to pack.
+    // The meta row contains only empty table indexes, so the frame is too short to compress.
     let mut expected = b"LICTOR-SNAPSHOT\n\x03\0\0\0".to_vec();
     expected.extend_from_slice(b"\x03\0\0\0\x03\0\0\0\x02\x42\0");
     assert_eq!(stream[..expected.len()], expected);
-    // Thirteen counts and the digest, each after its tag and length.
+    // The trailer holds 13 row counts and the digest; each of the two fields has a tag and a length.
     assert_eq!(stream[expected.len()..][..8], *b"\0\0\0\0\x31\0\0\0");
     assert_eq!(stream.len(), expected.len() + 8 + 2 + 13 + 2 + 32);
 }
@@ -125,7 +125,7 @@ fn frames_that_are_left_out_or_swapped_are_refused() {
     assert!(read(&swapped).is_err());
 }
 
-/// What was written before there were more tables has fewer counts.
+/// Older formats have fewer tables, so their trailers hold fewer row counts.
 #[test]
 fn streams_of_the_formats_before_are_read() {
     let counts = |count: usize| {

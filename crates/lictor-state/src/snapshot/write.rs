@@ -1,4 +1,4 @@
-//! Writes a state as a stream.
+//! Encoding of a state as a snapshot stream.
 
 use std::io;
 
@@ -15,11 +15,14 @@ use crate::codec::{kv_len, put_kv};
 use crate::tree::Tree;
 use crate::{KvRow, State, Table};
 
-/// A share of the length of what [`write()`] writes: the same rows, packed in the same way, and given to nobody. The shares
-/// `0..shares` add up to the whole. Each packs its own frames alone, so that as many threads can do it.
+/// Computes one shard of the size of the stream that [`write()`] would produce, without writing it.
+///
+/// The results for the shards `0..shard_count` add up to the total size. Each shard compresses only its own
+/// frames, so the shards can run on separate threads.
 ///
 /// # Errors
-/// As for [`write()`].
+///
+/// Returns [`io::ErrorKind::InvalidData`] if a row is too large for a frame.
 pub fn measure(state: &State, meta: &MetaRow, share: usize, shares: usize) -> io::Result<u64> {
     let (mut len, mut room) = (0, Vec::new());
     let rows = frames(
@@ -41,13 +44,16 @@ pub fn measure(state: &State, meta: &MetaRow, share: usize, shares: usize) -> io
     Ok(len)
 }
 
-/// Writes all of `state`. `meta` is [`State::meta`] with what its owner knows beyond that: members, cluster id.
+/// Writes a snapshot of `state` to `out`. `meta` is [`State::meta`] plus the fields that the caller adds,
+/// such as the membership and the cluster ID.
 ///
-/// Takes as long as `out` does, and holds one frame at a time; hand it a clone of the published state and a thread that
-/// may block.
+/// This blocks on `out` and buffers one frame at a time. Call it with a clone of the published state, on a
+/// thread that may block.
 ///
 /// # Errors
-/// Those of `out`, and [`io::ErrorKind::InvalidData`] for a row beyond all bounds, which no command makes.
+///
+/// Returns any I/O error of `out`, or [`io::ErrorKind::InvalidData`] if a row is too large for a frame. No
+/// command creates such a row.
 pub fn write(state: &State, meta: &MetaRow, out: &mut impl io::Write) -> io::Result<Summary> {
     let (mut digest, mut room) = (Sha256::default(), Vec::new());
     let mut put = |bytes: &[u8]| {
@@ -85,7 +91,8 @@ fn trailer(state: &State, summary: &Summary) -> Vec<u8> {
     [&number(0)[..], &number(trailer.len()), &trailer].concat()
 }
 
-/// Hands out the records of each frame that is wanted, by its number. Answers the number of rows of each table.
+/// Splits the records into frames, and calls `each` with the uncompressed contents of every frame whose
+/// number `is_wanted` selects. Returns the row count of each table.
 fn frames(
     state: &State,
     meta: &MetaRow,
@@ -110,11 +117,12 @@ fn frames(
         }
         io::Result::Ok(())
     };
-    // Nearly all rows are keys: these are neither shared nor copied on their way.
+    // Fast path for KV rows, which are the vast majority: encode them directly, without cloning or
+    // intermediate copies.
     for row in state.kv.rows.iter() {
         let lens = [row.key().len(), kv_len(row)];
         let fields = lens.map(|len| 1 + encoded_len_varint(len as u64) + len);
-        // The number of the table is below 128.
+        // The table number is below 128, so its tag and value take 2 bytes.
         add(Table::Kv, 2 + fields[0] + fields[1], &|plain| {
             put_kv_record(row, lens[1], plain);
         })?;
@@ -138,7 +146,7 @@ fn frames(
     Ok(rows)
 }
 
-/// A `SnapshotRow` with a KV row.
+/// Appends a KV row, encoded as a `SnapshotRow`.
 fn put_kv_record(row: &KvRow, value_len: usize, plain: &mut Vec<u8>) {
     plain.push(TABLE_TAG);
     encode_varint(Table::Kv.number().into(), plain);
@@ -150,7 +158,7 @@ fn put_kv_record(row: &KvRow, value_len: usize, plain: &mut Vec<u8>) {
     put_kv(row, plain);
 }
 
-/// The frame of these records, in `room`.
+/// Compresses the records into a frame, using `buffer` as storage.
 fn pack<'a>(plain: &[u8], room: &'a mut Vec<u8>) -> io::Result<&'a [u8]> {
     if plain.len() > FRAME_MAX_BYTES {
         let text = format!("a row of {} bytes is too large for a snapshot", plain.len());
@@ -167,7 +175,7 @@ fn pack<'a>(plain: &[u8], room: &'a mut Vec<u8>) -> io::Result<&'a [u8]> {
     Ok(&room[..8 + len])
 }
 
-/// A length within [`FRAME_MAX_BYTES`].
+/// Encodes a length of at most [`FRAME_MAX_BYTES`].
 fn number(len: usize) -> [u8; 4] {
     u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes()
 }

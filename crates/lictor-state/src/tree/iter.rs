@@ -1,19 +1,19 @@
-//! Walking the rows in order, with the means to leap ahead.
+//! Forward and reverse iterators over the B+tree. The forward iterator can seek.
 
 use smallvec::SmallVec;
 
 use super::node::{Child, Inner, Node};
 use super::{Row, Tree};
 
-/// Rows in ascending order.
+/// An iterator over rows in ascending key order.
 pub(crate) struct Iter<'a, R> {
-    /// The inner nodes above the current leaf, each with the child that is being walked.
+    /// The inner nodes on the path to the current leaf, each with the position of the current child.
     path: SmallVec<[(&'a Inner<R>, usize); 8]>,
     rows: &'a [R],
 }
 
 impl<'a, R: Row> Iter<'a, R> {
-    /// The rows from `low` on.
+    /// Creates an iterator that starts at the first key at or after `low`.
     pub(super) fn new(root: Option<&'a Child<R>>, low: &[u8]) -> Self {
         let mut iter = Self {
             path: SmallVec::new(),
@@ -25,13 +25,13 @@ impl<'a, R: Row> Iter<'a, R> {
         iter
     }
 
-    /// Leaps to the first row at or after `key`, which must not lie behind.
+    /// Advances to the first row at or after `key`. `key` must not sort before the current position.
     pub(crate) fn seek(&mut self, key: &[u8]) {
         if self.rows.last().is_some_and(|last| last.key() >= key) {
             self.rows = &self.rows[self.rows.partition_point(|row| row.key() < key)..];
             return;
         }
-        // Up to a node that certainly holds the place, down again to it.
+        // Ascend to a node whose range certainly contains `key`, then descend again.
         while let Some((inner, _)) = self.path.pop() {
             let at = inner.seps.find(key);
             if at + 1 < inner.children.len() || self.path.is_empty() {
@@ -59,7 +59,7 @@ impl<'a, R: Row> Iter<'a, R> {
         }
     }
 
-    /// The rows of the next leaf, if there is one.
+    /// Moves to the next leaf. Returns `false` if there is none.
     fn advance(&mut self) -> bool {
         while let Some((inner, at)) = self.path.last_mut() {
             *at += 1;
@@ -88,15 +88,15 @@ impl<'a, R: Row> Iterator for Iter<'a, R> {
     }
 }
 
-/// Rows in descending order.
+/// An iterator over rows in descending key order.
 pub(crate) struct Back<'a, R> {
-    /// As in [`Iter`].
+    /// The inner nodes on the path to the current leaf, each with the position of the current child.
     path: SmallVec<[(&'a Inner<R>, usize); 8]>,
     rows: &'a [R],
 }
 
 impl<'a, R: Row> Back<'a, R> {
-    /// The rows below `high`.
+    /// Creates an iterator over the keys that sort before `high`, or over all keys if `high` is `None`.
     pub(super) fn new(root: Option<&'a Child<R>>, high: Option<&[u8]>) -> Self {
         let mut back = Self {
             path: SmallVec::new(),
@@ -125,7 +125,7 @@ impl<'a, R: Row> Back<'a, R> {
         }
     }
 
-    /// The rows of the leaf before, if there is one.
+    /// Moves to the previous leaf. Returns `false` if there is none.
     fn retreat(&mut self) -> bool {
         while let Some((inner, at)) = self.path.last_mut() {
             if let Some(before) = at.checked_sub(1) {
@@ -156,27 +156,29 @@ impl<'a, R: Row> Iterator for Back<'a, R> {
 }
 
 impl<R: Row> Tree<R> {
-    /// All rows.
+    /// Returns all rows in key order.
     pub(crate) fn iter(&self) -> Iter<'_, R> {
         self.range(&[])
     }
 
-    /// All rows, to be stored.
+    /// Returns clones of all rows, for serialization.
     pub(crate) fn stored(&self) -> impl Iterator<Item = R> + '_ {
         self.iter().cloned()
     }
 
-    /// The rows from `low` on.
+    /// Returns the rows whose key is at or after `low`.
     pub(crate) fn range(&self, low: &[u8]) -> Iter<'_, R> {
         Iter::new(self.root(), low)
     }
 
-    /// The rows below `high` in descending order; all of them without it.
+    /// Returns the rows whose key sorts before `high`, in descending order. Returns all rows if `high` is
+    /// `None`.
     pub(crate) fn back(&self, high: Option<&[u8]>) -> Back<'_, R> {
         Back::new(self.root(), high)
     }
 
-    /// The rows from `low` on and below `high` whose index is above `than`, in order. Looks only where there are some.
+    /// Returns the rows in the key range `low..high` whose index is greater than `since`, in key order. Skips
+    /// subtrees that contain no such rows.
     pub(crate) fn newer(&self, low: &[u8], high: Option<&[u8]>, than: u64) -> Vec<&R> {
         let mut found = Vec::new();
         if let Some(root) = self.root() {
@@ -185,7 +187,7 @@ impl<R: Row> Tree<R> {
         found
     }
 
-    /// The rows whose keys begin with `prefix`.
+    /// Returns the rows whose key starts with `prefix`.
     pub(crate) fn prefix<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a R> + 'a {
         self.range(prefix)
             .take_while(move |row| row.key().starts_with(prefix))

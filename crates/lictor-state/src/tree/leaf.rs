@@ -1,4 +1,4 @@
-//! A leaf: rows in order, and a byte of each key's hash by which it is found.
+//! B+tree leaves. A leaf holds sorted rows, and one hash byte per key to speed up lookups.
 
 use std::hash::Hasher as _;
 use std::ops::Range;
@@ -11,12 +11,13 @@ use super::seps::between;
 
 #[derive(Clone)]
 pub(super) struct Leaf<R> {
-    /// Those beyond the last row mean nothing.
+    /// One hash byte per row. Positions past the last row are unused.
     hashes: [u8; LEAF_ROWS],
     rows: SmallVec<[R; LEAF_ROWS]>,
 }
 
-/// Whoever makes keys with the same hash has a search compare the rows of one leaf, and no more.
+/// Returns the hash byte of a key. The hash need not resist collisions: at worst, a lookup compares all rows
+/// of one leaf.
 fn hash(key: &[u8]) -> u8 {
     let mut hasher = rustc_hash::FxHasher::default();
     hasher.write(key);
@@ -37,7 +38,8 @@ impl<R: Row> Leaf<R> {
         self.rows.iter().map(Row::index).max().unwrap_or(0)
     }
 
-    /// The row with this key; follows one pointer in all likelihood.
+    /// Returns the row with the given key. Because hash bytes are compared first, this usually dereferences
+    /// only one row.
     pub(super) fn get(&self, key: &[u8]) -> Option<&R> {
         self.find(key).map(|at| &self.rows[at])
     }
@@ -48,21 +50,21 @@ impl<R: Row> Leaf<R> {
         rows.position(|(hash, row)| *hash == wanted && row.key() == key)
     }
 
-    /// How many rows are below `key`.
+    /// Returns the number of rows whose key sorts before `key`.
     pub(super) fn before(&self, key: &[u8]) -> usize {
-        // Each step of a walk to the next leaf asks this.
+        // Fast path: an iterator passes the empty key whenever it moves to the next leaf.
         if key.is_empty() {
             return 0;
         }
         self.rows.partition_point(|row| row.key() < key)
     }
 
-    /// How many rows are at or below `key`.
+    /// Returns the number of rows whose key is less than or equal to `key`.
     pub(super) fn up_to(&self, key: &[u8]) -> usize {
         self.rows.partition_point(|row| row.key() <= key)
     }
 
-    /// The rows from `low` on and below `high`.
+    /// Returns the positions of the rows in the key range `low..high`.
     pub(super) fn bounds(&self, low: &[u8], high: Option<&[u8]>) -> Range<usize> {
         self.before(low)..high.map_or(self.rows.len(), |high| self.before(high))
     }
@@ -76,7 +78,8 @@ impl<R: Row> Leaf<R> {
             self.place(at, row);
             return (None, None);
         }
-        // Keys often arrive in order: then the left half stays full instead of half empty for ever.
+        // Keys are often inserted in order. When appending, leave the left leaf full instead of permanently
+        // half empty.
         let stay = if at == LEAF_ROWS { at } else { LEAF_ROWS / 2 };
         let mut right = Self::new(self.rows.drain(stay..).collect());
         match at.checked_sub(stay) {
@@ -123,5 +126,5 @@ impl<R: Row> Leaf<R> {
     }
 }
 
-// With its reference count it fills a size class of the allocator: ten bytes a key.
+// With its reference count, a leaf fills the allocator's 160-byte size class, which is 10 bytes per key.
 const _: () = assert!(size_of::<usize>() + size_of::<Leaf<crate::KvRow>>() <= 160);

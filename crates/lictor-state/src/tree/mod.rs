@@ -1,20 +1,23 @@
-//! An ordered, persistent map of rows: a copy-on-write B+tree that knows the highest index of each subtree.
+//! An ordered map of rows, implemented as a copy-on-write B+tree that tracks the highest index in each
+//! subtree.
 //!
 //! ```text
 //!                 ┌ inner: separators | (max, child) (max, child) ... ┐
 //!                 └───────┬───────────────────────┬───────────────────┘
 //!          ┌ inner ... ┐                    ┌ inner ... ┐
 //!          └──┬────────┘                    └──┬────────┘
-//!   leaf: row row row ...               leaf: row row row ...          all leaves at one depth
+//!   leaf: row row row ...               leaf: row row row ...          all leaves at the same depth
 //! ```
 //!
-//! Cloning a tree copies one pointer. A write changes nodes in place where nobody shares them and copies the
-//! path to the row where a clone does, so a clone never changes. The maxima answer "the last change below this
-//! prefix" in logarithmic time (rule R10), which neither a walk nor a per-key index could.
+//! Cloning a tree copies one pointer. A write modifies unshared nodes in place and copies the shared nodes on
+//! its path, so it never affects a clone.
 //!
-//! Why it is correct: every node reaches its parent's maximum through [`Child::insert`], `remove` and
-//! `remove_range` alone, and each of these ends by raising or recomputing it; `tests` checks order, depth,
-//! separators, maxima and counts after random histories, and that clones stay as they were.
+//! The subtree maxima give the index of the last change under a prefix in logarithmic time. A key listing
+//! needs this because its `X-Consul-Index` must also cover the keys that it skips.
+//!
+//! Nodes are modified only through [`Child::insert`], `remove` and `remove_range`, each of which updates the
+//! maximum before it returns. The tests check order, depth, separators, maxima and counts after random
+//! operations, and that clones never change.
 
 mod iter;
 mod leaf;
@@ -29,15 +32,15 @@ use leaf::Leaf;
 use node::{Child, FAN_OUT, Inner, LEAF_ROWS, Node, Split};
 use seps::{Seps, between};
 
-/// A row of a [`Tree`]. Cloning must be cheap and share.
+/// A row of a [`Tree`]. Cloning must be cheap and share the underlying data.
 pub(crate) trait Row: Clone {
-    /// What rows are ordered and found by.
+    /// Returns the key by which the row is ordered and looked up.
     fn key(&self) -> &[u8];
-    /// What subtree maxima are about; 0 where nobody asks.
+    /// Returns the index that contributes to the subtree maxima, or 0 if the tree does not use them.
     fn index(&self) -> u64;
 }
 
-/// An ordered map of rows, see the module.
+/// A copy-on-write ordered map of rows. See the module documentation.
 #[derive(Clone)]
 pub(crate) struct Tree<R> {
     root: Option<Child<R>>,
@@ -59,7 +62,7 @@ impl<R> std::fmt::Debug for Tree<R> {
 }
 
 impl<R: Row> Tree<R> {
-    /// How many rows there are.
+    /// Returns the number of rows.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -68,7 +71,7 @@ impl<R: Row> Tree<R> {
         self.len == 0
     }
 
-    /// The row with this key.
+    /// Returns the row with the given key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&R> {
         let mut node = &self.root.as_ref()?.node;
         loop {
@@ -79,12 +82,12 @@ impl<R: Row> Tree<R> {
         }
     }
 
-    /// The last row at or below `key`.
+    /// Returns the row with the greatest key that is less than or equal to `key`.
     pub(crate) fn floor(&self, key: &[u8]) -> Option<&R> {
         self.root.as_ref()?.floor(key)
     }
 
-    /// Puts a row in; answers the one that it replaced.
+    /// Inserts a row and returns the row that it replaced, if any.
     pub(crate) fn insert(&mut self, row: R) -> Option<R> {
         let Some(root) = &mut self.root else {
             let mut rows = SmallVec::new();
@@ -107,9 +110,9 @@ impl<R: Row> Tree<R> {
         old
     }
 
-    /// Takes a row out.
+    /// Removes and returns the row with the given key.
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<R> {
-        // A miss must not copy the path.
+        // Look the key up first, so that a miss does not copy shared nodes.
         self.get(key)?;
         let row = self.root.as_mut()?.remove(key);
         self.len -= usize::from(row.is_some());
@@ -117,7 +120,8 @@ impl<R: Row> Tree<R> {
         row
     }
 
-    /// Takes out all rows whose keys begin with `prefix`, showing each to `seen`; answers how many.
+    /// Removes all rows whose key starts with `prefix`, calling `on_remove` for each. Returns the number of
+    /// rows removed.
     pub(crate) fn remove_prefix(&mut self, prefix: &[u8], mut seen: impl FnMut(&R)) -> usize {
         let empty = self
             .range(prefix)
@@ -132,13 +136,13 @@ impl<R: Row> Tree<R> {
         removed
     }
 
-    /// The highest index among the rows whose keys begin with `prefix`; 0 without any.
+    /// Returns the highest index among the rows whose key starts with `prefix`, or 0 if there are none.
     pub(crate) fn max_in(&self, prefix: &[u8]) -> u64 {
         let Some(root) = &self.root else { return 0 };
         root.max_in(prefix, prefix_end(prefix).as_deref(), 0)
     }
 
-    /// Drops roots that no longer branch.
+    /// Removes root nodes that are empty or have only one child.
     fn lower(&mut self) {
         while let Some(root) = &self.root {
             let only = match &root.node {
@@ -155,7 +159,7 @@ impl<R: Row> Tree<R> {
     }
 }
 
-/// Builds a tree from rows that come in order, without searching.
+/// Bulk-loads a tree from sorted rows, without any lookups.
 pub(crate) struct Builder<R> {
     leaves: Vec<(Box<[u8]>, Child<R>)>,
     rows: SmallVec<[R; LEAF_ROWS]>,
@@ -175,7 +179,7 @@ impl<R: Row> Default for Builder<R> {
 }
 
 impl<R: Row> Builder<R> {
-    /// Takes the next row; refuses one that does not come after the last.
+    /// Appends a row. Returns the row as an error if its key does not follow the previous key.
     pub(crate) fn push(&mut self, row: R) -> Result<(), R> {
         if self
             .rows
@@ -193,7 +197,8 @@ impl<R: Row> Builder<R> {
         Ok(())
     }
 
-    /// Takes all rows of another builder. Answers whether they come after the last one here; else none is taken.
+    /// Appends all rows of `other`. Returns `false`, and appends nothing, if their keys do not follow the
+    /// last key in `self`.
     pub(crate) fn append(&mut self, mut other: Self) -> bool {
         self.close_leaf();
         other.close_leaf();
@@ -226,7 +231,7 @@ impl<R: Row> Builder<R> {
         self.leaves.push((sep, Child::leaf(Leaf::new(rows))));
     }
 
-    /// The finished tree.
+    /// Builds the inner nodes and returns the tree.
     pub(crate) fn finish(mut self) -> Tree<R> {
         self.close_leaf();
         let mut level = self.leaves;
@@ -248,7 +253,8 @@ impl<R: Row> Builder<R> {
     }
 }
 
-/// The lowest key above all keys that begin with `prefix`; `None` if there is no such key.
+/// Returns the smallest key that is greater than every key starting with `prefix`, or `None` if there is no
+/// such key.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let kept = prefix.iter().rposition(|&byte| byte < u8::MAX)?;
     let mut end = prefix[..=kept].to_vec();

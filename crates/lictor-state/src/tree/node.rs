@@ -1,4 +1,4 @@
-//! The nodes of the tree: how rows and children are added, split, removed and merged.
+//! B+tree nodes: insertion, splitting, removal and merging.
 
 use smallvec::SmallVec;
 use triomphe::Arc;
@@ -7,16 +7,17 @@ use super::Row;
 use super::leaf::Leaf;
 use super::seps::Seps;
 
-/// Most rows in a leaf. A copied leaf costs one reference count per row, each a cache miss, which is why
-/// leaves are small.
+/// Maximum number of rows in a leaf. Leaves are small because copying one increments the reference count of
+/// every row, and each increment is a likely cache miss.
 pub(super) const LEAF_ROWS: usize = 16;
-/// Most children of an inner node.
+/// Maximum number of children of an inner node.
 pub(super) const FAN_OUT: usize = 16;
-/// A node below a quarter of its room is merged with a neighbour if both fit into three quarters.
+/// A node that is less than a quarter full is merged with a sibling if the result is at most three quarters
+/// full.
 const SPARSE: usize = 4;
 const MERGED: usize = 12;
 
-/// A node and the highest index below it.
+/// A node and the highest index in its subtree.
 #[derive(Clone)]
 pub(super) struct Child<R> {
     pub(super) max: u64,
@@ -31,18 +32,18 @@ pub(super) enum Node<R> {
 
 #[derive(Clone)]
 pub(super) struct Inner<R> {
-    /// One less than there are children.
+    /// The separator keys. There is one fewer than there are children.
     pub(super) seps: Seps,
     pub(super) children: SmallVec<[Child<R>; FAN_OUT]>,
 }
 
-/// The upper half of a node that was full, and the lowest key that belongs to it.
+/// The result of splitting a full node: the new right sibling and the lowest key that belongs in it.
 pub(super) struct Split<R> {
     pub(super) sep: Box<[u8]>,
     pub(super) right: Child<R>,
 }
 
-/// What an insertion did: the row that was replaced, and the half that was split off.
+/// The result of an insertion: the replaced row, if any, and the split, if the node was full.
 pub(super) type Inserted<R> = (Option<R>, Option<Split<R>>);
 
 impl<R: Row> Child<R> {
@@ -66,7 +67,8 @@ impl<R: Row> Child<R> {
             Node::Leaf(leaf) => Arc::make_mut(leaf).insert(row),
             Node::Inner(inner) => Arc::make_mut(inner).insert(row),
         };
-        // A lower index in place of the highest one is the only way for the maximum to sink.
+        // Apart from a split, the maximum can only decrease when the row that had it is replaced by one with
+        // a lower index.
         if split.is_some() || (index < self.max && old.as_ref().is_some_and(|old| old.index() == self.max)) {
             self.max = self.node.max();
         } else {
@@ -75,7 +77,7 @@ impl<R: Row> Child<R> {
         (old, split)
     }
 
-    /// Removes a row that exists.
+    /// Removes a row. The caller must have checked that the key exists.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<R> {
         let row = match &mut self.node {
             Node::Leaf(leaf) => Arc::make_mut(leaf).remove(key),
@@ -87,7 +89,8 @@ impl<R: Row> Child<R> {
         row
     }
 
-    /// Removes the rows from `low` on and below `high`, showing each to `seen`; answers how many.
+    /// Removes the rows in the key range `low..high`, calling `visit` for each. Returns the number of rows
+    /// removed.
     pub(super) fn remove_range(
         &mut self,
         low: &[u8],
@@ -111,7 +114,7 @@ impl<R: Row> Child<R> {
         removed
     }
 
-    /// The highest index from `low` on and below `high`, if it is above `best`; else `best`.
+    /// Returns the greater of `best` and the highest index in the key range `low..high`.
     pub(super) fn max_in(&self, low: &[u8], high: Option<&[u8]>, best: u64) -> u64 {
         if self.max <= best {
             return best;
@@ -137,7 +140,7 @@ impl<R: Row> Child<R> {
         }
     }
 
-    /// Adds the rows from `low` on and below `high` whose index is above `than`.
+    /// Appends to `found` the rows in the key range `low..high` whose index is greater than `since`.
     pub(super) fn newer<'a>(&'a self, low: &[u8], high: Option<&[u8]>, than: u64, found: &mut Vec<&'a R>) {
         if self.max <= than {
             return;
@@ -156,11 +159,11 @@ impl<R: Row> Child<R> {
         }
     }
 
-    /// The last row at or below `key`.
+    /// Returns the row with the greatest key that is less than or equal to `key`.
     pub(super) fn floor(&self, key: &[u8]) -> Option<&R> {
         match &self.node {
             Node::Leaf(leaf) => leaf.rows()[..leaf.up_to(key)].last(),
-            // No node is empty, so that this looks at two children at most.
+            // Nodes are never empty, so this visits at most two children.
             Node::Inner(inner) => inner.children[..=inner.seps.find(key)]
                 .iter()
                 .rev()
@@ -200,7 +203,7 @@ impl<R: Row> Inner<R> {
         self.children.iter().map(|child| child.max).max().unwrap_or(0)
     }
 
-    /// The first and the last child that may hold rows from `low` on and below `high`.
+    /// Returns the positions of the first and last child that may contain keys in the range `low..high`.
     fn bounds(&self, low: &[u8], high: Option<&[u8]>) -> (usize, usize) {
         let last = high.map_or(self.children.len() - 1, |high| self.seps.find(high));
         (self.seps.find(low), last)
@@ -212,7 +215,8 @@ impl<R: Row> Inner<R> {
         (old, split.and_then(|split| self.adopt(at, split)))
     }
 
-    /// Takes in what was split off child `at`; splits itself if it is full.
+    /// Inserts the node that was split off child `at`. If this node is full, splits it too and returns that
+    /// split.
     fn adopt(&mut self, at: usize, split: Split<R>) -> Option<Split<R>> {
         if self.children.len() < FAN_OUT {
             self.place(at, split);
@@ -278,7 +282,7 @@ impl<R: Row> Inner<R> {
             self.children.drain(first + 1..last);
             self.drop_seps(first, last - first - 1);
         }
-        // The left end first if nothing is left of it: an empty node must never be merged.
+        // If the left boundary child is empty, remove it first, because an empty node must never be merged.
         if self.children[first].node.len() > 0 {
             self.mend(first + 1);
         } else {
@@ -288,7 +292,8 @@ impl<R: Row> Inner<R> {
         removed
     }
 
-    /// Drops a child that is empty, and merges one that is nearly so with a neighbour, which must not be empty.
+    /// Removes child `at` if it is empty, or merges it with a sibling if it is sparse. The sibling must not
+    /// be empty.
     fn mend(&mut self, at: usize) {
         let len = self.children[at].node.len();
         if len == 0 {
@@ -310,8 +315,8 @@ impl<R: Row> Inner<R> {
         }
     }
 
-    /// Moves the rows or children of child `at + 1` into child `at`. Neither is empty: a node without children has no
-    /// place for the separator between the two.
+    /// Moves the contents of child `at + 1` into child `at`. Neither may be empty, because a node without
+    /// children cannot hold the separator between the two.
     fn merge(&mut self, at: usize) {
         let right = self.children.remove(at + 1);
         let left = &mut self.children[at];

@@ -1,7 +1,8 @@
-//! Searching among the keys of a node without following a pointer for each.
+//! The separator keys of an inner node, laid out so that a search rarely follows a pointer.
 //!
-//! What all keys of a node have in common is skipped, and the next four bytes of each stand in the node itself
-//! as a number, its *head*. The heads of sixteen keys share a cache line; only equal heads need the keys.
+//! The prefix common to all separators is skipped. The next four bytes of each separator are stored inline as
+//! an integer, called its *head*. Sixteen heads fit in one cache line, and full keys are compared only when
+//! heads are equal.
 
 use std::cmp::Ordering;
 
@@ -10,8 +11,8 @@ use triomphe::ThinArc;
 
 use super::node::FAN_OUT;
 
-/// The four bytes of `key` after the first `common`, big-endian, padded with zeros: keys that ascend and have
-/// these first bytes in common have heads that do not descend.
+/// Returns the four bytes of `key` after the first `common` bytes, as a zero-padded big-endian integer.
+/// Sorted keys with the same first `common` bytes have non-decreasing heads.
 fn head(key: &[u8], common: usize) -> u32 {
     let rest = key.get(common..).unwrap_or_default();
     if let Some(four) = rest.first_chunk::<4>() {
@@ -22,8 +23,9 @@ fn head(key: &[u8], common: usize) -> u32 {
     u32::from_be_bytes(padded)
 }
 
-/// Finds `key` among ascending keys with these heads, or the place where it would stand. Right if `key` begins
-/// with what the keys have in common, and never a wrong `Ok`.
+/// Searches sorted keys by their heads. Returns `Ok` with the position of `key`, or `Err` with its insertion
+/// point. The insertion point is only correct if `key` starts with the common prefix; an `Ok` result is
+/// always correct.
 fn search<'a>(
     heads: &[u32],
     common: usize,
@@ -31,7 +33,7 @@ fn search<'a>(
     key_at: impl Fn(usize) -> &'a [u8],
 ) -> Result<usize, usize> {
     let wanted = head(key, common);
-    // Counting has no branches to guess wrongly, and the heads are few.
+    // Counting is branch-free, so it beats a binary search for so few heads.
     let mut at: usize = heads.iter().map(|&head| usize::from(head < wanted)).sum();
     while heads.get(at) == Some(&wanted) {
         match key_at(at).cmp(key) {
@@ -43,17 +45,18 @@ fn search<'a>(
     Err(at)
 }
 
-/// The keys between the children of an inner node.
+/// The keys that separate the children of an inner node.
 #[derive(Clone)]
 pub(super) struct Seps {
     heads: SmallVec<[u32; FAN_OUT]>,
     common: usize,
-    /// Where each separator ends, 4 bytes each, then the separators. Shared by all copies of the node.
+    /// The end offset of each separator (4 bytes each), followed by the separators. All copies of the node
+    /// share this buffer.
     packed: ThinArc<(), u8>,
 }
 
 impl Seps {
-    /// Packs separators, which must ascend.
+    /// Packs separators, which must be in ascending order.
     pub(super) fn pack<'a>(seps: impl Iterator<Item = &'a [u8]> + Clone) -> Self {
         let mut packed = Vec::new();
         let mut end = seps.clone().count() * size_of::<u32>();
@@ -90,7 +93,8 @@ impl Seps {
         (0..self.len()).map(|at| self.get(at))
     }
 
-    /// How many separators are at or below `key`: the child that `key` belongs to.
+    /// Returns the number of separators that are less than or equal to `key`, which is the position of the
+    /// child that covers `key`.
     pub(super) fn find(&self, key: &[u8]) -> usize {
         if self.len() == 0 {
             return 0;
@@ -117,7 +121,7 @@ fn shared_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// The shortest key above `left` and not above `right`.
+/// Returns the shortest key that is greater than `left` and less than or equal to `right`.
 pub(super) fn between(left: &[u8], right: &[u8]) -> Box<[u8]> {
     right[..(shared_len(left, right) + 1).min(right.len())].into()
 }

@@ -32,7 +32,7 @@ fn numbered(number: u32) -> Vec<u8> {
 }
 
 impl<R: Row> Tree<R> {
-    /// Panics unless order, separators, maxima, depth and count are right.
+    /// Asserts the tree's invariants: order, separators, maxima, depth and row count.
     fn check(&self) {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         if let Some(root) = &self.root {
@@ -45,7 +45,7 @@ impl<R: Row> Tree<R> {
     }
 }
 
-/// Answers the depth.
+/// Asserts the invariants of a subtree and returns its depth.
 fn check_child<R: Row>(
     child: &Child<R>,
     low: Option<&[u8]>,
@@ -103,7 +103,7 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// Enough of these make a tree of three levels.
+/// Generates keys from a key space large enough to produce a three-level tree.
 fn one_of_many() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![1 => key(), 9 => (0u32..5000).prop_map(numbered)]
 }
@@ -217,7 +217,8 @@ proptest! {
         }
     }
 
-    /// Deep enough that a removal empties whole inner nodes, at both its ends and between them.
+    /// Builds trees deep enough that a prefix removal empties entire inner nodes, both at the ends of the
+    /// range and inside it.
     #[test]
     fn groups_of_rows_come_and_go(
         steps in proptest::collection::vec((0u8..12, 0u16..700, any::<bool>(), any::<bool>()), 1..40),

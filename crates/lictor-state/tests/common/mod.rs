@@ -1,4 +1,4 @@
-//! A state with a log position, and short names for commands.
+//! Test support: a harness that applies commands to a state, and constructors for commands.
 #![allow(dead_code, reason = "each test binary uses only some of these helpers")]
 #![allow(clippy::expect_used, reason = "tests may panic")]
 
@@ -10,12 +10,12 @@ use lictor_proto::v1::{self, txn_op};
 use lictor_proto::{Command, LogIndex, SessionId, Term};
 use lictor_state::{Dirty, Effect, Effects, Outcome, QueueAnswer, State, Table, TxnOutcome, Write};
 
-/// A state that is fed one command after the other.
+/// A state to which commands are applied at consecutive log indexes.
 #[derive(Default)]
 pub(crate) struct Log {
     pub(crate) state: State,
     pub(crate) at: u64,
-    /// The effects of the last command.
+    /// The effects of the most recent command.
     pub(crate) out: Effects,
 }
 
@@ -27,7 +27,7 @@ impl Log {
             .apply(LogIndex(self.at), Term(1), command, &mut self.out)
     }
 
-    /// Applies a command that answers true or false.
+    /// Applies a command and returns its boolean outcome.
     pub(crate) fn ask(&mut self, command: &Command) -> bool {
         match self.apply(command) {
             Outcome::Bool(answer) => answer,
@@ -35,13 +35,13 @@ impl Log {
         }
     }
 
-    /// Applies a command that is done.
+    /// Applies a command, asserts that it succeeded, and returns its log index.
     pub(crate) fn done(&mut self, command: &Command) -> u64 {
         assert!(self.ask(command), "command was refused: {command:?}");
         self.at
     }
 
-    /// Applies a command that fails; the text.
+    /// Applies a command, asserts that it failed, and returns the error message.
     pub(crate) fn fail(&mut self, command: &Command) -> String {
         match self.apply(command) {
             Outcome::Failed(error) => error.to_string(),
@@ -49,7 +49,7 @@ impl Log {
         }
     }
 
-    /// Applies a command on a fair queue.
+    /// Applies a queue command and returns its outcome.
     pub(crate) fn queue(&mut self, command: &Command) -> QueueAnswer {
         match self.apply(command) {
             Outcome::Queue(answer) => answer,
@@ -85,12 +85,12 @@ impl Log {
         self.ask(&lock(key, "locked", session, checked_at))
     }
 
-    /// A registered node.
+    /// Registers a node.
     pub(crate) fn node(&mut self, name: &str) {
         self.done(&register(name, None, vec![]));
     }
 
-    /// A session on node `n`, which is registered with it; its text.
+    /// Registers node `n`, creates a session on it, and returns the session ID.
     pub(crate) fn session(
         &mut self,
         number: u8,
@@ -118,7 +118,7 @@ impl Log {
     pub(crate) fn keys(&self, prefix: &str, separator: &str) -> Vec<String> {
         let mut names = Vec::new();
         let (prefix, separator) = (prefix.as_bytes(), separator.as_bytes());
-        // Stops after every second name, and goes on from there.
+        // Break after every second result, to exercise resuming the listing.
         let mut next = Some(prefix.to_vec());
         while let Some(from) = next {
             next = self.state.kv_keys(prefix, separator, &from, &mut |name| {
@@ -133,7 +133,7 @@ impl Log {
         names
     }
 
-    /// Whether the last command left no trace.
+    /// Returns whether the most recent command had no effects.
     pub(crate) fn silent(&self) -> bool {
         self.out.events.is_empty() && self.out.dirty.is_empty() && self.out.writes.is_empty()
     }
@@ -146,7 +146,7 @@ impl Log {
         keys.collect()
     }
 
-    /// The lock-delays that the last command set: key and milliseconds.
+    /// Returns the lock-delays that the most recent command set, as key and duration in milliseconds.
     pub(crate) fn delays(&self) -> Vec<(&[u8], u64)> {
         let delays = self.out.events.iter().filter_map(|effect| match effect {
             Effect::LockDelay { key, delay_ms, .. } => Some((&key[..], *delay_ms)),
@@ -205,7 +205,7 @@ pub(crate) fn lock(key: &str, value: &str, session: &str, checked_at: u64) -> Co
     })
 }
 
-/// The same, standing in line for it.
+/// Returns a command that acquires a lock or waits in its queue.
 pub(crate) fn enter(key: &str, value: &str, session: &str, checked_at: u64, request: u8) -> Command {
     let (key, value, session) = (bytes(key), bytes(value), session.to_owned());
     Command::KvLockEnter(v1::KvLockEnter {
@@ -221,7 +221,7 @@ pub(crate) fn enter(key: &str, value: &str, session: &str, checked_at: u64, requ
     })
 }
 
-/// A client has left its place in a line.
+/// Returns a command that evicts an abandoned waiter from a lock queue.
 pub(crate) fn leave(key: &str, index: u64) -> Command {
     let gone = v1::QueueDropRef {
         name: bytes(key),
@@ -257,7 +257,7 @@ pub(crate) fn delay_over(key: &str, set_index: u64) -> Command {
 }
 
 pub(crate) fn session_id(number: u8) -> SessionId {
-    // Letters, so that capitals make a difference.
+    // The ID contains hex letters, so that its uppercase form differs.
     SessionId([0xa0 | number; 16])
 }
 
@@ -342,7 +342,7 @@ pub(crate) fn kv_op(verb: v1::KvVerb, key: &str, value: &str, index: u64, sessio
     }
 }
 
-/// What an outcome says of a queue.
+/// Extracts the queue outcome from an [`Outcome`].
 pub(crate) trait OfQueue {
     fn queue(&self) -> Option<QueueAnswer>;
 }
@@ -356,7 +356,7 @@ impl OfQueue for Outcome {
     }
 }
 
-/// All rows of a state as bytes.
+/// Returns all rows of a state in encoded form.
 pub(crate) fn rows(state: &State) -> Vec<(&'static str, Bytes, Vec<u8>)> {
     state
         .dump()
@@ -364,7 +364,7 @@ pub(crate) fn rows(state: &State) -> Vec<(&'static str, Bytes, Vec<u8>)> {
         .collect()
 }
 
-/// The key or prefix that a write names.
+/// Returns the key or prefix that a write affects.
 pub(crate) fn key_of(write: &Write) -> Bytes {
     match write {
         Write::Put(row) => row.key_bytes(),
@@ -372,7 +372,7 @@ pub(crate) fn key_of(write: &Write) -> Bytes {
     }
 }
 
-/// The durable copy: what the writes of all commands add up to.
+/// A simulated checkpoint, built by applying the row writes of every command.
 #[derive(Default)]
 pub(crate) struct Mirror(BTreeMap<(Table, Bytes), Vec<u8>>);
 

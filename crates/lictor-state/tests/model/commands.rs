@@ -1,4 +1,4 @@
-//! Commands as they are drawn.
+//! Proptest strategies that generate random commands.
 
 use bytes::Bytes;
 use lictor_proto::Command;
@@ -78,7 +78,7 @@ pub(crate) fn registration() -> impl Strategy<Value = Command> {
     })
 }
 
-/// Names of queries: those that begin with others, differ by case, or look like the id of one.
+/// Prepared query names that are prefixes of each other, differ only in case, or look like a query ID.
 pub(crate) const QUERY_NAMES: [&str; 6] = ["", "q", "Q", "qa", "qab", "b0b0b0b0-b0b0-b0b0-b0b0-b0b0b0b0b0b0"];
 
 fn prepared_query() -> impl Strategy<Value = Command> {
@@ -101,7 +101,7 @@ fn prepared_query() -> impl Strategy<Value = Command> {
     )
 }
 
-/// Commands, of which half say who wrote.
+/// Generates any command. Half of the commands that support an author get one.
 pub(crate) fn command() -> impl Strategy<Value = Command> {
     (unsigned(), 0u8..4).prop_map(|(mut command, author)| {
         if author > 1 {

@@ -1,4 +1,4 @@
-//! Lines for the locks of keys in the model.
+//! The reference model of KV lock queues.
 
 use lictor_proto::SessionId;
 use lictor_proto::v1;
@@ -36,7 +36,8 @@ impl Model {
         self.lines.retain(|_, line| !line.is_empty());
     }
 
-    /// What a command has freed goes to the next in line, for all that its session asked for.
+    /// Grants each available lock to the first waiting session, and completes all requests of that session
+    /// for the key.
     pub(super) fn grant(&mut self) {
         let freed_at_ms = self.author.map_or(0, |author| author.at_ms);
         for (key, line) in self.lines.clone() {

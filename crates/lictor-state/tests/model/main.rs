@@ -1,4 +1,5 @@
-//! Random commands against a naive model: maps of whole rows, full scans, no derived tables.
+//! Compares the state machine with a simple reference model on random commands. The model uses plain maps and
+//! full scans, without derived indexes.
 
 #![expect(
     clippy::unnecessary_wraps,
@@ -23,7 +24,7 @@ use lictor_state::snapshot::{self, Receiver};
 use lictor_state::{Area, Author, Change, Dirty, Loader, Outcome, QueueAnswer, Span, State};
 use proptest::prelude::*;
 
-// ---------------------------------------------------------------- the model
+// ---------------------------------------------------------------- reference model
 
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Row {
@@ -39,22 +40,22 @@ struct Row {
 #[derive(Debug, Clone, Default)]
 struct Model {
     index: u64,
-    /// Of the command that is carried out.
+    /// The author of the command that is being applied.
     author: Option<Author>,
     kv: BTreeMap<Vec<u8>, Row>,
     tombstones: BTreeMap<Vec<u8>, u64>,
     tree_marks: BTreeMap<Vec<u8>, u64>,
     sessions: BTreeMap<[u8; 16], v1::SessionRow>,
-    /// Key -> set index, milliseconds.
+    /// Maps each key with a lock-delay to (index at which it was set, duration in milliseconds).
     delays: BTreeMap<Vec<u8>, (u64, u64)>,
-    /// The same of keys with a TTL.
+    /// Maps each key with a TTL to (index at which it was set, TTL in milliseconds).
     ttls: BTreeMap<Vec<u8>, (u64, u64)>,
     nodes: BTreeSet<String>,
     services: BTreeMap<(String, String), String>,
-    /// (node, check) -> (service id, status).
+    /// Maps (node, check ID) to (service ID, status).
     checks: BTreeMap<(String, String), (String, String)>,
     queries: BTreeMap<Vec<u8>, v1::PreparedQueryRow>,
-    /// Key -> who waits for its lock, in order.
+    /// Maps each key to its lock waiters, in queue order.
     lines: BTreeMap<Vec<u8>, Vec<v1::LockWaitRow>>,
     table: u64,
     horizon: u64,
@@ -68,7 +69,7 @@ fn author(of: &v1::Author) -> Author {
     }
 }
 
-/// `Some(answer)`, or `None` for a failure.
+/// The boolean outcome of a command, or `None` if the command failed.
 type Answer = Option<bool>;
 
 impl Model {
@@ -366,7 +367,8 @@ impl Model {
         Some(true)
     }
 
-    /// The query of this name, else the template with the longest name that it begins with.
+    /// Returns the query with this name or, failing that, the template whose name is the longest prefix of
+    /// `name`.
     fn query_for(&self, name: &str) -> Option<&v1::PreparedQueryRow> {
         let name = name.to_lowercase();
         let folded = |row: &v1::PreparedQueryRow| row.name.to_lowercase();
@@ -516,7 +518,8 @@ impl Model {
                 }
                 Some(true)
             }
-            // Not generated: the archive is not part of the command; fair queues have a model of their own, access control tests.
+            // These commands are not generated. A restore needs a snapshot, and the others have their own
+            // tests.
             Command::AclSet(_)
             | Command::AclDelete(_)
             | Command::AclBootstrap(_)
@@ -553,7 +556,7 @@ impl Model {
     }
 }
 
-// ---------------------------------------------------------------- comparison
+// ---------------------------------------------------------------- comparing the state with the model
 
 fn same_queries(state: &State, model: &Model) -> Result<(), TestCaseError> {
     let queries: Vec<_> = state.prepared_queries().map(|row| (**row).clone()).collect();
@@ -642,7 +645,7 @@ fn same_rows(state: &State, model: &Model) -> Result<(), TestCaseError> {
 
 type Rows = Vec<(&'static str, Bytes, Vec<u8>)>;
 
-/// The keys of a table that differ between two states.
+/// Returns the keys of the rows in `table` that differ between two states.
 fn changed(table: &str, before: &Rows, after: &Rows) -> BTreeSet<Bytes> {
     let of = |rows: &Rows| {
         rows.iter()
@@ -656,7 +659,7 @@ fn changed(table: &str, before: &Rows, after: &Rows) -> BTreeSet<Bytes> {
         .collect()
 }
 
-/// Whatever changed is reported; and, but for transactions, nothing else.
+/// Checks that every change is reported as dirty and, except in transactions, that no unchanged key is.
 fn dirty_is_exact(command: &Command, before: &Rows, log: &Log) -> Result<(), TestCaseError> {
     let after = rows(&log.state);
     let keys = changed("kv", before, &after);
@@ -708,7 +711,7 @@ fn dirty_is_exact(command: &Command, before: &Rows, log: &Log) -> Result<(), Tes
     Ok(())
 }
 
-/// The keys below a prefix with their ModifyIndex.
+/// Returns the keys under a prefix, each with its `ModifyIndex`.
 fn indexes(state: &State, prefix: &str) -> BTreeMap<Vec<u8>, u64> {
     let rows = state.kv_list(prefix.as_bytes());
     rows.map(|row| (row.key().to_vec(), row.modify_index())).collect()
@@ -778,7 +781,7 @@ proptest! {
         let (mut one, mut other) = (Log::default(), Log::default());
         for (at, command) in commands.iter().enumerate() {
             one.apply(command);
-            // The other one is taken down and loaded again midway, and shared all the time.
+            // The second state is cloned before every command, and is dumped and reloaded midway.
             let shared = other.state.clone();
             other.apply(command);
             drop(shared);

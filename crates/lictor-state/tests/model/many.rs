@@ -1,4 +1,5 @@
-//! The same with many rows: trees that are deep, removals that leave holes in them, sessions with hundreds of locks.
+//! Compares the state machine with the reference model on large states: deep trees, large range deletions,
+//! and sessions with hundreds of locks.
 
 use lictor_proto::Command;
 use lictor_proto::v1::{self, KvVerb};
@@ -10,10 +11,10 @@ use super::commands::{registration, session};
 use super::common::*;
 use super::{Mirror, Model, same_rows};
 
-/// The sessions that lock.
+/// The number of sessions that acquire locks.
 const SESSIONS: u8 = 2;
 
-/// What the first locks need.
+/// Returns the commands that register a node and create the sessions.
 fn begin() -> Vec<Command> {
     let sessions = (0..SESSIONS).map(|number| create(session_row(number, "n0")));
     std::iter::once(register("n0", None, vec![]))
@@ -21,12 +22,12 @@ fn begin() -> Vec<Command> {
         .collect()
 }
 
-/// What is below one of a few prefixes, and how it is spelled.
+/// Generates one of a few key prefixes, some of which are nested.
 fn group() -> impl Strategy<Value = String> {
     (0u8..6).prop_map(|group| format!("{}/", "gg/h".get(..usize::from(group)).unwrap_or("z")))
 }
 
-/// Commands over many rows: trees that are deep, and removals that leave holes in them.
+/// Generates commands that write or delete many rows at once.
 fn bulk() -> impl Strategy<Value = Command> {
     let verb = prop_oneof![6 => Just(KvVerb::Set), 2 => Just(KvVerb::Lock), 1 => Just(KvVerb::Delete)];
     prop_oneof![
@@ -73,7 +74,8 @@ proptest! {
         }
         prop_assert_eq!(copy.rows(), rows(&log.state), "the row writes do not reproduce the state");
 
-        // And from what is stored or sent comes the same state, on which the same can be done.
+        // A state reloaded from rows or from a snapshot must be equal, and must behave the same under further
+        // commands.
         let mut loader = Loader::new(&log.state.meta());
         for row in log.state.dump() {
             loader.push_bytes(row.table(), &row.key_bytes(), &row.value_bytes()).unwrap();

@@ -1,32 +1,37 @@
-//! The raft log in a RocksDB of its own.
+//! The Raft log, stored in a dedicated RocksDB instance.
 //!
 //! | key | value |
 //! |---|---|
-//! | group (4, big-endian), index (8, big-endian) | entry: [`LogEntry::encode`] |
-//! | group (4), `ff`, `m` | mark: [`Mark`]; hard state and synced-through index |
-//! | group (4), `ff`, `t` | truncated: index and term of the last entry cut from the front (8 + 8, big-endian) |
+//! | group (4 bytes), index (8 bytes) | a log entry, see [`LogEntry::encode`] |
+//! | group (4 bytes), `ff`, `m` | the sync marker: the hard state and the highest index known to be synced |
+//! | group (4 bytes), `ff`, `t` | the index and term of the last compacted entry (8 bytes each) |
 //!
-//! The group is 0; it is in the key from the first day so that several groups can share the database.
+//! Integers are big-endian. The group is always 0. It is part of the key so that several Raft groups could
+//! share the database later.
 //!
-//! # Why it is correct
+//! # Crash safety
 //!
-//! * One task list is one `WriteBatch`, and a batch is one WAL record: after a crash it is whole or gone.
-//! * The WAL is replayed up to the first record that is not whole (`kPointInTimeRecovery`), so what is left is
-//!   always a prefix of what was written; a synced batch is left unless the disk lost it.
-//! * Records of their own need no checksum: RocksDB keeps a CRC-32C of every WAL fragment and every block of a
-//!   table file, and reads check them.
-//! * Replay cannot tell a torn tail from damage to what was synced: both end it. The marks can. A batch carries
-//!   the index that was durable before it was written; so if a mark can be read anywhere behind the place where
-//!   replay stopped (`wal`), and names an index the recovered log does not have, synced entries are lost
-//!   ([`Recovered::synced_through`] is then beyond [`Recovered::last`], and opening the core refuses). Damage
-//!   after the last mark is a tear, and cut (R7).
+//! * Each list of tasks becomes one `WriteBatch`, which is one WAL record. After a crash, a batch is either
+//!   complete or absent.
+//! * RocksDB replays the WAL up to the first incomplete record (`kPointInTimeRecovery`), so the recovered log
+//!   is always a prefix of the written log. A synced batch survives unless the disk loses it.
+//! * Entries need no checksums of their own. RocksDB stores a CRC-32C for every WAL fragment and SST block,
+//!   and verifies it on read.
+//! * Replay stops at a torn write and at corruption of synced data alike. Sync markers distinguish the two.
+//!   Each batch records the index that was durable before the batch was written, and the `wal` module scans
+//!   for markers past the point where replay stopped. If one names an index that the recovered log lacks,
+//!   synced entries were lost: [`Recovered::synced_through`] exceeds [`Recovered::last`], and opening the log
+//!   fails. Invalid data after the last marker is a torn write and is truncated, so a power failure never
+//!   prevents a restart.
 //!
-//! # Settings that matter
+//! # RocksDB settings
 //!
-//! WAL files are recycled, and the first of them written ahead when the log is opened: `fdatasync` then need not
-//! commit a new file size. RocksDB switches recycling off under the recovery modes that refuse a torn tail, and cuts
-//! a retired file to what its last use wrote: a reused one grows again where it goes on for longer. While writes are
-//! not too many, entries are compacted away before the memtable is flushed, and are written once, to the WAL.
+//! WAL files are recycled, and the first ones are preallocated when the log is opened, so that `fdatasync`
+//! does not have to commit a new file size. RocksDB disables recycling in the recovery modes that reject a
+//! torn write. It also truncates a retired file to the length last used, so a recycled file can grow again.
+//!
+//! At moderate write rates, entries are compacted before the memtable is flushed, so they are written only
+//! once, to the WAL.
 
 mod wal;
 
@@ -50,25 +55,29 @@ use rocksdb::{
 use crate::MANIFEST_PIECE_BYTES;
 
 const GROUP: u32 = 0;
-/// WAL files kept for reuse.
+/// The number of retired WAL files to keep for recycling.
 const WAL_FILES_RECYCLED: usize = 4;
-/// WAL files that are written ahead: the one in use, and the one that follows while the first is being flushed.
+/// The number of WAL files to preallocate: the active file, and the one that takes over while the memtable is
+/// flushed.
 const WAL_FILES_AHEAD: usize = 2;
-/// Bytes of an entry's key.
+/// The length of an entry's key in bytes.
 const ENTRY_KEY: usize = 12;
-/// Behind all entry keys: no index begins with this byte.
+/// The first byte after the group in metadata keys. No index starts with this byte, so metadata sorts after
+/// all entries.
 const META: u8 = 0xff;
 
-/// Memory of the log's database.
+/// Memory and preallocation settings for the log's database.
 #[derive(Debug, Clone, Copy)]
 pub struct LogOptions {
-    /// Entries kept in memory before they go to a table file; a WAL file is about as long.
+    /// The size of the memtable, which buffers entries before they are flushed to an SST file. A WAL file
+    /// grows to about the same size.
     pub write_buffer_bytes: usize,
-    /// Blocks of table files kept in memory. Entries are read once, when a server starts or a follower lags.
+    /// The size of the SST block cache. It can be small, because entries are only read at startup or for a
+    /// lagging follower.
     pub block_cache_bytes: usize,
-    /// Length of the first WAL files, written ahead: a sync of a file that grows has to commit its new length too,
-    /// which costs the device twice as much. Later files are reused ones. Left out where the disk
-    /// has not twice the room that they take.
+    /// The size to which the first WAL files are preallocated; later files are recycled. Syncing a growing
+    /// file also commits its new length, which doubles the cost for the device. Preallocation is skipped
+    /// unless twice the required space is free.
     pub written_ahead_bytes: usize,
 }
 
@@ -77,50 +86,51 @@ impl Default for LogOptions {
         Self {
             write_buffer_bytes: 8 << 20,
             block_cache_bytes: 1 << 20,
-            // A WAL file goes on until the entries fill the buffer.
+            // Slightly larger than the memtable, because a WAL file is used until the memtable is full.
             written_ahead_bytes: 9 << 20,
         }
     }
 }
 
-/// An opened log.
+/// An open Raft log in RocksDB.
 pub struct RocksLog {
     db: Arc<DB>,
     recovered: Recovered,
 }
 
-/// Reads a [`RocksLog`].
+/// The read half of a [`RocksLog`].
 #[derive(Clone)]
 pub struct RocksReader {
     db: Arc<DB>,
 }
 
-/// Writes a [`RocksLog`].
+/// The write half of a [`RocksLog`].
 pub struct RocksWriter {
     db: Arc<DB>,
     mark: Mark,
     truncated: LogPosition,
     last: LogIndex,
-    /// The last entry known to be durable.
+    /// The index of the last entry known to be durable.
     synced: LogIndex,
     synced_write: WriteOptions,
     plain_write: WriteOptions,
-    /// One entry's bytes, reused.
+    /// A reusable buffer for encoding one entry.
     value: Vec<u8>,
 }
 
 impl RocksLog {
-    /// Opens the log in directory `path`, or makes a new one there. `proven` is an index that something beside the
-    /// log shows to have been reached, 0 if nothing does.
+    /// Opens the log in the directory `path`, creating it if necessary. `known_index` is an index that the
+    /// log must have reached according to another source, such as the checkpoint, or 0 if there is none.
     ///
     /// # Errors
-    /// [`LogError::Io`] when the directory cannot be used, [`LogError::Corrupt`] when what is in it makes no
-    /// sense or has lost synced entries; nothing is changed then.
+    ///
+    /// Returns [`LogError::Io`] if the directory cannot be used, and [`LogError::Corrupt`] if the log is
+    /// invalid or has lost synced entries. A corrupt log is left unmodified.
     pub fn open(path: &Path, options: LogOptions, proven: LogIndex) -> Result<Self, LogError> {
         let marks = marks(path)?;
         if path.join("CURRENT").exists() {
-            // Replay in an open for writing cuts what it could not read and removes the files it has replayed, so
-            // what may be damage and not a torn tail is looked at first without touching it.
+            // Opening for writing truncates unreadable data and deletes the replayed WAL files. Check for
+            // corruption in read-only mode first, so that the evidence is preserved.
             look(path, &marks, proven)?;
         }
         let db = DB::open(&database_options(options), path)
@@ -139,19 +149,20 @@ impl RocksLog {
 }
 
 impl RocksLog {
-    /// Opens the log in directory `path` for reading alone, unless it holds less than it held. `proven` is as for [`Self::open`].
+    /// Opens the log in the directory `path` read-only. Fails if synced entries were lost. See [`Self::open`]
+    /// for `known_index`.
     pub(crate) fn look(path: &Path, proven: LogIndex) -> Result<Self, LogError> {
         look(path, &marks(path)?, proven)
     }
 
-    /// Its last entry when it was opened.
+    /// Returns the position of the last entry at the time the log was opened.
     pub(crate) fn last(&self) -> LogPosition {
         self.recovered.last
     }
 
-    /// All changes of members behind `after`.
+    /// Returns all membership change entries after index `after`.
     pub(crate) fn member_changes(&self, after: LogIndex) -> Result<Vec<LogEntry>, LogError> {
-        /// Read at a time.
+        /// The maximum number of bytes to read per batch.
         const BYTES: u64 = 8 << 20;
         let db = Arc::clone(&self.db);
         let reader = RocksReader { db };
@@ -169,7 +180,7 @@ impl RocksLog {
         Ok(changes)
     }
 
-    /// Has them change nothing, durably.
+    /// Durably replaces all membership changes after index `after` with no-op entries.
     pub(crate) fn forget_member_changes(&self, after: LogIndex) -> Result<(), LogError> {
         let mut batch = WriteBatch::default();
         for entry in self.member_changes(after)? {
@@ -196,12 +207,13 @@ fn marks(path: &Path) -> Result<Vec<wal::Found>, LogError> {
     })
 }
 
-/// What the log holds, unless that is less than it held.
+/// Opens the log read-only, and fails if synced entries were lost.
 fn look(path: &Path, marks: &[wal::Found], proven: LogIndex) -> Result<RocksLog, LogError> {
     let options = database_options(LogOptions::default());
     let db = DB::open_for_read_only(&options, path, false)
         .map_err(|error| failed("failed to open the database read-only", error))?;
-    // RocksDB makes the next such file before it removes the last, and does not miss them.
+    // RocksDB creates the next WAL file before it deletes the previous one, so one must exist. RocksDB itself
+    // does not detect that all are missing.
     if db.latest_sequence_number() > 0 && wal::files(path).is_ok_and(|files| files.is_empty()) {
         return Err(LogError::Corrupt(format!(
             "the *.log files in {} are missing. They hold the newest Raft log entries, not log \
@@ -223,11 +235,11 @@ fn has_room(path: &Path, bytes: usize) -> Result<bool, LogError> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize) >= bytes as u64)
 }
 
-/// Makes WAL files of that length and lets RocksDB reuse them: a flush retires a file, and the second one takes the first
-/// from the list of retired files. What they are filled with is no row, and replay passes over it.
+/// Preallocates WAL files of `bytes` bytes each for RocksDB to recycle. Each flush retires one file, and the
+/// second flush reuses the first file. The filler is log-only data, which replay skips.
 fn write_ahead(db: &DB, bytes: usize) -> Result<(), LogError> {
-    /// What the file is written with decides how large the page cache's units are, and a sync takes the whole unit that a
-    /// few bytes were written to: one page each.
+    /// The write size determines the folio size in the page cache, and a sync writes back a whole folio even
+    /// if only a few bytes changed. Writing one page at a time keeps the folios small.
     const PIECE: usize = 4 << 10;
     if bytes == 0 {
         return Ok(());
@@ -243,14 +255,15 @@ fn write_ahead(db: &DB, bytes: usize) -> Result<(), LogError> {
             batch.put_log_data(&filling);
             db.write(batch).map_err(failed)?;
         }
-        // A flush of nothing would not retire the file.
+        // Write one key first, because flushing an empty memtable does not retire the WAL file.
         db.delete_opt(key, &synced).map_err(failed)?;
         db.flush().map_err(failed)?;
     }
     Ok(())
 }
 
-/// What the database holds, and what the marks behind the place where replay stopped prove that it once held.
+/// Reads the recovered log state. Raises its synced index to the highest one in the sync markers past the
+/// point where replay stopped.
 fn recovered(db: &DB, marks: &[wal::Found]) -> Result<Recovered, LogError> {
     let mut recovered = recover(db)?;
     let replayed = db.latest_sequence_number();
@@ -294,7 +307,7 @@ impl LogStore for RocksLog {
             },
             truncated,
             last: last.index,
-            // Replay has flushed what it found.
+            // RocksDB flushes the entries that it recovers from the WAL, so they are all durable.
             synced: last.index,
             synced_write,
             plain_write: WriteOptions::default(),
@@ -361,7 +374,8 @@ impl LogWriter for RocksWriter {
                 hard_state,
                 synced_through: self.synced,
             };
-            // First in the batch, so that it can be found in the WAL without reading the whole record.
+            // The sync marker goes first in the batch, so that the WAL scan finds it without reading the
+            // whole record.
             batch.put(meta_key(b'm'), self.mark.encode());
         }
         for entry in tasks.iter().flat_map(|task| &task.entries) {
@@ -427,11 +441,12 @@ fn database_options(log: LogOptions) -> Options {
     options.set_paranoid_checks(true);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_recycle_log_file_num(WAL_FILES_RECYCLED);
-    // WAL files that are complete are listed with their synced size: a missing or short one is an error.
+    // Record completed WAL files and their synced sizes in the manifest, so that a missing or truncated file
+    // is detected.
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_write_buffer_size(log.write_buffer_bytes);
     options.set_max_write_buffer_number(3);
-    // One thread writes.
+    // Only one thread writes at a time.
     options.set_allow_concurrent_memtable_write(false);
     options.set_enable_write_thread_adaptive_yield(false);
     options.set_compression_type(DBCompressionType::Lz4);
@@ -439,12 +454,13 @@ fn database_options(log: LogOptions) -> Options {
     options.set_max_open_files(64);
     options.set_stats_dump_period_sec(0);
     options.set_keep_log_file_num(2);
-    // By default it takes the last 4 MiB of a disk at every start.
+    // The default preallocation of 4 MiB would use up the remaining space of a nearly full disk on every
+    // start.
     options.set_manifest_preallocation_size(MANIFEST_PIECE_BYTES);
     options.set_log_level(LogLevel::Warn);
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&Cache::new_lru_cache(log.block_cache_bytes));
-    // Filters would only cost memory: every key that is asked for exists.
+    // Bloom filters would only waste memory, because every key that is looked up exists.
     options.set_block_based_table_factory(&table);
     options
 }

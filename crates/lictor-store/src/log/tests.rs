@@ -49,7 +49,7 @@ fn opened(path: &Path) -> (Recovered, RocksReader, RocksWriter) {
     RocksLog::open(path, small(), LogIndex(0)).unwrap().split()
 }
 
-/// The files as they are, as a power cut without losses leaves them.
+/// Copies the files of a log, simulating a power failure that loses no data.
 fn copy(from: &Path) -> tempfile::TempDir {
     let to = tempfile::tempdir().unwrap();
     for file in fs::read_dir(from).unwrap() {
@@ -58,7 +58,7 @@ fn copy(from: &Path) -> tempfile::TempDir {
             continue;
         }
         match fs::copy(file.path(), to.path().join(file.file_name())) {
-            // RocksDB removes files it does not need in its own time.
+            // RocksDB deletes obsolete files in the background.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             copied => assert!(copied.is_ok(), "failed to copy a log file: {copied:?}"),
         }
@@ -66,7 +66,7 @@ fn copy(from: &Path) -> tempfile::TempDir {
     to
 }
 
-/// The WAL file that was written last.
+/// Returns the path of the newest WAL file.
 fn wal_file(directory: &Path) -> std::path::PathBuf {
     let files = fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
     files
@@ -282,12 +282,12 @@ fn damage_is_found_behind_the_first_block_and_in_recycled_files() {
         writer.db.flush().unwrap();
     }
     append(60, &mut writer);
-    // Files that a compaction removes while they are copied would be missed.
+    // Wait for compaction, which could otherwise delete files while they are being copied.
     writer
         .db
         .wait_for_compact(&WaitForCompactOptions::default())
         .unwrap();
-    // Closing would cut the file to what is in use; a power cut does not.
+    // Copy before closing. Closing truncates the WAL file to its used length, but a power failure does not.
     let crashed = copy(directory.path());
     drop((reader, writer));
     let path = wal_file(crashed.path());

@@ -1,10 +1,13 @@
-//! Reads the marks out of RocksDB's WAL files, also those behind damage, where RocksDB stops.
+//! Scans RocksDB's WAL files for sync markers, including those past the corrupt data at which RocksDB stops.
 //!
-//! A WAL file is a sequence of 32 KiB blocks. A block holds fragments: masked CRC-32C (4), payload length (2),
-//! type (1), log number (4), payload; all little-endian, the checksum covers type to payload. Fragments of
-//! older uses of a recycled file carry another log number than the file's name. The payloads of a first
-//! fragment and those that follow it make a write batch: sequence number (8), count (4), then operations; a
-//! put is `01`, key and value, each with its length as a varint. Nothing here is trusted beyond its checksum.
+//! A WAL file is a sequence of 32 KiB blocks, each of which holds fragments. A fragment consists of a masked
+//! CRC-32C (4 bytes), the payload length (2), the type (1), the log number (4) and the payload. Integers are
+//! little-endian, and the checksum covers the type, log number and payload. In a recycled file, stale
+//! fragments have a log number that differs from the file name.
+//!
+//! The payloads of a first fragment and its continuations form a write batch: a sequence number (8 bytes), a
+//! count (4) and the operations. A put is the byte `01` followed by the key and the value, each prefixed with
+//! its length as a varint. The scan only trusts fragments with a valid checksum.
 
 use std::fs;
 use std::io;
@@ -16,23 +19,25 @@ const BLOCK: usize = 32 << 10;
 const HEADER: usize = 11;
 const BATCH_HEADER: usize = 12;
 const PUT: u8 = 1;
-/// Enough of a batch to hold the mark's operation.
+/// The number of bytes at the start of a batch that is enough to contain the sync marker.
 const HEAD: usize = 128;
 
-/// Types: 5 is a whole batch in one fragment, 6 the first of several, 7 one in the middle, 8 the last.
+/// Fragment types: 5 is a complete batch, 6 is the first fragment of a batch, 7 is a middle fragment and 8 is
+/// the last.
 const FULL: u8 = 5;
 const FIRST: u8 = 6;
 const LAST: u8 = 8;
 
-/// A mark at the head of a batch.
+/// A sync marker found at the start of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Found {
-    /// The batch's first sequence number.
+    /// The first sequence number of the batch.
     pub(super) sequence: u64,
     pub(super) mark: Mark,
 }
 
-/// All marks that can be read in the WAL files of a directory; none if there is no directory.
+/// Returns all readable sync markers in the WAL files of `directory`. The result is empty if the directory
+/// does not exist.
 pub(super) fn marks(directory: &Path, key: &[u8]) -> io::Result<Vec<Found>> {
     let mut found = Vec::new();
     for (number, path) in files(directory)? {
@@ -41,7 +46,7 @@ pub(super) fn marks(directory: &Path, key: &[u8]) -> io::Result<Vec<Found>> {
     Ok(found)
 }
 
-/// The WAL files of a directory, with their numbers.
+/// Returns the log number and path of each WAL file in `directory`.
 pub(super) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let files = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -61,14 +66,14 @@ pub(super) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 fn scan(bytes: &[u8], file_number: u64, key: &[u8], found: &mut Vec<Found>) {
-    // The header has room for the low half only.
+    // The fragment header stores only the low 32 bits of the log number.
     let number = (file_number & u64::from(u32::MAX)).to_le_bytes();
     let mut head: Vec<u8> = Vec::with_capacity(HEAD);
     for block in bytes.chunks(BLOCK) {
         let mut at = 0;
         while at + HEADER <= block.len() {
             let Some((kind, payload)) = fragment(&block[at..], &number[..4]) else {
-                // Damage: look for the next fragment at every place.
+                // The data is invalid here. Search for the next valid fragment byte by byte.
                 head.clear();
                 at += 1;
                 continue;
@@ -88,7 +93,7 @@ fn scan(bytes: &[u8], file_number: u64, key: &[u8], found: &mut Vec<Found>) {
     }
 }
 
-/// The fragment that begins here, if it is whole.
+/// Parses the fragment at the start of `bytes`. Returns its type and payload if it is complete and valid.
 fn fragment<'a>(bytes: &'a [u8], number: &[u8]) -> Option<(u8, &'a [u8])> {
     let (header, rest) = bytes.split_first_chunk::<HEADER>()?;
     let [c0, c1, c2, c3, l0, l1, kind, ..] = *header;
@@ -100,7 +105,8 @@ fn fragment<'a>(bytes: &'a [u8], number: &[u8]) -> Option<(u8, &'a [u8])> {
     (mask(checksum) == u32::from_le_bytes([c0, c1, c2, c3])).then_some((kind, payload))
 }
 
-/// RocksDB stores checksums rotated and shifted, so that a checksum of bytes that hold checksums stays strong.
+/// Masks a checksum as RocksDB does, by rotating it and adding a constant. This keeps the CRC effective for
+/// data that itself contains CRCs.
 fn mask(checksum: u32) -> u32 {
     checksum.rotate_right(15).wrapping_add(0xa282_ead8)
 }
@@ -109,7 +115,7 @@ fn mark_of(batch: &[u8], key: &[u8]) -> Option<Found> {
     let (header, rest) = batch.split_first_chunk::<BATCH_HEADER>()?;
     let sequence = u64::from_le_bytes(*header.first_chunk()?);
     let rest = rest.strip_prefix(&[PUT])?;
-    // Both lengths are below 128: one byte each.
+    // Both lengths are below 128, so each varint is one byte.
     let (&key_len, rest) = rest.split_first()?;
     let rest = rest
         .strip_prefix(key)
@@ -125,7 +131,7 @@ mod tests {
 
     #[test]
     fn checksums_are_masked_as_rocksdb_does() {
-        // Of "foo", from RocksDB's own unit test of the mask: it is reversible and never the identity.
+        // As in RocksDB's own unit test, the mask must be reversible and must change the checksum.
         let checksum = crc32c::crc32c(b"foo");
 
         assert_ne!(mask(checksum), checksum);

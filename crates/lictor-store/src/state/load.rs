@@ -1,6 +1,7 @@
-//! Loading the state: every row is read once, in the order of the keys, with its checksum verified.
+//! Loads the state from the checkpoint. Every row is read once, in key order, and its checksum is verified.
 //!
-//! KV rows are nearly all there is, and a restart waits for them; so they are read in parts, each by a thread of its own.
+//! KV rows make up most of the data and dominate the restart time, so they are split into partitions that are
+//! read on separate threads.
 
 use std::path::Path;
 use std::thread;
@@ -15,14 +16,15 @@ use super::open::refusal;
 use crate::{FORMAT, StoreError};
 
 const READAHEAD_BYTES: usize = 2 << 20;
-/// In how many parts KV rows are read at most. With more of them than processors none is idle long before the end.
+/// The maximum number of KV partitions. Having more partitions than CPUs keeps all CPUs busy until near the
+/// end.
 const PARTS_MAX: usize = 8;
 
-/// The keys from one on and below another; `None` for no bound.
+/// A key range with an inclusive start and an exclusive end. `None` means unbounded.
 type Span<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 const WHOLE: Span<'static> = (None, None);
 
-/// A copy of which nothing was ever flushed is the empty state.
+/// Loads the meta row and the state. A checkpoint that has never been flushed yields the empty state.
 pub(super) fn load(db: &Db, path: &Path) -> Result<(MetaRow, State), StoreError> {
     let source = Source { db, path };
     let found = source.meta()?;
@@ -103,7 +105,8 @@ impl Source<'_> {
         Ok(part)
     }
 
-    /// Where the parts meet, in order. Any keys are right; those at which files end make parts of about the same size.
+    /// Returns the sorted keys at which to split the KV table. Any keys would be correct; SST file boundaries
+    /// give partitions of similar size.
     fn cuts(self) -> Result<Vec<Vec<u8>>, StoreError> {
         let files = self.db.live_files().map_err(|error| refusal(self.path, &error))?;
         let files = files
@@ -123,7 +126,8 @@ impl Source<'_> {
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let Some(column) = self.db.cf_handle(table.name()) else {
-            // It is made when its first row comes.
+            // Tables that were added after cluster version 0 are only created when their first row is
+            // written.
             return if table.is_of_level_0() {
                 Err(self.damaged(format!("table {} is missing from the checkpoint", table.name())))
             } else {

@@ -1,13 +1,13 @@
-//! The durable copy of the state: one column family a table, no WAL, atomic flush.
+//! The checkpoint: a durable copy of the state in RocksDB, with one column family per table, no WAL and
+//! atomic flushes.
 //!
-//! The raft log already holds every command, so a second log would be waste. Rows and the applied index of a
-//! batch go into RocksDB in one batch, and all column families are flushed together; so after a crash the
-//! copy stands at exactly some applied index, and replay of the log goes on from there. Nothing is read from
-//! it but at start, when the whole state is loaded into memory.
+//! The Raft log already holds every command, so a WAL would be redundant. The checkpoint is only read at
+//! startup, when the entire state is loaded into memory.
 //!
-//! Why it is correct: a batch is atomic in the memtables, an atomic flush is atomic over the column families,
-//! and the applied index is part of both (`a_crash_leaves_the_state_of_one_applied_index`); rows that the log
-//! would bring twice are not a danger, since replay begins right after that index.
+//! Rows are written in the same batch as the applied index, and all column families are flushed atomically.
+//! After a crash, the checkpoint therefore matches exactly one applied index (test
+//! `crash_leaves_a_consistent_applied_index`). Log replay resumes right after that index, so no command is
+//! applied twice.
 
 mod load;
 mod open;
@@ -31,42 +31,48 @@ use crate::StoreError;
 
 type Db = DBWithThreadMode<MultiThreaded>;
 
-/// Bytes of rows that go into a new copy at once.
+/// The size of each write batch when a complete state is installed.
 const INSTALL_BATCH_BYTES: usize = 1 << 20;
 
-/// The durable copy of the state. Owned by the checkpoint thread.
+/// The checkpoint of the state in RocksDB. The checkpoint thread owns it.
 pub struct StateStore {
     db: Db,
-    /// Where the first copy was; see [`place`].
+    /// The path of the initial checkpoint directory, from which later directory names are derived. See
+    /// [`current`].
     first: PathBuf,
-    /// Where this one is.
+    /// The path of the current checkpoint directory.
     path: PathBuf,
     memtables_bytes: usize,
     meta: MetaRow,
     write_options: WriteOptions,
 }
 
-/// What [`StateStore::open`] found.
+/// The data that [`StateStore::open`] loaded from the checkpoint.
 #[derive(Debug)]
 pub struct OpenedState {
     /// The state as of the last flush; empty in a new directory.
     pub state: State,
-    /// The encoded members as of the last flush; `None` before the first one.
+    /// The encoded membership as of the last flush; `None` if none has been stored yet.
     pub members: Option<Vec<u8>>,
-    /// Whether the state was installed whole at its applied index, rather than reached by applying entries.
+    /// Whether the state at the applied index was installed from a snapshot instead of built by applying
+    /// entries.
     pub is_installed: bool,
 }
 
 impl StateStore {
-    /// Opens or creates the copy and loads the state.
+    /// Opens or creates the checkpoint and loads the state.
     ///
     /// # Errors
-    /// [`StoreError::Unreadable`], [`StoreError::Damaged`] and [`StoreError::OtherVersion`].
+    ///
+    /// Returns [`StoreError::Io`] if the files cannot be accessed, [`StoreError::Corrupt`] if they are
+    /// invalid, and [`StoreError::UnsupportedFormat`] or [`StoreError::NewerVersion`] if an incompatible
+    /// build wrote them.
     pub fn open(path: &Path) -> Result<(Self, OpenedState), StoreError> {
         Self::open_with(path, open::MEMTABLES_BYTES)
     }
 
-    /// Where the copy stands, once all its rows were found sound and without changing it; none if there is no copy.
+    /// Verifies all rows without modifying the checkpoint, and returns its meta row. Returns `None` if there
+    /// is no checkpoint.
     pub(crate) fn look(first: &Path) -> Result<Option<MetaRow>, StoreError> {
         let path = place::in_force(first)?;
         if !open::has_current(&path)? {
@@ -103,10 +109,11 @@ impl StateStore {
         Ok((store, opened))
     }
 
-    /// Records the members of a cluster that begins, durably.
+    /// Durably records the initial membership of a new cluster.
     ///
     /// # Errors
-    /// As for [`Checkpoint::flush`].
+    ///
+    /// Returns a [`CheckpointError`] if the write or [`Checkpoint::flush`] fails.
     pub fn found(&mut self, state: &State, members: Vec<u8>) -> Result<(), CheckpointError> {
         self.write(&WriteSet {
             meta: state.meta(),
@@ -116,7 +123,7 @@ impl StateStore {
         self.flush().map(drop)
     }
 
-    /// Makes a whole new copy beside this one; nothing of it is in force yet.
+    /// Writes a complete new checkpoint next to the current one, without activating it.
     fn make(&self, state: &State, members: Option<&[u8]>) -> Result<Self, CheckpointError> {
         let path = place::after(&self.first, &self.path);
         match fs::remove_dir_all(&path) {
@@ -150,7 +157,7 @@ impl StateStore {
         Ok(copy)
     }
 
-    /// Writes all rows, and then the meta row that says which state they belong to.
+    /// Writes all rows, followed by the meta row with the applied index.
     fn fill(&mut self, state: &State) -> Result<(), CheckpointError> {
         let mut batch = WriteBatch::default();
         let mut column = self.column(Table::Kv)?;
@@ -171,7 +178,7 @@ impl StateStore {
         self.db.write_opt(batch, &self.write_options).map_err(failure)
     }
 
-    /// The place of a table, which is made if there is none yet.
+    /// Returns the column family of a table, creating it if necessary.
     fn column(&self, table: Table) -> Result<Arc<BoundColumnFamily<'_>>, CheckpointError> {
         if let Some(column) = self.db.cf_handle(table.name()) {
             return Ok(column);
@@ -260,8 +267,8 @@ impl Checkpoint for StateStore {
     }
 }
 
-/// Writes that come to the same, and that RocksDB takes in with less work: those of KV rows by key, and only the last of each.
-/// None gets past a recursive delete.
+/// Returns an equivalent list of writes that RocksDB can apply faster: KV writes are sorted by key, and only
+/// the last write to each key is kept. No write is moved across a prefix delete.
 fn in_order(writes: &[Write]) -> Vec<&Write> {
     let mut ordered = Vec::with_capacity(writes.len());
     for run in writes.split_inclusive(|write| matches!(write, Write::TreeGone(..))) {
@@ -282,8 +289,9 @@ fn in_order(writes: &[Write]) -> Vec<&Write> {
     ordered
 }
 
-/// An end for a range over a prefix of nothing but 0xff bytes, which has none of its own: right behind the
-/// last row, be it in the database or, with `highest`, put by the very batch.
+/// Returns an end key for deleting a prefix that has no upper bound because it is empty or consists of `0xff`
+/// bytes. The key sorts just after the last row in the column family and after `highest`, the greatest key
+/// that the current batch has written.
 fn behind_all(db: &Db, column: &Arc<BoundColumnFamily<'_>>, highest: Option<Bytes>) -> Vec<u8> {
     let mut rows = db.raw_iterator_cf(column);
     rows.seek_to_last();
@@ -310,8 +318,8 @@ fn io_failure(error: &io::Error) -> CheckpointError {
 
 fn failure_of(text: &str) -> CheckpointError {
     let text = text.to_owned();
-    // RocksDB reports a full disk as an IO error (or, while it recovers by itself, with the sub-code
-    // NoSpace).
+    // RocksDB reports a full disk as a generic I/O error or, during automatic recovery, with the subcode
+    // `NoSpace`.
     if text.contains("No space left") || text.contains("NoSpace") || text.contains("Space limit") {
         return CheckpointError::Full(text);
     }

@@ -1,4 +1,4 @@
-//! Settings of the durable copy, and what RocksDB's refusals mean.
+//! Opens the checkpoint database, sets its RocksDB options and classifies its errors.
 
 use std::fs;
 use std::io;
@@ -14,25 +14,27 @@ use super::Db;
 use crate::release::RELEASE;
 use crate::{MANIFEST_PIECE_BYTES, StoreError};
 
-/// Memtables in all. The node flushes before, so that RocksDB seldom does by itself. Also what must be free
-/// on a disk that was full before RocksDB takes up work again.
+/// The total size of the memtables. The node normally flushes before this limit, so RocksDB rarely flushes on
+/// its own. After the disk has been full, RocksDB resumes only once this much space is free.
 pub(super) const MEMTABLES_BYTES: usize = 32 << 20;
-/// For index blocks at start; nothing else is read.
+/// The block cache only holds index blocks during startup, because the checkpoint is not read afterwards.
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
-/// Large, since rows are only ever scanned: fewer index entries, longer reads.
+/// Blocks are large because rows are only scanned sequentially. This means fewer index entries and longer
+/// reads.
 const BLOCK_BYTES: usize = 32 << 10;
-/// Small enough that the keys can be cut into equal parts by the files' bounds.
+/// SST files are small enough that their boundaries split the keys into similar partitions for parallel
+/// loading.
 const FILE_BYTES: u64 = 16 << 20;
 
-/// Opens or creates the copy, and tells whether it was there. If so, the compaction of KV rows rests until
-/// [`start_compaction`], since a restart waits for the rows to be read and nothing else.
+/// Opens or creates the checkpoint database, and returns whether it already existed. If it did, compaction of
+/// the KV table is paused until [`start_compaction`], so that it does not slow down loading.
 pub(super) fn open(path: &Path, memtables_bytes: usize) -> Result<(Db, bool), StoreError> {
     let exists = has_current(path)?;
     let options = options(memtables_bytes);
     if exists {
         refuse_unknown_tables(path, &options)?;
     }
-    // RocksDB's own column family is unused, but its options count too.
+    // The default column family is unused, but its options still affect the database.
     let found = if exists {
         Db::list_cf(&options, path).unwrap_or_default()
     } else {
@@ -52,12 +54,12 @@ pub(super) fn open(path: &Path, memtables_bytes: usize) -> Result<(Db, bool), St
     Ok((db, exists))
 }
 
-/// Makes a table whose first row comes.
+/// Creates the column family of a table, when its first row is written.
 pub(super) fn make_table(db: &Db, table: Table, memtables_bytes: usize) -> Result<(), rocksdb::Error> {
     db.create_cf(table.name(), &options(memtables_bytes))
 }
 
-/// Opens what is there to look at where it stands, without changing it.
+/// Opens an existing checkpoint database read-only.
 pub(super) fn open_to_look(path: &Path) -> Result<Db, StoreError> {
     let options = options(MEMTABLES_BYTES);
     refuse_unknown_tables(path, &options)?;
@@ -66,10 +68,10 @@ pub(super) fn open_to_look(path: &Path) -> Result<Db, StoreError> {
         .map_err(|error| refusal(path, &error))
 }
 
-/// A table that this release does not know holds what a later one needs. Only looks: RocksDB writes to what it opens, also
-/// where it refuses in the end.
+/// Fails if the database has a table that this build does not know, which means that a newer build wrote it.
+/// The check runs before opening, because RocksDB modifies a database even if opening it fails.
 fn refuse_unknown_tables(path: &Path, options: &Options) -> Result<(), StoreError> {
-    // What cannot be read is told when it is opened.
+    // Ignore read errors here; opening the database reports them.
     let found = Db::list_cf(options, path).unwrap_or_default();
     let is_known = |name: &&String| {
         **name == DEFAULT_COLUMN_FAMILY_NAME || Table::ALL.iter().any(|table| table.name() == **name)
@@ -84,7 +86,8 @@ fn refuse_unknown_tables(path: &Path, options: &Options) -> Result<(), StoreErro
     }
 }
 
-/// Lets RocksDB tidy up what it found. Costs some fsyncs, which a first start need not wait for.
+/// Resumes automatic compaction of the KV table. This costs several fsyncs, so it is skipped for a new
+/// database.
 pub(super) fn start_compaction(db: &Db, path: &Path) -> Result<(), StoreError> {
     let Some(column) = db.cf_handle(Table::Kv.name()) else {
         return Ok(());
@@ -93,9 +96,11 @@ pub(super) fn start_compaction(db: &Db, path: &Path) -> Result<(), StoreError> {
         .map_err(|error| refusal(path, &error))
 }
 
-/// RocksDB would start anew beside the rows of a directory that has lost its `CURRENT`. The first manifest
-/// alone is what is left of a creation that was cut short: RocksDB begins the next one as soon as the first
-/// is in force.
+/// Returns whether the directory contains a database, as indicated by RocksDB's `CURRENT` file.
+///
+/// Data files without `CURRENT` are reported as corruption, because RocksDB would silently create an empty
+/// database next to them. `MANIFEST-000001` alone is only the leftover of an interrupted creation: RocksDB
+/// starts a second manifest as soon as the first is active.
 pub(super) fn has_current(path: &Path) -> Result<bool, StoreError> {
     let unreadable = |cause: io::Error| StoreError::Unreadable {
         path: path.to_owned(),
@@ -143,7 +148,8 @@ fn options(memtables_bytes: usize) -> Options {
     options.set_max_background_jobs(2);
     options.set_max_open_files(256);
     options.set_keep_log_file_num(2);
-    // By default it takes the last 4 MiB of a disk at every start.
+    // The default preallocation of 4 MiB would use up the remaining space of a nearly full disk on every
+    // start.
     options.set_manifest_preallocation_size(MANIFEST_PIECE_BYTES);
     options.set_log_level(LogLevel::Warn);
     options.set_stats_dump_period_sec(0);

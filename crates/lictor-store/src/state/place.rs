@@ -1,8 +1,8 @@
-//! Where the copy is: a whole new one is made beside it and takes its place in one step.
+//! Tracks the current checkpoint directory, so that a new checkpoint can replace the old one atomically.
 //!
-//! The first copy is `DIR/state`. A later one is `DIR/state-N`, and the file `DIR/state.at` names it: writing that file,
-//! which is atomic and synced, is what puts it in force. Folders that are not in force are what a crash left behind, of a
-//! copy that was being made or of one that was replaced, and go at the next start.
+//! The initial checkpoint is `DIR/state`. Each replacement is written to `DIR/state-N`, and is activated by
+//! atomically and durably writing its name to the pointer file `DIR/state.at`. A crash can leave behind an
+//! incomplete or a replaced checkpoint directory, which is removed at the next startup.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use crate::StoreError;
 use crate::dir::write_whole;
 
-/// The folder of the copy that is in force, and with `first` the name of the first. Others are removed.
+/// Returns the current checkpoint directory and removes all others. `base_path` is the path of the initial
+/// checkpoint.
 pub(super) fn find(first: &Path) -> Result<PathBuf, StoreError> {
     let unreadable = |cause| StoreError::Unreadable {
         path: first.to_owned(),
@@ -26,7 +27,7 @@ pub(super) fn find(first: &Path) -> Result<PathBuf, StoreError> {
     Ok(in_force)
 }
 
-/// The same without touching anything.
+/// Returns the current checkpoint directory without modifying anything.
 pub(super) fn in_force(first: &Path) -> Result<PathBuf, StoreError> {
     match fs::read_to_string(pointer(first)) {
         Ok(name) => {
@@ -47,7 +48,7 @@ pub(super) fn in_force(first: &Path) -> Result<PathBuf, StoreError> {
     }
 }
 
-/// The folder for the copy after the one at `in_force`.
+/// Returns the directory for the checkpoint that will replace `current`.
 pub(super) fn after(first: &Path, in_force: &Path) -> PathBuf {
     let next = number(first, in_force).unwrap_or(0) + 1;
     let mut name = first.file_name().unwrap_or_default().to_owned();
@@ -55,7 +56,7 @@ pub(super) fn after(first: &Path, in_force: &Path) -> PathBuf {
     first.with_file_name(name)
 }
 
-/// Puts the copy at `folder` in force, durably.
+/// Durably makes `dir` the current checkpoint directory.
 pub(super) fn switch(first: &Path, folder: &Path) -> io::Result<()> {
     let name = folder.file_name().unwrap_or_default().to_string_lossy();
     write_whole(&pointer(first), format!("{name}\n").as_bytes())
@@ -67,14 +68,14 @@ fn pointer(first: &Path) -> PathBuf {
     name.into()
 }
 
-/// The number of a copy; none for the first, or for anything else.
+/// Returns the `N` of a `state-N` directory, or `None` for any other path, including the initial directory.
 fn number(first: &Path, folder: &Path) -> Option<u64> {
     let name = folder.file_name()?.to_str()?;
     let rest = name.strip_prefix(first.file_name()?.to_str()?)?;
     rest.strip_prefix('-')?.parse().ok()
 }
 
-/// All folders of copies.
+/// Returns all checkpoint directories.
 fn copies(first: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(first.parent().unwrap_or(first)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

@@ -13,7 +13,7 @@ use rocksdb::LiveFile;
 
 use super::*;
 
-/// Applies commands to a state and hands each batch to a store, as the apply and checkpoint threads do.
+/// Applies commands to a state and writes each batch to a store, as the apply and checkpoint threads do.
 struct Pair {
     state: State,
     store: StateStore,
@@ -54,7 +54,7 @@ impl Pair {
         }
     }
 
-    /// What a crash at this moment leaves on the disk: the files, without the memtables.
+    /// Simulates a crash by copying the files on disk, which do not include the memtables.
     fn crash(&self, dir: &Path) -> tempfile::TempDir {
         let crashed = tempfile::tempdir().unwrap();
         self.store.db.disable_file_deletions().unwrap();
@@ -66,12 +66,14 @@ impl Pair {
             let name = name.to_string_lossy();
             name == "CURRENT" || name.starts_with("MANIFEST")
         };
-        // First what names other files, and only then a look at what there is: all that is named is there.
+        // Copy the manifests first and list the other files afterwards, so that every file that a manifest
+        // references is copied.
         let first: Vec<_> = files().filter(names_others).collect();
         let rest = files().filter(|name| !names_others(name));
         for name in first.into_iter().chain(rest) {
             match std::fs::copy(dir.join(&name), crashed.path().join(&name)) {
-                // One that was already on its way out: if it is missed, opening the copy shows it.
+                // RocksDB was already deleting this file. If the file is needed after all, opening the copy
+                // fails.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 copied => drop(copied.unwrap()),
             }
@@ -266,7 +268,8 @@ fn a_crash_leaves_the_state_of_one_applied_index() {
     let mut states = vec![pair.state.clone()];
     let mut found = BTreeSet::new();
 
-    // RocksDB flushes by itself here, whenever it sees fit, and is caught at it.
+    // The memtables are small, so RocksDB flushes on its own at unpredictable points, and the simulated
+    // crashes can interrupt those flushes.
     for round in 0..12_u8 {
         pair.apply(&register(&format!("n{round}")));
         states.push(pair.state.clone());
@@ -397,7 +400,7 @@ fn compaction_goes_on_after_a_restart() {
 fn rows_in_many_files_are_all_found() {
     let dir = tempfile::tempdir().unwrap();
     let mut pair = Pair::open(dir.path());
-    // Two files that overlap, so that they are merged and not just moved.
+    // Create two overlapping files, so that compaction merges them instead of just moving them.
     for first in 0..2 {
         for number in (first..3_000).step_by(2) {
             pair.apply(&set(&format!("k{number:05}"), &incompressible(20_000, number)));
@@ -424,7 +427,7 @@ fn rows_in_many_files_are_all_found() {
     assert_same(&opened.state, &pair.state);
 }
 
-/// On a file system of 24 MB of its own, in a mount namespace of its own, in a process of its own.
+/// Runs in a child process, on a 24 MB file system in a private mount namespace.
 #[test]
 fn a_full_disk_is_told_apart_and_the_same_calls_succeed_when_there_is_room() {
     const TEST: &str = "checkpoint::tests::full_disk_is_reported_and_writes_succeed_after_space_is_freed";
@@ -543,12 +546,12 @@ proptest! {
     }
 }
 
-/// The folder that a data directory is, with the copy's name in it.
+/// Returns the path of the initial checkpoint in the data directory `root`.
 fn first(root: &tempfile::TempDir) -> PathBuf {
     root.path().join("state")
 }
 
-/// Another state than any that `pair` had, at a later index.
+/// Returns an unrelated state with a higher applied index than the tests otherwise reach.
 fn other_state() -> State {
     let mut state = State::default();
     let mut out = Effects::default();
@@ -621,7 +624,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
     pair.apply(&set("old", "1"));
     pair.store.flush().unwrap();
 
-    // Before the new copy is whole, and after, but before it is in force.
+    // Crash before activation: first with an incomplete new checkpoint, then with a complete one.
     std::fs::create_dir(root.path().join("state-1")).unwrap();
     std::fs::write(root.path().join("state-1/000001.sst"), "half").unwrap();
     drop(pair);
@@ -633,7 +636,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new() {
     assert_eq!(keys(&pair.state), ["old"]);
     assert!(!root.path().join("state-1").exists());
 
-    // In force, with the old copy still there.
+    // Crash after activation, before the old checkpoint is removed.
     let copy = pair.store.make(&other_state(), None).unwrap();
     place::switch(&first, &copy.path).unwrap();
     drop(copy);

@@ -1,4 +1,4 @@
-//! This server among others: its transport, and how it comes to have a state.
+//! Sets up the peer transport, and bootstraps, joins or rejoins the cluster at startup.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,21 +19,21 @@ use uuid::Uuid;
 use super::demo;
 use super::place::Place;
 
-/// Blocking queries that may wait at a time.
+/// Maximum number of concurrent blocking queries.
 const WATCHES_MAX: usize = 250_000;
 
-/// Where Consul's servers are joined.
+/// Default port of `retry_join` addresses: Consul's LAN gossip port.
 const JOIN_PORT: u16 = 8301;
-/// Consul's pause between two attempts to join (`retry_interval`).
+/// Consul's default for `retry_interval`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A node on its way into a cluster.
+/// A server whose storage and peer transport are open, but whose Raft pipeline has not started yet.
 pub(super) struct Member {
     pub(super) node: Node,
     forming: Arc<Forming>,
-    /// None in development mode when the ports are taken: then this server stays alone.
+    /// `None` in development mode if the ports are in use. The server then runs standalone.
     peers: Option<Peers>,
-    /// Addresses of other servers, from the configuration.
+    /// The configured addresses of other servers.
     contacts: Vec<String>,
     pace: JoinPace,
     raft: lictor_raft::Config,
@@ -41,7 +41,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Opens what there is, and listens for other servers.
+    /// Opens the storage backend and starts listening for peer connections.
     pub(super) async fn open(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Self> {
         let me = dir.identity().raft_id;
         let place = Place::open(config, dir)?;
@@ -63,7 +63,8 @@ impl Member {
                 )
             })?;
         let forming = Arc::new(forming);
-        // One that knows of others asks them first: its cluster may be there already, and its own directory have been emptied.
+        // If join addresses are configured, contact them before bootstrapping alone: the cluster may already
+        // exist, and this server's data directory may have been wiped.
         let is_alone = config.bootstrap && (config.dev || contacts(config).is_empty());
         if is_alone && place.members().is_none() && forming.formed().is_none() {
             forming
@@ -90,12 +91,13 @@ impl Member {
         })
     }
 
-    /// Whether nothing is to be waited for before the server can begin: it has a state, or founds a cluster alone.
+    /// Returns whether the server can start without waiting for peers, because it has stored state or its
+    /// cluster is already determined.
     pub(super) fn can_begin(&self) -> bool {
         self.place.members().is_some() || self.forming.formed().is_some()
     }
 
-    /// Waits until this server belongs to a cluster, and starts its pipeline.
+    /// Waits until this server has bootstrapped or joined a cluster, then starts its Raft pipeline.
     pub(super) async fn begin(self) -> anyhow::Result<()> {
         let formed = match (self.forming.formed(), &self.peers) {
             (Some(formed), _) => formed,
@@ -117,8 +119,8 @@ impl Member {
     }
 }
 
-/// Makes a client agent of a node: it registers `me` through the servers of the configuration, and has no state of its
-/// own.
+/// Creates the node of a client agent, which has no Raft state and registers `me` through the configured
+/// servers.
 pub(super) fn client(config: &RuntimeConfig, dir: &DataDir, me: NodeRow) -> anyhow::Result<(Node, Peers)> {
     let node = Node::new(Options {
         identity: identity(config, dir),
@@ -163,7 +165,7 @@ async fn connect(
     Ok(peers)
 }
 
-/// How this agent shows itself to servers, and what it asks of them.
+/// Builds the peer transport's configuration: this agent's identity and its authentication settings.
 fn peers_config(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::Result<lictor_peer::Config> {
     let identity = node.identity();
     let server = identity.server(node.raft_id());
@@ -187,8 +189,10 @@ fn peers_config(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::R
     })
 }
 
-/// How connections are protected. Cluster keys that were changed while an agent ran are those of its data directory; the
-/// configuration has the first one alone, and decides whether there are keys at all.
+/// Returns how peer connections are authenticated and encrypted.
+///
+/// The `encrypt` key decides whether a keyring is used and provides its first key. After that, the keyring
+/// persisted in the data directory takes precedence.
 fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
     if let Some(certificates) = certificates(config)? {
         if config.encrypt.is_some() {
@@ -223,10 +227,11 @@ fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
         .context("encrypt: invalid encryption key in the configuration or the keyring file")
 }
 
-/// The certificates between servers, if these go by them.
+/// Loads the certificates for peer connections, if mutual TLS is enabled.
 ///
 /// # Errors
-/// One line that names the file.
+///
+/// Returns a one-line error that names the unreadable or invalid file.
 pub(super) fn certificates(config: &RuntimeConfig) -> anyhow::Result<Option<Security>> {
     let Some(tls) = &config.peer_tls else {
         return Ok(None);
@@ -285,8 +290,9 @@ pub(super) fn contacts(config: &RuntimeConfig) -> Vec<String> {
     addresses.map(|address| with_port(address, port)).collect()
 }
 
-/// A server looks for others several times a second, unless it is told otherwise. How many attempts that are is counted
-/// at Consul's pace.
+/// Returns the retry policy for joining. By default, a server retries several times per second. If only
+/// `retry_max` is set, Consul's default interval is used, so that the attempts cover the same time as in
+/// Consul.
 fn pace(wanted: &RetryJoin) -> JoinPace {
     let max = (wanted.max > 0).then_some(wanted.max);
     JoinPace {
@@ -295,7 +301,7 @@ fn pace(wanted: &RetryJoin) -> JoinPace {
     }
 }
 
-/// An address with a port: the given one, unless it names one itself.
+/// Appends `port` to `address` unless the address already has a port.
 fn with_port(address: &str, port: u16) -> String {
     let has_port = match address.strip_prefix('[') {
         Some(rest) => rest.contains("]:"),
@@ -310,7 +316,7 @@ fn with_port(address: &str, port: u16) -> String {
     }
 }
 
-/// Differs at each start.
+/// Returns a number that differs for each start of the process.
 fn incarnation() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)

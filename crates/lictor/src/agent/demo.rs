@@ -1,4 +1,4 @@
-//! The way of a node of Raft-KV-Demo into its cluster.
+//! Bootstrap checks and the join procedure of a Raft-KV-Demo node.
 
 use std::time::Duration;
 
@@ -8,10 +8,11 @@ use lictor_cli::config::{Demo, RuntimeConfig};
 use lictor_node::{Node, Roster};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The first and the longest pause between two attempts.
+/// The initial and the maximum backoff between join attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-/// Whether what was asked for goes with the data that the node has: `members` as they are stored, if it has any.
+/// Checks that the flags are consistent with the node's existing data. `members` is the stored membership, if
+/// any.
 pub(super) fn check(config: &RuntimeConfig, node: &Node, members: Option<&[u8]>) -> anyhow::Result<()> {
     let Some(demo) = &config.demo else { return Ok(()) };
     let Some(members) = members else {
@@ -37,8 +38,8 @@ pub(super) fn check(config: &RuntimeConfig, node: &Node, members: Option<&[u8]>)
     }
 }
 
-/// Has this node taken in by the member that it is told to ask, if there is one. Ends with an error when that fails and it
-/// has no place in a cluster.
+/// Joins the cluster through the `-join` address, if one is set, retrying until the join timeout. Returns an
+/// error only if joining fails and the node is not already a member.
 pub(super) async fn join(demo: Option<Demo>, node: Node) -> anyhow::Result<()> {
     let Some(demo) = demo else { return Ok(()) };
     let Some(member) = &demo.join else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Binds the sockets that HTTP is served on.
+//! Binds the HTTP and HTTPS listeners.
 
 use std::fs;
 use std::io;
@@ -19,13 +19,14 @@ use rustls::server::WebPkiClientVerifier;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
-/// What changes the certificate of the HTTPS listener, if there is one.
+/// Publishes a new TLS configuration to the HTTPS listeners, for example after a reload.
 pub(super) type Certificate = watch::Sender<Arc<rustls::ServerConfig>>;
 
-/// Binds all sockets of the configuration.
+/// Binds all configured HTTP and HTTPS listeners.
 ///
 /// # Errors
-/// One line for the operator: a port that is taken, a certificate that cannot be read.
+///
+/// Returns a one-line error if an address cannot be bound or a certificate cannot be loaded.
 pub(super) async fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener>, Option<Certificate>)> {
     let mut listeners = Vec::new();
     for listen in &config.http {
@@ -52,8 +53,8 @@ pub(super) async fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener
     Ok((listeners, Some(certificate)))
 }
 
-/// The names that clients on this host may call this server by: its own, those of the configuration, and what the system's
-/// table of hosts gives to loopback addresses, as Debian does with the host's full name.
+/// Returns the `Host` names that loopback clients may use: the node name, `allowed_hosts`, and the names that
+/// `/etc/hosts` maps to loopback addresses, which on Debian include the host's fully qualified name.
 pub(super) fn hosts(config: &RuntimeConfig) -> Hosts {
     let table = fs::read_to_string("/etc/hosts").unwrap_or_default();
     let lines = table
@@ -74,7 +75,8 @@ async fn bind_tcp(address: &std::net::SocketAddr) -> anyhow::Result<TcpListener>
     bound.with_context(|| format!("failed to listen on {address}; choose another address or port"))
 }
 
-/// A socket that a process which is gone has left behind is replaced; any other file is not.
+/// Binds a Unix socket. A stale socket left by a dead process is replaced, but any other existing file is an
+/// error.
 fn bind_unix(path: &Path, config: &RuntimeConfig) -> anyhow::Result<UnixListener> {
     let what = || format!("failed to listen on {}", path.display());
     match fs::symlink_metadata(path) {
@@ -94,13 +96,14 @@ fn bind_unix(path: &Path, config: &RuntimeConfig) -> anyhow::Result<UnixListener
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(what),
     }
-    // Not by a change of rights afterwards: nobody may come in before it.
+    // Set the mode through the umask. Changing it after binding would leave a window in which any user could
+    // connect.
     let mode = config.unix_socket_mode;
     let [user, group] = config.unix_socket_owner;
     if user.or(group).is_none() {
         return umask::with_mode(mode, || UnixListener::bind(path)).with_context(what);
     }
-    // Nobody else until it belongs to whom it should.
+    // Keep the socket private until its owner and group are set.
     let bound = umask::with_mode(Some(0o600), || UnixListener::bind(path)).with_context(what)?;
     let given = chown(path, user, group).and_then(|()| {
         let mode = fs::Permissions::from_mode(mode.unwrap_or(0o755));
@@ -115,10 +118,11 @@ fn bind_unix(path: &Path, config: &RuntimeConfig) -> anyhow::Result<UnixListener
     Ok(bound)
 }
 
-/// The settings of the HTTPS listener with its certificate, if there is one.
+/// Loads the TLS configuration of the HTTPS listener, if HTTPS is enabled.
 ///
 /// # Errors
-/// One line that names the file.
+///
+/// Returns a one-line error that names the unreadable or invalid file.
 pub(super) fn tls(config: &RuntimeConfig) -> anyhow::Result<Option<Arc<rustls::ServerConfig>>> {
     let files = config.tls.as_ref().filter(|_| !config.https.is_empty());
     files.map(|files| read_tls(files).map(Arc::new)).transpose()

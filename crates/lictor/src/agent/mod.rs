@@ -1,4 +1,4 @@
-//! The server behind `lictor agent`.
+//! The agent that `lictor agent` runs.
 
 mod cluster;
 mod demo;

@@ -1,4 +1,4 @@
-//! Where a server keeps its log and state: on disk, or in memory in development mode.
+//! The storage backend of a server's Raft log and state: disk, or memory in development mode.
 
 use anyhow::bail;
 use lictor_cli::config::{self, RuntimeConfig};
@@ -10,15 +10,15 @@ use lictor_store::DataDir;
 #[cfg(feature = "durable")]
 use disk::Disk;
 
-/// An opened place.
+/// An open storage backend.
 pub(super) enum Place {
-    /// Gone with the process.
+    /// In-memory storage, which is lost when the process exits.
     Memory,
     #[cfg(feature = "durable")]
     Disk(Box<Disk>),
 }
 
-/// Refuses a server that is to keep its data if this program cannot do that.
+/// Rejects a server that needs persistent storage if this binary was built without the `durable` feature.
 pub(super) fn check(config: &RuntimeConfig) -> anyhow::Result<()> {
     if cfg!(feature = "durable") || !config.server || config.data_dir == config::DataDir::Temporary {
         return Ok(());
@@ -52,7 +52,7 @@ impl Place {
         }
     }
 
-    /// The members as they are stored, if the server has a state.
+    /// Returns the encoded membership, or `None` if the server has no stored state.
     pub(super) fn members(&self) -> Option<&[u8]> {
         match self {
             Self::Memory => None,
@@ -61,7 +61,7 @@ impl Place {
         }
     }
 
-    /// Starts the node's pipeline on what is here.
+    /// Starts the node's Raft pipeline on this backend.
     pub(super) fn start(self, node: &Node, raft: lictor_raft::Config, formed: Formed) -> anyhow::Result<()> {
         match self {
             Self::Memory => {
@@ -74,7 +74,7 @@ impl Place {
     }
 }
 
-/// The first moment of a server without a state.
+/// Returns the initial state of a server that has no stored state.
 fn first(raft: lictor_raft::Config, formed: Formed) -> Begin {
     match formed {
         Formed::Founder { servers, .. } => Begin::founding(raft, servers),
@@ -151,7 +151,8 @@ mod disk {
                 begin
             };
             begin.shown = shown;
-            // A state that was installed whole may be ahead of the log; one that was reached by applying may not.
+            // A state that was installed from a snapshot may be ahead of the log. Any other state was built
+            // by applying entries, so the log must reach its applied index.
             let proven = if begin.installed {
                 LogIndex(0)
             } else {

@@ -1,4 +1,4 @@
-//! What a running agent takes over of a new configuration.
+//! Applies a reloaded configuration to a running agent.
 
 use anyhow::Context as _;
 use lictor_agent::Agent;
@@ -10,7 +10,7 @@ use lictor_peer::Peers;
 use super::listeners::{self, Certificate};
 use super::{cluster, run};
 
-/// The parts that change, and the configuration that they have.
+/// The components that a reload updates, and the configuration with which they were started.
 pub(super) struct Reloaded<'a> {
     start: &'a Start,
     node: &'a Node,
@@ -39,12 +39,14 @@ impl<'a> Reloaded<'a> {
         }
     }
 
-    /// Takes over all that can be, or nothing, and tells the log what needs a restart.
+    /// Applies all reloadable settings, and logs the changed keys that require a restart.
     ///
     /// # Errors
-    /// One line for the operator; everything stays as it was.
+    ///
+    /// Returns a one-line error if a definition or certificate is invalid. In that case no setting is
+    /// changed.
     pub(super) async fn take_over(&self, mut config: RuntimeConfig) -> anyhow::Result<()> {
-        // Not a matter of the configuration.
+        // The Raft-KV-Demo settings come from flags and not from the configuration sources, so keep them.
         config.demo.clone_from(&self.start.config.demo);
         let definitions = run::definitions(&config).map_err(anyhow::Error::msg)?;
         let tls = listeners::tls(&config)?;
@@ -53,7 +55,7 @@ impl<'a> Reloaded<'a> {
             .reload(definitions, config.node_meta.clone(), run::tokens(&config))
             .await
             .context("failed to reload service and check definitions")?;
-        // From here on nothing fails.
+        // No step after this point can fail.
         self.start.log_level.set(config.log.level);
         self.node.set_slow_after(config.log.slow_after);
         self.http
@@ -66,7 +68,7 @@ impl<'a> Reloaded<'a> {
         match (&self.certificate, tls) {
             (Some(certificate), Some(tls)) => drop(certificate.send_replace(tls)),
             (None, None) => {}
-            // The listener is opened or closed at the start alone.
+            // HTTPS can be enabled or disabled only at startup.
             _ => keys.push("tls.https.cert_file".to_owned()),
         }
         let renewed = match (&self.peers, between_servers) {

@@ -1,4 +1,4 @@
-//! Wires the crates into one server, and takes it down again in order.
+//! Assembles the agent from its crates, runs it and shuts it down gracefully.
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use super::listeners::Certificate;
 use super::reload::Reloaded;
 use super::{demo, listeners, place};
 
-/// What an audit log that could not be written needs to go on.
+/// Free space that is required before writes to the audit log resume after a failure.
 const AUDIT_ROOM_BYTES: usize = 64 << 10;
-/// The pause before a server that could not register itself tries again.
+/// Interval between a server's attempts to register itself in the catalog.
 const REGISTER_AGAIN: Duration = Duration::from_secs(1);
 
-/// Runs a server, or an agent without one, until it is asked to stop.
+/// Runs a server or a client agent until a shutdown is requested.
 pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
     let config = &start.config;
     place::check(config)?;
@@ -88,14 +88,14 @@ pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
     stopped.map(drop)
 }
 
-/// Whether this server is the only voter, leads, and has applied all of its log.
+/// Returns whether this server is the only voter, is the leader and has applied its whole log.
 async fn leads_alone(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool> {
     let is_alone = || node.roster().members().is_sole_voter(node.raft_id());
     if !is_alone() {
         return Ok(false);
     }
     let read = node.read(Consistency::Default).await;
-    // Its log may have more members than its durable state.
+    // Check again, because the log may have added members that the checkpoint did not have.
     if !is_alone() {
         return Ok(false);
     }
@@ -107,7 +107,8 @@ async fn leads_alone(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool
     Ok(read.is_ok())
 }
 
-/// Runs an agent that has no server: it holds services and checks of this host, and passes all else on.
+/// Runs a client agent, which manages this host's services and checks and forwards all other requests to a
+/// server.
 async fn run_client(
     start: &Start,
     dir: &DataDir,
@@ -148,7 +149,7 @@ async fn run_client(
     stopped.map(drop)
 }
 
-/// Writes this server into the catalog, as soon as there is a leader.
+/// Registers this server in the catalog once a leader is available, retrying until it succeeds.
 async fn register(node: Node, agent: Agent) {
     loop {
         if node.read(Consistency::Default).await.is_ok() {
@@ -163,7 +164,7 @@ async fn register(node: Node, agent: Agent) {
     }
 }
 
-/// Serves until a stop is asked for, or the way into a cluster fails.
+/// Handles reload requests until a shutdown is requested or bootstrapping or joining the cluster fails.
 async fn serve_until_stop(
     start: &Start,
     reloaded: Reloaded<'_>,
@@ -191,7 +192,7 @@ async fn serve_until_stop(
             reload = control.reload_requested() => {
                 let outcome = reloaded.take_over(reload.config).await;
                 let outcome = outcome.map_err(|error| format!("{error:#}"));
-                // Whoever asked may have gone.
+                // The requester may have disconnected.
                 let _ = reload.done.send(outcome);
             }
         }
@@ -200,7 +201,7 @@ async fn serve_until_stop(
 
 fn draw_identity(config: &RuntimeConfig) -> DirIdentity {
     let draw = || uuid::Uuid::new_v4().to_string();
-    // 1 and not 0 is drawn once in 2^64 times, by `max`.
+    // Raft ID 0 is invalid. `max` maps that one value in 2^64 to 1.
     let raft_id = RaftId(uuid::Uuid::new_v4().as_u64_pair().1.max(1));
     DirIdentity {
         node_id: config.node_id.clone().unwrap_or_else(draw),
@@ -239,14 +240,14 @@ fn agent_config(start: &Start, dir: &DataDir) -> anyhow::Result<lictor_agent::Co
     })
 }
 
-/// The agent's own tokens.
+/// Returns the agent's own ACL tokens from the configuration.
 pub(super) fn tokens(config: &RuntimeConfig) -> Held {
     let tokens = config.access.iter().flat_map(|access| &access.tokens);
     let tokens = tokens.filter_map(|(name, secret)| Some((Purpose::named(name)?, Secret(secret.clone()))));
     tokens.collect()
 }
 
-/// How the command line has the definitions in files read before anything is started.
+/// The validators with which the CLI checks service and check definitions before the agent starts.
 pub(crate) const DEFINITIONS: lictor_cli::config::Definitions = lictor_cli::config::Definitions {
     service: |value| {
         let read = ServiceDefinition::from_file(value.clone());
@@ -262,7 +263,7 @@ pub(super) fn definitions(config: &RuntimeConfig) -> Result<Definitions, String>
     Definitions::from_json(config.services.clone(), config.checks.clone())
 }
 
-/// Opens the audit log, if there is to be one.
+/// Opens the audit log, if it is enabled.
 fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
     let Some(audit) = &config.audit else {
         return Ok(None);
@@ -285,7 +286,8 @@ fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
                 let file = file.with_context(what)?;
                 let mut was_full = false;
                 Box::new(move |text| {
-                    // A short line may fit where the next one does not: what was refused stays refused until there is room.
+                    // After a failed write, keep failing until there is enough free space. Otherwise short
+                    // records could fit while longer ones still fail.
                     if was_full {
                         file.has_room(AUDIT_ROOM_BYTES)?;
                     }
@@ -303,7 +305,7 @@ fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
         .context("failed to start the audit log")
 }
 
-/// How the API behaves with this configuration.
+/// Returns the options of the HTTP API for this configuration.
 pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> lictor_http::Options {
     let monitors = monitors.clone();
     lictor_http::Options {
@@ -338,7 +340,7 @@ pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> licto
     }
 }
 
-/// Connections of one client.
+/// Returns the maximum number of HTTP connections per client address.
 pub(super) fn connections_per_client(config: &RuntimeConfig) -> u32 {
     u32::try_from(config.limits.http_max_conns_per_client).unwrap_or(u32::MAX)
 }
@@ -363,7 +365,7 @@ fn limits(config: &RuntimeConfig) -> Limits {
     }
 }
 
-/// How often all clients together may ask.
+/// Converts the request rate limits, which apply to all clients combined.
 fn requests(limits: config::RequestLimits) -> lictor_http::RequestLimits {
     lictor_http::RequestLimits {
         mode: match limits.mode {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{Program, SOON, with_each};
 
-/// Whether the server has an endpoint; a command that asks one that is not there has nothing to show.
+/// Returns whether the server implements an endpoint.
 fn has(server: &Server, path: &str) -> Result<bool> {
     Ok(server.get(path)?.status != 501)
 }
@@ -28,7 +28,7 @@ fn keys_are_written_read_and_deleted() -> Result<()> {
     })
 }
 
-/// Consul's own command line changes `a/b` and `b` instead.
+/// Consul's CLI cleans such paths, and modifies `a/b` and `b` instead.
 #[test]
 fn keys_that_look_like_paths_are_reached_by_their_names() -> Result<()> {
     let server = Server::start()?;
@@ -261,7 +261,7 @@ fn keys_of_the_cluster_are_listed_and_changed() -> Result<()> {
             lines.sort_unstable();
             lines
         };
-        // Consul's keys come in any order.
+        // Consul lists the keys in arbitrary order.
         assert_eq!(
             sorted(&listed),
             sorted(&format!("{gathering}{}", ring(&[KEY, other])))
@@ -345,7 +345,7 @@ fn the_log_is_streamed_until_a_signal() -> Result<()> {
         let (code, said) = program.failure(&["monitor", "-log-level=none"])?;
         assert_eq!(code, 1);
         assert!(said.starts_with("Error starting monitor: "), "{said}");
-        // Asked with a level that is none, the server does not stream, whether it can or not.
+        // An invalid log level probes for the endpoint without starting a stream.
         if server.get("/v1/agent/monitor?loglevel=none")?.status == 501 {
             return crate::skip("the server does not implement /v1/agent/monitor");
         }

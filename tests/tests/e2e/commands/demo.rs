@@ -1,4 +1,4 @@
-//! The first minutes: what a server in development mode says, and what `demo` plays on it.
+//! First-run experience: the dev mode startup banner and the `demo` command.
 
 use std::process::Command;
 
@@ -94,7 +94,7 @@ fn the_lines_to_try_of_a_fresh_server_work_as_they_are_printed() -> Result<()> {
         .lines()
         .map(|line| line.trim().trim_start_matches("Try:").trim());
     let lines = lines.skip_while(|line| !line.starts_with("curl"));
-    // The demo goes on until it is stopped.
+    // Limit the demo's duration, because by default it runs until interrupted.
     let lines: Vec<_> = lines
         .take(3)
         .map(|line| line.replace(" demo ", " demo -duration=1s "))

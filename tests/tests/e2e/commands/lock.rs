@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{Program, SOON, await_file, with_each};
 
-/// A shell script that says when it runs and ends when `release` is there.
+/// Returns a shell script that appends `held` to the file `name`, then waits until the file `release` exists.
 fn until_released(folder: &std::path::Path, name: &str) -> String {
     let folder = folder.display();
     format!("echo held >>{folder}/{name}; while [ ! -e {folder}/release ]; do sleep 0.1; done")
@@ -45,7 +45,7 @@ fn a_command_runs_alone_and_leaves_nothing_behind() -> Result<()> {
                         Child terminated, releasing lock\nCleanup succeeded\n";
         assert_eq!((code, said.as_str(), errors.as_str()), (Some(0), expected, ""));
         assert_eq!(server.get("/v1/kv/job/?recurse")?.status, 404);
-        // Consul's may leave its session behind when it has waited in vain.
+        // Consul's CLI may leak its session after a timeout.
         if program.path == lictor_tests::binary()? {
             assert_eq!(server.get("/v1/session/list")?.json()?, json!([]));
         }
@@ -90,7 +90,7 @@ fn a_signal_reaches_the_command_and_the_lock_is_free_at_once() -> Result<()> {
                 "for s in TERM INT; do trap \"echo got $s >>{0}; exit 0\" $s; done; echo held >>{0}; while :; do sleep 0.1; done",
                 file.display()
             );
-            // Consul's may leave a lock-delay behind, so each has a lock of its own.
+            // Use a separate lock per signal, because Consul's CLI may leave a lock-delay behind.
             let lock = program.start(&["lock", "-verbose", &format!("told/{name}"), &script])?;
             await_file(&file, "held")?;
 
@@ -99,7 +99,7 @@ fn a_signal_reaches_the_command_and_the_lock_is_free_at_once() -> Result<()> {
             let (code, said, _) = lock.end()?;
             assert_eq!(code, Some(0));
             assert!(said.contains("Shutdown triggered, killing child\n"), "{said}");
-            // Consul's sends SIGTERM beside what it was sent itself; the command takes what comes first.
+            // Consul's CLI also sends `SIGTERM`, and the child handles whichever signal arrives first.
             let own = program.path == lictor_tests::binary()?;
             await_file(&file, if own { &got } else { "got " })?;
             assert_eq!(holder(server, &format!("told/{name}/.lock"))?, None);
@@ -150,7 +150,7 @@ fn waiting_ends_with_a_signal() -> Result<()> {
 
         lock.signal(Signal::INT)?;
 
-        // Consul has two ways to say so, which one is a matter of chance.
+        // Consul's CLI prints one of two messages here, depending on timing.
         let (_, _, errors) = lock.end()?;
         assert!(errors.starts_with("Shutdown triggered "), "{errors}");
         assert_eq!(holder(server, "busy/.lock")?, Some(session));
@@ -228,8 +228,8 @@ fn a_semaphore_has_as_many_holders_as_it_says() -> Result<()> {
             "{said}"
         );
         assert_eq!((one.end()?.0, two.end()?.0), (Some(0), Some(0)));
-        // Consul's leaves its session behind when it has waited in vain, and of several that end at once each may leave
-        // the key to another.
+        // Consul's CLI leaks its session after a timeout. Holders that exit at the same time may also each
+        // leave the cleanup of the key to another.
         if program.path == lictor_tests::binary()? {
             assert_eq!(server.get("/v1/kv/sem/?recurse")?.status, 404);
             assert_eq!(server.get("/v1/session/list")?.json()?, json!([]));
@@ -290,7 +290,7 @@ fn the_session_is_renewed_while_the_command_runs() -> Result<()> {
     Ok(())
 }
 
-/// Passes connections on and keeps what clients send.
+/// Starts a TCP proxy to `server` that records the bytes sent by clients.
 fn relay(server: SocketAddr) -> Result<(SocketAddr, Arc<Mutex<String>>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
@@ -326,6 +326,6 @@ fn pass(mut from: TcpStream, mut to: TcpStream, keep: Option<&Mutex<String>>) {
             return;
         }
     }
-    // The other side may have gone first.
+    // Ignore errors, because the peer may have closed the connection already.
     let _ = to.shutdown(std::net::Shutdown::Write);
 }

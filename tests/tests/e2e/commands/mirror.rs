@@ -1,4 +1,4 @@
-//! Moving in without a stop: from another Lictor, which speaks the same API, and from a real Consul where one is at hand.
+//! Live migration with `lictor mirror`, from another Lictor server and, if available, from a real Consul.
 
 mod moving;
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{Program, Running, SOON};
 
-/// A source, an empty target, and the program for the target.
+/// A source server, an empty target server, and the CLI configured for the target.
 struct Pair {
     source: Server,
     target: Server,
@@ -52,7 +52,7 @@ impl Pair {
         Ok(said)
     }
 
-    /// Waits until the target has what the source has.
+    /// Waits until the target has the same keys as the source.
     fn await_alike(&self) -> Result<()> {
         until("the target to have the same keys as the source", SOON, || {
             Ok((keys(&self.source)? == keys(&self.target)?).then_some(()))
@@ -60,7 +60,7 @@ impl Pair {
     }
 }
 
-/// Names, values and flags, without the mirror's own.
+/// Returns the name, value and flags of every key, excluding the mirror's own state.
 fn keys(server: &Server) -> Result<Vec<Value>> {
     let answer = server.get("/v1/kv/?recurse")?;
     if answer.status == 404 {
@@ -80,7 +80,7 @@ fn keys(server: &Server) -> Result<Vec<Value>> {
         .collect())
 }
 
-/// With a Lictor as the source, and with a Consul.
+/// Runs a scenario with Lictor as the source, and then with Consul.
 fn from_each(scenario: impl Fn(Pair) -> Result<()>) -> Result<()> {
     scenario(Pair::new(Server::start()?)?).context("failed with Lictor as the source")?;
     match lictor_tests::consul()? {
@@ -95,7 +95,7 @@ fn from_each(scenario: impl Fn(Pair) -> Result<()>) -> Result<()> {
     }
 }
 
-/// Puts many keys at once.
+/// Writes `count` keys under `prefix`, in transactions.
 fn fill(server: &Server, folder: &str, count: usize) -> Result<()> {
     for first in (0..count).step_by(64) {
         let numbers = first..count.min(first + 64);
@@ -135,7 +135,7 @@ fn a_mirror_copies_follows_resumes_and_is_switched() -> Result<()> {
         assert_eq!((code, err.as_str()), (Some(0), ""), "{out}");
         assert!(out.contains("1 of them are locked"), "{out}");
 
-        // What happens while nobody mirrors is found, too.
+        // Changes made while the mirror is stopped are detected too.
         source.delete("/v1/kv/new?recurse")?;
         source.put("/v1/kv/empty", "no more")?;
         let from = pair.from();
@@ -175,7 +175,7 @@ fn with_many_keys_what_changed_is_found_by_folder() -> Result<()> {
         for odd in ["d/sub/", "d/tab\t", "d/\u{fffd}"] {
             fill(source, odd, 1)?;
         }
-        // Together they are too long for one transaction.
+        // Together these values exceed the size limit of one transaction.
         source.put("/v1/kv/0", vec![b'x'; 196_500])?;
         source.put("/v1/kv/1", vec![b'x'; 196_608])?;
         let mirror = pair.start(&[])?;
@@ -213,7 +213,7 @@ fn nothing_is_deleted_for_a_source_that_lost_its_keys() -> Result<()> {
     mirror.signal(Signal::INT)?;
     let (_, said, _) = mirror.end()?;
     assert_eq!(keys(&pair.target)?, copied, "{said}");
-    // An index that the first mirror cannot have seen.
+    // Advance the source to an index that the first mirror cannot have seen.
     pair.source.put("/v1/kv/brief", "")?;
     pair.source.delete("/v1/kv/brief")?;
     let index = pair.source.get("/v1/kv/?recurse")?.index()?;
@@ -226,7 +226,7 @@ fn nothing_is_deleted_for_a_source_that_lost_its_keys() -> Result<()> {
     assert!(mirror.end()?.1.contains("has no keys there. Nothing is deleted"));
     assert_eq!(keys(&pair.target)?, copied);
 
-    // Another store at the same address.
+    // Replace the source with a different cluster at the same address.
     let Pair {
         source,
         target,
@@ -247,7 +247,7 @@ fn nothing_is_deleted_for_a_source_that_lost_its_keys() -> Result<()> {
     let said = pair.failure(&[])?;
     assert!(said.contains("it was restored, or is another store"), "{said}");
     assert_eq!(keys(&pair.target)?, copied);
-    // It stays another one when its index has passed the old one.
+    // The replacement is still detected after its index has passed the old one.
     for number in 0..index {
         pair.source.put("/v1/kv/only", number.to_string())?;
     }
@@ -274,7 +274,7 @@ fn what_would_harm_the_target_is_refused() -> Result<()> {
     }
     assert_eq!(pair.source.get("/v1/kv/lictor-mirror/?recurse")?.status, 404);
 
-    // A folder beside the target's own keys, under another name, without a part.
+    // Mirror one prefix to another next to the target's own keys, excluding a sub-prefix.
     let more = [
         "-from-prefix=app/",
         "-to-prefix=copy/",
@@ -326,7 +326,7 @@ fn a_token_that_sees_only_a_part_is_refused() -> Result<()> {
         let said = pair.failure(more)?;
         assert!(said.contains("may read only some of the keys"), "{said}");
     }
-    // Who has no token is not told that something is hidden.
+    // Responses to anonymous requests do not report that results were filtered by ACLs.
     put(
         "acl/token/00000000-0000-0000-0000-000000000002",
         r#"{"Policies": [{"Name": "app"}]}"#,
@@ -371,7 +371,7 @@ fn more_clients_are_served_than_a_store_takes_from_one_address() -> Result<()> {
     for client in &mut clients {
         assert_eq!(client.get("/v1/kv/00000")?.status, 200);
     }
-    // Not even by force are they left behind.
+    // Even a forced cutover moves the proxy's clients to the target.
     assert!(pair.output(&["-force", "-switch"])?.contains("Clients waited"));
     Ok(())
 }
@@ -433,7 +433,7 @@ fn a_proxy_that_cuts_long_queries_is_survived() -> Result<()> {
     Ok(())
 }
 
-/// Ends every connection after some seconds, whatever it is used for, and tells.
+/// Starts a TCP proxy that closes every connection after 3 s, and reports each close on the returned channel.
 fn cutting_proxy(to: SocketAddr) -> Result<(SocketAddr, std::sync::mpsc::Receiver<()>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
@@ -452,7 +452,7 @@ fn cutting_proxy(to: SocketAddr) -> Result<(SocketAddr, std::sync::mpsc::Receive
             std::thread::spawn(move || {
                 std::thread::sleep(Duration::from_secs(3));
                 for stream in [client, server] {
-                    // It may be closed already.
+                    // Ignore errors, because the connection may be closed already.
                     let _ = stream.shutdown(Shutdown::Both);
                 }
                 tell.send(())

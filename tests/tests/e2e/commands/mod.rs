@@ -1,5 +1,5 @@
-//! Commands against a running server: Lictor's own, and those of a real Consul where one is at hand. What each says
-//! and how it ends is the same for both.
+//! CLI commands against a running server. Scenarios run with Lictor's CLI and, if available, with Consul's.
+//! Both must produce the same output and exit codes.
 
 mod cluster;
 mod demo;
@@ -16,10 +16,10 @@ use anyhow::{Context, Result, ensure};
 use lictor_tests::{Server, binary, until};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// For something to happen that takes a few round trips.
+/// Timeout for a condition that takes a few round trips.
 const SOON: Duration = Duration::from_secs(20);
 
-/// A command line program and the server that it speaks to.
+/// A CLI executable, and the address of the server that it connects to.
 #[derive(Debug, Clone)]
 struct Program {
     path: PathBuf,
@@ -27,7 +27,7 @@ struct Program {
 }
 
 impl Program {
-    /// The binary under test.
+    /// Returns the CLI of the binary under test.
     fn own(server: &Server) -> Result<Self> {
         Ok(Self {
             path: binary()?,
@@ -35,7 +35,7 @@ impl Program {
         })
     }
 
-    /// A real Consul, where there is one.
+    /// Returns Consul's CLI, if a Consul binary is available.
     fn consul(server: &Server) -> Result<Option<Self>> {
         let address = server.http().to_string();
         Ok(lictor_tests::consul()?.map(|path| Self { path, address }))
@@ -69,7 +69,7 @@ impl Program {
         Ok(child.wait_with_output()?)
     }
 
-    /// Standard output of a command that must succeed.
+    /// Runs a command that must succeed, and returns its stdout.
     fn output(&self, args: &[&str]) -> Result<String> {
         let output = self.run(args)?;
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -77,7 +77,7 @@ impl Program {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// The exit code and standard error of a command that must fail.
+    /// Runs a command that must fail, and returns its exit code and stderr.
     fn failure(&self, args: &[&str]) -> Result<(i32, String)> {
         let output = self.run(args)?;
         ensure!(!output.status.success(), "{args:?} should have failed");
@@ -99,7 +99,7 @@ impl Program {
     }
 }
 
-/// A command that runs on; killed when dropped.
+/// A command running in the background, killed on drop.
 struct Running(Option<Child>);
 
 impl Running {
@@ -108,7 +108,7 @@ impl Running {
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
-    /// Waits for its end; answers its exit code, standard output and standard error.
+    /// Waits for the command to exit. Returns its exit code, stdout and stderr.
     fn end(mut self) -> Result<(Option<i32>, String, String)> {
         let output = self
             .0
@@ -126,14 +126,14 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
-            // It may have ended already.
+            // Ignore errors, because the process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Runs a scenario with each program on a server of its own.
+/// Runs a scenario with Lictor's CLI and then with Consul's, each against a new server.
 fn with_each(scenario: impl Fn(&Server, &Program) -> Result<()>) -> Result<()> {
     let server = Server::start()?;
     scenario(&server, &Program::own(&server)?).context("failed with Lictor's CLI")?;

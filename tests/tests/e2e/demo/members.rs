@@ -1,4 +1,4 @@
-//! Nodes that join, stop, die, are removed and come back.
+//! Raft-KV-Demo membership: nodes that join, stop, crash, are removed and rejoin.
 
 use anyhow::{Context, Result, ensure};
 use lictor_tests::{is_consul, until};
@@ -76,7 +76,7 @@ fn all_nodes_stop_and_start_without_flags() -> Result<()> {
     for number in [1, 2, 3] {
         nodes.stop(number)?;
     }
-    // A node that founded a cluster, or joined one, does neither again.
+    // A node that has bootstrapped or joined a cluster ignores both flags.
     let member = nodes.haddr(2);
     nodes.start(1, &["-bootstrap", "-join", &member])?;
     nodes.start(2, &["-join", &member])?;
@@ -174,7 +174,7 @@ fn a_removed_node_keeps_quiet_and_comes_back() -> Result<()> {
     assert_eq!(nodes.ask(1, "GET", &join, "")?.status, 200);
     nodes.await_value(&[3], "raft", "multi-paxos")?;
 
-    // The same by its own flag, after a stop, through a follower.
+    // A removed and stopped node can also rejoin with `-join`, through a follower.
     assert_eq!(nodes.ask(1, "GET", "/remove?id=node3", "")?.status, 200);
     nodes.stop(3)?;
     nodes.post(1, "raft", "zab")?;
@@ -297,7 +297,7 @@ fn without_a_majority_nothing_is_answered_but_stale_reads() -> Result<()> {
     Ok(())
 }
 
-/// Who stood still while others chose a new leader says nothing old, but where it is asked to.
+/// A leader that was paused during an election returns old values only for stale reads.
 #[test]
 fn a_leader_that_was_paused_answers_with_nothing_old() -> Result<()> {
     if is_consul()? {
@@ -342,7 +342,7 @@ fn clients_are_sent_to_where_the_leader_is_now() -> Result<()> {
     nodes.start(leader, &[])?;
     nodes.start(1, &[])?;
 
-    // Whoever leads now, the others know its place, also the new one.
+    // The other nodes know the current leader's HTTP address, even if it has changed.
     let wrote = until("a write to succeed", LONG, || {
         let wrote = nodes.follow(5 - leader, "POST", "/key", r#"{"key":"a","value":"1"}"#)?;
         Ok((wrote.status == 200).then_some(wrote))
@@ -364,7 +364,7 @@ fn clients_are_sent_to_where_the_leader_is_now() -> Result<()> {
     })
 }
 
-/// An address that is given goes before what the node says of itself.
+/// An address passed to `/join` takes precedence over the one that the node advertises.
 #[test]
 fn an_http_address_may_be_given_with_the_join() -> Result<()> {
     if is_consul()? {

@@ -1,4 +1,4 @@
-//! Raft-KV-Demo: its flags, its answers, and how its nodes come together and part.
+//! Compatibility with Raft-KV-Demo: its flags, HTTP API and membership changes.
 
 mod members;
 mod nodes;

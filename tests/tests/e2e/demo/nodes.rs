@@ -1,4 +1,5 @@
-//! Nodes that are started as a user of Raft-KV-Demo does it: by that name, with its flags and nothing else, in one folder.
+//! Test cluster that is started like Raft-KV-Demo: under the program name `raft-kv-demo`, with only its
+//! flags, in one working directory.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,12 +13,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// For what takes as long as it takes on a loaded machine.
+/// Timeout for conditions that may be slow on a loaded machine.
 pub(super) const LONG: Duration = Duration::from_secs(60);
-/// Redirects that a client follows at most.
+/// Maximum number of redirects that a client follows.
 const HOPS: usize = 5;
 
-/// Nodes `node1`, `node2`, ..., by number from 1. Those that run are killed in the end.
+/// Nodes named `node1`, `node2` and so on, numbered from 1. Running nodes are killed on drop.
 #[derive(Debug)]
 pub(super) struct Nodes {
     dir: TempDir,
@@ -42,7 +43,7 @@ impl Node {
 }
 
 impl Nodes {
-    /// Places for `count` nodes. None runs yet.
+    /// Allocates ports for `count` nodes, without starting them.
     pub(super) fn plan(count: usize) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("lictor-demo-").tempdir()?;
         symlink(binary()?, dir.path().join("raft-kv-demo"))?;
@@ -50,13 +51,13 @@ impl Nodes {
         Ok(Self { dir, nodes })
     }
 
-    /// A place for one more.
+    /// Allocates ports for one more node.
     pub(super) fn add(&mut self) -> Result<()> {
         self.nodes.push(Node::plan()?);
         Ok(())
     }
 
-    /// A cluster: the first node founds it, and the others join it through the one before them.
+    /// Starts a cluster. The first node bootstraps, and each other node joins through its predecessor.
     pub(super) fn cluster(count: usize) -> Result<Self> {
         let mut nodes = Self::plan(count)?;
         nodes.start(1, &["-bootstrap"])?;
@@ -85,13 +86,13 @@ impl Nodes {
         format!("localhost:{}", self.node(number).haddr)
     }
 
-    /// Gives a node that does not run another place.
+    /// Assigns a new HTTP port to a stopped node.
     pub(super) fn move_http(&mut self, number: usize) -> Result<()> {
         self.nodes[number - 1].haddr = free_port()?;
         Ok(())
     }
 
-    /// Starts a node, and waits until it serves HTTP.
+    /// Starts a node and waits until it serves HTTP.
     pub(super) fn start(&mut self, number: usize, flags: &[&str]) -> Result<()> {
         self.launch(number, flags)?;
         until("the node to serve HTTP", LONG, || {
@@ -104,7 +105,7 @@ impl Nodes {
         .map(drop)
     }
 
-    /// Starts a node, and waits for nothing.
+    /// Spawns a node without waiting for it.
     pub(super) fn launch(&mut self, number: usize, flags: &[&str]) -> Result<()> {
         let log = File::options()
             .create(true)
@@ -131,7 +132,7 @@ impl Nodes {
         Ok(child.try_wait()?)
     }
 
-    /// Waits until a node has ended by itself.
+    /// Waits for a node to exit.
     pub(super) fn await_exit(&mut self, number: usize) -> Result<ExitStatus> {
         until("the node to exit", LONG, || self.ended(number))
     }
@@ -145,7 +146,7 @@ impl Nodes {
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
-    /// Ends a node in order.
+    /// Shuts a node down gracefully.
     pub(super) fn stop(&mut self, number: usize) -> Result<()> {
         self.signal(number, Signal::TERM)?;
         let status = self.await_exit(number)?;
@@ -153,13 +154,13 @@ impl Nodes {
         Ok(())
     }
 
-    /// Ends a node without warning.
+    /// Kills a node with `SIGKILL`.
     pub(super) fn kill(&mut self, number: usize) -> Result<()> {
         self.signal(number, Signal::KILL)?;
         self.await_exit(number).map(drop)
     }
 
-    /// Takes the data of a node that does not run.
+    /// Deletes the data directory of a stopped node.
     pub(super) fn wipe(&self, number: usize) -> Result<()> {
         let data = self
             .dir
@@ -168,7 +169,7 @@ impl Nodes {
         std::fs::remove_dir_all(&data).with_context(|| data.display().to_string())
     }
 
-    /// What a node wrote last.
+    /// Returns the last 15 lines of a node's log.
     pub(super) fn words(&self, number: usize) -> String {
         let log = std::fs::read_to_string(self.dir.path().join(format!("log{number}"))).unwrap_or_default();
         let lines: Vec<_> = log.lines().collect();
@@ -176,7 +177,7 @@ impl Nodes {
         format!("last log lines of node{number}:\n{}", last.join("\n"))
     }
 
-    /// Asks a node, and follows nothing.
+    /// Sends a request to a node without following redirects.
     pub(super) fn ask(&self, number: usize, method: &str, target: &str, body: &str) -> Result<Response> {
         ask(self.node(number).haddr, method, target, body)
     }
@@ -185,13 +186,13 @@ impl Nodes {
         self.ask(number, "GET", &format!("/key?key={key}&level={level}"), "")
     }
 
-    /// Writes as the documentation shows it.
+    /// Writes a key with `POST /key`, as documented by Raft-KV-Demo.
     pub(super) fn post(&self, number: usize, key: &str, value: &str) -> Result<Response> {
         let body = format!(r#"{{"key":"{key}","value":"{value}"}}"#);
         self.ask(number, "POST", "/key", &body)
     }
 
-    /// As a client does it that goes where it is sent, with the same method and body.
+    /// Sends a request and follows 307 redirects, keeping the method and body.
     pub(super) fn follow(&self, number: usize, method: &str, target: &str, body: &str) -> Result<Response> {
         let (mut port, mut target) = (self.node(number).haddr, target.to_owned());
         for _ in 0..HOPS {
@@ -213,7 +214,7 @@ impl Nodes {
         bail!("more than {HOPS} redirects")
     }
 
-    /// The node that answers a consistent read itself.
+    /// Waits until one of the nodes serves a consistent read without redirecting, and returns its number.
     pub(super) fn leader(&self, among: &[usize]) -> Result<usize> {
         until("a leader to be elected", LONG, || {
             let leads = |number: &usize| {
@@ -224,7 +225,7 @@ impl Nodes {
         })
     }
 
-    /// Waits until a node has a vote, and answers by itself what a client stores.
+    /// Waits until a node is a voter.
     pub(super) fn await_vote(&self, number: usize) -> Result<()> {
         until("the node to become a voter", LONG, || {
             let name = Self::name(number);
@@ -235,7 +236,7 @@ impl Nodes {
         .with_context(|| self.words(number))
     }
 
-    /// Waits until nodes have a value themselves.
+    /// Waits until a stale read on each of the nodes returns `value`.
     pub(super) fn await_value(&self, at: &[usize], key: &str, value: &str) -> Result<()> {
         until("the value to be replicated", LONG, || {
             for &number in at {
@@ -251,7 +252,7 @@ impl Nodes {
         })
     }
 
-    /// The members as the leader knows them.
+    /// Returns the servers in the leader's Raft configuration.
     fn servers(&self, at: usize) -> Result<Vec<Value>> {
         let seen = self
             .ask(at, "GET", "/v1/operator/raft/configuration", "")?
@@ -262,7 +263,7 @@ impl Nodes {
             .clone())
     }
 
-    /// The names of all members, in order.
+    /// Returns the sorted names of all members.
     pub(super) fn members(&self, at: usize) -> Result<Vec<String>> {
         let servers = self.servers(at)?;
         let names = servers
@@ -273,7 +274,7 @@ impl Nodes {
         Ok(names)
     }
 
-    /// Has a node take over the leadership.
+    /// Transfers leadership from one node to another.
     pub(super) fn hand_over(&self, from: usize, to: usize) -> Result<()> {
         let name = Self::name(to);
         let servers = self.servers(from)?;
@@ -294,7 +295,7 @@ impl Nodes {
 impl Drop for Nodes {
     fn drop(&mut self) {
         for number in 1..=self.nodes.len() {
-            // It may have ended already, or never have run.
+            // Ignore errors, because the node may have exited or never started.
             let _ = self.kill(number);
         }
     }

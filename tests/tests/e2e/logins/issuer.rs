@@ -1,4 +1,4 @@
-//! Others whom a server asks about somebody who logs in: what they sign, and what they answer.
+//! Test doubles for external identity providers: a JWT signer and a stub HTTP server.
 
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -23,7 +23,7 @@ pub(super) fn now() -> Result<u64> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())
 }
 
-/// Somebody who signs tokens.
+/// Signs JWTs with an ES256 key.
 pub(super) struct Signer {
     pub(super) id: &'static str,
     pub(super) pem: String,
@@ -50,7 +50,7 @@ impl Signer {
         Ok(format!("{message}.{}", encode(signature)))
     }
 
-    /// The key as issuers publish it.
+    /// Returns the public key as a JWK.
     pub(super) fn jwk(&self) -> Value {
         let point = self.key.public_key().as_ref();
         let (x, y) = (encode(&point[1..33]), encode(&point[33..]));
@@ -58,13 +58,14 @@ impl Signer {
     }
 }
 
-/// What is answered to `METHOD PATH`, the head and the body of a request.
+/// Request handler. It takes `METHOD PATH`, the request head and the body, and returns a status and a JSON
+/// body.
 type Answer = dyn Fn(&str, &str, &str) -> (u16, Value) + Send + Sync;
 
-/// A server that answers JSON until the tests end.
+/// A stub server that responds with JSON until the test process exits.
 pub(super) struct Stub {
     pub(super) url: String,
-    /// The certificate by which it is known, if it speaks TLS.
+    /// The server's certificate in PEM format, or empty without TLS.
     pub(super) pem: String,
 }
 
@@ -94,7 +95,7 @@ impl Stub {
         let url = format!("{scheme}://{}", listener.local_addr()?);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                // Who does not like the certificate goes away.
+                // Ignore errors, because a client that rejects the certificate disconnects.
                 let _ = match &tls {
                     None => respond(stream, &*answer),
                     Some(config) => secured(stream, Arc::clone(config), &*answer),

@@ -1,4 +1,4 @@
-//! Flags of what logins go by, and of templated policies.
+//! Flags of `acl auth-method`, `acl binding-rule` and `acl templated-policy`.
 
 use clap::{Args, Subcommand};
 
@@ -9,19 +9,19 @@ use crate::args::client::ClientArgs;
 pub(crate) enum MethodCommand {
     /// Create an auth method.
     Create(Box<MethodCreateArgs>),
-    /// Delete an auth method, with the tokens that it gave and its binding rules.
+    /// Delete an auth method, its binding rules and all tokens created through it.
     Delete(NameDeleteArgs),
     /// List all auth methods.
     List(ShowArgs),
     /// Show an auth method.
     Read(NameReadArgs),
-    /// Change what is given of an auth method.
+    /// Update the specified fields of an auth method.
     Update(Box<MethodUpdateArgs>),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct NameDeleteArgs {
-    /// Its name.
+    /// Name of the auth method.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
     #[command(flatten)]
@@ -30,51 +30,51 @@ pub(crate) struct NameDeleteArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct NameReadArgs {
-    /// Its name.
+    /// Name of the auth method or templated policy.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) show: ShowArgs,
 }
 
-/// How an auth method is set up.
+/// The settings of an auth method.
 #[derive(Debug, Args)]
 pub(crate) struct MethodArgs {
-    /// A text for people.
+    /// Description of the auth method.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
-    /// A name for people.
+    /// Name of the auth method to display in user interfaces.
     #[arg(long, value_name = "TEXT")]
     pub(crate) display_name: Option<String>,
-    /// How long its tokens hold, such as 8h (1m to 24h); for good when not given.
+    /// Lifetime of the tokens created by logins, from 1m to 24h, such as 8h. Default: tokens never expire.
     #[arg(long, value_name = "DURATION")]
     pub(crate) max_token_ttl: Option<String>,
-    /// Where its tokens hold: `local` for this datacenter, or `global`.
+    /// Scope of the tokens created by logins: `local` (this datacenter only) or `global`.
     #[arg(long, value_name = "LOCALITY")]
     pub(crate) token_locality: Option<String>,
-    /// What its tokens are called, such as '${auth_method_name}-${value.user}'.
+    /// Template for the names of the tokens created by logins, such as '${auth_method_name}-${value.user}'.
     #[arg(long, value_name = "TEXT")]
     pub(crate) token_name_format: Option<String>,
-    /// Its configuration, as JSON; `@FILE` for a file, `-` for standard input.
+    /// Auth method configuration as JSON. Use `@FILE` to read it from a file, or `-` for stdin.
     #[arg(long, value_name = "JSON")]
     pub(crate) config: Option<String>,
-    /// Of type kubernetes: the address of the API server.
+    /// Address of the Kubernetes API server (type kubernetes only).
     #[arg(long, value_name = "URL")]
     pub(crate) kubernetes_host: Option<String>,
-    /// Of type kubernetes: the authority of its certificate, as PEM or `@FILE`.
+    /// CA certificate of the Kubernetes API server, as PEM or `@FILE` (type kubernetes only).
     #[arg(long, value_name = "PEM", allow_hyphen_values = true)]
     pub(crate) kubernetes_ca_cert: Option<String>,
-    /// Of type kubernetes: the token of a service account that may ask for reviews.
+    /// JWT of a Kubernetes service account that may create token reviews (type kubernetes only).
     #[arg(long, value_name = "JWT")]
     pub(crate) kubernetes_service_account_jwt: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct MethodCreateArgs {
-    /// Its name.
+    /// Name of the new auth method.
     #[arg(long)]
     pub(crate) name: String,
-    /// What it goes by: jwt, kubernetes or oidc.
+    /// Type of the auth method: jwt, kubernetes or oidc.
     #[arg(long = "type", value_name = "TYPE")]
     pub(crate) kind: String,
     #[command(flatten)]
@@ -85,10 +85,10 @@ pub(crate) struct MethodCreateArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct MethodUpdateArgs {
-    /// Its name.
+    /// Name of the auth method to update.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
-    /// Clear what is not given.
+    /// Clear all fields that are not specified.
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]
@@ -107,13 +107,13 @@ pub(crate) enum BindingCommand {
     List(BindingListArgs),
     /// Show a binding rule.
     Read(IdReadArgs),
-    /// Change what is given of a binding rule.
+    /// Update the specified fields of a binding rule.
     Update(BindingUpdateArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct IdDeleteArgs {
-    /// Its id, or the beginning of it that no other has.
+    /// ID of the binding rule, or a unique prefix of the ID.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) id: String,
     #[command(flatten)]
@@ -122,7 +122,7 @@ pub(crate) struct IdDeleteArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct IdReadArgs {
-    /// Its id, or the beginning of it that no other has.
+    /// ID of the binding rule, or a unique prefix of the ID.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) id: String,
     #[command(flatten)]
@@ -131,36 +131,37 @@ pub(crate) struct IdReadArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct BindingListArgs {
-    /// Those of this auth method alone.
+    /// List only the binding rules of this auth method.
     #[arg(long, value_name = "NAME")]
     pub(crate) method: Option<String>,
     #[command(flatten)]
     pub(crate) show: ShowArgs,
 }
 
-/// What a binding rule gives, and to whom.
+/// The contents of a binding rule.
 #[derive(Debug, Args)]
 pub(crate) struct BindingArgs {
-    /// A text for people.
+    /// Description of the binding rule.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
-    /// What it gives: service, node, role, policy or templated-policy.
+    /// Type of the binding to add to the token: service, node, role, policy or templated-policy.
     #[arg(long, value_name = "TYPE")]
     pub(crate) bind_type: Option<String>,
-    /// The name of that, such as 'web-${value.user}'.
+    /// Name of the service, node, role or policy to bind. May contain variables, as in 'web-${value.user}'.
     #[arg(long, value_name = "NAME")]
     pub(crate) bind_name: Option<String>,
-    /// A variable of a templated policy, such as 'name:${value.user}'; may be repeated.
+    /// Variable for a templated policy, such as 'name:${value.user}'; may be repeated.
     #[arg(long, value_name = "NAME:VALUE")]
     pub(crate) bind_vars: Vec<String>,
-    /// To whom, such as 'value.user == bob'; to all when not given.
+    /// Expression that selects the logins to which the rule applies, such as 'value.user == bob'. Default:
+    /// all logins.
     #[arg(long, value_name = "EXPRESSION")]
     pub(crate) selector: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct BindingCreateArgs {
-    /// The auth method.
+    /// Name of the auth method to which the rule applies.
     #[arg(long, value_name = "NAME")]
     pub(crate) method: String,
     #[command(flatten)]
@@ -171,10 +172,10 @@ pub(crate) struct BindingCreateArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct BindingUpdateArgs {
-    /// Its id, or the beginning of it that no other has.
+    /// ID of the binding rule, or a unique prefix of the ID.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) id: String,
-    /// Clear what is not given.
+    /// Clear all fields that are not specified.
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]
@@ -187,7 +188,7 @@ pub(crate) struct BindingUpdateArgs {
 pub(crate) enum TemplateCommand {
     /// List all templated policies.
     List(ShowArgs),
-    /// Show the policy that comes of one.
+    /// Show the policy that a templated policy generates from the specified variables.
     Preview(PreviewArgs),
     /// Show a templated policy.
     Read(NameReadArgs),
@@ -195,10 +196,10 @@ pub(crate) enum TemplateCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct PreviewArgs {
-    /// Its name, such as builtin/service.
+    /// Name of the templated policy, such as builtin/service.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
-    /// A variable, such as name:web; may be repeated.
+    /// Template variable, such as name:web; may be repeated.
     #[arg(long, value_name = "NAME:VALUE")]
     pub(crate) var: Vec<String>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `acl binding-rule`.
+//! Implements the `acl binding-rule` subcommands.
 
 use serde_json::{Map, Value};
 

@@ -1,4 +1,4 @@
-//! `acl explain`.
+//! Implements `acl explain`, which shows whether a token is allowed an operation and which rule decides.
 
 use serde_json::Value;
 
@@ -61,7 +61,7 @@ pub(super) async fn run(args: ExplainArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// The rule that decides, and where it comes from.
+/// Formats the deciding rule and its source, such as a policy or the default policy.
 fn by(row: &Value) -> String {
     let source = row["Source"].as_str().unwrap_or_default();
     match row["Rule"].as_str() {

@@ -1,4 +1,4 @@
-//! What a token or role is given, from flags to fields of its row.
+//! Converts command-line flags into the policies, roles and identities that are attached to a token or role.
 
 use serde_json::{Map, Value, json};
 
@@ -6,10 +6,10 @@ use super::{Failure, Kind, policy, role};
 use crate::args::acl::{GivenArgs, RolesArgs};
 use crate::client::Client;
 
-/// Fields, and what comes into each.
+/// The four grant fields of a token or role, each as its JSON field name and the values to add.
 pub(super) type Given = [(&'static str, Vec<Value>); 4];
 
-/// Reads the flags; abbreviated ids are looked up.
+/// Builds the grants from command-line flags, resolving ID prefixes through the server.
 pub(super) async fn read(args: &GivenArgs, roles: &RolesArgs, client: &mut Client) -> Result<Given, Failure> {
     let services = args.service_identity.iter().map(|text| service(text));
     let nodes = args.node_identity.iter().map(|text| node(text));
@@ -44,7 +44,7 @@ async fn links(
     Ok(links)
 }
 
-/// `NAME` or `NAME:DC1,DC2`
+/// Parses a service identity of the form `NAME` or `NAME:DC1,DC2`.
 fn service(text: &str) -> Result<Value, Failure> {
     match text.split(':').collect::<Vec<_>>()[..] {
         [name] => Ok(json!({ "ServiceName": name })),
@@ -56,7 +56,7 @@ fn service(text: &str) -> Result<Value, Failure> {
     }
 }
 
-/// `NAME:DC`
+/// Parses a node identity of the form `NAME:DC`.
 fn node(text: &str) -> Result<Value, Failure> {
     match text.split(':').collect::<Vec<_>>()[..] {
         [name, datacenter] => Ok(json!({ "NodeName": name, "Datacenter": datacenter })),
@@ -64,7 +64,8 @@ fn node(text: &str) -> Result<Value, Failure> {
     }
 }
 
-/// Adds to what a field holds. A service that is there gets the datacenters that are named now.
+/// Appends values to a list field of `row`, without duplicates. A service identity replaces an existing one
+/// with the same name, which updates its datacenters.
 pub(super) fn add(row: &mut Map<String, Value>, field: &str, new: Vec<Value>) {
     if new.is_empty() {
         return;
@@ -86,7 +87,7 @@ pub(super) fn add(row: &mut Map<String, Value>, field: &str, new: Vec<Value>) {
     row.insert(field.to_owned(), Value::Array(all));
 }
 
-/// What is given nothing may do nothing, which nobody wants.
+/// Returns an error if there are no grants, because such a token or role would have no permissions.
 pub(super) fn some(kind: &Kind, given: &Given) -> Result<(), Failure> {
     if given.iter().any(|(_, all)| !all.is_empty()) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! `acl auth-method`.
+//! Implements the `acl auth-method` subcommands.
 
 use serde_json::{Map, Value, json};
 
@@ -66,7 +66,7 @@ async fn update(args: MethodUpdateArgs, ui: &mut Ui<'_>) -> Outcome {
     show::one(&KIND, &written, &args.show, ui)
 }
 
-/// Puts what is given in the place of what is there.
+/// Overwrites the fields of `row` that were set on the command line.
 fn add(row: &mut Map<String, Value>, args: MethodArgs, ui: &mut Ui<'_>) -> Outcome {
     row.extend(fields([
         ("Description", args.description),

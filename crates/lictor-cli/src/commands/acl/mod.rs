@@ -1,5 +1,6 @@
-//! `acl`: tokens, and the policies and roles that they get their rights by. Rows stay as the server has them, so that an
-//! update keeps fields that nobody here knows.
+//! Implements the `acl` subcommands for tokens, policies, roles, auth methods and binding rules.
+//!
+//! Objects are handled as raw JSON, so that an update preserves fields that this client does not know.
 
 mod binding;
 mod explain;
@@ -22,18 +23,18 @@ use crate::args::acl::{
 };
 use crate::client::{Call, Client, ClientError};
 
-/// How long an id is that is not abbreviated.
+/// Length of a full UUID. An ID of any other length is treated as a prefix.
 const ID_CHARS: usize = 36;
 
-/// One of the tables of access control.
+/// Describes one kind of ACL object, such as tokens or policies.
 struct Kind {
-    /// As paths and texts have it.
+    /// Name used in API paths and messages.
     name: &'static str,
-    /// Where all rows are.
+    /// API path that lists all objects of this kind.
     all: &'static str,
-    /// The field with the id.
+    /// JSON field that holds the object's ID.
     id: &'static str,
-    /// What is printed of a row, in order. Fields have these names without blanks.
+    /// Labels of the fields to print, in order. Removing the spaces from a label gives the JSON field name.
     labels: &'static [&'static str],
 }
 
@@ -88,13 +89,13 @@ async fn set_agent_token(args: &AgentTokenArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(ui.line(format_args!("ACL token {purpose:?} set successfully"))?)
 }
 
-/// Text that is given itself, as `@FILE`, or as `-` for standard input.
+/// Reads a text argument that is a literal, `@FILE`, or `-` for standard input.
 fn text(argument: &str, ui: &mut Ui<'_>) -> Result<String, Failure> {
     let text = String::from_utf8(ui.data(argument)?);
     text.map_err(|error| Failure::error(format_args!("{argument} is not valid UTF-8: {error}")))
 }
 
-/// The fields of a row that were given.
+/// Builds a JSON object from the fields that have a value.
 fn fields<const N: usize>(given: [(&str, Option<String>); N]) -> Map<String, Value> {
     let given = given
         .into_iter()
@@ -102,7 +103,7 @@ fn fields<const N: usize>(given: [(&str, Option<String>); N]) -> Map<String, Val
     given.collect()
 }
 
-/// What is given as `NAME:VALUE` or `NAME=VALUE`.
+/// Parses `NAME:VALUE` or `NAME=VALUE` pairs into a JSON object.
 fn variables(given: &[String]) -> Result<Value, Failure> {
     let mut variables = Map::new();
     for pair in given {
@@ -115,12 +116,12 @@ fn variables(given: &[String]) -> Result<Value, Failure> {
 }
 
 impl Kind {
-    /// The name within a line.
+    /// Returns the name for use within a sentence, such as "auth method".
     fn words(&self) -> String {
         self.name.replace('-', " ")
     }
 
-    /// The name at the beginning of a line.
+    /// Returns the name for the start of a sentence, such as "Auth method".
     fn title(&self) -> String {
         let words = self.words();
         let (first, rest) = words.split_at(1);
@@ -156,7 +157,7 @@ impl Kind {
         Ok(())
     }
 
-    /// The row with that id, or else with that name.
+    /// Fetches an object by its ID, or by its name if no ID was specified.
     async fn find(&self, which: &WhichArgs, client: &mut Client) -> Result<Map<String, Value>, Failure> {
         match (which.id.as_str(), which.name.as_str()) {
             ("", "") => Err(Failure(
@@ -170,7 +171,8 @@ impl Kind {
         }
     }
 
-    /// The row with this id or name, which is a part of the path where it is not the id.
+    /// Fetches the object whose `key_field` (`ID` or `name`) equals `key`. A lookup by name adds `name/` to
+    /// the path, unless the name is the object's ID.
     async fn fetch(&self, by: &str, key: &str, client: &mut Client) -> Result<Map<String, Value>, Failure> {
         let below = if by == "name" && self.id != "Name" {
             "name/"
@@ -190,7 +192,7 @@ impl Kind {
         })
     }
 
-    /// The id that begins like this.
+    /// Resolves an ID prefix to the full ID. Fails unless exactly one object matches.
     async fn whole_id(&self, part: &str, client: &mut Client) -> Result<String, Failure> {
         if part.len() == ID_CHARS {
             return Ok(part.to_owned());
@@ -216,7 +218,7 @@ impl Kind {
         row.get(self.id).and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// Writes a row that is new.
+    /// Creates an object and returns it as stored by the server.
     async fn create(&self, row: Map<String, Value>, client: &mut Client) -> Result<Value, Failure> {
         let answer = client
             .send(Call::put(
@@ -228,7 +230,7 @@ impl Kind {
         row.map_err(|error| Failure(format!("Failed to create new {}: {error}", self.words())))
     }
 
-    /// Writes a row in the place of the one with its id.
+    /// Replaces the object that has the same ID and returns it as stored by the server.
     async fn update(&self, row: Map<String, Value>, client: &mut Client) -> Result<Value, Failure> {
         let id = self.id_of(&row).to_owned();
         let call = format!("acl/{}/{id}", self.name);
@@ -240,7 +242,7 @@ impl Kind {
     }
 }
 
-/// Leaves only what says which row it is.
+/// Removes all fields except `ID` and `Name`.
 fn clear(row: &mut Map<String, Value>) {
     row.retain(|field, _| field == "ID" || field == "Name");
 }

@@ -1,4 +1,4 @@
-//! `acl policy`.
+//! Implements the `acl policy` subcommands.
 
 use serde_json::{Map, Value};
 

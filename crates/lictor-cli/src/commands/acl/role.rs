@@ -1,4 +1,4 @@
-//! `acl role`.
+//! Implements the `acl role` subcommands.
 
 use super::{Kind, Outcome, Ui, clear, fields, given, show};
 use crate::args::acl::{RoleCommand, RoleCreateArgs, RoleUpdateArgs, RolesArgs};

@@ -1,4 +1,4 @@
-//! Rows of access control as people and programs read them. Scripts look for the labels, which are Consul's.
+//! Prints ACL objects as text or JSON. The labels match Consul's, because scripts depend on them.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -14,9 +14,9 @@ use crate::commands::json;
 
 type Show = fn(&Value) -> String;
 
-/// Labels that are shown when they are asked for.
+/// Labels that are printed only with `-meta`.
 const META: [&str; 3] = ["Hash", "Create Index", "Modify Index"];
-/// Labels of fields that only some rows have.
+/// Labels that are printed only if the object has the field.
 const RARE: [&str; 8] = [
     "Hash",
     "Auth Method",
@@ -27,9 +27,9 @@ const RARE: [&str; 8] = [
     "TokenNameFormat",
     "BindVars",
 ];
-/// Labels that lists leave out.
+/// Labels that are omitted from list output.
 const LONG: [&str; 3] = ["MaxTokenTTL", "TokenLocality", "TokenNameFormat"];
-/// What a row is given, and how one of it looks.
+/// The label and formatter for each kind of grant that a token or role can have.
 const GIVEN: [(&str, Show); 5] = [
     ("Policies", link),
     ("Roles", link),
@@ -53,7 +53,8 @@ pub(super) fn one(kind: &Kind, row: &Value, args: &ShowArgs, ui: &mut Ui<'_>) ->
     Ok(())
 }
 
-/// Rows below their names; tokens, which have none, one after the other.
+/// Prints a list of objects, each under its name or ID. Tokens have no name and are printed without a
+/// heading.
 pub(super) fn all(kind: &Kind, rows: &[Value], args: &ShowArgs, ui: &mut Ui<'_>) -> Outcome {
     if args.format == Output::Json {
         return json(ui, &rows);
@@ -69,7 +70,7 @@ pub(super) fn all(kind: &Kind, rows: &[Value], args: &ShowArgs, ui: &mut Ui<'_>)
     Ok(())
 }
 
-/// The field that stands above the others in a list.
+/// Returns the field that serves as an object's heading in list output.
 fn title(kind: &Kind) -> Option<&'static str> {
     match kind.name {
         "token" => None,
@@ -78,7 +79,7 @@ fn title(kind: &Kind) -> Option<&'static str> {
     }
 }
 
-/// A token with all that its policies and roles say.
+/// Prints a token together with its roles and the rules of its policies.
 pub(super) fn expanded(kind: &Kind, row: &Value, args: &ShowArgs, ui: &mut Ui<'_>) -> Outcome {
     let Some(policies) = row.get("ExpandedPolicies") else {
         return Err(Failure(
@@ -91,7 +92,8 @@ pub(super) fn expanded(kind: &Kind, row: &Value, args: &ShowArgs, ui: &mut Ui<'_
     let mut text = head(kind, row, args, "") + "Policies:\n";
     let below = |value: &Value| value.as_array().cloned().unwrap_or_default();
     for policy in below(policies) {
-        // What comes of an identity has a long made-up name, and says in its description what it is.
+        // The synthetic policy of an identity has a generated name, so only its description says where it
+        // comes from.
         let _ = writeln!(text, "\tPolicy Name: {}", cell(&policy, "Name"));
         for label in ["ID", "Description"] {
             let _ = writeln!(text, "\t\t{label}: {}", cell(&policy, label));
@@ -116,7 +118,8 @@ pub(super) fn expanded(kind: &Kind, row: &Value, args: &ShowArgs, ui: &mut Ui<'_
     Ok(())
 }
 
-/// The fields, each on a line. Where lines are indented the name stands above them.
+/// Formats the scalar fields, one per line. A non-empty `indent` selects list output, in which the heading
+/// field is omitted.
 fn head(kind: &Kind, row: &Value, args: &ShowArgs, indent: &str) -> String {
     let meta = if args.meta == Some(true) { &META[..] } else { &[] };
     let labels = kind.labels.iter().chain(meta);
@@ -149,7 +152,7 @@ fn given(row: &Value, indent: &str) -> String {
     text
 }
 
-/// A field in the form that Consul's commands have for it.
+/// Formats a field value as Consul's CLI does.
 fn cell(row: &Value, field: &str) -> String {
     match row.get(field) {
         None | Some(Value::Null) => String::new(),
@@ -177,7 +180,7 @@ fn link(to: &Value) -> String {
     format!("{} - {}", cell(to, "ID"), cell(to, "Name"))
 }
 
-/// Nowhere named means everywhere.
+/// Formats the datacenter list. An empty list means all datacenters.
 fn datacenters(row: &Value) -> String {
     Some(cell(row, "Datacenters"))
         .filter(|all| !all.is_empty())

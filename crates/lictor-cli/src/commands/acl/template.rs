@@ -1,4 +1,4 @@
-//! `acl templated-policy`.
+//! Implements the `acl templated-policy` subcommands.
 
 use std::collections::BTreeMap;
 

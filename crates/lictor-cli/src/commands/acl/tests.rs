@@ -29,7 +29,7 @@ Roles:
 
 ";
 
-/// Where the last request went, and what it carried.
+/// Returns the method and path of the last request, and its JSON body.
 fn last(ran: &Ran) -> (&str, Value) {
     let request = ran.asked.last().expect("the command should send a request");
     let (target, body) = request

@@ -1,4 +1,4 @@
-//! `acl token`.
+//! Implements the `acl token` subcommands.
 
 use serde_json::{Map, Value};
 
@@ -23,7 +23,7 @@ pub(super) const KIND: Kind = Kind {
     ],
 };
 
-/// The token of requests without one, which has a name instead of an id.
+/// The CLI alias and the accessor ID of the anonymous token.
 const ANONYMOUS: (&str, &str) = ("anonymous", "00000000-0000-0000-0000-000000000002");
 
 pub(super) async fn run(command: TokenCommand, ui: &mut Ui<'_>) -> Outcome {
@@ -48,7 +48,7 @@ async fn id(which: &TokenIdArgs, client: &mut Client) -> Result<String, Failure>
     }
 }
 
-/// The accessor id that is meant.
+/// Resolves an ID prefix, or the alias `anonymous`, to a full accessor ID.
 pub(super) async fn whole_id(id: &str, client: &mut Client) -> Result<String, Failure> {
     match id {
         id if id == ANONYMOUS.0 => Ok(ANONYMOUS.1.to_owned()),
@@ -56,7 +56,7 @@ pub(super) async fn whole_id(id: &str, client: &mut Client) -> Result<String, Fa
     }
 }
 
-/// Answers the row of a token.
+/// Fetches a token as a JSON object.
 async fn fetch(id: &str, expanded: bool, client: &mut Client) -> Result<Map<String, Value>, Failure> {
     let path = format!("acl/token/{id}");
     let row = client
@@ -73,7 +73,7 @@ async fn read(args: &TokenReadArgs, ui: &mut Ui<'_>) -> Outcome {
     };
     let expanded = args.expanded == Some(true);
     if expanded && id == "self" {
-        // Only tokens that are asked for by their id are expanded.
+        // The server expands a token only when it is requested by accessor ID.
         id = KIND.id_of(&fetch(&id, false, &mut client).await?).to_owned();
     }
     let row = Value::Object(fetch(&id, expanded, &mut client).await?);

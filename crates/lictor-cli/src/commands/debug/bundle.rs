@@ -1,4 +1,4 @@
-//! The folder that everything is gathered into, and the archive made of it.
+//! The debug bundle: a directory of captured files that is optionally compressed into a `.tar.gz` archive.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -9,7 +9,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Map, Value};
 
-/// Something on the disk does not work.
+/// A failure to create or write the debug bundle.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BundleError {
     #[error("output path {} already exists", .0.display())]
@@ -26,10 +26,12 @@ pub(super) struct Bundle {
 }
 
 impl Bundle {
-    /// Makes the folder.
+    /// Creates the bundle directory.
     ///
     /// # Errors
-    /// When it, or the archive, is there already or cannot be made.
+    ///
+    /// Returns an error if the directory or the archive already exists, or if the directory cannot be
+    /// created.
     pub(super) fn create(folder: PathBuf, archive: bool) -> Result<Self, BundleError> {
         let bundle = Self {
             folder,
@@ -51,7 +53,7 @@ impl Bundle {
         Ok(bundle)
     }
 
-    /// Where everything is in the end.
+    /// Returns the path of the finished bundle: the archive, or the directory if archiving is disabled.
     pub(super) fn result(&self) -> PathBuf {
         if !self.archive {
             return self.folder.clone();
@@ -73,7 +75,7 @@ impl Bundle {
         file.and_then(|mut file| file.write_all(bytes)).map_err(at(&path))
     }
 
-    /// Notes what could not be gathered.
+    /// Records that a target could not be captured, and the reason.
     pub(super) fn miss(&mut self, name: &str, why: String) {
         self.missing.insert(name.to_owned(), Value::String(why));
     }
@@ -82,7 +84,8 @@ impl Bundle {
         Value::Object(self.missing.clone())
     }
 
-    /// Packs the folder if that was asked for, and answers where everything is.
+    /// Replaces the directory with an archive if archiving is enabled. Returns the path of the finished
+    /// bundle.
     pub(super) fn finish(self) -> Result<PathBuf, BundleError> {
         let result = self.result();
         if self.archive {
@@ -93,7 +96,7 @@ impl Bundle {
     }
 }
 
-/// A bundle tells more of a server than everybody on the machine need know.
+/// Returns options that create a file with mode 0600, because a bundle contains sensitive server details.
 fn private() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600);

@@ -1,11 +1,11 @@
-//! `debug`: gathers what helps to look into a problem, over some time, into a folder or an archive.
+//! Implements `debug`, which captures diagnostic data over a period of time into a directory or an archive.
 //!
 //! ```text
-//! agent.json, host.json, members.json, raft.json   once, at the start
-//! metrics.json                                     one line each interval
-//! metrics-N.prom                                   the same in the text format of Prometheus, a file each interval
-//! consul.log                                       the log as it is written, at the finest level
-//! index.json                                       what was gathered, when, and what could not be
+//! agent.json, host.json, members.json, raft.json   captured once, at the start
+//! metrics.json                                     one line per interval
+//! metrics-N.prom                                   metrics in Prometheus text format, one file per interval
+//! consul.log                                       the agent's log stream at TRACE level
+//! index.json                                       capture settings, targets, and targets that failed
 //! ```
 
 mod bundle;
@@ -29,7 +29,7 @@ use bundle::Bundle;
 const DURATION_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MIN: Duration = Duration::from_secs(5);
 
-/// What can be gathered, and what it comes from if that is one question.
+/// Capture targets. A target that is captured with a single request also has its API path.
 const TARGETS: [(&str, Option<&str>); 6] = [
     ("metrics", None),
     ("logs", None),
@@ -38,7 +38,7 @@ const TARGETS: [(&str, Option<&str>); 6] = [
     ("members", Some("agent/members")),
     ("raft", Some("operator/raft/configuration")),
 ];
-/// Profiles of a Go program; there are none here.
+/// Consul's target for Go runtime profiles. Accepted for compatibility and ignored.
 const PPROF: &str = "pprof";
 
 #[derive(Debug, Deserialize)]
@@ -101,7 +101,7 @@ pub(crate) async fn run(args: DebugArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// The targets, or what is wrong with the flags.
+/// Validates the flags and returns the selected targets.
 fn check(args: &DebugArgs) -> Result<Vec<&'static str>, String> {
     if !args.rest.is_empty() {
         return Err("debug: Too many arguments provided, expected 0".to_owned());
@@ -136,7 +136,7 @@ fn check(args: &DebugArgs) -> Result<Vec<&'static str>, String> {
 
 fn default_folder() -> PathBuf {
     let now = OffsetDateTime::from(SystemTime::now()).truncate_to_second();
-    // A colon is no good in a name of a file.
+    // Some file systems and tools do not accept colons in file names.
     let now = now.format(&Rfc3339).unwrap_or_default().replace(':', "-");
     PathBuf::from(format!("lictor-debug-{now}"))
 }
@@ -168,14 +168,14 @@ async fn gather_once(client: &mut Client, targets: &[&str], bundle: &mut Bundle,
     Ok(())
 }
 
-/// One thing that is not there is no reason to have nothing.
+/// Prints a warning and records a failed target in the bundle, so that the rest of the capture can continue.
 fn missed(name: &str, error: &ClientError, bundle: &mut Bundle, ui: &mut Ui<'_>) -> Outcome {
     ui.warn(format_args!("==> Failed to capture {name}: {error}"))?;
     bundle.miss(name, error.to_string());
     Ok(())
 }
 
-/// What changes is read for a while.
+/// Settings for capturing the targets that change over time: metrics and logs.
 struct Gathering {
     metrics: bool,
     logs: bool,
@@ -184,7 +184,7 @@ struct Gathering {
 }
 
 impl Gathering {
-    /// Until the time is over, or this process is asked to end.
+    /// Captures until the duration elapses or the process receives a shutdown signal.
     async fn run(
         &self,
         client: &mut Client,
@@ -255,7 +255,7 @@ async fn read_metrics(client: &mut Client, bundle: &mut Bundle, round: u64, ui: 
     }
 }
 
-/// The same metrics, and more of each histogram, for tools that read the text format of Prometheus.
+/// Captures the metrics in Prometheus text format, which has more histogram detail than the JSON format.
 async fn read_prometheus(client: &mut Client, bundle: &mut Bundle, round: u64, ui: &mut Ui<'_>) -> Outcome {
     let call = Call::get("agent/metrics").with("format", "prometheus");
     let answer = match client.send(call).await {

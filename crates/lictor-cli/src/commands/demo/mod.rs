@@ -1,7 +1,7 @@
-//! `demo`: gives a fresh server something to look at, and takes it away again.
+//! Implements `demo`, which fills an empty server with changing sample data and removes the data on exit.
 //!
 //! ```text
-//! is the server free? ─> the shop opens ─> a step a second, until a signal or the time is over ─> it closes
+//! check that the server is unused ─> set up ─> one step per second, until a signal or the deadline ─> clean up
 //! ```
 
 mod shop;
@@ -16,9 +16,9 @@ use crate::args::demo::DemoArgs;
 use crate::client::endpoint::Address;
 use shop::Shop;
 
-/// Pause between two steps.
+/// Interval between demo steps.
 const STEP: Duration = Duration::from_secs(1);
-/// Longest time for one step. A signal is obeyed between two steps, so that nothing is written after the end.
+/// Timeout for one step. Signals are handled only between steps, so that no write can follow the cleanup.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(args: &DemoArgs, ui: &mut Ui<'_>) -> Outcome {
@@ -48,7 +48,7 @@ pub(crate) async fn run(args: &DemoArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// A step a second, until the time is over or a signal comes.
+/// Runs one step per second until `duration` elapses or a shutdown signal arrives.
 async fn play(shop: &mut Shop, length: Option<Duration>, stops: &mut Stops) -> Outcome {
     let mut steps = interval(STEP);
     steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -75,10 +75,10 @@ async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, Failure> {
     timeout(STEP_TIMEOUT, step).await.map_err(late)
 }
 
-/// Says what there is to see, in lines that work as they are printed.
+/// Prints a description of the demo and example commands that can be run as printed.
 fn introduce(address: &Address, flag: Option<&str>, ui: &mut Ui<'_>) -> Outcome {
     let program = crate::out::started_as();
-    // Who has the address in the environment has it there for these commands, too.
+    // Repeat only an explicit flag. An address set in the environment applies to the example commands too.
     let at = flag.map(|flag| format!(" -http-addr={flag}")).unwrap_or_default();
     ui.line(
         "Simulating a small shop until you press Ctrl-C: configuration keys, an order counter, a lock \

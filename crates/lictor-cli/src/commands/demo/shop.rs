@@ -1,4 +1,4 @@
-//! What the demo plays: a shop's keys, the lock of its workers, and its services.
+//! The demo scenario: a simulated shop with configuration keys, a lock shared by two workers, and services.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -7,13 +7,13 @@ use crate::client::{Call, Client, ClientError};
 use crate::commands::kv::Entry;
 use crate::commands::{Failure, query_failed};
 
-/// Holds all of the demo's keys.
+/// Prefix of all demo keys.
 const FOLDER: &str = "demo/";
-/// Counts up.
+/// Key of the order counter, which is incremented at every step.
 pub(super) const ORDERS: &str = "demo/shop/orders";
-/// Held by one worker at a time.
+/// Key of the lock that the two workers hold in turn.
 pub(super) const LOCK: &str = "demo/shop/leader";
-/// Its configuration, which nobody changes but the one who watches.
+/// Configuration keys. The demo writes them once, so the user can experiment with them.
 const CONFIGURATION: [(&str, &str); 5] = [
     ("demo/shop/config/currency", "EUR"),
     ("demo/shop/config/features/gift-wrap", "true"),
@@ -24,16 +24,17 @@ const CONFIGURATION: [(&str, &str); 5] = [
         r#"{"from": "shop@example.com", "retries": 3}"#,
     ),
 ];
-/// Marks a key as the demo's, so that one that was killed can be followed by another.
+/// KV flags value that marks a key as owned by the demo, so that a new run can reuse the keys of a killed
+/// run.
 const FLAGS: u64 = 0xde_30;
 const WORKERS: [&str; 2] = ["worker-a", "worker-b"];
-/// Id, name and port. The last one fails now and then.
+/// ID, name and port of each service instance. The last instance fails periodically.
 const SERVICES: [(&str, &str, u16); 3] = [
     ("demo-web-1", "demo-web", 8081),
     ("demo-web-2", "demo-web", 8082),
     ("demo-payments-1", "demo-payments", 8090),
 ];
-/// Steps between two changes of the lock's holder, and between two reports of the services.
+/// Number of steps between lock handoffs and between health check updates.
 const BEAT: u64 = 4;
 
 #[derive(Debug, Deserialize)]
@@ -42,11 +43,11 @@ struct Created {
     id: String,
 }
 
-/// The shop, and what is open of it.
+/// State of the running demo.
 #[derive(Debug)]
 pub(super) struct Shop {
     client: Client,
-    /// The session of the worker that holds the lock.
+    /// ID of the session that currently holds the lock.
     session: Option<String>,
 }
 
@@ -58,7 +59,8 @@ impl Shop {
         }
     }
 
-    /// Refuses a server that holds keys of others, and with `force` only those that would be written over.
+    /// Returns an error if the server has keys outside the demo prefix, or if the demo would overwrite a key
+    /// that it does not own. `force` skips the first check.
     pub(super) async fn refuse_others(&mut self, force: bool) -> Result<(), Failure> {
         if !force {
             let call = Call::get("kv/")
@@ -97,9 +99,9 @@ impl Shop {
         }
     }
 
-    /// Writes the configuration and registers the services.
+    /// Writes the configuration keys and registers the services.
     pub(super) async fn open(&mut self) -> Result<(), ClientError> {
-        // A worker of a demo that was killed may hold it for some time yet.
+        // The session of a killed demo run may still hold the lock until its TTL expires.
         self.client.send(Call::delete(&format!("kv/{LOCK}"))).await?;
         for (key, value) in CONFIGURATION {
             self.write(key, value).await?;
@@ -107,7 +109,7 @@ impl Shop {
         for (id, name, port) in SERVICES {
             let service = json!({
                 "ID": id, "Name": name, "Port": port, "Tags": ["demo"],
-                // A demo that was killed leaves nothing for long.
+                // If the demo is killed, the check expires and the service is deregistered automatically.
                 "Check": { "TTL": "15s", "Status": "passing", "DeregisterCriticalServiceAfter": "1m" },
             });
             self.put("agent/service/register", &service).await?;
@@ -115,7 +117,8 @@ impl Shop {
         Ok(())
     }
 
-    /// What happens in one second.
+    /// Increments the order counter. Every `HANDOFF_STEPS` steps, also hands off the lock and updates the
+    /// health checks.
     pub(super) async fn step(&mut self, number: u64) -> Result<(), ClientError> {
         self.write(ORDERS, &(1000 + number).to_string()).await?;
         if !number.is_multiple_of(BEAT) {
@@ -138,7 +141,7 @@ impl Shop {
         Ok(())
     }
 
-    /// One worker gives the lock back, the other takes it.
+    /// Releases the lock by destroying the current session, then acquires it for the worker `next`.
     async fn hand_over(&mut self, next: &str) -> Result<(), ClientError> {
         self.end_session().await?;
         let session = json!({ "Name": next, "TTL": "15s", "LockDelay": "0s", "Behavior": "delete" });
@@ -164,7 +167,8 @@ impl Shop {
         Ok(())
     }
 
-    /// Takes everything away again. Keys that were added beside those of the demo stay.
+    /// Removes the demo's session, keys and services. Keys that the user added under the demo prefix are
+    /// kept.
     pub(super) async fn close(&mut self) -> Result<(), ClientError> {
         self.end_session().await?;
         for key in keys() {
@@ -173,7 +177,7 @@ impl Shop {
         for (id, ..) in SERVICES {
             let path = format!("agent/service/deregister/{id}");
             match self.client.send(Call::put(&path, "")).await {
-                // It was not registered yet, or is gone already.
+                // The service was never registered or is already deregistered.
                 Ok(_) | Err(ClientError::Refused { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -195,7 +199,7 @@ impl Shop {
     }
 }
 
-/// All keys of the demo.
+/// Returns all keys that the demo writes.
 fn keys() -> impl Iterator<Item = &'static str> {
     let configuration = CONFIGURATION.into_iter().map(|(key, _)| key);
     configuration.chain([ORDERS, LOCK])

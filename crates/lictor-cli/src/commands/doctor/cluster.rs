@@ -1,4 +1,4 @@
-//! A running cluster, as one of its servers shows it.
+//! `doctor` checks for a running cluster, performed through the HTTP API of one server.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,10 @@ use crate::client::endpoint::Address;
 use crate::client::{Call, Client, ClientError};
 use crate::commands::{Failure, query_failed};
 
-/// The policy that allows everything.
+/// ID of the built-in `global-management` policy.
 const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 
-/// What is asked in the name of nobody, and what it means if that is allowed.
+/// Permissions to test without a token: the resource, the access level, and the consequence if it is allowed.
 const STRANGERS: [(&str, &str, &str); 5] = [
     ("acl", "write", "create a management token"),
     ("operator", "write", "change the cluster configuration"),
@@ -33,7 +33,7 @@ pub(super) async fn look(client: Client, now: i64) -> Result<Findings, Failure> 
         findings: Findings::default(),
         unseen: Vec::new(),
     };
-    // Everybody may ask this: who is refused here has not reached a server.
+    // This endpoint requires no token, so an error means that the server is unreachable.
     let leader: String = doctor
         .client
         .fetch(Call::get("status/leader"))
@@ -67,7 +67,7 @@ pub(super) async fn look(client: Client, now: i64) -> Result<Findings, Failure> 
 struct Doctor {
     client: Client,
     findings: Findings,
-    /// What this token may not see.
+    /// Checks that were skipped because the token lacks a permission.
     unseen: Vec<&'static str>,
 }
 
@@ -139,7 +139,7 @@ struct Session {
 }
 
 impl Doctor {
-    /// Reads what this token may see; none if it may not.
+    /// Fetches `path`. If the token lacks permission, records `check_name` as skipped and returns `None`.
     async fn see<T: DeserializeOwned>(
         &mut self,
         what: &'static str,
@@ -155,7 +155,7 @@ impl Doctor {
         }
     }
 
-    /// The connection that this command itself uses.
+    /// Checks this command's own connection for plaintext HTTP and for an expiring certificate.
     async fn way(&mut self, now: i64) {
         let address = self.client.address().clone();
         if let Address::Tcp { host, tls: false, .. } = &address
@@ -171,7 +171,7 @@ impl Doctor {
         }
     }
 
-    /// What requests without a token may do. Answers whether access is controlled.
+    /// Checks which permissions requests without a token have. Returns whether ACLs are enabled.
     async fn strangers(&mut self) -> Result<bool, Failure> {
         let questions =
             STRANGERS.map(|(resource, access, _)| json!({"Resource": resource, "Access": access}));
@@ -210,7 +210,7 @@ impl Doctor {
             let ends = token.expiration_time.as_deref();
             let ends = ends.and_then(|ends| OffsetDateTime::parse(ends, &Rfc3339).ok());
             let days = ends.map(|ends| (ends.unix_timestamp() - now) / (24 * 60 * 60));
-            // A token of a few hours is renewed by whoever makes such.
+            // Skip tokens that expire within a day: short-lived tokens are normally rotated automatically.
             if let Some(days @ 1..SOON_DAYS) = days {
                 let text = format!(
                     "Token {} ({}) expires in {days} days. Issue a replacement to its clients.",
@@ -276,7 +276,7 @@ impl Doctor {
         Ok(())
     }
 
-    /// Whether everybody can join as a server.
+    /// Checks whether the server RPC port accepts unauthenticated servers.
     async fn ports(&mut self) -> Result<(), Failure> {
         let Some(about) = self
             .see::<Value>("agent configuration (agent:read)", "agent/self")

@@ -1,4 +1,5 @@
-//! Configuration files: what they leave open, and who else can read them.
+//! `doctor` checks for configuration files: insecure settings, certificates, file permissions and free disk
+//! space.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,9 +18,9 @@ use super::Severity::{Critical, Note, Warning};
 use crate::client::os_error;
 use crate::config::{DataDir, Definitions, Listen, RuntimeConfig, Sources, read_pem};
 
-/// Little room: less than this, and than a tenth of the disk.
+/// Free disk space is reported as low if it is below this size and also below 10% of the disk.
 const ROOM_MIN_BYTES: u64 = 2 << 30;
-/// The rights of all users of a host.
+/// Unix permission bits for "other" users.
 const READ: u32 = 0o004;
 const WRITE: u32 = 0o002;
 const ENTER: u32 = 0o001;
@@ -50,7 +51,7 @@ pub(super) fn look(places: Vec<PathBuf>, definitions: Option<Definitions>, now: 
         config.peer_tls.as_ref().map(|tls| &tls.key_file),
     ];
     let mut closed: BTreeSet<PathBuf> = folders;
-    // A configuration has the cluster key, tokens, and what checks send.
+    // Configuration files can contain the encryption key, ACL tokens, and credentials used by health checks.
     closed.extend(sources.files().unwrap_or_default());
     closed.extend(keys.into_iter().flatten().cloned());
     if let DataDir::Kept(path) = &config.data_dir {
@@ -67,7 +68,7 @@ pub(super) fn look(places: Vec<PathBuf>, definitions: Option<Definitions>, now: 
     findings
 }
 
-/// Who may ask for what over HTTP.
+/// Checks the ACL settings, script checks and encryption of the HTTP API.
 fn access(config: &RuntimeConfig, findings: &mut Findings) {
     let reached = |all: &[Listen]| {
         all.iter().find_map(|listen| match listen {
@@ -77,7 +78,7 @@ fn access(config: &RuntimeConfig, findings: &mut Findings) {
     };
     let (plain, secure) = (reached(&config.http), reached(&config.https));
     let from = plain.clone().or(secure);
-    // On this host alone it is a matter of who else uses it.
+    // A loopback-only listener is exposed to local users only, which is less severe.
     let (severity, who) = match &from {
         Some(address) => (Critical, format!("anyone who can reach {address}")),
         None => (Warning, "any user on this host".to_owned()),
@@ -138,7 +139,7 @@ fn host(address: IpAddr) -> String {
     }
 }
 
-/// Certificates that do not do what they are for, or not for long.
+/// Checks that the configured certificates are usable and do not expire soon.
 fn certificates(config: &RuntimeConfig, now: i64, findings: &mut Findings) {
     let mut files = BTreeSet::new();
     if let Some(tls) = config.tls.as_ref().filter(|_| !config.https.is_empty()) {
@@ -188,7 +189,7 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     read.map_err(|error| unreadable(&error))
 }
 
-/// Whether the key is that of the certificate.
+/// Verifies that the private key matches the certificate.
 fn fit(certificate: &Path, key: &Path) -> Result<(), String> {
     let chain = read_certificates(certificate)?;
     let private = PrivateKeyDer::from_pem_file(key);
@@ -201,10 +202,11 @@ fn fit(certificate: &Path, key: &Path) -> Result<(), String> {
     })
 }
 
-/// What every user of the host may do with a file that is for the server alone, or to a folder with such files.
+/// Reports a sensitive file that is world-readable or world-writable, or a sensitive directory that is
+/// world-writable. Paths that other users cannot traverse are not reported.
 fn rights(path: &Path, findings: &mut Findings) {
     let (Ok(whole), Ok(found)) = (std::path::absolute(path), fs::metadata(path)) else {
-        // What is missing is told of where it is needed.
+        // A missing file is reported by the check that reads it.
         return;
     };
     let mode = |path: &Path| fs::metadata(path).map_or(0, |found| found.permissions().mode());
@@ -224,7 +226,7 @@ fn rights(path: &Path, findings: &mut Findings) {
 }
 
 fn room(path: &Path, findings: &mut Findings) {
-    // It is made at the first start.
+    // The data directory may not exist before the first start, so use its nearest existing ancestor.
     let Some(there) = path.ancestors().find(|folder| folder.exists()) else {
         return;
     };

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use crate::testing::{Ran, run};
 
-/// Runs `doctor` on a configuration in a folder that every user may enter.
+/// Writes a configuration file into `dir`, makes the directory accessible to all users, and runs `doctor` on
+/// the file.
 fn doctor(folder: &Path, configuration: &str) -> Ran {
     let file = folder.join("a.hcl");
     let whole = format!("server = true\nbootstrap = true\ndata_dir = {folder:?}\n{configuration}\n");

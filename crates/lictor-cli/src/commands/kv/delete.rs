@@ -1,3 +1,4 @@
+//! Implements `kv delete`.
 use super::{Failure, Outcome, Ui, missing_key, one, without_slash};
 use crate::args::kv::DeleteArgs;
 use crate::client::Call;

@@ -1,3 +1,4 @@
+//! Implements `kv get`.
 use std::io::{self, Write as _};
 
 use super::{Entry, Failure, Outcome, Ui, entries, missing_key, one, without_slash};
@@ -15,7 +16,7 @@ pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> Outcome {
     let path = format!("kv/{key}");
     let call = Call::get(&path);
     let detailed = args.detailed.unwrap_or(false);
-    // Those of folders would be nobody's: without -recurse only names are listed.
+    // `-keys -detailed` needs `-recurse`. Without it, the listing includes prefixes, which have no metadata.
     let lists_details = names && tree && detailed;
     let call = match (names && !lists_details, tree) {
         (true, recurse) if recurse || args.separator.is_empty() => call.with("keys", ""),
@@ -96,7 +97,7 @@ impl Show {
     }
 }
 
-/// Width of the column of names.
+/// Width of the label column in `-detailed` output.
 const NAMES: usize = 17;
 
 fn details(entry: &Entry, value: Option<&Vec<u8>>, ui: &mut Ui<'_>) -> io::Result<()> {
@@ -115,7 +116,7 @@ fn details(entry: &Entry, value: Option<&Vec<u8>>, ui: &mut Ui<'_>) -> io::Resul
         ui.line(format_args!("{name:NAMES$}{field}"))?;
     }
     ui.line(format_args!("{:NAMES$}{session}", "Session"))?;
-    // An empty line stands where the value would, as in Consul.
+    // Like Consul, print an empty line in place of an omitted value.
     let Some(value) = value else { return ui.line("") };
     if value.is_empty() {
         return ui.line("Value");

@@ -1,4 +1,4 @@
-//! `kv`: outputs, messages and exit codes as Consul's, seen on a running Consul 1.20.6.
+//! Implements the `kv` subcommands. Output, messages and exit codes match those observed from Consul 1.20.6.
 
 mod delete;
 mod get;
@@ -25,7 +25,7 @@ pub(crate) async fn run(command: KvCommand, ui: &mut Ui<'_>) -> Outcome {
     }
 }
 
-/// One entry as the API gives it.
+/// A KV entry as returned by the HTTP API.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Entry {
@@ -41,14 +41,14 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// The value's bytes.
+    /// Decodes the Base64 value into bytes.
     pub(crate) fn bytes(&self) -> Result<Vec<u8>, Failure> {
         STANDARD
             .decode(self.value.as_deref().unwrap_or_default())
             .map_err(|error| Failure(format!("Error decoding the value of {}: {error}", self.key)))
     }
 
-    /// The value as base64, as it came.
+    /// Returns the value in Base64, as received from the server.
     fn base64(&self) -> &str {
         self.value.as_deref().unwrap_or_default()
     }
@@ -58,7 +58,7 @@ fn entries(body: &[u8]) -> Result<Vec<Entry>, Failure> {
     serde_json::from_slice(body).map_err(|error| Failure(format!("Error querying Consul agent: {error}")))
 }
 
-/// The only argument, or `None`; more than one is Consul's error.
+/// Returns the single optional argument, or Consul's error message if there is more than one.
 fn one(arguments: &[String]) -> Result<Option<&str>, Failure> {
     match arguments {
         [] => Ok(None),
@@ -70,13 +70,13 @@ fn one(arguments: &[String]) -> Result<Option<&str>, Failure> {
     }
 }
 
-/// Keys cannot begin with a slash, but people write paths: one is dropped.
+/// Strips one leading slash. Keys cannot start with a slash, but users often write them like absolute paths.
 pub(super) fn without_slash(key: &str) -> &str {
     key.strip_prefix('/').unwrap_or(key)
 }
 
-/// A folder as a path names it: without `.`, `..` and slashes that are too many. There they are an accident; in a key they may be
-/// its name.
+/// Normalizes a key prefix like a file path: resolves `.` and `..`, removes repeated slashes, and ends each
+/// segment with a slash. Do not use it on keys, where these characters can be part of the name.
 pub(super) fn clean_folder(folder: &str) -> String {
     let mut names = Vec::new();
     for name in folder.split('/') {

@@ -1,3 +1,4 @@
+//! Implements `kv put`.
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use lictor_proto::go;
@@ -6,7 +7,7 @@ use super::{Failure, Outcome, Ui, missing_key};
 use crate::args::kv::PutArgs;
 use crate::client::Call;
 
-/// What the write is conditional on, in Consul's order of precedence.
+/// The kind of write. If several flags are set, the first matching variant takes precedence, as in Consul.
 enum Verb {
     Cas,
     Acquire,

@@ -1,4 +1,4 @@
-//! Outputs and requests, against what a Consul 1.20.6 printed for the same.
+//! Tests the requests and output of the `kv` subcommands against output recorded from Consul 1.20.6.
 
 use crate::testing::run;
 
@@ -6,7 +6,8 @@ const FOO: &str = r#"[{"LockIndex":1,"Key":"foo","Flags":42,"Value":"YmFy","Crea
 const TREE: &str = r#"[{"LockIndex":0,"Key":"a/b","Flags":0,"Value":"MQ==","CreateIndex":3,"ModifyIndex":5},
     {"LockIndex":0,"Key":"a/c","Flags":7,"Value":null,"CreateIndex":4,"ModifyIndex":4}]"#;
 
-/// Command line, answer, request expected, output expected.
+/// Runs `line` against a mock `response`, and asserts the request that it sends and the output that it
+/// prints.
 fn succeeds(line: &str, answer: (u16, &str), asked: &str, out: &str) {
     let ran = run(line, "", &[answer]);
 
@@ -15,7 +16,8 @@ fn succeeds(line: &str, answer: (u16, &str), asked: &str, out: &str) {
     assert_eq!(ran.out, out, "{line}");
 }
 
-/// Command line, answers, line on standard error expected.
+/// Runs `line` against mock `responses`, and asserts that it fails with the `expected` message and prints
+/// nothing.
 fn fails(line: &str, answers: &[(u16, &str)], expected: &str) {
     let ran = run(line, "", answers);
 

@@ -1,5 +1,5 @@
-//! `export` and `import`: a JSON array with one object a key, in Consul's layout, so that either program reads the
-//! other's files.
+//! Implements `kv export` and `kv import`. The format is Consul's JSON array with one object per key, so
+//! files are interchangeable between Consul and Lictor.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ use crate::args::kv::{ExportArgs, ImportArgs};
 use crate::client::Call;
 use crate::commands::query_failed;
 
-/// Lists of the HTTP API are read as well: names count in any case, and no value is `null`.
+/// One entry of an export file. Deserialization also accepts the HTTP API's listing format: field names are
+/// case-insensitive, and a `null` field is treated as absent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(try_from = "Map<String, Value>")]
 struct Exported {
@@ -123,7 +124,7 @@ pub(super) async fn import(args: ImportArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// A key below a folder, whether or not one of them has the slash between them.
+/// Joins a prefix and a key with exactly one slash between them.
 fn below(folder: &str, key: &str) -> String {
     if folder.is_empty() {
         return key.to_owned();
@@ -131,7 +132,8 @@ fn below(folder: &str, key: &str) -> String {
     super::clean_folder(folder) + without_slash(key)
 }
 
-/// On a terminal only, and on standard error, so that it never gets into the data.
+/// Creates a progress bar, or a spinner if `total` is `None`. It is drawn only on a terminal and only to
+/// standard error, so it never mixes with the command's output.
 pub(crate) fn progress(ui: &Ui<'_>, total: Option<usize>, what: &'static str) -> ProgressBar {
     if !ui.interactive {
         return ProgressBar::hidden();

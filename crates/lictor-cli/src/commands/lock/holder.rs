@@ -1,4 +1,4 @@
-//! One of several who want the lock: of one holder at a time, or of some.
+//! Common interface for contending for a mutex (one holder) or a semaphore (several holders).
 
 use std::time::Duration;
 
@@ -7,24 +7,24 @@ use super::semaphore::Semaphore;
 use super::{LockError, Plan, Watcher};
 use crate::client::{Client, ClientError};
 
-/// How long a read waits for a change while the lock is with others.
+/// The `wait` parameter of the blocking queries that wait for the lock to be released.
 pub(super) const WAIT: &str = "15000ms";
-/// Pause before a lock is asked for again that was refused though nobody holds it: its last holder was lost, and its
-/// delay runs.
+/// Delay before retrying when acquisition failed although the lock is free, which means that a lock-delay is
+/// in effect.
 pub(super) const DELAYED_PAUSE: Duration = Duration::from_secs(5);
-/// Pause before a server that could not answer is asked again.
+/// Delay before retrying a request after a transient error.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// What became of the lock's key.
+/// Result of trying to delete the lock key after releasing the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cleanup {
-    /// It is gone.
+    /// The key was deleted or did not exist.
     Done,
-    /// Somebody else holds the lock.
+    /// The key was kept because another client is using it.
     InUse,
 }
 
-/// The side of this process.
+/// This process's handle on a mutex or semaphore.
 #[derive(Debug)]
 pub(super) enum Holder {
     Mutex(Mutex),
@@ -40,7 +40,7 @@ impl Holder {
         }
     }
 
-    /// Waits until the lock is ours. When this is dropped before, the lock may be ours or not.
+    /// Waits until the lock is acquired. If this future is cancelled, the lock may or may not be held.
     pub(super) async fn acquire(&mut self) -> Result<(), LockError> {
         match self {
             Self::Mutex(mutex) => mutex.acquire().await,
@@ -48,7 +48,7 @@ impl Holder {
         }
     }
 
-    /// Looks after the lock in the background.
+    /// Spawns a task that detects the loss of the lock.
     pub(super) fn watch(&self, client: Client, retries: u32) -> Watcher {
         match self {
             Self::Mutex(mutex) => Watcher::new(mutex.clone_for(client).watch(retries)),
@@ -56,7 +56,7 @@ impl Holder {
         }
     }
 
-    /// Gives the lock back; does nothing if it is not ours.
+    /// Releases the lock. Does nothing if this session does not hold it.
     pub(super) async fn release(&mut self) -> Result<(), LockError> {
         match self {
             Self::Mutex(mutex) => mutex.release().await,
@@ -64,7 +64,7 @@ impl Holder {
         }
     }
 
-    /// Removes the lock's key unless somebody holds the lock.
+    /// Deletes the lock key unless another session holds the lock.
     pub(super) async fn clean_up(&mut self) -> Result<Cleanup, LockError> {
         match self {
             Self::Mutex(mutex) => mutex.clean_up().await,
@@ -73,7 +73,7 @@ impl Holder {
     }
 }
 
-/// How often a watch asks again before it takes the lock for lost.
+/// Number of consecutive transient errors that the lock monitor tolerates before it considers the lock lost.
 #[derive(Debug)]
 pub(super) struct Retries {
     most: u32,
@@ -85,12 +85,12 @@ impl Retries {
         Self { most, left: most }
     }
 
-    /// The server answered.
+    /// Restores the full budget after a successful request.
     pub(super) fn reset(&mut self) {
         self.left = self.most;
     }
 
-    /// Waits and answers true if it is worth asking again.
+    /// Returns `true`, after a delay, if the error is transient and a retry remains.
     pub(super) async fn again(&mut self, error: &ClientError) -> bool {
         if !error.may_pass() || self.left == 0 {
             return false;

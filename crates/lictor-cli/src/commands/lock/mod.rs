@@ -1,11 +1,12 @@
-//! `lock`: runs a command while a lock is held.
+//! Implements `lock`, which runs a child process while holding a lock.
 //!
 //! ```text
-//! session ─> acquire ─> child runs ──────────────────────────> release ─> session ends ─> lock's key removed
-//!    └─ renewal, in the background; with a watch on the lock it tells of a loss, and then the child is ended
+//! create session ─> acquire ─> run child ─> release ─> destroy session ─> delete lock key
+//!    └─ background tasks renew the session and monitor the lock; if either is lost, the child is terminated
 //! ```
 //!
-//! The keys are laid out as Consul's clients do it, so that holders of either kind exclude each other.
+//! The key layout matches Consul's client library, so Lictor and Consul clients exclude each other on the
+//! same lock.
 
 mod holder;
 mod mutex;
@@ -28,12 +29,12 @@ use holder::{Cleanup, Holder};
 use mutex::Mutex;
 use session::Session;
 
-/// The exit code with `-child-exit-code` when the command failed.
+/// Exit code when `-child-exit-code` is set and the child process failed.
 const CHILD_FAILED: u8 = 2;
-/// Longest time for giving the lock back; a server that does not answer will end the session by itself.
+/// Timeout for releasing the lock. If the release times out, the session's TTL frees the lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Why there is no lock.
+/// A failure to acquire or release the lock.
 #[derive(Debug, thiserror::Error)]
 enum LockError {
     #[error("failed to {doing}: {source}")]
@@ -54,13 +55,13 @@ enum LockError {
 }
 
 impl LockError {
-    /// For `map_err`.
+    /// Returns a `map_err` closure that adds the name of the operation to a client error.
     fn when(doing: &'static str) -> impl FnOnce(ClientError) -> Self {
         move |source| Self::Client { doing, source }
     }
 }
 
-/// What is to be done, checked.
+/// Validated options of the `lock` command.
 struct Plan {
     prefix: String,
     child: Vec<String>,
@@ -96,14 +97,14 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> Exit {
     match acquired {
         Ok(true) => {}
         Ok(false) => {
-            // The request that was under way may have got the lock.
+            // The cancelled request may already have acquired the lock.
             give_back(&plan, &mut holder, &session, &mut client, ui).await?;
             return Err(Failure(
                 "Shutdown triggered or timeout during lock acquisition".to_owned(),
             ));
         }
         Err(error) => {
-            // The session would end by itself; whoever waits need not wait for that.
+            // Destroy the session now, so that other contenders need not wait for its TTL to expire.
             session.destroy(&mut client).await;
             return Err(acquisition_failed(error));
         }
@@ -148,7 +149,7 @@ impl Plan {
             ),
         };
         Ok(Self {
-            // Keys cannot begin with a slash, but people write paths.
+            // Keys cannot start with a slash, but users often write them like absolute paths.
             prefix: prefix.strip_prefix('/').unwrap_or(&prefix).to_owned(),
             child,
             limit: limit.ok_or_else(|| refuse("Lock holder limit must be positive"))?,
@@ -158,12 +159,12 @@ impl Plan {
         })
     }
 
-    /// The folder that Consul's command line makes of the prefix: both have to take the same lock.
+    /// Returns the prefix normalized as Consul's CLI does, so that both programs use the same lock key.
     fn folder(&self) -> String {
         super::kv::clean_folder(&self.prefix)
     }
 
-    /// The key that stands for the lock.
+    /// Returns the lock key, `PREFIX/.lock`.
     fn key(&self) -> String {
         format!("{}.lock", self.folder())
     }
@@ -185,16 +186,16 @@ impl Plan {
     }
 }
 
-/// How the command ended.
+/// How the child process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ended {
     Well,
     Badly,
-    /// By us; how it took that says nothing of its work.
+    /// This process terminated the child, so the exit status does not indicate a failure of the child.
     Ordered,
 }
 
-/// Runs the command until it ends, the lock is lost, or this process is to end.
+/// Runs the child process until it exits, the lock is lost, or a shutdown signal arrives.
 async fn hold(
     plan: &Plan,
     holder: &Holder,
@@ -242,7 +243,7 @@ async fn hold(
     }
 }
 
-/// A lock of one holder that this process has.
+/// A mutex held by this process, for use by other commands.
 #[derive(Debug)]
 pub(in crate::commands) struct Held {
     client: Client,
@@ -252,9 +253,9 @@ pub(in crate::commands) struct Held {
 }
 
 impl Held {
-    /// Waits for the lock of a key.
+    /// Creates a session called `name` and waits until it has acquired the lock on `key`.
     pub(in crate::commands) async fn take(client: &Client, key: &str, name: &str) -> Result<Self, Failure> {
-        /// As many as `lock` has by default.
+        /// Same as the default of `lock -monitor-retry`.
         const RETRIES: u32 = 3;
         let mut client = client.another();
         let session = Session::create(&mut client, name, false)
@@ -270,38 +271,38 @@ impl Held {
         })
     }
 
-    /// Returns when the lock is no longer ours.
+    /// Waits until the lock is lost.
     pub(in crate::commands) async fn lost(&mut self) {
         lost(&mut self.watcher, &self.session).await;
     }
 
-    /// Returns when a server that has a leader answers.
+    /// Waits until a server that has a leader responds.
     pub(in crate::commands) async fn await_server(&mut self) {
         self.session.await_server(&mut self.client).await;
     }
 
-    /// Gives the lock back. Should that fail, the session ends by itself.
+    /// Releases the lock and destroys the session. If that fails, the session's TTL frees the lock.
     pub(in crate::commands) async fn give_back(mut self) {
         let given_back = async {
             let released = self.mutex.release().await;
             self.session.destroy(&mut self.client).await;
             released
         };
-        // Nobody can do anything about it.
+        // Ignore errors, because the session expires anyway.
         let _ = tokio::time::timeout(RELEASE_TIMEOUT, given_back).await;
     }
 }
 
-/// Returns when the lock is no longer ours.
+/// Waits until the lock or its session is lost.
 async fn lost(watcher: &mut Watcher, session: &Session) {
     tokio::select! {
-        // The sender goes when its task ends, for whatever reason.
+        // The sender is dropped when the monitor task ends for any reason.
         _ = watcher.alive.changed() => {}
         () = session.lost() => {}
     }
 }
 
-/// A task that looks after something until it is lost, and ends with this.
+/// A background task that runs until a lock or session is lost. Dropping this handle aborts the task.
 #[derive(Debug)]
 struct Watcher {
     alive: watch::Receiver<()>,
@@ -309,7 +310,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Runs until `lost` returns.
+    /// Spawns `lost`, a future that completes when the lock or session is lost.
     fn new(lost: impl Future<Output = ()> + Send + 'static) -> Self {
         let (holds, alive) = watch::channel(());
         let task = tokio::spawn(async move {
@@ -323,7 +324,7 @@ impl Watcher {
     }
 }
 
-/// Asks the command to end, and ends it after a while.
+/// Sends `signal` to the child, and kills the child if it does not exit within the grace period.
 async fn end(
     plan: &Plan,
     child: &mut Child,
@@ -347,7 +348,7 @@ async fn end(
     Ok(child.wait().await)
 }
 
-/// Releases the lock, ends the session, and removes the lock's key unless somebody else uses it.
+/// Releases the lock, destroys the session, and deletes the lock key unless another client is using it.
 async fn give_back(
     plan: &Plan,
     holder: &mut Holder,

@@ -1,4 +1,4 @@
-//! A lock of one holder: a key that is acquired by the holder's session.
+//! A single-holder lock, implemented as a key that the holder's session acquires.
 
 use tokio::time::sleep;
 
@@ -7,7 +7,7 @@ use super::holder::{Cleanup, DELAYED_PAUSE, Retries, WAIT};
 use crate::client::{Answer, Call, Client, ClientError};
 use crate::commands::kv::Entry;
 
-/// Marks a key as such a lock. Consul's clients set and look for this number.
+/// KV flags value that identifies a key as a lock. Consul's client library sets and checks the same value.
 const FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl Mutex {
             if answer.map_err(LockError::when("acquire lock"))?.is_true() {
                 return Ok(());
             }
-            // Somebody was faster, or the lock is in its delay.
+            // Either another client acquired the lock first, or a lock-delay is in effect.
             index = None;
             let answer = self.client.send(Call::get(&self.path)).await;
             let entry = entry(&answer.map_err(LockError::when("read lock"))?)?;
@@ -68,7 +68,8 @@ impl Mutex {
         }
     }
 
-    /// Returns when the lock is no longer ours, or nobody can tell.
+    /// Monitors the lock with blocking queries. Returns when the lock is lost or its state can no longer be
+    /// read.
     pub(super) async fn watch(mut self, retries: u32) {
         let mut retries = Retries::new(retries);
         let mut index = None;
@@ -95,7 +96,7 @@ impl Mutex {
         let call = Call::put(&self.path, "")
             .with("flags", FLAGS.to_string())
             .with("release", &self.session);
-        // It answers false if the lock was not ours.
+        // Ignore the response body: `false` only means that this session did not hold the lock.
         self.client
             .send(call)
             .await
@@ -122,7 +123,7 @@ impl Mutex {
     }
 }
 
-/// The only entry of an answer, if there is one.
+/// Returns the KV entry in a response, or `None` if the key does not exist.
 fn entry(answer: &Answer) -> Result<Option<Entry>, LockError> {
     if !answer.status.is_success() {
         return Ok(None);

@@ -1,5 +1,5 @@
-//! A lock of several holders. Each contender has a key of its own, acquired by its session; the lock's key lists those
-//! who hold, and is changed by check-and-set.
+//! A semaphore with several holders. Each contender acquires its own key with its session. The lock key lists
+//! the current holders and is updated with check-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +10,11 @@ use super::holder::{Cleanup, Retries, WAIT};
 use crate::client::{Answer, Call, Client};
 use crate::commands::kv::Entry;
 
-/// Marks the keys of such a lock. Consul's clients set and look for this number.
+/// KV flags value that identifies the keys of a semaphore. Consul's client library sets and checks the same
+/// value.
 const FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
-/// The value of the lock's key.
+/// JSON value of the semaphore's lock key.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Holders {
@@ -21,21 +22,21 @@ struct Holders {
     holders: BTreeMap<String, bool>,
 }
 
-/// What the keys say at one moment.
+/// State of the semaphore as of one read.
 #[derive(Debug)]
 struct View {
-    /// Without those whose sessions have ended.
+    /// Current holders, excluding those whose sessions no longer exist.
     holders: Holders,
-    /// Index of the lock's key; 0 if there is none.
+    /// `ModifyIndex` of the lock key, or 0 if the key does not exist.
     modify_index: u64,
-    /// To wait beyond.
+    /// `X-Consul-Index` of the response, for the next blocking query.
     index: Option<u64>,
 }
 
 #[derive(Debug)]
 pub(super) struct Semaphore {
     client: Client,
-    /// Path of the keys, with a slash at the end.
+    /// API path of the semaphore's key prefix, with a trailing slash.
     folder: String,
     session: String,
     limit: u64,
@@ -98,7 +99,8 @@ impl Semaphore {
         }
     }
 
-    /// Returns when the lock is no longer ours, or nobody can tell.
+    /// Monitors the semaphore with blocking queries. Returns when this session's slot is lost or the state
+    /// can no longer be read.
     pub(super) async fn watch(mut self, retries: u32) {
         let mut retries = Retries::new(retries);
         let mut index = None;
@@ -160,7 +162,7 @@ impl Semaphore {
         self.view(&answer.map_err(LockError::when("read lock"))?)
     }
 
-    /// Writes the holders unless somebody else has in between.
+    /// Writes the holder list with check-and-set. Returns `false` if another client modified it first.
     async fn write(&mut self, view: &View) -> Result<bool, LockError> {
         let body = serde_json::to_vec(&view.holders);
         let body = body.map_err(|error| LockError::Unreadable(error.to_string()))?;
@@ -187,7 +189,7 @@ impl Semaphore {
     }
 }
 
-/// Those who hold and are alive, and the index of the lock's key.
+/// Returns the holders that still have a live session, and the `ModifyIndex` of the lock key.
 fn holders(entries: &[Entry], lock: &str, limit: u64) -> Result<(Holders, u64), LockError> {
     let Some(entry) = entries.iter().find(|entry| entry.key == lock) else {
         let none = Holders {
@@ -225,7 +227,7 @@ mod tests {
         serde_json::from_str(json).expect("the fixture should be valid JSON")
     }
 
-    /// A lock with limit 2, held by s-1 and s-2; only s-1 is alive.
+    /// A semaphore with limit 2 that lists `s-1` and `s-2` as holders. Only `s-1` has a live session.
     const TWO: &str = r#"[{"Key":"p/.lock","Flags":16210313421097356768,"LockIndex":0,"CreateIndex":5,"ModifyIndex":7,
         "Value":"eyJMaW1pdCI6MiwiSG9sZGVycyI6eyJzLTEiOnRydWUsInMtMiI6dHJ1ZX19"},
         {"Key":"p/s-1","Flags":16210313421097356768,"LockIndex":1,"CreateIndex":4,"ModifyIndex":4,"Value":null,"Session":"s-1"}]"#;

@@ -1,4 +1,4 @@
-//! The session that a lock is held by, and its renewal.
+//! The session that holds a lock, with background renewal.
 
 use std::time::Duration;
 
@@ -10,10 +10,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{LockError, Watcher};
 use crate::client::{Call, Client, ClientError};
 
-/// Long enough for a change of the leader, short enough for others to follow a holder that died.
+/// Session TTL. Long enough to survive a leader election, and short enough that a crashed holder is replaced
+/// quickly.
 const TTL: Duration = Duration::from_secs(15);
 const RENEW_PAUSE: Duration = TTL.checked_div(2).expect("the divisor is not zero");
-/// Pause after a renewal that failed.
+/// Delay before retrying a failed request.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Deserialize)]
@@ -22,7 +23,7 @@ struct Created {
     id: String,
 }
 
-/// A session that is renewed as long as this lives.
+/// A session that is renewed in the background until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Session {
     id: String,
@@ -30,10 +31,12 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Creates a session; `delete` lets the keys that it holds go with it.
+    /// Creates a session. If `delete` is set, the keys that the session holds are deleted when it is
+    /// invalidated.
     ///
     /// # Errors
-    /// When the server refuses.
+    ///
+    /// Returns [`LockError::Client`] if the request fails.
     pub(super) async fn create(client: &mut Client, name: &str, delete: bool) -> Result<Self, LockError> {
         let mut body = json!({ "Name": name, "TTL": format!("{}s", TTL.as_secs()) });
         if delete {
@@ -56,13 +59,13 @@ impl Session {
         self.id.clone()
     }
 
-    /// Returns when the session has ended, or may have because it could not be renewed.
+    /// Waits until the session is invalidated, or may have expired because renewals failed.
     pub(super) async fn lost(&self) {
-        // An error says that the renewal has given up.
+        // `changed` returns an error when the renewal task exits and drops the sender.
         let _ = self.renewal.alive.clone().changed().await;
     }
 
-    /// Returns when a server tells of the session, or refuses this client.
+    /// Polls the session until a server responds with success or a 4xx status.
     pub(super) async fn await_server(&self, client: &mut Client) {
         let path = format!("session/info/{}", self.id);
         loop {
@@ -74,15 +77,16 @@ impl Session {
         }
     }
 
-    /// Ends the session. If that fails it ends by itself.
+    /// Destroys the session. Errors are ignored, because the session expires through its TTL anyway.
     pub(super) async fn destroy(&self, client: &mut Client) {
         let path = format!("session/destroy/{}", self.id);
         let _ = client.send(Call::put(&path, "")).await;
     }
 }
 
-/// Renews until the server says that the session is gone, or it may be by the clock. The clock runs from before the
-/// request, since the server may have counted from then.
+/// Renews the session until the server reports it as not found, or until one TTL passes without a successful
+/// renewal. The TTL is measured from before the request was sent, because the server may restart its timer as
+/// early as that.
 async fn renew(mut client: Client, id: String, mut last: Instant) {
     let path = format!("session/renew/{id}");
     let mut pause = RENEW_PAUSE;

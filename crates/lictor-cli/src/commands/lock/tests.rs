@@ -1,4 +1,4 @@
-//! What needs no server; the rest is tested from outside against a running one.
+//! Tests of `lock` that use mock responses. The end-to-end tests cover locking against a running server.
 
 use crate::testing::run;
 

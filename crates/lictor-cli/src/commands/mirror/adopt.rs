@@ -1,4 +1,5 @@
-//! What the target takes over from the source beside rows: higher indexes, and at the switch the sessions with their locks.
+//! Uses the target's `operator/adopt` endpoint to keep clients working across the cutover: raises the
+//! target's indexes above the source's, and imports the source's sessions and locks.
 
 use serde_json::{Value, json};
 
@@ -7,15 +8,18 @@ use super::{Mirror, Outcome};
 use crate::client::Call;
 use crate::commands::Ui;
 
-/// How far above the source's indexes those of the target begin: as much as a source can write in years. It goes on until the
-/// switch.
+/// Margin by which the target's indexes start above the source's. The source keeps accepting writes until the
+/// cutover, and would need years to close this gap.
 const AHEAD: u64 = 1_000_000_000_000;
-/// Rows that are sent at a time: half of what a server takes, with the longest names.
+/// Sessions or locks per request. Even with the longest names, a batch is about half of the server's request
+/// limit.
 const ROWS_MAX: usize = 500;
 
 impl Mirror {
-    /// Has the target tell higher indexes than the source from here on. A client that moves brings one of the source, and what
-    /// it waits for may have changed on the way: so it is answered at once.
+    /// Rebases the target's indexes above the source's current index.
+    ///
+    /// After the cutover, a client's blocking query still carries an index from the source. With a higher
+    /// index on the target, that query returns immediately and the client cannot miss a change.
     pub(super) async fn rise(&mut self, ui: &mut Ui<'_>) -> Outcome {
         let index = self.source.index().await?;
         if self.writer.position.index_above > index {
@@ -32,7 +36,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Brings over the sessions of the source with their ids and locks, so that their holders go on at the target.
+    /// Imports the source's sessions, with their IDs and locks, so that lock holders keep their locks on the
+    /// target.
     pub(super) async fn adopt_sessions(&mut self) -> Result<(), Trouble> {
         if !self.parts.with_sessions {
             return Ok(());
@@ -41,7 +46,8 @@ impl Mirror {
         let sessions: Vec<Value> = serde_json::from_value(sessions.unwrap_or_default().0).unwrap_or_default();
         let ids = sessions.iter().filter_map(|session| session["ID"].as_str());
         self.adopted = ids.map(str::to_owned).collect();
-        // A session that ended took its locks along, and maybe keys.
+        // Copy keys again whose lock holder no longer exists: invalidating the session released or deleted
+        // them.
         let lives = |holder: &String| holder.is_empty() || self.adopted.contains(holder);
         let locks = self.locks.iter().filter(|(_, (holder, _))| !lives(holder));
         let lost: Vec<String> = locks.map(|(name, _)| name.clone()).collect();
@@ -69,7 +75,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Ends the sessions that were brought over, after a switch that was not done. One that is left ends by its TTL.
+    /// Destroys the imported sessions after a failed cutover. Stops at the first error and leaves the
+    /// remaining sessions to expire by TTL.
     pub(super) async fn give_back(&mut self) {
         for id in std::mem::take(&mut self.adopted) {
             let path = format!("session/destroy/{id}");
@@ -77,7 +84,7 @@ impl Mirror {
                 break;
             }
         }
-        // Keys may have gone with them.
+        // Destroying a session can delete keys on the target, so force a full comparison.
         self.since = 0;
     }
 

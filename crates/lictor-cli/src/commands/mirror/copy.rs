@@ -1,4 +1,5 @@
-//! Brings the target up to the source: all of it, or what changed since an index.
+//! Synchronizes the target's keys with the source, either by a full comparison or incrementally from an
+//! index.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -11,17 +12,19 @@ use super::side::{Names, Side, Trouble, is_plain};
 use super::written::Place;
 use crate::commands::kv::Entry;
 
-/// With fewer keys than this all are compared: two requests are cheaper than to look for what changed.
+/// Below this number of keys, every sync is a full comparison, because its two requests are cheaper than
+/// searching for the changes.
 pub(super) const FEW_KEYS: u64 = 2000;
-/// A folder that holds more than this is compared as a whole, instead of asking for each of its folders.
+/// A prefix with more direct children than this is compared as a whole, instead of with one request per
+/// child.
 const NAMES_MAX: usize = 1000;
-/// How many keys go by between two looks at the progress.
+/// Number of writes and deletes between progress updates.
 const PROGRESS_KEYS: u64 = 1000;
-/// Keys that are read at a time.
+/// Maximum number of concurrent reads from the source.
 const READS_MAX: usize = 16;
 
 impl Mirror {
-    /// Has nothing be under way that nobody waits for.
+    /// Starts a sync step. If the previous step was interrupted, first fences off its in-flight transactions.
     async fn prepare(&mut self) -> Result<(), Trouble> {
         if std::mem::replace(&mut self.is_unsettled, true) {
             self.writer.begin().await?;
@@ -29,7 +32,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Copies what clients wrote through here, and nothing else.
+    /// Copies only the keys that clients wrote through the proxy.
     pub(super) async fn keep_up(&mut self) -> Result<(), Trouble> {
         self.prepare().await?;
         self.copy_written().await?;
@@ -38,10 +41,10 @@ impl Mirror {
         Ok(())
     }
 
-    /// Copies what the source has now.
+    /// Brings the target up to date with the source's current keys.
     pub(super) async fn catch_up(&mut self) -> Result<(), Trouble> {
         self.prepare().await?;
-        // What is read from here on has at least all that was written up to this index.
+        // All subsequent reads include every write up to this index.
         let index = self.source.index().await?;
         let known = self.since.max(self.writer.position.index);
         if index < known {
@@ -69,7 +72,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Compares a folder on both sides, and copies what differs. Answers how many keys the source has there.
+    /// Compares a prefix on both sides and writes the differences to the target. Returns the number of source
+    /// keys under the prefix.
     async fn copy(&mut self, folder: &str) -> Result<u64, Trouble> {
         let (source, target) = (self.source.rows(folder).await?, self.target.rows(folder).await?);
         let mut differences = Differences::new(source, target).await?;
@@ -104,13 +108,14 @@ impl Mirror {
         Ok(differences.keys)
     }
 
-    /// A source without any key may be one that lost them. Then nothing is deleted.
+    /// Checks whether the source has no keys at all. An empty source may have lost its data, so the mirror
+    /// then deletes nothing from the target.
     pub(super) async fn is_source_empty(&mut self) -> Result<bool, Trouble> {
         self.source_is_empty = self.source.names("", None).await?.names.is_empty();
         Ok(self.source_is_empty)
     }
 
-    /// Goes down into the folders that have a later index than `since`.
+    /// Copies the changes after `since` by descending only into prefixes whose index is greater.
     async fn copy_changed(&mut self, since: u64) -> Result<(), Trouble> {
         let top = self.source.names("", None).await?;
         self.source_is_empty = top.names.is_empty();
@@ -128,14 +133,15 @@ impl Mirror {
             if folders.is_empty() {
                 return Ok(());
             }
-            // Those who write through here need not wait for the rest.
+            // Copy writes made through the proxy between batches, so that a long scan does not delay them.
             self.copy_written().await?;
             let next = folders.split_off(folders.len().saturating_sub(READS_MAX));
             listed = self.read_all(next, read_names).await?;
         }
     }
 
-    /// Copies the keys of a folder. Its own folders are left for later.
+    /// Copies the keys directly under a prefix and appends its child prefixes to `pending`. Falls back to
+    /// comparing the whole prefix if descending is not worthwhile or not possible.
     async fn copy_folder(
         &mut self,
         folder: &str,
@@ -168,7 +174,8 @@ impl Mirror {
         self.copy_keys(keys, since).await
     }
 
-    /// Copies what clients wrote since the last time, if they are served here.
+    /// Copies the keys that clients wrote through the proxy since the last call. Does nothing if the proxy is
+    /// not running.
     pub(super) async fn copy_written(&mut self) -> Result<(), Trouble> {
         let Some(written) = self.written.clone() else {
             return Ok(());
@@ -181,7 +188,8 @@ impl Mirror {
         done
     }
 
-    /// A key may be among what is under way, and be read anew here: so one is written before the other.
+    /// Copies the given keys and prefixes. Flushes the writer before each step, so that an in-flight older
+    /// value cannot overwrite a newer one.
     async fn copy_places(&mut self, places: &BTreeSet<Place>) -> Result<(), Trouble> {
         let mut names = Vec::new();
         for place in places {
@@ -200,7 +208,8 @@ impl Mirror {
         self.writer.settle().await
     }
 
-    /// Copies those of the keys that changed later than `since`.
+    /// Copies each of the given keys that was modified after `since`, and deletes those that the source no
+    /// longer has.
     pub(super) async fn copy_keys(&mut self, names: Vec<String>, since: u64) -> Result<(), Trouble> {
         for names in names.chunks(READS_MAX) {
             for (name, entry) in self.read_all(names.to_vec(), read_entry).await? {
@@ -210,7 +219,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Reads several at a time, each over a connection of its own.
+    /// Runs `read` concurrently for all names, each on its own connection to the source.
     async fn read_all<T: Send + 'static>(
         &mut self,
         names: Vec<String>,

@@ -1,4 +1,5 @@
-//! Two lists in the same order, read side by side: only a key of each is in memory.
+//! Streaming diff of the sorted key listings of the source and the target. Only one entry of each listing is
+//! held in memory.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -6,7 +7,8 @@ use std::collections::BTreeMap;
 use super::side::{Rows, Trouble};
 use crate::commands::kv::Entry;
 
-/// By name who holds a key, "" for nobody, and its `LockIndex`, by which a holder proves that it is the last one.
+/// Maps each key that has ever been locked to its holder's session ID (empty if unlocked) and its
+/// `LockIndex`, which clients use as a fencing token.
 pub(super) type Locks = BTreeMap<String, (String, u64)>;
 
 pub(super) fn note_lock(locks: &mut Locks, entry: &Entry) {
@@ -17,14 +19,14 @@ pub(super) fn note_lock(locks: &mut Locks, entry: &Entry) {
     }
 }
 
-/// What makes the target another than the source.
+/// One difference between the source and the target.
 #[derive(Debug)]
 pub(super) enum Difference {
-    /// The target does not have this key.
+    /// The key exists only in the source.
     Missing(Entry),
-    /// The target has another value or other flags; this is the source's.
+    /// The value or flags differ. Holds the source's entry.
     Changed(Entry),
-    /// The source does not have this key.
+    /// The key exists only in the target.
     Extra(String),
 }
 
@@ -32,13 +34,13 @@ pub(super) enum Difference {
 pub(super) struct Differences {
     source: Ahead,
     target: Ahead,
-    /// Keys of the source that were looked at.
+    /// Number of source keys compared so far.
     pub(super) keys: u64,
-    /// Those of them that were ever locked.
+    /// Lock state of the compared source keys that have ever been locked.
     pub(super) locks: Locks,
 }
 
-/// A list whose next key is known.
+/// A stream of KV entries with one entry of lookahead.
 #[derive(Debug)]
 struct Ahead {
     rows: Rows,
@@ -51,7 +53,7 @@ impl Ahead {
         Ok(Self { rows, next })
     }
 
-    /// Steps on, and answers the key that it leaves.
+    /// Returns the buffered entry and reads the next one. Fails if the keys are not strictly ascending.
     async fn take(&mut self) -> Result<Option<Entry>, Trouble> {
         let next = self.rows.next().await?;
         if let (Some(last), Some(next)) = (&self.next, &next)
@@ -77,13 +79,13 @@ impl Differences {
         })
     }
 
-    /// Whether the source has nothing more.
+    /// Returns `true` if the source listing has no more entries.
     pub(super) fn has_no_source(&self) -> bool {
         self.source.next.is_none()
     }
 
-    /// The next difference. That a key is missing is said only once the source has gone past its place, or has come to the
-    /// end of a whole list.
+    /// Returns the next difference. A key is reported as absent from the source only after the source listing
+    /// has passed it or has ended cleanly, so a truncated listing never causes a deletion.
     pub(super) async fn next(&mut self) -> Result<Option<Difference>, Trouble> {
         loop {
             let order = match (&self.source.next, &self.target.next) {

@@ -1,4 +1,4 @@
-//! Goes on after the first copy, through whatever breaks on the way.
+//! Replicates changes continuously after the initial copy, and retries after transient errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,23 +10,24 @@ use super::side::Trouble;
 use super::{Failure, Mirror, Outcome};
 use crate::commands::Ui;
 
-/// How long one query waits for a change.
+/// Maximum wait time of a blocking query.
 const WAIT_MAX: Duration = Duration::from_secs(300);
-/// A wait that ends sooner by an error was not cut by a proxy.
+/// A blocking query that fails after at least this long is assumed to have hit a proxy's idle timeout.
 const CUT_MIN: Duration = Duration::from_secs(2);
-/// The pause before something is tried again after an error.
+/// Delay before retrying after a transient error.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
-/// How often it is said and written down where the mirror is, while something changes.
+/// Minimum interval between progress reports, each of which also saves the mirror's state.
 const TELL_EVERY: Duration = Duration::from_secs(10);
-/// How often many keys are looked through for what was written past a mirror that serves clients.
+/// In proxy mode with many keys, the minimum interval between scans for writes that bypassed the proxy.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// After a step it rests for as long as that took, and no longer than this: the source has other clients.
+/// Upper bound for the pause after a sync step. The mirror pauses for as long as the step took, to limit its
+/// load on the source.
 const REST_MAX: Duration = Duration::from_secs(1);
 
 impl Mirror {
-    /// Copies and follows, until somebody asks for the switch.
+    /// Copies all keys and then replicates changes. Returns when a cutover is requested.
     pub(super) async fn follow(&mut self, ui: &mut Ui<'_>) -> Outcome {
-        // The index of the source's keys that is copied; none when there is something to do.
+        // The source's KV index up to which the target is in sync, or `None` if a sync is needed.
         let mut seen = None;
         let mut wait_max = WAIT_MAX;
         let mut told = None;
@@ -67,7 +68,7 @@ impl Mirror {
                     }
                 }
                 Err(Trouble::Stays(why)) => return Err(Failure(why)),
-                // Something between the two does not let queries wait for so long.
+                // A proxy or load balancer probably timed out the blocking query, so use a shorter wait.
                 Err(Trouble::Passes(_)) if seen.is_some() && began.elapsed() >= CUT_MIN => {
                     wait_max = began.elapsed() * 3 / 4;
                 }
@@ -77,7 +78,8 @@ impl Mirror {
                     if !std::mem::replace(&mut is_down, true) {
                         self.say(ui, &format!("{why}; retrying"))?;
                     }
-                    // A source forgets what was deleted, so after a while its indexes do not lead there.
+                    // Force a full comparison. The source garbage-collects tombstones, so after an outage its
+                    // indexes may no longer reveal deletions.
                     self.writer.position.index = self.writer.position.index.max(self.since);
                     self.since = 0;
                     seen = None;
@@ -87,7 +89,7 @@ impl Mirror {
         }
     }
 
-    /// Waits for a change if all is copied, and copies what there is.
+    /// If the target is in sync, waits up to `wait` for a change on the source. Then copies any changes.
     async fn step(&mut self, seen: &mut Option<u64>, wait: Duration) -> Result<(), Trouble> {
         let beyond = seen.map(|index| (index, wait));
         let written = self
@@ -95,7 +97,7 @@ impl Mirror {
             .clone()
             .filter(|_| seen.is_some() && self.size >= FEW_KEYS);
         if let Some(written) = written {
-            // What clients write here is known. To look for what others write is dear, and done seldom.
+            // The proxy tracks its clients' writes. Scanning for other writes is expensive, so do it rarely.
             tokio::select! {
                 () = written.news.notified() => return self.keep_up().await,
                 () = sleep_until(self.look_at) => *seen = None,
@@ -121,7 +123,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Says what all is that was compared.
+    /// Prints the number of mirrored keys, and a notice if the source is empty or locks are not being copied.
     pub(super) fn tell_keys(&mut self, ui: &mut Ui<'_>) -> Outcome {
         let address = self.source.client.address().to_string();
         if self.source_is_empty {
@@ -146,7 +148,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Copies what is wanted beside keys, and says what is left out.
+    /// Copies the non-KV resources selected with `-include`, and prints each newly skipped object.
     pub(super) async fn copy_parts(&mut self, ui: &mut Ui<'_>) -> Result<(), Trouble> {
         for text in self.parts.copy(&mut self.source).await? {
             self.say(ui, &text).map_err(|Failure(why)| Trouble::Stays(why))?;

@@ -1,12 +1,14 @@
-//! Serves clients while they move: by the source until the switch, by the target from then on.
+//! HTTP proxy that serves clients during a migration. It forwards to the source until the cutover, and to the
+//! target afterwards.
 //!
 //! ```text
-//! clients ──> Gate ──until the switch──> source ──keys──> target
-//!               └────────after it──────────────────────────^
+//! clients ──> proxy ──before cutover──> source ──keys──> target
+//!               └──────after cutover────────────────────────^
 //! ```
-//! Why nothing is lost: a write holds up the switch until it is answered, and one that comes meanwhile waits for its end. So the
-//! source is at rest while the last changes are copied. What only reads may be asked twice: a query that waits at the source when
-//! the switch is done is asked again at the target.
+//!
+//! No write through the proxy is lost. The cutover waits for in-flight writes and blocks new requests, so
+//! these clients cannot change the source while the final changes are copied. Reads are safe to repeat: a
+//! blocking query that is still waiting on the source at cutover is reissued to the target.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -31,16 +33,17 @@ use super::side::Trouble;
 use super::written::Written;
 use crate::client::{Client, os_error};
 
-/// How long writes that are under way may hold up the switch.
+/// Maximum time that the cutover waits for in-flight writes.
 const WRITES_MAX: Duration = Duration::from_secs(2);
-/// The longest body: more than any store takes but for snapshots, which have no business here.
+/// Maximum request body size. By default only snapshot restores are larger, and they should not go through
+/// the proxy.
 const BODY_MAX_BYTES: usize = 4 << 20;
-/// Connections to a store that are kept while nobody needs them.
+/// Maximum number of idle connections kept per upstream.
 const IDLE_MAX: usize = 64;
-/// The pause after a connection could not be taken.
+/// Delay before retrying after `accept` fails.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
-/// What is about one connection and not about the request.
+/// Hop-by-hop headers, which the proxy must not forward.
 const OF_CONNECTION: [HeaderName; 6] = [
     header::CONNECTION,
     header::TRANSFER_ENCODING,
@@ -56,25 +59,27 @@ type Answer = Response<Either<BoxBody<Bytes, hyper::Error>, Full<Bytes>>>;
 pub(super) struct Gate {
     source: Arc<Way>,
     target: Arc<Way>,
-    /// Whether the target serves. Read by whoever writes, until the write is answered.
+    /// Whether the cutover has completed. Each write holds the read lock until the upstream responds, and the
+    /// cutover takes the write lock.
     is_moved: Arc<RwLock<bool>>,
-    /// Tells those who wait at the source.
+    /// Notifies reads that are in flight on the source when the cutover completes.
     moves: watch::Sender<()>,
     written: Arc<Written>,
 }
 
-/// While it lives clients wait.
+/// Blocks new client requests for as long as it is held.
 #[derive(Debug)]
 pub(super) struct Held(OwnedRwLockWriteGuard<bool>);
 
-/// Connections to one store. Clients share them: a store takes only so many from one address.
+/// A pool of connections to the source or the target. Clients share the pool, because servers limit the
+/// number of connections per client address.
 #[derive(Debug)]
 struct Way {
     store: Client,
     idle: Mutex<Vec<Client>>,
 }
 
-/// A connection that is in use until this is dropped.
+/// A connection that returns to its pool when dropped.
 struct Lent(Arc<Way>, Option<Client>);
 
 impl Way {
@@ -95,7 +100,7 @@ impl Way {
         cut(answer.headers_mut());
         let lent = Lent(Arc::clone(self), Some(client));
         let holding = move |frame| {
-            // It lives as long as the body.
+            // Capture the connection, so that it returns to the pool only when the response body is dropped.
             let _ = &lent;
             frame
         };
@@ -124,22 +129,22 @@ impl Gate {
         })
     }
 
-    /// Begins to serve, and answers where.
+    /// Starts serving on `address` and returns the bound address.
     pub(super) async fn open(self: &Arc<Self>, address: &str) -> Result<SocketAddr, Failure> {
         let gate = Arc::clone(self);
         listen(address, move |stream| Arc::clone(&gate).serve(stream)).await
     }
 
     async fn serve(self: Arc<Self>, stream: TcpStream) {
-        // It matters to speed alone.
+        // Ignore errors: `TCP_NODELAY` affects only latency.
         let _ = stream.set_nodelay(true);
         let answer = service_fn(async |request| {
             Ok::<_, std::convert::Infallible>(Arc::clone(&self).answer(request).await)
         });
         let mut server = http1::Builder::new();
-        // As Go's servers write them.
+        // Use title-case header names, as Go's HTTP server does.
         server.timer(TokioTimer::new()).title_case_headers(true);
-        // Whoever goes away has heard enough.
+        // A connection error usually means that the client disconnected, and needs no handling.
         let _ = server.serve_connection(TokioIo::new(stream), answer).await;
     }
 
@@ -155,7 +160,7 @@ impl Gate {
         if [Method::GET, Method::HEAD, Method::OPTIONS].contains(&head.method) {
             return self.read(&head, &body).await;
         }
-        // It goes on when its client is gone: what it does counts.
+        // Spawn the write so that it completes and is tracked even if the client disconnects.
         let writing = tokio::spawn(async move {
             let is_moved = self.is_moved.read().await;
             let answer = self.way(*is_moved).pass(&head, &body).await;
@@ -184,7 +189,7 @@ impl Gate {
         }
     }
 
-    /// Waits for the writes that are under way, and has all clients wait.
+    /// Waits for in-flight writes to complete, then blocks new requests until the returned guard is dropped.
     pub(super) async fn hold(&self) -> Result<Held, Trouble> {
         let held = timeout(WRITES_MAX, Arc::clone(&self.is_moved).write_owned()).await;
         let late =
@@ -192,14 +197,14 @@ impl Gate {
         held.map(Held).map_err(|_| late())
     }
 
-    /// Has the target serve from here on.
+    /// Routes all further requests to the target and unblocks the clients.
     pub(super) fn move_on(&self, mut held: Held) {
         *held.0 = true;
         self.moves.send_replace(());
     }
 }
 
-/// Has each connection to an address served by a task of its own, and answers where that is.
+/// Listens on `address` and spawns `serve` for each connection. Returns the bound address.
 pub(super) async fn listen<F: Future<Output = ()> + Send + 'static>(
     address: &str,
     serve: impl Fn(TcpStream) -> F + Send + 'static,

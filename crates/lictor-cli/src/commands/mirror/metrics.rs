@@ -1,4 +1,4 @@
-//! How far a mirror is, for Prometheus.
+//! Prometheus metrics for the progress of `mirror`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use hyper::{Response, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpStream;
 
-/// One number.
+/// An atomic counter or gauge.
 #[derive(Debug, Default)]
 pub(super) struct Metric(AtomicU64);
 
@@ -29,7 +29,7 @@ impl Metric {
     }
 }
 
-/// All of them; [`Self::page`] says what they mean.
+/// The mirror's metrics. [`Self::encode`] has the description of each.
 #[derive(Debug, Default)]
 pub(super) struct Metrics {
     pub(super) written: Metric,
@@ -40,7 +40,7 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
-    /// Answers every request of a connection with the page.
+    /// Serves one connection, responding to every request with the metrics in Prometheus text format.
     pub(super) async fn serve(self: Arc<Self>, stream: TcpStream) {
         let answer = service_fn(|_| {
             let answer = Response::builder().header(header::CONTENT_TYPE, "text/plain; version=0.0.4");
@@ -48,7 +48,7 @@ impl Metrics {
         });
         let mut server = http1::Builder::new();
         server.timer(TokioTimer::new());
-        // Whoever goes away has heard enough.
+        // A connection error usually means that the client disconnected, and needs no handling.
         let _ = server.serve_connection(TokioIo::new(stream), answer).await;
     }
 

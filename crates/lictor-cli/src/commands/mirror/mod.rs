@@ -1,14 +1,18 @@
-//! `mirror`: copies a running Consul, follows it, and moves its clients.
+//! Implements `mirror`, which copies a running Consul cluster (the source) into another cluster (the target),
+//! replicates changes, and cuts clients over to the target.
 //!
 //! ```text
-//! source ──keys in order──> Differences <──keys in order── target
-//!                               └──what differs──> Writer ──transactions──> target
+//! source ──sorted keys──> KeyDiff <──sorted keys── target
+//!                            └──differences──> TxnWriter ──transactions──> target
 //! ```
-//! Nothing has to be remembered for that, so whatever breaks, the next comparison makes good. What is kept, in a key of the
-//! target, is for safety: the source's index, which must not fall, and whether the target was switched over.
 //!
-//! Following, a query waits for the index of the whole. With many keys the folders whose index has risen lead to what changed.
-//! A mirror that serves the clients (`gate`) knows what they write (`written`), and has them wait for the switch.
+//! The comparison is stateless, so the next comparison repairs any interrupted step. The mirror stores its
+//! state in a key on the target for safety checks: the source's index must never go backwards, and a target
+//! that has been cut over must not be overwritten.
+//!
+//! After the initial copy, a blocking query waits for changes under the source prefix. With many keys, the
+//! mirror descends only into prefixes whose index has increased. With `-listen`, the mirror also proxies
+//! client requests (`proxy`), tracks their writes (`write_tracker`), and pauses them during the cutover.
 
 mod adopt;
 mod copy;
@@ -44,9 +48,9 @@ use crate::args::mirror::MirrorArgs;
 use crate::client::Client;
 use crate::client::endpoint::Endpoint;
 
-/// Differences that are named.
+/// Maximum number of differing keys that are listed individually.
 const NAMED_MAX: u64 = 20;
-/// Words for them.
+/// Labels for missing, changed and extra keys, in `-verify` and `-dry-run` output.
 const SIDES: [&str; 3] = ["only in the source", "different", "only in the target"];
 const PLANS: [&str; 3] = ["to create", "to update", "to delete"];
 
@@ -64,29 +68,29 @@ struct Mirror {
     writer: Writer,
     bar: ProgressBar,
     metrics: Arc<Metrics>,
-    /// How many keys were written and deleted when that was last told.
+    /// Values of the written and deleted counters at the last progress report.
     told: (u64, u64),
-    /// All that the source had at this index is copied; 0 when nobody knows.
+    /// Source index up to which all keys have been copied. 0 forces a full comparison.
     since: u64,
-    /// How many keys there were when all were compared.
+    /// Number of source keys at the last full comparison.
     size: u64,
-    /// Those of them that were ever locked.
+    /// Lock state of the source keys that have ever been locked.
     locks: Locks,
-    /// What else is copied.
+    /// Copies the non-KV resources selected with `-include`.
     parts: Parts,
-    /// Sessions that were brought over.
+    /// IDs of the sessions imported into the target.
     adopted: BTreeSet<String>,
-    /// Told when somebody asks for the switch.
+    /// Notified when a `mirror -switch` command requests the cutover.
     asked: Arc<Notify>,
-    /// What clients write that are served here.
+    /// Tracks the writes that pass through the proxy. `None` without `-listen`.
     written: Option<Arc<Written>>,
-    /// More connections to the source.
+    /// Idle connections for concurrent reads from the source.
     readers: Vec<Side>,
-    /// When it is due to look for what others write.
+    /// Time of the next scan for writes that bypassed the proxy.
     look_at: Instant,
-    /// Whether writes may still be under way that nobody waits for.
+    /// Whether a sync step has started and not finished, so that its transactions may still be in flight.
     is_unsettled: bool,
-    /// Whether the source was last seen without any key.
+    /// Whether the source had no keys at the last check.
     source_is_empty: bool,
 }
 
@@ -121,7 +125,7 @@ pub(crate) async fn run(mut args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
     {
         return mirror.serve(address, None, true, ui).await;
     }
-    // Before anything is written: whether the source answers, and shows all.
+    // Before writing anything, check that the source is reachable and that its token can read all keys.
     let is_empty = mirror.is_source_empty().await?;
     mirror.source.check_token().await?;
     mirror.check_outer().await?;
@@ -168,7 +172,8 @@ fn itself() -> Failure {
     Failure::error("The source and the target are the same cluster")
 }
 
-/// The token and whatever else proves who one is at the target is not shown to the source.
+/// Resolves the connection settings for the source. The target's token, basic auth and TLS server name from
+/// the environment are not used for the source.
 fn source_endpoint(args: &MirrorArgs, ui: &Ui<'_>) -> Result<Endpoint, Failure> {
     let of_target = ["_TOKEN", "_TOKEN_FILE", "_AUTH", "_TLS_SERVER_NAME"];
     let env = |name: &str| -> Option<OsString> {
@@ -189,7 +194,8 @@ fn source_endpoint(args: &MirrorArgs, ui: &Ui<'_>) -> Result<Endpoint, Failure> 
 }
 
 impl Mirror {
-    /// A mirror that leaves out and includes what earlier ones into the same place did, too; and where those came to.
+    /// Creates a mirror that inherits the `-include` and `-exclude` settings of earlier runs into the same
+    /// prefix. Also returns the state that those runs saved, if any.
     async fn resumed(args: &mut MirrorArgs, ui: &mut Ui<'_>) -> Result<(Self, Option<Position>), Failure> {
         let mut mirror = Self::new(args, ui)?;
         if mirror.source.client.address() == mirror.target.client.address() {
@@ -203,7 +209,8 @@ impl Mirror {
             if args.force != Some(true) {
                 args.include.extend(found.include);
             }
-            // By force others can be given. That none is given never has keys deleted.
+            // `-force` can replace the exclusions. An empty list still inherits them, so that omitting
+            // `-exclude` never deletes keys.
             if args.force != Some(true) || args.exclude.is_empty() {
                 args.exclude.extend(found.exclude);
             }
@@ -219,7 +226,8 @@ impl Mirror {
             ));
         }
         let (from, to) = (args.from_prefix.as_str(), args.to_prefix.as_str());
-        // Names of the source and of the target, as they begin behind the prefix that each has.
+        // Convert the exclusions to prefixes relative to the source or target prefix. The mirror's state keys
+        // are always excluded.
         let excluded = args.exclude.iter().map(String::as_str).chain([OWN]);
         let excluded = excluded.map(|name| (name, from)).chain([(OWN, to)]);
         let mut beginnings = Vec::new();
@@ -267,7 +275,8 @@ impl Mirror {
         })
     }
 
-    /// Refuses a place within that of another mirror, which would delete what is copied there.
+    /// Fails if the target prefix is inside the prefix of another active mirror, which would delete the keys
+    /// copied by this one.
     async fn check_outer(&mut self) -> Outcome {
         let (to, mut own) = (
             self.target.full(""),
@@ -276,7 +285,7 @@ impl Mirror {
         for (outer, rest) in to.char_indices().map(|(at, _)| to.split_at(at)) {
             let entry = match own.entry(outer).await {
                 Ok(Some(entry)) => entry,
-                // A token may be for its own place alone.
+                // The token may be restricted to this mirror's own prefix.
                 Ok(None) | Err(Trouble::Stays(_)) => continue,
                 Err(trouble) => return Err(trouble.into()),
             };
@@ -294,7 +303,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Whether the target is there to be written, and where an earlier mirror came to.
+    /// Checks that the target prefix is safe to overwrite. Returns the saved state to resume from, if any.
     async fn check_target(&mut self, force: bool) -> Result<Option<Position>, Failure> {
         let known = self.writer.found().await?;
         if force {
@@ -329,7 +338,8 @@ impl Mirror {
         }
     }
 
-    /// Takes the target over.
+    /// Claims the target by writing the mirror's state key, which fences off any earlier mirror. Then rebases
+    /// the target's indexes.
     async fn begin(&mut self, known: Option<Position>, ui: &mut Ui<'_>) -> Outcome {
         if let Some(known) = known {
             self.writer.position.index = known.index;
@@ -337,13 +347,14 @@ impl Mirror {
             self.writer.position.index_above = known.index_above;
         }
         if let Err(trouble) = self.writer.begin().await {
-            // The mirror before may just have written down where it is.
+            // The check-and-set may have raced with the previous mirror saving its progress, so retry once.
             if self.writer.found().await?.is_none_or(|found| found.is_switched) {
                 return Err(trouble.into());
             }
             self.writer.save().await?;
         }
-        // What the source says of the key that was just written shows whether it is another store. It may not be allowed to.
+        // If the source also has the state key that was just written, both addresses lead to the same
+        // cluster. Ignore read errors, because the source token may not cover that key.
         let key = format!("{OWN}{}", self.target.full(""));
         let mut source = Side::new(self.source.client.another(), "", &[]);
         if let Ok(Some(entry)) = source.entry(&key).await
@@ -356,7 +367,8 @@ impl Mirror {
         self.rise(ui).await
     }
 
-    /// Compares both sides and names the first differences, each kind with its words. Answers whether there are any.
+    /// Compares the source with the target and prints the first differences, using one label per kind of
+    /// difference. Returns `true` if there are any.
     async fn look(&mut self, ui: &mut Ui<'_>, words: [&str; 3]) -> Result<bool, Failure> {
         let (source, target) = (self.source.rows("").await?, self.target.rows("").await?);
         let mut differences = Differences::new(source, target).await?;
@@ -395,7 +407,7 @@ impl Mirror {
         Ok(total > 0)
     }
 
-    /// How many keys were written and deleted since that was last told.
+    /// Returns the number of keys written and deleted since the last progress report.
     fn untold(&self) -> (u64, u64) {
         (
             self.metrics.written.get() - self.told.0,
@@ -403,7 +415,7 @@ impl Mirror {
         )
     }
 
-    /// Says and writes down up to where the source is copied.
+    /// Prints a progress report and saves the synced index in the mirror's state key.
     async fn tell_where(&mut self, ui: &mut Ui<'_>) -> Outcome {
         let (written, deleted) = self.untold();
         self.told = (self.told.0 + written, self.told.1 + deleted);
@@ -417,7 +429,7 @@ impl Mirror {
         if index > self.writer.position.index {
             self.writer.position.index = index;
             match self.writer.save().await {
-                // It is written when the next step begins.
+                // The next sync step saves the state again.
                 Err(Trouble::Passes(_)) => self.is_unsettled = true,
                 saved => saved?,
             }

@@ -1,7 +1,8 @@
-//! What is copied beside keys: catalog, prepared queries and access control.
+//! Mirrors the non-KV resources: the catalog, prepared queries and ACL objects.
 //!
-//! A list of each kind tells its index and the index of each row, so that only what changed is asked for and written. A row is
-//! deleted in the target if it was copied before and the source has it no more; what was copied is written down there.
+//! The index of each listing and the `ModifyIndex` of each object show which objects changed, so only those
+//! are fetched and written. The mirror records the IDs of copied objects in manifest keys on the target. It
+//! deletes an object from the target only if a manifest lists it and the source no longer has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use super::side::{Side, Trouble};
 use crate::args::mirror::Part;
 use crate::client::{Call, Client, ClientError};
 
-/// Kinds of rows, each behind those that it may name.
+/// Resource kinds in dependency order: each kind comes after the kinds that it can refer to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Kind {
     Node,
@@ -27,13 +28,14 @@ enum Kind {
     Query,
 }
 
-/// Over how many keys the ids of what was copied are spread. One key has room for some ten thousand.
+/// Number of manifest keys across which the copied IDs are sharded. One key can hold on the order of ten
+/// thousand IDs.
 const NOTES: u32 = 61;
-/// The policies that every store has.
+/// ID prefix of the built-in policies, which exist in every cluster and are not copied.
 const BUILT_IN: &str = "00000000-0000-0000-0000-00000000000";
 
 impl Kind {
-    /// Those of a part that someone asked for.
+    /// Returns the resource kinds that an `-include` value selects.
     fn of(part: Part) -> &'static [Self] {
         match part {
             Part::Services | Part::Sessions => &[Self::Node, Self::Service, Self::Check],
@@ -53,7 +55,7 @@ impl Kind {
         }
     }
 
-    /// Where they are listed.
+    /// Returns the API path that lists all objects of this kind.
     fn list(self) -> &'static str {
         match self {
             Self::Node => "catalog/nodes",
@@ -82,7 +84,7 @@ impl Kind {
         }
     }
 
-    /// What tells a row from others. Of services and checks it begins with the node.
+    /// Returns the unique ID of an object. Service and check IDs are prefixed with the node name.
     fn id(self, row: &Value) -> String {
         let text = |field: &str| row[field].as_str().unwrap_or_default();
         match self {
@@ -95,7 +97,7 @@ impl Kind {
         }
     }
 
-    /// Where one row is that is not of the catalog.
+    /// Returns the API path of one ACL object or prepared query.
     fn path(self, id: &str) -> String {
         match self {
             Self::Query => format!("query/{id}"),
@@ -115,17 +117,17 @@ pub(super) struct Parts {
     kinds: BTreeSet<Kind>,
     pub(super) with_sessions: bool,
     target: Client,
-    /// What the keys of the target begin with that name what was copied, and what each of them holds.
+    /// Prefix of the manifest keys on the target. `manifests` caches the contents of each key.
     key: String,
     notes: BTreeMap<String, Ids>,
-    /// What was copied, here or by an earlier mirror. `None` before that was read.
+    /// IDs of the objects copied by this or an earlier run. `None` until the manifests have been loaded.
     copied: Option<Ids>,
-    /// Nodes and auth methods that the target has of its own, in small letters.
+    /// Lowercased names of the nodes and auth methods that belong to the target and must not be overwritten.
     own: Ids,
-    /// The source's index of each list that is copied, and of each row.
+    /// Source index of each fully copied listing. `object_indexes` has the same for each copied object.
     lists: BTreeMap<Kind, u64>,
     rows: BTreeMap<(Kind, String), u64>,
-    /// What the target did not take, and why.
+    /// Objects that were not copied, with the reason for each.
     left_out: BTreeMap<String, String>,
 }
 
@@ -151,7 +153,7 @@ impl Parts {
         self.kinds.is_empty()
     }
 
-    /// Copies what changed since the last time. Answers what is newly left out, with the reason.
+    /// Copies the changes since the last call. Returns a message for each newly skipped object.
     pub(super) async fn copy(&mut self, source: &mut Side) -> Result<Vec<String>, Trouble> {
         if self.is_empty() {
             return Ok(Vec::new());
@@ -162,7 +164,7 @@ impl Parts {
         for kind in self.kinds.clone() {
             gone.push((kind, self.copy_kind(kind, source).await?));
         }
-        // A role may go when no token names it.
+        // Delete in reverse dependency order, for example tokens before the roles that they refer to.
         for (kind, ids) in gone.into_iter().rev().filter(|(_, ids)| !ids.is_empty()) {
             for id in ids {
                 self.delete(kind, &id).await?;
@@ -198,7 +200,7 @@ impl Parts {
             .filter(|kind| self.kinds.contains(kind))
         {
             let rows: Vec<Value> = match self.target.fetch(Call::get(kind.list())).await {
-                // It has no access control.
+                // ACLs are disabled on the target.
                 Err(ClientError::Refused {
                     status: StatusCode::UNAUTHORIZED,
                     ..
@@ -239,10 +241,11 @@ impl Parts {
         Ok(())
     }
 
-    /// Writes the rows of a kind that changed. Answers those that the source has no more.
+    /// Writes the changed objects of one kind. Returns the IDs of copied objects that the source no longer
+    /// has.
     async fn copy_kind(&mut self, kind: Kind, source: &mut Side) -> Result<Vec<String>, Trouble> {
         let Some((list, index)) = source.list(kind.list(), kind.noun()).await? else {
-            // It does not get any while it runs.
+            // ACLs are disabled on the source, and enabling them requires a restart.
             self.kinds.remove(&kind);
             return Ok(Vec::new());
         };
@@ -254,7 +257,7 @@ impl Parts {
             _ => serde_json::from_value(list).unwrap_or_default(),
         };
         if rows.is_empty() && matches!(kind, Kind::Node | Kind::Check | Kind::Policy | Kind::Token) {
-            // Every Consul has a node, a policy and a token.
+            // Every Consul cluster has at least one of these, so an empty listing must not trigger deletions.
             return Err(Trouble::Passes(format!(
                 "The source returned an empty {} list, which a healthy Consul cluster never does",
                 kind.noun()
@@ -313,7 +316,7 @@ impl Parts {
         kind != Kind::Policy || !text("ID").starts_with(BUILT_IN)
     }
 
-    /// The services of all nodes that are copied, but for the servers' own.
+    /// Fetches the services of all copied nodes, except the built-in `consul` service.
     async fn services(&mut self, source: &mut Side) -> Result<Vec<Value>, Trouble> {
         let mut all = Vec::new();
         for node in self.copied(Kind::Node).clone() {
@@ -331,7 +334,7 @@ impl Parts {
         Ok(all)
     }
 
-    /// Writes one row. Answers why the target does not take it.
+    /// Writes one object to the target. Returns the reason if the target rejects it.
     async fn set(
         &mut self,
         kind: Kind,
@@ -341,7 +344,7 @@ impl Parts {
     ) -> Result<Option<String>, Trouble> {
         let mut row = row.clone();
         if matches!(kind, Kind::Policy | Kind::Role | Kind::Method | Kind::Token) {
-            // Lists leave parts out.
+            // Listings omit some fields, so fetch the full object.
             row = source
                 .list(&kind.path(id), kind.noun())
                 .await?
@@ -355,7 +358,7 @@ impl Parts {
             }
         }
         let (path, body) = match kind {
-            // Without its id: the host will come with another one.
+            // Omit the node ID, because the host will register with a different one after the migration.
             Kind::Node => {
                 let (address, tagged) = (&row["Address"], &row["TaggedAddresses"]);
                 let node = json!({
@@ -409,7 +412,7 @@ impl Parts {
         self.write(call, kind).await
     }
 
-    /// Answers why the target does not take it.
+    /// Sends a write to the target. Returns the reason if the target rejects this particular object.
     async fn write(&mut self, call: Call<'_>, kind: Kind) -> Result<Option<String>, Trouble> {
         let is_delete = call.method == hyper::Method::DELETE;
         match self.target.send(call).await {
@@ -421,7 +424,7 @@ impl Parts {
                 "Failed to write {} to the target, which denied access: {body}",
                 kind.noun()
             ))),
-            // It is gone already.
+            // The object is already deleted.
             Err(ClientError::Refused {
                 status: StatusCode::NOT_FOUND,
                 ..

@@ -1,4 +1,4 @@
-//! One of the two stores, read through Consul's HTTP API alone.
+//! Read access to the source or target cluster, using only Consul's HTTP API.
 
 use std::time::Duration;
 
@@ -11,19 +11,20 @@ use tokio::time::timeout;
 use crate::client::{Answer, Call, Client, ClientError, Stream};
 use crate::commands::kv::Entry;
 
-/// The keys of mirrors themselves. They are never copied.
+/// Prefix of the keys in which mirrors store their state. These keys are never copied.
 pub(super) const OWN: &str = "lictor-mirror/";
-/// How long a store may take to begin an answer, and to go on with it.
+/// Timeout for the start of a response, and for each subsequent chunk of a streamed response.
 pub(super) const STALL: Duration = Duration::from_secs(120);
-/// What one key may take in a list, in bytes; a Consul may be configured to take long values.
+/// Maximum size of one entry in a listing, in bytes. Generous, because Consul's value size limit is
+/// configurable.
 const ROW_BYTES_MAX: usize = 64 << 20;
 
-/// Why a step was not done.
+/// The reason a mirror step failed.
 #[derive(Debug)]
 pub(super) enum Trouble {
-    /// It may go well in a moment.
+    /// A retry may succeed.
     Passes(String),
-    /// Somebody has to do something.
+    /// The error persists until an operator intervenes.
     Stays(String),
 }
 
@@ -35,7 +36,7 @@ impl From<ClientError> for Trouble {
                 let passes = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(status);
                 status.is_client_error() && !passes
             }
-            // A proxy's page in the place of an answer is one that makes no sense.
+            // An undecodable response may be a proxy's error page, so treat it as transient.
             ClientError::Transport { .. } | ClientError::Answer(_) => false,
         };
         let text = error.to_string();
@@ -47,21 +48,21 @@ impl From<ClientError> for Trouble {
     }
 }
 
-/// What a folder holds, its own folders as one name each.
+/// The direct children of a key prefix. Each child prefix appears once, with a trailing slash.
 #[derive(Debug)]
 pub(super) struct Names {
-    /// Behind the side's prefix.
+    /// Child names, relative to the mirrored prefix.
     pub(super) names: Vec<String>,
-    /// That of the last change below the folder, or a later one.
+    /// An index at or after the last change under the listed prefix.
     pub(super) index: u64,
 }
 
-/// One store, as far as it is mirrored. All names are without its prefix.
+/// The mirrored key range of the source or the target. Key names are relative to `prefix`.
 #[derive(Debug)]
 pub(super) struct Side {
     pub(super) client: Client,
     prefix: String,
-    /// Beginnings of names that are left out.
+    /// Prefixes that are not mirrored, relative to `prefix`.
     excluded: Vec<String>,
 }
 
@@ -74,23 +75,24 @@ impl Side {
         }
     }
 
-    /// The name in this store.
+    /// Converts a relative name to the full key in this cluster.
     pub(super) fn full(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
-    /// Another connection to the same store.
+    /// Returns a copy that uses its own connection.
     pub(super) fn another(&self) -> Self {
         Self::new(self.client.another(), &self.prefix, &self.excluded)
     }
 
-    /// What this store calls so, if it is mirrored.
+    /// Converts a full key to a relative name. Returns `None` if the key is not mirrored.
     pub(super) fn name<'a>(&self, full: &'a str) -> Option<&'a str> {
         full.strip_prefix(&self.prefix)
             .filter(|name| !self.leaves_out(name))
     }
 
-    /// What of all that begins so is mirrored.
+    /// Returns the part of the mirrored range that the full key prefix covers, as a relative prefix. Returns
+    /// `None` if the two do not overlap.
     pub(super) fn folder<'a>(&self, full: &'a str) -> Option<&'a str> {
         if self.prefix.starts_with(full) {
             return Some("");
@@ -102,14 +104,15 @@ impl Side {
         self.excluded.iter().any(|begin| name.starts_with(begin))
     }
 
-    /// Asks for keys.
+    /// Sends a KV read and returns the response with its index. Fails if ACLs filtered the result.
     async fn ask(&mut self, call: Call<'_>, limit: Duration) -> Result<(Answer, u64), Trouble> {
         let answer = self.send(call, limit).await??;
         self.sees_all(answer.is_filtered)?;
         self.with_index(answer)
     }
 
-    /// Asks for what is sure to be true now: a server that has just started may else show an old state, or none.
+    /// Sends a request in `consistent` mode, because a server that has just started could otherwise return
+    /// stale or empty data.
     async fn send(
         &mut self,
         call: Call<'_>,
@@ -119,8 +122,8 @@ impl Side {
         answer.map_err(|_| Trouble::Passes(format!("Request to {} timed out", self.client.address())))
     }
 
-    /// What lies at a path that is not about keys, and its index. `what` is one of the rows there. `None` if the store has no
-    /// access control, and so none of them.
+    /// Fetches a non-KV API path and returns the JSON body with its index. `resource` names the kind of
+    /// object in error messages. Returns `None` if ACLs are disabled, in which case ACL objects do not exist.
     pub(super) async fn list(&mut self, path: &str, what: &str) -> Result<Option<(Value, u64)>, Trouble> {
         let unseen = |side: &Self| {
             Trouble::Stays(format!(
@@ -159,7 +162,8 @@ impl Side {
         }
     }
 
-    /// Refuses a store that controls access where no token is used: it hides keys from such a reader without a word.
+    /// Fails if ACLs are enabled and no valid token is configured, because Consul silently filters keys for
+    /// anonymous readers.
     pub(super) async fn check_token(&mut self) -> Result<(), Trouble> {
         let has_none = match self.send(Call::get("acl/token/self"), STALL).await? {
             Ok(answer) => answer
@@ -191,7 +195,8 @@ impl Side {
         )))
     }
 
-    /// What is in a folder; `""` is the whole. With an index the answer comes once there is a later one, or after the wait.
+    /// Lists the direct children of `subtree`, where `""` is the whole mirrored range. If `blocking` has an
+    /// index and a wait time, this is a blocking query.
     pub(super) async fn names(
         &mut self,
         folder: &str,
@@ -203,7 +208,7 @@ impl Side {
         if let Some((index, wait)) = beyond {
             call = call.with("index", index.to_string());
             call = call.with("wait", format!("{}ms", wait.as_millis()));
-            // A server may add a sixteenth.
+            // The server adds up to `wait / 16` of jitter.
             limit = wait + wait / 16 + Duration::from_secs(15);
         }
         let (answer, index) = self.ask(call, limit).await?;
@@ -221,7 +226,7 @@ impl Side {
         Ok(Names { names, index })
     }
 
-    /// One key.
+    /// Reads one key by its relative name.
     pub(super) async fn entry(&mut self, name: &str) -> Result<Option<Entry>, Trouble> {
         let key = self.full(name);
         let found = if is_plain(&key) {
@@ -239,7 +244,7 @@ impl Side {
         }))
     }
 
-    /// A key that no path names.
+    /// Reads a key through the transaction endpoint, for keys that a URL path cannot address.
     async fn entry_by_txn(&mut self, key: &str) -> Result<Option<Entry>, Trouble> {
         let get = json!([{"KV": {"Verb": "get", "Key": key}}]);
         let done: Value = match self.send(Call::put("txn", get.to_string()), STALL).await? {
@@ -255,15 +260,15 @@ impl Side {
         })
     }
 
-    /// The index of the whole store. Only a restore takes it back, or another store at the same address. That of a prefix
-    /// also falls when the store forgets what was deleted there.
+    /// Returns the index of the whole KV store. This index decreases only if the cluster is restored or
+    /// replaced, whereas the index of a prefix can also decrease when its tombstones are garbage-collected.
     pub(super) async fn index(&mut self) -> Result<u64, Trouble> {
-        // What is said of a key that nobody has.
+        // A read of a nonexistent key returns the index of the whole KV store.
         let path = format!("kv/{}{OWN}none", self.prefix);
         Ok(self.ask(Call::get(&path), STALL).await?.1)
     }
 
-    /// All keys below a folder, in their order, as they arrive.
+    /// Streams all entries under `subtree` in key order.
     pub(super) async fn rows(&mut self, folder: &str) -> Result<Rows, Trouble> {
         let path = format!("kv/{}", self.full(folder));
         let call = Call::get(&path).with("recurse", "").with("consistent", "");
@@ -292,18 +297,18 @@ impl Side {
     }
 }
 
-/// A list on its way.
+/// A streamed recursive KV listing.
 #[derive(Debug)]
 pub(super) struct Rows {
     side: Side,
-    /// `None` behind the end.
+    /// The response body, or `None` once it is exhausted.
     stream: Option<Stream>,
     objects: Objects,
     piece: Bytes,
 }
 
 impl Rows {
-    /// The next key.
+    /// Returns the next mirrored entry, or `None` at the end of the listing.
     pub(super) async fn next(&mut self) -> Result<Option<Entry>, Trouble> {
         let broken = |side: &Side, why: &dyn std::fmt::Display| {
             Trouble::Passes(format!(
@@ -326,7 +331,8 @@ impl Rows {
                     ));
                 }
                 entry.key.drain(..self.side.prefix.len());
-                // Bytes that are no text are shown by an escape, so that nobody can ask for them. The character itself is not.
+                // Skip keys that are not valid UTF-8, because their real bytes are lost. The server writes
+                // invalid bytes as the escape `\ufffd`, but writes a real U+FFFD unescaped.
                 let is_no_text = entry.key.contains(char::REPLACEMENT_CHARACTER)
                     && String::from_utf8_lossy(&object).contains("\\ufffd");
                 if !is_no_text && !self.side.leaves_out(&entry.key) {
@@ -350,11 +356,13 @@ impl Rows {
     }
 }
 
-/// Whether a path names this key: servers make `a//b`, `a/./b` and `a/../b` another, and refuse what cannot be printed.
+/// Returns `true` if a URL path can address `key`. Servers normalize paths such as `a//b`, `a/./b` and
+/// `a/../b`, and reject non-printable characters.
 pub(super) fn is_plain(key: &str) -> bool {
     let mut parts = key.split('/').rev();
     let last = parts.next().unwrap_or_default();
-    // Quoted, what cannot be printed is longer. A list shows what is no text by the replacement character.
+    // Quoting expands non-printable characters, which the length reveals. A replacement character may stand
+    // for invalid UTF-8 in the real key.
     let is_printed = go::quote(key.as_bytes()).len() == key.len() + 2 + key.matches(['"', '\\']).count();
     is_printed
         && !key.contains(char::REPLACEMENT_CHARACTER)

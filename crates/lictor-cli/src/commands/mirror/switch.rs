@@ -1,7 +1,8 @@
-//! The switch: the last changes are copied, and the target is on its own from then on.
+//! The cutover (`mirror -switch`): copies the final changes and marks the target as independent of the
+//! source.
 //!
-//! A mirror that serves clients has to do it itself, so that they can wait meanwhile. It is asked by a key of the target, and
-//! answers there.
+//! A mirror that proxies clients must perform the cutover itself, so that it can pause them. The `-switch`
+//! command sends its request and receives the result through a key on the target.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,16 +22,17 @@ use crate::client::{Call, Client};
 use crate::commands::Ui;
 use crate::commands::process::Stops;
 
-/// How long clients may wait. What takes longer is given up, and they go on at the source.
+/// Maximum time for which clients are paused. A slower cutover is aborted, and the clients continue on the
+/// source.
 const HOLD_MAX: Duration = Duration::from_secs(5);
-/// How long one query waits for a question or its answer.
+/// Wait time of the blocking queries on the cutover request key.
 const WAIT: Duration = Duration::from_secs(30);
-/// How long the mirror that serves clients may take until it begins.
+/// Maximum time for the proxying mirror to acknowledge a cutover request.
 const HEAR_MAX: Duration = Duration::from_secs(60);
-/// The pause before something is tried again after an error.
+/// Delay before retrying after an error.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 
-/// What the key says by which a mirror is asked to switch.
+/// Value of the key through which `mirror -switch` requests a cutover from the proxying mirror.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Asked {
@@ -42,7 +44,8 @@ struct Asked {
 }
 
 impl Mirror {
-    /// Copies what is missing, and marks the target as being on its own. Answers 1 if the source was written to since.
+    /// Performs a cutover without a proxy. Returns exit code 1 if the source changed during the cutover and
+    /// now differs from the target.
     pub(super) async fn switch(&mut self, ui: &mut Ui<'_>) -> Exit {
         let took = self.move_over(ui, None).await?;
         self.tell_keys(ui)?;
@@ -69,7 +72,8 @@ impl Mirror {
         Ok(u8::from(differ))
     }
 
-    /// Serves clients until a signal: from the source while that is copied, and from the target after the switch.
+    /// Runs the proxy until a shutdown signal arrives. Requests go to the source while it is being mirrored,
+    /// and to the target after the cutover.
     pub(super) async fn serve(
         &mut self,
         address: &str,
@@ -100,7 +104,7 @@ impl Mirror {
         }
     }
 
-    /// Copies until the switch is done, or nothing can be copied any more.
+    /// Replicates until a cutover succeeds or replication fails permanently.
     async fn copy_for(&mut self, gate: &Gate, known: Option<Position>, ui: &mut Ui<'_>) -> Outcome {
         self.begin(known, ui).await?;
         self.listen_for_switch().await?;
@@ -119,7 +123,7 @@ impl Mirror {
         }
     }
 
-    /// Does the switch for somebody who asked for it. Answers whether it was done.
+    /// Performs a requested cutover and publishes the result. Returns `true` if the cutover succeeded.
     async fn switch_with(&mut self, gate: &Gate, ui: &mut Ui<'_>) -> Result<bool, Failure> {
         let heard = Asked {
             is_heard: true,
@@ -152,16 +156,16 @@ impl Mirror {
     async fn answer(&mut self, asked: &Asked) {
         let key = format!("kv/{}", self.ask_key());
         let body = serde_json::to_vec(asked).unwrap_or_default();
-        // Whoever asked may be gone.
+        // Ignore errors: the cutover does not depend on the requester seeing the result.
         let _ = self.target.client.send(Call::put(&key, body)).await;
     }
 
-    /// Copies all but the last changes, has clients wait, copies those, and lets them go on at the target. Answers how long
-    /// that took. After an error they go on at the source.
+    /// Catches up with the source, pauses the clients, copies the final changes, and resumes the clients on
+    /// the target. Returns the duration of the final phase. On error, the clients resume on the source.
     async fn move_over(&mut self, ui: &mut Ui<'_>, gate: Option<&Gate>) -> Result<Duration, Trouble> {
         self.catch_up().await?;
         self.copy_parts(ui).await?;
-        // The first step may have been a long one.
+        // Sync again, because the first pass may have been slow.
         self.catch_up().await?;
         if self.source_is_empty
             && (self.parts.is_empty() || !self.target.names("", None).await?.names.is_empty())
@@ -197,7 +201,7 @@ impl Mirror {
 
     async fn finish(&mut self, ui: &mut Ui<'_>) -> Result<(), Trouble> {
         if self.written.is_some() && self.size >= FEW_KEYS {
-            // Nobody writes now, and all that was written before is known.
+            // Clients are paused, and the proxy has tracked all of their earlier writes.
             let index = self.source.index().await?;
             self.keep_up().await?;
             self.since = index;
@@ -207,7 +211,7 @@ impl Mirror {
         self.copy_parts(ui).await?;
         self.adopt_sessions().await?;
         if self.parts.with_sessions {
-            // Prepared queries may be bound to them.
+            // Prepared queries that are bound to a session can be copied only after the session.
             self.copy_parts(ui).await?;
         }
         self.writer.position.is_switched = true;
@@ -215,12 +219,13 @@ impl Mirror {
         self.writer.save().await
     }
 
-    /// The key by which the mirror that serves clients is asked to switch.
+    /// Returns the key on the target through which a cutover is requested.
     fn ask_key(&self) -> String {
         format!("{}?switch", self.writer.key)
     }
 
-    /// Has `self.asked` told when somebody asks from now on.
+    /// Deletes any stale request and spawns a task that notifies `cutover_requested` when a new request
+    /// arrives.
     async fn listen_for_switch(&mut self) -> Outcome {
         let key = format!("kv/{}", self.ask_key());
         let old = self.target.client.send(Call::delete(&key)).await;
@@ -229,7 +234,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Asks the mirror that serves clients, and tells what it answers.
+    /// Requests a cutover from the proxying mirror, waits for the result, and prints it.
     pub(super) async fn ask_for_switch(&mut self, at_work: &str, ui: &mut Ui<'_>) -> Exit {
         let key = format!("kv/{}", self.ask_key());
         let question = serde_json::to_vec(&Asked::default()).map_err(Failure::error)?;
@@ -278,7 +283,7 @@ async fn hear(mut client: Client, path: String, asked: Arc<Notify>) {
     }
 }
 
-/// What the key says, once it has another index.
+/// Reads the cutover request key, as a blocking query if `index` is set. Returns the value and the new index.
 async fn read(
     client: &mut Client,
     path: &str,

@@ -1,7 +1,8 @@
-//! Writes into the target, in transactions, several at a time.
+//! Writes keys to the target in batched, concurrent transactions.
 //!
-//! Each begins with a check of the mirror's own key, which says where the mirror is. Whoever writes that key anew has all
-//! earlier writes refused that may still be under way: those of another mirror, and those before a broken connection.
+//! Each transaction starts with a `check-index` on the mirror's state key. Rewriting that key therefore
+//! fences off all earlier transactions that are still in flight, whether they come from another mirror or
+//! from before a connection failure.
 
 use std::collections::BTreeSet;
 
@@ -17,39 +18,42 @@ use crate::args::mirror::Part;
 use crate::client::{Answer, Call, Client, ClientError};
 use crate::commands::kv::Entry;
 
-/// Operations of one transaction with the check: what every release of Consul takes.
+/// Maximum number of operations per transaction, including the fencing check. Every Consul version accepts
+/// this many.
 const OPS_MAX: usize = 64;
-/// The length from which on a transaction is sent; half of what a server takes by default.
+/// Size at which a batch is sent, in bytes. Half of the server's default transaction size limit.
 const BATCH_BYTES: usize = 256 << 10;
-/// Transactions that are under way at a time.
+/// Maximum number of transactions in flight.
 const TXNS_MAX: usize = 32;
 
-/// What the mirror's own key holds.
+/// The mirror's persistent state, stored as JSON in its state key on the target.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Position {
-    /// The address of the source, and the prefix there.
+    /// Address of the source. `from_prefix` is the mirrored prefix on the source.
     pub(super) from: String,
     pub(super) from_prefix: String,
-    /// What is left out, and what is copied beside keys. Later mirrors into the same place go on with both.
+    /// The `-exclude` and `-include` settings, which later runs into the same prefix inherit.
     #[serde(default)]
     pub(super) exclude: BTreeSet<String>,
     #[serde(default)]
     pub(super) include: BTreeSet<Part>,
-    /// The lower index that the source was seen with once. It is another store since, however high its index gets.
+    /// Set if the source's index was ever seen to go backwards. The source then counts as a different
+    /// cluster, even after its index catches up.
     #[serde(default)]
     pub(super) fell_to: Option<u64>,
-    /// Up to where the source is copied.
+    /// Source index up to which all keys have been copied.
     pub(super) index: u64,
-    /// The target's indexes are above this one; 0 if they need not be.
+    /// Index above which the target's indexes were rebased, or 0 if they were not rebased.
     #[serde(default)]
     pub(super) index_above: u64,
-    /// Where the mirror serves clients; "" if it does not.
+    /// Address on which the mirror proxies clients. Empty if it runs without a proxy.
     #[serde(default)]
     pub(super) serves: String,
-    /// Whether the target has been on its own since.
+    /// Whether the cutover has completed, making the target independent of the source.
     pub(super) is_switched: bool,
-    /// Who copies, and how often it began.
+    /// Random ID of the mirror process that owns the target. `turn` counts how often that process has started
+    /// a new fencing epoch.
     pub(super) run: String,
     pub(super) turn: u64,
 }
@@ -74,11 +78,11 @@ struct Refusal {
 #[derive(Debug)]
 pub(super) struct Writer {
     client: Client,
-    /// The mirror's own key, and its `ModifyIndex`.
+    /// Name of the mirror's state key. `modify_index` is its last known `ModifyIndex`.
     pub(super) key: String,
     modify_index: u64,
     pub(super) position: Position,
-    /// The JSON of operations, each with a comma before it.
+    /// JSON-encoded operations of the pending batch, each preceded by a comma.
     batch: Vec<u8>,
     count: usize,
     under_way: JoinSet<Result<Client, Trouble>>,
@@ -99,7 +103,7 @@ impl Writer {
         }
     }
 
-    /// What the mirror's own key says, if it is there.
+    /// Reads the state key and remembers its `ModifyIndex`. Returns `None` if the key does not exist.
     pub(super) async fn found(&mut self) -> Result<Option<Position>, Trouble> {
         let entry = Side::new(self.client.another(), "", &[]).entry(&self.key).await?;
         self.modify_index = entry.as_ref().map_or(0, |entry| entry.modify_index);
@@ -117,7 +121,8 @@ impl Writer {
         })
     }
 
-    /// Begins, after [`Self::found`] or a failure. What was under way is refused from here on.
+    /// Discards pending writes and rewrites the state key, which makes the target reject all earlier
+    /// in-flight transactions. Call it after [`Self::load_state`] or after a failure.
     pub(super) async fn begin(&mut self) -> Result<(), Trouble> {
         self.under_way = JoinSet::new();
         self.batch.clear();
@@ -134,7 +139,7 @@ impl Writer {
         self.save().await
     }
 
-    /// Writes down where the mirror is.
+    /// Saves the mirror's state to the state key with check-and-set.
     pub(super) async fn save(&mut self) -> Result<(), Trouble> {
         let value = serde_json::to_vec(&self.position).map_err(|error| Trouble::Stays(error.to_string()))?;
         let op = Op {
@@ -155,7 +160,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Removes the mirror's own key.
+    /// Deletes the mirror's state key.
     pub(super) async fn forget(&mut self) -> Result<(), Trouble> {
         self.client
             .send(Call::delete(&format!("kv/{}", self.key)))
@@ -188,7 +193,8 @@ impl Writer {
         self.add(&op).await
     }
 
-    /// Long values do not fit into a transaction; only a check goes before them.
+    /// Writes a value that is too large for a transaction with a plain `PUT`. The fencing check is sent first
+    /// as a separate request, so the two are not atomic.
     async fn set_alone(&mut self, key: &str, entry: &Entry) -> Result<(), Trouble> {
         let value = entry.bytes().map_err(|failure| Trouble::Stays(failure.0))?;
         let check = self.checked(b"")?;
@@ -212,7 +218,8 @@ impl Writer {
         Ok(())
     }
 
-    /// A transaction of these operations, each with a comma before it, behind the check.
+    /// Builds a transaction body from the fencing check and `ops`, in which each operation is preceded by a
+    /// comma.
     fn checked(&self, ops: &[u8]) -> Result<Vec<u8>, Trouble> {
         let check = Op {
             verb: "check-index",
@@ -251,7 +258,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Sends the rest, and waits until all is written.
+    /// Sends the pending batch and waits for all in-flight transactions.
     pub(super) async fn settle(&mut self) -> Result<(), Trouble> {
         self.flush().await?;
         while !self.under_way.is_empty() {
@@ -275,11 +282,13 @@ fn push(body: &mut Vec<u8>, op: &Op<'_>) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// Sends a transaction whose first operation is about the mirror's own key.
+/// Sends a transaction. Its first operation must be on the state key, because a failure of that operation is
+/// reported as a takeover.
 async fn send(client: &mut Client, body: Vec<u8>) -> Result<Answer, Trouble> {
     let sent = timeout(STALL, client.send(Call::put("txn", body))).await;
     match sent.map_err(|_| Trouble::Passes("Transaction on the target timed out".to_owned()))? {
-        // What a proxy answers in its place has no results. To read them all would cost more than the copy itself.
+        // A proxy's own 200 response would lack `Results`. Check only the start of the body, because parsing
+        // all results would cost more than the copy itself.
         Ok(answer)
             if String::from_utf8_lossy(&answer.body[..answer.body.len().min(32)]).contains("\"Results\"") =>
         {

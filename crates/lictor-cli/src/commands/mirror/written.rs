@@ -1,4 +1,5 @@
-//! Where the clients wrote that a mirror serves, so that nobody has to look for it among all keys.
+//! Tracks the keys that clients write through the proxy, so that the mirror can copy them without scanning
+//! the source.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +9,14 @@ use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-/// With more places than this all keys are looked through.
+/// Maximum number of tracked scopes. Beyond this limit they collapse into the empty prefix, which causes a
+/// full comparison.
 const PLACES_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
     Key(String),
-    /// All that begins so.
+    /// All keys with this prefix.
     Below(String),
 }
 
@@ -25,7 +27,8 @@ pub(super) struct Written {
 }
 
 impl Written {
-    /// A request was answered, or nobody knows.
+    /// Records the keys that a write request may have modified. Called even if the request failed, because
+    /// its outcome may be unknown.
     pub(super) fn note(&self, head: &Parts, body: &[u8]) {
         self.add(places(
             head.uri.path(),
@@ -45,7 +48,7 @@ impl Written {
         }
     }
 
-    /// What was written since the last time.
+    /// Returns and clears the scopes recorded since the last call.
     pub(super) fn take(&self) -> BTreeSet<Place> {
         std::mem::take(&mut *self.places.lock())
     }
@@ -65,12 +68,13 @@ fn places(path: &str, query: &str, body: &[u8]) -> Vec<Place> {
     }
     match serde_json::from_slice(body) {
         Ok(Value::Array(ops)) => ops.iter().filter_map(place).collect(),
-        // A store may read what this does not.
+        // The server may accept a body that this parser rejects, so assume that any key was written.
         _ => vec![Place::Below(String::new())],
     }
 }
 
-/// What an operation of a transaction is about. Names count in any case.
+/// Returns the keys that a transaction operation writes, or `None` if it writes no KV data. Field names are
+/// case-insensitive.
 fn place(op: &Value) -> Option<Place> {
     let field = |row: &Value, name: &str| {
         let mut fields = row.as_object()?.iter();

@@ -1,4 +1,4 @@
-//! `operator autopilot`.
+//! Implements the `operator autopilot` subcommands.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -89,7 +89,7 @@ async fn get_config(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// Reads the settings, changes those that were given, and writes them back unless somebody else has in between.
+/// Reads the autopilot configuration, applies the given flags, and writes it back with check-and-set.
 async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> Outcome {
     let mut client = ui.client(&args.client)?;
     let found: Result<Map<String, Value>, _> = client.fetch(Call::get(SETTINGS)).await;

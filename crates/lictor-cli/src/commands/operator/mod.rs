@@ -1,4 +1,4 @@
-//! `operator`.
+//! Dispatches the `operator` subcommands.
 
 mod autopilot;
 mod raft;

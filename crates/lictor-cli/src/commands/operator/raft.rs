@@ -1,4 +1,4 @@
-//! `operator raft`.
+//! Implements the `operator raft` subcommands.
 
 use serde::Deserialize;
 

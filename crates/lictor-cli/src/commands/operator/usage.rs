@@ -1,4 +1,4 @@
-//! `operator usage`.
+//! Implements `operator usage`, which reports service and node counts.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,7 +9,7 @@ use super::{Failure, Outcome, Ui};
 use crate::args::operator::{InstancesArgs, UsageCommand};
 use crate::client::Call;
 
-/// Blanks between columns.
+/// Number of spaces between columns.
 const GAP: usize = 6;
 
 #[derive(Debug, Deserialize)]
@@ -129,7 +129,7 @@ fn columns(rows: &[Vec<String>], ui: &mut Ui<'_>) -> Outcome {
     for row in rows {
         let mut line = String::new();
         for (at, cell) in row.iter().enumerate() {
-            // Writing to a String cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(line, "{cell:width$}", width = width(at));
         }
         ui.line(line.trim_end())?;

@@ -1,4 +1,4 @@
-//! `operator version`.
+//! Implements `operator version`, which shows the cluster version and the version of each server.
 
 use serde::Deserialize;
 

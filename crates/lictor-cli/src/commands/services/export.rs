@@ -1,4 +1,5 @@
-//! `services export`: a list, kept as a configuration entry, of what other clusters may see.
+//! Implements `services export`, which adds cluster peers or partitions as consumers of a service in the
+//! `exported-services` config entry.
 
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
@@ -67,7 +68,7 @@ pub(super) async fn run(args: &ExportArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-/// Adds those of `wanted` that are not yet among the consumers of `service`.
+/// Adds consumers to `service` in the config entry, skipping those that are already listed.
 fn add(entry: &mut Map<String, Value>, service: &str, wanted: Vec<Value>) {
     let mut services = match entry.remove("Services") {
         Some(Value::Array(services)) => services,

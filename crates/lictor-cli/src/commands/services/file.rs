@@ -1,4 +1,4 @@
-//! Services in configuration files, in the form of the HTTP API.
+//! Loads service definitions from configuration files and converts them to the HTTP API's format.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use super::Failure;
 use crate::config::Sources;
 
-/// All services of the files and folders, in their order.
+/// Returns the services defined in the given files and directories, in order.
 pub(super) fn services(paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>, Failure> {
     let sources = Sources {
         places: paths.to_vec(),
@@ -20,7 +20,7 @@ pub(super) fn services(paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>, Fai
         Value::Object(mut map) => {
             let checks = map.get_mut("Checks").and_then(Value::as_array_mut);
             for check in checks.into_iter().flatten().filter_map(Value::as_object_mut) {
-                // Consul knows this name alone in checks of services.
+                // In a service's checks, Consul's API accepts the ID only as `CheckID`.
                 if let Some(id) = check.remove("ID") {
                     check.insert("CheckID".to_owned(), id);
                 }

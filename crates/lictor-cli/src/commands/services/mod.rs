@@ -1,4 +1,4 @@
-//! `services`.
+//! Implements the `services` subcommands, which register, deregister and export services.
 
 mod export;
 mod file;
@@ -96,7 +96,7 @@ async fn deregister(args: &DeregisterArgs, ui: &mut Ui<'_>) -> Outcome {
         (files, None) => {
             for service in file::services(files)? {
                 let (id, name) = (text(&service, "ID"), text(&service, "Name"));
-                // A service without an id has its name for one.
+                // The service ID defaults to the service name.
                 let id = if id.is_empty() { &name } else { &id };
                 if !id.is_empty() {
                     remove(&mut client, id, &name, ui).await?;

@@ -1,4 +1,5 @@
-//! `snapshot agent`: saves at intervals, and keeps the last archives. Several may run: who holds their lock saves.
+//! Implements `snapshot agent`, which saves snapshots periodically and retains the most recent ones. Several
+//! agents can run for high availability; only the one that holds the lock saves snapshots.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -14,20 +15,22 @@ use crate::client::Client;
 use crate::commands::lock::Held;
 use crate::commands::process::Stops;
 
-/// The pause before something is tried again after an error.
+/// Delay before retrying after an error.
 const TRY_AGAIN: Duration = Duration::from_secs(5);
-/// How long an agent that ends may take to store the end of the log.
+/// Timeout for uploading the last segment of the backup log when the agent stops saving.
 const END_MAX: Duration = Duration::from_secs(20);
-/// So long after its start somebody is taken to watch an agent. One that takes over later is not to end by a passing error.
+/// A failure within this time after startup is fatal, because it probably means a misconfiguration. A standby
+/// agent that takes over later must survive transient errors.
 const TRIAL: Duration = Duration::from_secs(60);
 
 struct Agent {
     settings: Settings,
     client: Client,
     log: Option<LogKeeper>,
-    /// Attempts in a row that failed.
+    /// Number of consecutive failed snapshots.
     failures: u32,
-    /// Until when a failure is taken for a mistake in the settings; none once they have worked.
+    /// Deadline until which a failure is treated as a fatal misconfiguration. `None` once a snapshot has
+    /// succeeded.
     trial_ends: Option<Instant>,
 }
 
@@ -68,7 +71,8 @@ pub(super) async fn run(args: AgentArgs, ui: &mut Ui<'_>) -> Outcome {
                     return done.map(|_| ());
                 }
                 ui.tell("Lost the snapshot agent lock; waiting to reacquire it")?;
-                // One that is lost by this clock alone is free as soon as a server answers, for whoever comes next.
+                // The server may still consider the session valid. Release the lock as soon as a server
+                // responds, so that the next agent need not wait for the TTL.
                 tokio::select! {
                     () = held.await_server() => held.give_back().await,
                     _ = stops.next() => return Ok(()),
@@ -87,7 +91,8 @@ pub(super) async fn run(args: AgentArgs, ui: &mut Ui<'_>) -> Outcome {
 }
 
 impl Agent {
-    /// Goes on until the lock is lost, and breaks when the agent is to end.
+    /// Saves snapshots periodically. Returns `Continue` if the lock is lost, and `Break` on a shutdown
+    /// signal.
     async fn save_again_and_again(
         &mut self,
         held: &mut Held,
@@ -136,11 +141,11 @@ impl Agent {
         }
     }
 
-    /// Saves one archive, and removes those that are too old.
+    /// Saves one snapshot and deletes those beyond the retention limit.
     async fn save(&mut self, ui: &mut Ui<'_>) -> Outcome {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let id = since.as_nanos();
-        // Without its log an archive is better than nothing.
+        // Save the snapshot even if its backup log cannot be started.
         let mut log = match &mut self.log {
             Some(log) => log.begin(id).await,
             None => Ok(()),
@@ -172,16 +177,16 @@ impl Agent {
         log
     }
 
-    /// The log is of no use any more: what was written of it stays.
+    /// Closes the backup log after a failure. The records written so far remain usable.
     async fn end_log(&mut self) {
         if let Some(log) = &mut self.log {
-            // Why it ended is told.
+            // Ignore this error, because the original failure is the one that is reported.
             let _ = log.end().await;
         }
     }
 }
 
-/// Keeps the log, if there is one to be kept, until that fails.
+/// Streams the backup log until an error occurs. Never returns if no log is active.
 async fn keep(log: &mut Option<LogKeeper>) -> Failure {
     match log {
         Some(log) if log.is_kept() => log.run().await,

@@ -1,12 +1,15 @@
-//! The log kept beside archives, for `restore -at`: what the server gives out is written as it comes.
+//! Streams the server's committed log entries into a backup log next to each snapshot, for
+//! `snapshot restore -at`.
 //!
 //! ```text
 //! log 1: ─────────────────────────┐
-//! archive 1        log 2: ────────┼──────────────────────...
-//!                          archive 2 (begun after log 2, saved before the end of log 1)
+//! snapshot 1       log 2: ────────┼──────────────────────...
+//!                          snapshot 2 (started after log 2 opens, saved before log 1 closes)
 //! ```
-//! So each archive and its own log make all states up to the next archive, and nothing lies between two of them. In a folder
-//! a log is one file, synced as it grows. A bucket gets it in parts, the last of them some seconds late.
+//!
+//! Consecutive logs overlap, so each snapshot and its log cover every state up to the next snapshot without a
+//! gap. In a local directory, a log is one file that is synced after each write. In an S3 bucket, it is
+//! uploaded in segments, so the newest entries arrive a few seconds late.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
@@ -22,38 +25,41 @@ use super::Failure;
 use super::target::{Place, Target, below, log_name, unscratched};
 use crate::client::{Call, Client, ClientError, Stream};
 
-/// A part of a log that has entries goes to its bucket after this time, one without after the longer one.
+/// Age at which a segment with entries is uploaded. `IDLE_SEGMENT_MAX_AGE` applies to a segment without
+/// entries.
 const PART_AFTER: Duration = Duration::from_secs(10);
 const IDLE_PART_AFTER: Duration = Duration::from_secs(60);
-/// It also goes when it is as long as this.
+/// Size at which a segment is uploaded regardless of its age, in bytes.
 const PART_BYTES: usize = 16 << 20;
-/// A store that cannot be reached is tried again for so long: the part stays here meanwhile, and grows.
+/// Failed uploads are retried until the segment reaches this age. Meanwhile the local segment keeps growing.
 const PART_LATE_MAX: Duration = Duration::from_secs(30 * 60);
-/// A server says something every few seconds. One that does not is asked again.
+/// Read timeout of the log stream. The server sends a record every few seconds, so silence triggers a
+/// reconnect.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long the log may take to come to where an archive stands.
+/// Maximum time for the log stream to reach the index of a new snapshot.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 
-/// See the [module](self).
+/// Writes the server's log stream to the backup logs of the current snapshots. See the [module
+/// documentation](self).
 pub(super) struct LogKeeper {
     client: Client,
     place: Place,
     scratch: PathBuf,
     stream: Option<Stream>,
     decoder: Decoder,
-    /// Whether the stream has said where it goes on.
+    /// Whether the first record of the current stream, which gives its starting position, has been received.
     has_joined: bool,
-    /// What was written last, and the latest time.
+    /// Position of the last record received, and the latest timestamp seen so far.
     last: Option<(LogPlace, u64)>,
-    /// The log of the last archive, and that of the one that is being saved.
+    /// Open logs: one for the latest snapshot, and one for the snapshot being saved.
     logs: Vec<Log>,
 }
 
-/// A log that is being written.
+/// A backup log that is open for writing.
 struct Log {
     id: u128,
-    /// Where it began, as clients see the index.
+    /// Client-visible index at which the log starts.
     begin: u64,
     part: u32,
     file: File,
@@ -76,15 +82,16 @@ impl LogKeeper {
         }
     }
 
-    /// Whether a log is being written.
+    /// Returns `true` if at least one log is open.
     pub(super) fn is_kept(&self) -> bool {
         !self.logs.is_empty()
     }
 
-    /// Begins the log of an archive that is to be saved after this.
+    /// Opens the log for the snapshot `id`. Call it before saving that snapshot.
     ///
     /// # Errors
-    /// When the server gives out no log, or it cannot be written.
+    ///
+    /// Returns an error if the server does not stream its log, or if the log file cannot be written.
     pub(super) async fn begin(&mut self, id: u128) -> Result<(), Failure> {
         let (last, time_ms) = loop {
             match self.last {
@@ -106,10 +113,13 @@ impl LogKeeper {
         Ok(())
     }
 
-    /// The archive is saved, up to this index: the logs before its own end, but not before they have come so far.
+    /// Records that the snapshot `id` was saved at `index`. Waits for the stream to reach that index, then
+    /// closes the older logs.
     ///
     /// # Errors
-    /// When its log is of no use, or cannot be written.
+    ///
+    /// Returns an error if the snapshot's log starts after `index`, does not catch up in time, or cannot be
+    /// written.
     pub(super) async fn settle(&mut self, id: u128, index: u64) -> Result<(), Failure> {
         let begin = self.logs.iter().find(|log| log.id == id).map(|log| log.begin);
         if begin.is_none_or(|begin| begin > index) {
@@ -136,12 +146,12 @@ impl LogKeeper {
         Ok(())
     }
 
-    /// The archive could not be saved: the log of the one before goes on alone.
+    /// Closes the log of a snapshot that failed. The previous snapshot's log continues.
     pub(super) fn give_up(&mut self, id: u128) {
         self.logs.retain(|log| log.id != id);
     }
 
-    /// Keeps the log until that fails. May be dropped and called again.
+    /// Streams the log until an error occurs. This method is cancel safe.
     pub(super) async fn run(&mut self) -> Failure {
         loop {
             if let Err(failure) = self.step().await {
@@ -150,7 +160,7 @@ impl LogKeeper {
         }
     }
 
-    /// What was written counts, and nothing is kept from now on.
+    /// Uploads any pending segments, then closes the stream and all logs.
     pub(super) async fn end(&mut self) -> Result<(), Failure> {
         let stored = self.store_parts(|_| true).await;
         (self.stream, self.last) = (None, None);
@@ -158,7 +168,8 @@ impl LogKeeper {
         stored
     }
 
-    /// Does one thing that takes time. May be dropped at any point: what was not done is done again.
+    /// Uploads the segments that are due, then either reconnects or reads one chunk. This method is cancel
+    /// safe: the next call repeats any unfinished work.
     async fn step(&mut self) -> Result<(), Failure> {
         if let Err(failure) = self.store_parts(Log::is_due).await
             && self
@@ -187,7 +198,7 @@ impl LogKeeper {
                 (self.stream, self.decoder, self.has_joined) = (Some(stream), Decoder::default(), false);
                 Ok(())
             }
-            // Its log, or that of the next leader, goes on from there.
+            // Retry: this server or the next leader can resume the stream from the same index.
             Err(error) if self.last.is_some() && error.may_pass() => {
                 sleep(RETRY_PAUSE).await;
                 Ok(())
@@ -200,7 +211,7 @@ impl LogKeeper {
         }
     }
 
-    /// Writes the records that are there.
+    /// Appends all complete records from the decoder to every open log.
     fn take(&mut self) -> Result<(), Failure> {
         let (mut records, mut has_entries) = (Vec::new(), false);
         let failed =
@@ -228,7 +239,8 @@ impl LogKeeper {
         Ok(())
     }
 
-    /// Brings the parts of some logs to their bucket, and begins the next ones.
+    /// Uploads the current segment of each selected log and starts the next segment. Does nothing for a local
+    /// directory.
     async fn store_parts(&mut self, which: impl Fn(&Log) -> bool) -> Result<(), Failure> {
         let (Place::Bucket { bucket, prefix }, Some((last, time_ms))) = (&mut self.place, self.last) else {
             return Ok(());
@@ -265,14 +277,14 @@ impl Log {
     }
 }
 
-/// What a part begins with.
+/// Returns the start of a segment: the magic bytes and a marker for the current position.
 fn opening(at: &LogPlace, time_ms: u64) -> Vec<u8> {
     let mut bytes = HEAD.to_vec();
     at.put_mark(time_ms, &mut bytes);
     bytes
 }
 
-/// The file of a part: in its place, or on its way there.
+/// Creates the segment file: the final file in a local directory, or a temporary file for upload to a bucket.
 fn part_file(place: &Place, scratch: &Path, id: u128) -> Result<File, Failure> {
     let Place::Folder(folder) = place else {
         return tempfile::tempfile_in(scratch).map_err(|error| unscratched(scratch, &error));

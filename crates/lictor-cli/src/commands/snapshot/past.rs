@@ -1,4 +1,5 @@
-//! `restore -at`: the state at a moment of the past, made of an archive and the log beside it.
+//! Point-in-time restore (`snapshot restore -at`): rebuilds an earlier state from a snapshot and its backup
+//! log.
 
 use std::fs::File;
 use std::io::{BufWriter, Read as _, Seek as _, Write as _};
@@ -10,7 +11,7 @@ use time::format_description::well_known::Rfc3339;
 use super::target::{Kept, Place, sorted};
 use super::{Failure, Ui};
 
-/// An archive of the state at that point, in a file that is gone when it is closed.
+/// Builds a snapshot of the state at `at`, in a temporary file that is deleted when it is closed.
 pub(super) async fn archive(at: &str, place: &mut Place, ui: &mut Ui<'_>) -> Result<File, Failure> {
     let point = point(at)?;
     let mut after = None;
@@ -22,17 +23,17 @@ pub(super) async fn archive(at: &str, place: &mut Place, ui: &mut Ui<'_>) -> Res
         let (Some(archive), Some(first)) = (archive, log.values().next()) else {
             continue;
         };
-        // One that ends before its first record holds nothing.
+        // Skip a log that has no readable first record.
         let Ok(begin) = lictor_archive::begin(place.fetch(first).await?) else {
             continue;
         };
-        // The oldest is looked at all the same, for the index that it goes to.
+        // Replay the oldest backup even if it is too new, so that the error can report its snapshot's index.
         if point.is_before(begin) && kept.peek().is_some() {
             after = Some(begin);
             continue;
         }
         let source = place.fetch(&archive).await?;
-        // Each part is read to its end before the next one.
+        // The segments share one file cursor, which works because each is read to its end before the next.
         let (parts, lengths) = place.fetch_all(log.values().map(String::as_str)).await?;
         let log = lengths.into_iter().map(|len| Ok((&parts).take(len)));
         match lictor_archive::replay(source, log, point) {
@@ -70,7 +71,7 @@ pub(super) async fn archive(at: &str, place: &mut Place, ui: &mut Ui<'_>) -> Res
     Err(not_held(at, None, after))
 }
 
-/// An index, or a time as in RFC 3339.
+/// Parses the value of `-at`: an index or an RFC 3339 timestamp.
 fn point(text: &str) -> Result<Point, Failure> {
     if let Ok(index) = text.parse() {
         return Ok(Point::Index(index));

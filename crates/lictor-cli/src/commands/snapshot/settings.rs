@@ -1,4 +1,5 @@
-//! The settings of `snapshot agent`, from flags, files in Consul's form, and environment.
+//! Resolves the settings of `snapshot agent` from flags, configuration files in Consul's format, and
+//! environment variables.
 
 use std::ffi::OsString;
 use std::fs;
@@ -16,18 +17,19 @@ use crate::args::snapshot::{AgentArgs, PlanArgs};
 use crate::client::os_error;
 use crate::client::s3::{self, Bucket, Secret};
 
-/// Settings of a Consul's agent that change nothing that is saved.
+/// Settings of Consul's snapshot agent that are accepted and ignored, because they do not affect the saved
+/// data.
 const OVERLOOKED: [&str; 4] = ["log", "license_path", "service", "deregister_after"];
 
-/// What the agent goes by.
+/// The resolved settings of the snapshot agent.
 pub(super) struct Settings {
-    /// Zero for one archive.
+    /// Time between snapshots. Zero means that the agent saves one snapshot and exits.
     pub(super) interval: Duration,
-    /// 0 for all.
+    /// Number of snapshots to retain. 0 retains all of them.
     pub(super) retain: usize,
     pub(super) lock_key: String,
     pub(super) max_failures: u32,
-    /// Whether the log is kept beside the archives.
+    /// Whether to write a backup log next to each snapshot (`-log`).
     pub(super) keeps_log: bool,
     pub(super) target: Target,
     pub(super) client: ClientArgs,
@@ -87,8 +89,11 @@ struct AwsStorage {
 }
 
 impl Settings {
+    /// Resolves and validates the settings. Flags take precedence over configuration files.
+    ///
     /// # Errors
-    /// One line that says which setting is wrong.
+    ///
+    /// Returns a one-line error that names the invalid setting.
     pub(super) fn new(args: AgentArgs, env: &dyn Fn(&str) -> Option<OsString>) -> Result<Self, Failure> {
         let args = with_files(args)?;
         let static_name = given(args.bucket.static_name.clone());
@@ -146,10 +151,11 @@ fn bucket(
     })
 }
 
-/// A folder, or `s3://BUCKET/PREFIX`, where archives were put.
+/// Parses a snapshot location: a local directory or `s3://BUCKET/PREFIX`.
 ///
 /// # Errors
-/// When a store cannot be asked.
+///
+/// Returns an error if the S3 settings are incomplete or invalid.
 pub(super) fn place(
     name: &str,
     store: StoreArgs,
@@ -166,10 +172,11 @@ pub(super) fn place(
     bucket(name.to_owned(), args, store, env)
 }
 
-/// How a store is reached, without the name of a bucket.
+/// Resolves the S3 connection settings from flags and environment variables. The bucket name is left empty.
 ///
 /// # Errors
-/// When there are no credentials.
+///
+/// Returns an error if no credentials are configured.
 pub(super) fn store_settings(
     args: StoreArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
@@ -202,12 +209,12 @@ pub(super) fn store_settings(
     })
 }
 
-/// In Consul's files an empty text stands for none.
+/// Treats an empty string as unset, as Consul's configuration files do.
 fn given(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-/// Adds what files say to what flags say.
+/// Fills in the settings that no flag has set from the configuration files.
 fn with_files(mut args: AgentArgs) -> Result<AgentArgs, Failure> {
     let mut files = std::mem::take(&mut args.config_file);
     for folder in std::mem::take(&mut args.config_dir) {
@@ -221,7 +228,7 @@ fn with_files(mut args: AgentArgs) -> Result<AgentArgs, Failure> {
         files.extend(found);
     }
     let mut has_section = files.is_empty();
-    // What is said first stays.
+    // A value is never overwritten once set, so read the files in reverse to give later files precedence.
     for file in files.iter().rev() {
         let text = fs::read(file).map_err(|error| unreadable(file, &error))?;
         let wrong = |what: &dyn std::fmt::Display| Failure(format!("Error in {}: {what}", file.display()));
@@ -247,7 +254,7 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
 }
 
 impl Section {
-    /// Answers a key that asks for what is not there.
+    /// Fails with the full name of the first unsupported key that has a non-empty value.
     fn check(&self) -> Result<(), String> {
         let parts = [
             ("", &self.rest),
@@ -294,7 +301,7 @@ fn given_path(path: Option<PathBuf>) -> Option<PathBuf> {
     path.filter(|path| !path.as_os_str().is_empty())
 }
 
-/// Whether a value is what a setting has that nobody made.
+/// Returns `true` if the value is equivalent to leaving the setting out.
 fn is_nothing(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -311,7 +318,8 @@ mod tests {
     use crate::args::Command;
     use crate::args::snapshot::SnapshotCommand;
 
-    /// The settings of a command line, with these files and variables.
+    /// Resolves the settings for a command line, with the given configuration files and environment
+    /// variables.
     fn settings(line: &str, files: &[(&str, &str)], env: &[(&str, &str)]) -> Result<Settings, String> {
         let folder = tempfile::tempdir().expect("failed to create temporary directory");
         for (name, text) in files {

@@ -1,14 +1,14 @@
-//! What `inspect` prints, laid out as Consul's.
+//! Formats the output of `snapshot inspect` in Consul's layout.
 
 use std::fmt::Write as _;
 
 use lictor_archive::{Inspection, Stat};
 use serde_json::{Value, json};
 
-/// Blanks between columns.
+/// Number of spaces between columns.
 const GAP: usize = 6;
 
-/// The lines of the table.
+/// Formats the statistics as the lines of a table.
 pub(super) fn pretty(found: &Inspection, with_keys: bool) -> Vec<String> {
     let meta = &found.meta;
     let head = [
@@ -28,10 +28,11 @@ pub(super) fn pretty(found: &Inspection, with_keys: bool) -> Vec<String> {
     lines
 }
 
-/// The same as JSON.
+/// Formats the statistics as JSON.
 ///
 /// # Errors
-/// None in practice: names are texts.
+///
+/// Returns an error if serialization fails, which cannot happen for this data.
 pub(super) fn json(found: &Inspection, with_keys: bool) -> std::io::Result<String> {
     let meta = &found.meta;
     let keys = if with_keys {
@@ -78,7 +79,7 @@ fn counted(what: &str, stats: &[Stat]) -> Vec<String> {
     aligned(&rows)
 }
 
-/// Each column as wide as its widest cell; the last one as its cell.
+/// Aligns rows in columns, each as wide as its widest cell. The last column is not padded.
 fn aligned<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: [usize; N] = std::array::from_fn(|column| width(column).unwrap_or(0) + GAP);
@@ -86,7 +87,7 @@ fn aligned<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
         let mut line = String::from(" ");
         for (column, cell) in row.iter().enumerate() {
             let width = if column + 1 < N { widths[column] } else { 0 };
-            // A string takes everything.
+            // Writing to a `String` cannot fail.
             let _ = write!(line, "{cell:width$}");
         }
         line
@@ -94,7 +95,7 @@ fn aligned<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     rows.iter().map(line).collect()
 }
 
-/// In the largest unit that it fills, with at most one digit behind the point.
+/// Formats a size in the largest binary unit that fits, with at most one decimal place.
 fn size(bytes: u64) -> String {
     const UNITS: [(u64, &str); 4] = [(1 << 40, "TB"), (1 << 30, "GB"), (1 << 20, "MB"), (1 << 10, "KB")];
     let Some((unit, name)) = UNITS.iter().find(|(unit, _)| bytes >= *unit) else {

@@ -1,9 +1,10 @@
-//! Where archives are kept, and the logs beside them: a folder, or a bucket of an S3-compatible store.
+//! Storage for snapshots and their backup logs: a local directory or a bucket in an S3-compatible object
+//! store.
 //!
-//! | name | what |
+//! | name | contents |
 //! |---|---|
-//! | `lictor-ID.snap` | an archive; its id is the time in nanoseconds at which it was begun |
-//! | `lictor-ID.PART.log` | the log that goes on from it, in parts: from 1 on, one in a folder |
+//! | `lictor-ID.snap` | a snapshot; the ID is the Unix time in nanoseconds at which the save started |
+//! | `lictor-ID.SEGMENT.log` | a segment of that snapshot's backup log, numbered from 1; a local directory has only one |
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,33 +18,33 @@ use super::{Failure, Ui, progress, save_to};
 use crate::client::s3::{Bucket, S3Error};
 use crate::client::{Client, os_error};
 
-/// What all names begin with.
+/// Prefix of all snapshot and backup log file names.
 const NAME: &str = "lictor-";
 
-/// Where archives are saved.
+/// The destination to which the snapshot agent saves snapshots.
 pub(super) struct Target {
     pub(super) place: Place,
-    /// The key of each archive in a bucket, if all are to have the same.
+    /// If set, every snapshot is uploaded under this S3 key.
     pub(super) static_name: Option<String>,
-    /// Where files are made that go to a bucket.
+    /// Directory for temporary files that are uploaded to a bucket.
     pub(super) scratch: PathBuf,
 }
 
-/// A place for files.
+/// A local directory or an S3 bucket that holds snapshots and backup logs.
 pub(super) enum Place {
     Folder(PathBuf),
     Bucket {
         bucket: Box<Bucket>,
-        /// What all keys begin with, before a slash.
+        /// Prefix of all object keys, without a trailing slash.
         prefix: String,
     },
 }
 
-/// An archive and its log, by their names.
+/// File names of one snapshot and its backup log.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Kept {
     pub(super) archive: Option<String>,
-    /// By the numbers of the parts.
+    /// Backup log segments, by segment number.
     pub(super) log: BTreeMap<u32, String>,
 }
 
@@ -54,7 +55,8 @@ impl From<S3Error> for Failure {
 }
 
 impl Target {
-    /// Saves an archive, checked, and answers where it is and to what index it goes. Without it nothing has changed there.
+    /// Saves and verifies a snapshot, and returns its location and index. The destination is unchanged on
+    /// failure.
     pub(super) async fn save(
         &mut self,
         id: u128,
@@ -83,10 +85,11 @@ impl Target {
         Ok((format!("s3://{}/{key}", bucket.name()), index))
     }
 
-    /// Removes all but the last `retain` archives, and logs from before them; nothing if that is 0. What bears a later time than
-    /// `newest`, by a clock that was ahead, does not count.
+    /// Deletes all but the latest `retain` snapshots, together with their logs. Does nothing if `retain`
+    /// is 0. Files with an ID after `newest`, written while a clock was ahead, are neither counted nor
+    /// deleted.
     pub(super) async fn clear(&mut self, retain: usize, newest: u128) -> Result<(), Failure> {
-        // Of one name the store keeps the versions.
+        // With a static name, retention is left to the bucket's versioning.
         if retain == 0 || self.static_name.is_some() {
             return Ok(());
         }
@@ -107,7 +110,7 @@ pub(super) fn unscratched(scratch: &std::path::Path, error: &std::io::Error) -> 
 }
 
 impl Place {
-    /// The same place, for somebody else.
+    /// Returns a copy that uses its own connection.
     pub(super) fn another(&self) -> Self {
         match self {
             Self::Folder(folder) => Self::Folder(folder.clone()),
@@ -118,7 +121,7 @@ impl Place {
         }
     }
 
-    /// The names of all files there that may be of ours.
+    /// Lists the names of the files that may be snapshots or backup logs.
     pub(super) async fn names(&mut self) -> Result<Vec<String>, Failure> {
         let mut names = Vec::new();
         match self {
@@ -142,7 +145,7 @@ impl Place {
         Ok(names)
     }
 
-    /// A file there, at its begin.
+    /// Opens a file, downloading it first if it is in a bucket. The cursor is at the start.
     pub(super) async fn fetch(&mut self, name: &str) -> Result<File, Failure> {
         if let Self::Folder(folder) = self {
             return File::open(folder.join(name)).map_err(|error| unread(name, &os_error(&error)));
@@ -150,7 +153,8 @@ impl Place {
         Ok(self.fetch_all([name]).await?.0)
     }
 
-    /// Files there, one behind the other in one that is gone when it is closed, with their lengths in bytes.
+    /// Concatenates files into a temporary file that is deleted when it is closed. Also returns the length of
+    /// each file in bytes.
     pub(super) async fn fetch_all(
         &mut self,
         names: impl IntoIterator<Item = &str>,
@@ -198,12 +202,12 @@ pub(super) fn below(prefix: &str, name: &str) -> String {
     }
 }
 
-/// The name of a part of a log.
+/// Returns the file name of a backup log segment.
 pub(super) fn log_name(id: u128, part: u32) -> String {
     format!("{NAME}{id}.{part}.log")
 }
 
-/// What is ours among these names, by id.
+/// Groups snapshot and backup log file names by snapshot ID, ignoring all other names.
 pub(super) fn sorted(names: Vec<String>) -> BTreeMap<u128, Kept> {
     let mut all = BTreeMap::<u128, Kept>::new();
     for name in names {
@@ -228,14 +232,14 @@ pub(super) fn sorted(names: Vec<String>) -> BTreeMap<u128, Kept> {
     all
 }
 
-/// The names of all that is older than the last `retain` archives.
+/// Returns the names of the files that are older than the latest `retain` snapshots.
 fn too_old(mut all: BTreeMap<u128, Kept>, retain: usize) -> Vec<String> {
     let archives = all.iter().rev().filter(|(_, kept)| kept.archive.is_some());
     let Some((&first_kept, _)) = archives.take(retain).last() else {
         return Vec::new();
     };
     let _ = all.split_off(&first_kept);
-    // An archive goes before its log, which is of no use without.
+    // Delete each snapshot before its log, so that no snapshot is left with a partial log.
     all.into_values()
         .flat_map(|kept| kept.archive.into_iter().chain(kept.log.into_values()))
         .collect()

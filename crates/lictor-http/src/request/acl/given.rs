@@ -1,4 +1,5 @@
-//! The rules of a token, and what gives them to it. Looked up anew whenever somebody asks why; grants keep the answers alone.
+//! Resolves a token to its rules and records where each rule comes from. This is computed on demand for the
+//! explain endpoint; the token cache stores only the compiled authorizer.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use lictor_state::State;
 use super::{ANONYMOUS, Reader, Refusal, Tokens, is_over};
 use crate::answer::error::ApiError;
 
-/// What gives rules to a token or a role.
+/// The source of a set of rules attached to a token or role.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Source<'s> {
     Policy(&'s AclPolicyRow),
@@ -21,7 +22,7 @@ pub(crate) enum Source<'s> {
 }
 
 impl<'s> Source<'s> {
-    /// The identities and templated policies that a token has itself.
+    /// Returns the identities and templated policies attached directly to a token.
     pub(crate) fn named_by(token: &'s AclTokenRow) -> impl Iterator<Item = Self> {
         let services = token.service_identities.iter().map(Self::Service);
         services
@@ -29,7 +30,8 @@ impl<'s> Source<'s> {
             .chain(token.templates.iter().map(Self::Template))
     }
 
-    /// Its template, the name that this is for, and the datacenters where it holds; none of a policy.
+    /// Returns the template, the name to instantiate it with, and the datacenters in which it applies.
+    /// Returns `None` for a regular policy.
     pub(crate) fn template(self) -> Option<(Template, &'s str, &'s [String])> {
         match self {
             Self::Policy(_) => None,
@@ -60,32 +62,33 @@ impl fmt::Display for Source<'_> {
     }
 }
 
-/// Rules that a token has.
+/// A set of rules attached to a token, with its source.
 struct Given<'s> {
     rules: Arc<Rules>,
     source: Source<'s>,
-    /// The role that has them, unless the token does itself.
+    /// The role through which the token has the rules. `None` if they are attached directly.
     role: Option<&'s AclRoleRow>,
 }
 
-/// A rule, and how the token comes by it.
+/// A rule and the path by which a token obtains it.
 pub(crate) struct Reason<'s> {
-    /// As a policy has it.
+    /// The rule in policy syntax.
     pub(crate) rule: String,
     pub(crate) source: Source<'s>,
     pub(crate) role: Option<&'s AclRoleRow>,
 }
 
-/// All that a token may do, and why.
+/// All of a token's rules, with their sources.
 pub(crate) struct Rights<'s> {
-    /// None for requests without a token where there is no anonymous one.
+    /// `None` if ACLs are disabled, or for an anonymous request when the anonymous token does not exist.
     pub(crate) token: Option<&'s AclTokenRow>,
     given: Vec<Given<'s>>,
     otherwise: Otherwise,
 }
 
 impl<'s> Rights<'s> {
-    /// Whether something is allowed, or to everything that begins with `name`. No reason means that the default policy decides.
+    /// Returns whether access to `name` (or to the whole prefix) is allowed, and the deciding rule. No rule
+    /// means that the default policy decided.
     pub(crate) fn explain(
         &self,
         (kind, is_prefix, name): (Kind, bool, &[u8]),
@@ -123,7 +126,7 @@ impl<'s> Given<'s> {
 }
 
 impl Tokens {
-    /// What holds where no rule says anything.
+    /// Returns the policy that applies when no rule matches.
     pub(super) fn otherwise(&self) -> Otherwise {
         if self.settings.allows_by_default {
             Otherwise::Allow
@@ -132,13 +135,13 @@ impl Tokens {
         }
     }
 
-    /// The rules of an identity or a templated policy, if it holds here.
+    /// Returns the rules of an identity or templated policy, if it applies in the local datacenter.
     pub(super) fn made_of(&self, source: Source<'_>) -> Option<Arc<Rules>> {
         let (template, name, datacenters) = source.template()?;
         self.is_here(datacenters).then(|| Arc::new(template.policy(name)))
     }
 
-    /// All that a token is given, itself and through its roles.
+    /// Returns all rule sets attached to a token, directly or through its roles.
     fn given<'s>(&self, state: &'s State, token: &'s AclTokenRow) -> Result<Vec<Given<'s>>, Refusal> {
         let policies = |ids: &'s [Bytes]| {
             let rows = ids.iter().filter_map(|id| state.acl_policy(id));
@@ -167,10 +170,12 @@ impl Tokens {
 }
 
 impl Reader {
-    /// What a token may do: the one with this accessor, or else that of the request.
+    /// Returns the permissions of the token with this accessor ID, or of the request's token if `accessor` is
+    /// `None`.
     ///
     /// # Errors
-    /// 403 if there is no such token.
+    ///
+    /// Returns 403 if the token does not exist, or 500 if one of its policies cannot be parsed.
     pub(crate) fn rights<'s>(
         &self,
         state: &'s State,

@@ -1,4 +1,4 @@
-//! Lists of keys, as a token sees them.
+//! ACL filtering of sorted key lists.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,16 +7,16 @@ use lictor_acl::{Access as Level, Last, Resource as Kind};
 
 use super::{Asker, Grants, Reader};
 
-/// Whoever asks, as it sees keys that come in order.
+/// Checks read permission for keys that are visited in ascending order.
 pub(crate) struct KeysInOrder {
     asker: Option<Arc<Asker>>,
-    /// None for a token that means nothing.
+    /// `None` if the token could not be resolved, in which case every key is filtered.
     grants: Option<Arc<Grants>>,
     last: Last,
 }
 
 impl KeysInOrder {
-    /// Whether it may see the next key. If not, the answer says that something was left out.
+    /// Returns `true` if the token may read the next key. Otherwise marks the response as filtered.
     pub(crate) fn sees(&mut self, key: &[u8]) -> bool {
         let Some(asker) = &self.asker else { return true };
         let sees = self.grants.as_ref().is_some_and(|grants| {
@@ -32,7 +32,7 @@ impl KeysInOrder {
 }
 
 impl Reader {
-    /// Looks at many keys in their order, which costs less than one by one.
+    /// Returns a filter for keys in ascending order, which is cheaper than checking each key independently.
     pub(crate) fn keys_in_order(&self) -> KeysInOrder {
         KeysInOrder {
             asker: self.0.clone(),

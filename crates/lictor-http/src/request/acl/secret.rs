@@ -1,4 +1,4 @@
-//! The secret of a token.
+//! Constant-time comparison of token secrets.
 
 use std::hash::{Hash, Hasher};
 use std::sync::LazyLock;
@@ -7,12 +7,12 @@ use subtle::ConstantTimeEq as _;
 
 use super::ANONYMOUS;
 
-/// A secret that is compared in constant time.
+/// A token secret whose equality check runs in constant time.
 #[derive(Clone)]
 pub(super) struct Secret(pub(super) Box<str>);
 
 impl Secret {
-    /// That of the anonymous token for an empty one.
+    /// Returns the anonymous token's secret if this one is empty.
     pub(super) fn or_anonymous(&self) -> &Self {
         static NONE: LazyLock<Secret> = LazyLock::new(|| Secret(ANONYMOUS.into()));
         if self.0.is_empty() { &NONE } else { self }
@@ -26,7 +26,8 @@ impl Hash for Secret {
 }
 
 impl PartialEq for Secret {
-    /// Eight bytes at a time: each step costs a call that the compiler may not look into.
+    /// Compares eight bytes at a time, because each constant-time step is a call that the compiler cannot
+    /// optimize.
     fn eq(&self, other: &Self) -> bool {
         let [(ours, our_rest), (theirs, their_rest)] =
             [self, other].map(|secret| secret.0.as_bytes().as_chunks());

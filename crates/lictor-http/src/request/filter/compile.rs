@@ -1,4 +1,4 @@
-//! [`Expression`] to something that can be asked about rows of one kind.
+//! Compiles an [`Expression`] against the fields of a row type, and evaluates the result.
 
 use std::num::IntErrorKind;
 
@@ -9,18 +9,18 @@ use super::MAX_REGEX_BYTES;
 use super::expression::{Comparison, Expression, Operator};
 use super::row::{Field, Kind, Row, Value};
 
-/// A compiled expression. As deep as the parsed one, so that walking it may recurse.
+/// A compiled expression. It is no deeper than the parsed one, so recursion over it is bounded.
 #[derive(Debug, Clone)]
 pub(super) enum Node {
     All(Vec<Node>),
     Any(Vec<Node>),
     Not(Box<Node>),
     Test(Test),
-    /// A comparison that rows of this kind cannot answer, and why.
+    /// A comparison that is invalid for this row type, with the error message.
     Faulty(String),
 }
 
-/// One comparison with its selector resolved and its value read.
+/// A comparison with its selector resolved and its operand parsed.
 #[derive(Debug, Clone)]
 pub(super) struct Test {
     steps: Vec<Step>,
@@ -28,14 +28,14 @@ pub(super) struct Test {
     question: Question,
 }
 
-/// One name of a selector.
+/// One segment of a resolved selector.
 #[derive(Debug, Clone)]
 enum Step {
     Field(&'static Field),
     Key(String),
 }
 
-/// What is asked about the value at the end of a selector.
+/// The test to apply to the selected value.
 #[derive(Debug, Clone)]
 enum Question {
     IsText(String),
@@ -46,14 +46,14 @@ enum Question {
     IsEmpty,
 }
 
-/// Resolves an expression against the fields of a kind of rows. A comparison that does not fit becomes
-/// [`Node::Faulty`].
+/// Resolves an expression against the fields of a row type. An invalid comparison compiles to
+/// [`Node::Invalid`].
 pub(super) fn compile(expression: &Expression, fields: &'static [Field]) -> Node {
     let share_bytes = MAX_REGEX_BYTES / patterns(expression).max(1);
     compile_within(expression, fields, share_bytes)
 }
 
-/// How many regular expressions share the bound.
+/// Counts the regular expressions, which share one size budget.
 fn patterns(expression: &Expression) -> usize {
     match expression {
         Expression::All(items) | Expression::Any(items) => items.iter().map(patterns).sum(),
@@ -83,7 +83,7 @@ fn test(comparison: &Comparison, fields: &'static [Field], share_bytes: usize) -
     })
 }
 
-/// The way to the selected value, and the kind of what is there.
+/// Resolves a selector to its path and the type of the selected value.
 fn resolve(comparison: &Comparison, fields: &'static [Field]) -> Result<(Vec<Step>, Kind), String> {
     let mut steps = Vec::with_capacity(comparison.selector.0.len());
     let mut kind = Kind::Row(fields);
@@ -141,15 +141,16 @@ fn question(comparison: &Comparison, kind: Kind, share_bytes: usize) -> Result<Q
     }
 }
 
-/// A regular expression from outside, within bounds.
+/// Compiles an untrusted regular expression with size and nesting limits.
 ///
 /// # Errors
-/// What is wrong with it, in one line.
+///
+/// Returns a one-line message if the pattern is invalid or exceeds a limit.
 pub(crate) fn pattern(text: &str) -> Result<Regex, String> {
     within(text, MAX_REGEX_BYTES)
 }
 
-/// What is said of patterns that are over the bound.
+/// Error message for regular expressions that exceed the size budget.
 pub(super) const TOO_COSTLY: &str = "the compiled regular expressions of the filter exceed the size limit";
 
 fn within(text: &str, share_bytes: usize) -> Result<Regex, String> {
@@ -164,10 +165,10 @@ fn within(text: &str, share_bytes: usize) -> Result<Regex, String> {
         })
 }
 
-/// How deep a regular expression may nest.
+/// Maximum nesting depth of a regular expression.
 const MAX_DEPTH_OF_REGEX: u32 = 64;
 
-/// The last line of a message that draws the expression above it.
+/// Returns the last line of a regex error. The preceding lines only display the pattern.
 fn one_line(error: &regex::Error) -> String {
     let text = error.to_string();
     text.lines()
@@ -177,7 +178,7 @@ fn one_line(error: &regex::Error) -> String {
         .to_owned()
 }
 
-/// A number as Go writes it in source: decimal, or with a prefix in another base.
+/// Parses an integer in Go syntax: decimal, or hexadecimal, octal or binary with a prefix.
 fn whole_number(text: &str) -> Result<i64, String> {
     let (sign, digits) = match text.strip_prefix('-') {
         Some(digits) => ("-", digits),
@@ -203,7 +204,7 @@ fn whole_number(text: &str) -> Result<i64, String> {
 }
 
 impl Node {
-    /// The first comparison that does not fit, in the order of the text.
+    /// Returns the error message of the first invalid comparison, in source order.
     pub(super) fn first_fault(&self) -> Option<&str> {
         match self {
             Self::All(items) | Self::Any(items) => items.iter().find_map(Self::first_fault),
@@ -213,10 +214,12 @@ impl Node {
         }
     }
 
-    /// Whether the row satisfies this. Stops at the first item that decides, so that a fault behind it stays unseen.
+    /// Evaluates the expression for a row. Evaluation short-circuits, so an invalid comparison that is not
+    /// reached causes no error.
     ///
     /// # Errors
-    /// The text of the fault that was come to.
+    ///
+    /// Returns the error message of the first invalid comparison that is reached.
     pub(super) fn holds(&self, row: &dyn Row) -> Result<bool, &str> {
         match self {
             Self::All(items) => decided_by(items, false, row),
@@ -228,7 +231,7 @@ impl Node {
     }
 }
 
-/// `decisive` if any item comes to it, else the opposite.
+/// Returns `decisive` as soon as an item evaluates to it, and `!decisive` if none does.
 fn decided_by<'a>(items: &'a [Node], decisive: bool, row: &dyn Row) -> Result<bool, &'a str> {
     for item in items {
         if item.holds(row)? == decisive {
@@ -243,7 +246,8 @@ impl Test {
         self.ask(Some(Value::Row(row)), &self.steps)
     }
 
-    /// Follows the steps from a value and asks what is there. What is absent answers no, and the negated question yes.
+    /// Follows `steps` from `value` and tests the result. A missing value fails the test and passes its
+    /// negation.
     fn ask(&self, value: Option<Value<'_>>, steps: &[Step]) -> bool {
         let Some(value) = value else { return self.negated };
         let Some((step, rest)) = steps.split_first() else {
@@ -267,7 +271,8 @@ impl Test {
         }
     }
 
-    /// The same within a row that is kept as JSON, under the names that its client chose.
+    /// Evaluates the test within a field stored as raw JSON, matching names regardless of case and
+    /// underscores.
     fn ask_json(&self, row: &Json, steps: &[Step]) -> bool {
         let Some((Step::Field(field), rest)) = steps.split_first() else {
             return self.negated;
@@ -278,7 +283,7 @@ impl Test {
         let rows = found.as_array().map_or(&[][..], Vec::as_slice);
         let value = match field.kind {
             Kind::Row(_) => return self.ask_json(found, rest),
-            // All that can be asked of them as a whole.
+            // Emptiness is the only test that applies to a list of rows as a whole.
             Kind::Rows(_) if rest.is_empty() => return rows.is_empty() != self.negated,
             Kind::Rows(_) => return rows.iter().any(|row| self.ask_json(row, rest)),
             Kind::Number => Value::Number(found.as_i64().unwrap_or_default()),

@@ -1,52 +1,53 @@
-//! The parsed form of an expression, and its canonical text.
+//! The syntax tree of a filter expression, and its canonical text form.
 
 use std::fmt::{self, Display, Formatter, Write as _};
 
-/// An expression. Its depth is bounded by the parser, so that walking it may recurse.
+/// A filter expression. The parser bounds its depth, so recursion over it is safe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Expression {
-    /// `a and b and c`; at least two.
+    /// `a and b and c`, with at least two operands.
     All(Vec<Expression>),
-    /// `a or b or c`; at least two.
+    /// `a or b or c`, with at least two operands.
     Any(Vec<Expression>),
-    /// `not a`.
+    /// The negation `not a`.
     Not(Box<Expression>),
-    /// One comparison.
+    /// A single comparison.
     Comparison(Comparison),
 }
 
-/// `selector operator value`.
+/// A comparison of the form `selector operator value`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Comparison {
-    /// The names on the way to a field or to an entry of a map.
+    /// Path to a field or map entry.
     pub(super) selector: Selector,
-    /// What is asked.
+    /// The comparison operator.
     pub(super) operator: Operator,
-    /// Whether the answer is turned round (`!=`, `not in`, ...).
+    /// Whether the result is negated, as in `!=` or `not in`.
     pub(super) negated: bool,
-    /// What is compared with; empty for [`Operator::IsEmpty`].
+    /// The operand. Empty for [`Operator::IsEmpty`].
     pub(super) value: String,
 }
 
-/// Names from a row to a field. Never empty; printed as a JSON pointer if the first is no identifier.
+/// A non-empty path from a row to a field. Printed as a JSON pointer if its first segment is not an
+/// identifier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Selector(pub(super) Vec<String>);
 
-/// What a comparison asks.
+/// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operator {
-    /// `==`
+    /// `selector == value`.
     Equal,
-    /// `value in selector`, also written `selector contains value`
+    /// `value in selector`, also written `selector contains value`.
     In,
-    /// `matches`
+    /// `selector matches regex`.
     Matches,
-    /// `is empty`
+    /// `selector is empty`.
     IsEmpty,
 }
 
 impl Comparison {
-    /// The operator's name in error texts.
+    /// Returns the operator name used in error messages.
     pub(super) fn operator_name(&self) -> &'static str {
         match (self.operator, self.negated) {
             (Operator::Equal, false) => "Equal",
@@ -61,14 +62,14 @@ impl Comparison {
     }
 }
 
-/// Whether a name can stand in a selector without brackets.
+/// Returns `true` if `name` can appear in a selector without brackets.
 pub(super) fn is_identifier(name: &str) -> bool {
     let mut chars = name.chars();
     chars.next().is_some_and(|first| first.is_ascii_alphabetic())
         && chars.all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Text in double quotes, escaped.
+/// Displays a string in double quotes, with escapes.
 struct Quoted<'a>(&'a str);
 
 impl Display for Quoted<'_> {

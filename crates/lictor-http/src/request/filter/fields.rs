@@ -1,4 +1,5 @@
-//! The fields of catalog rows in expressions (Consul: the "filtering" table of each list endpoint).
+//! The catalog fields that filter expressions can select. They follow the "Filtering" table in Consul's
+//! documentation of each list endpoint.
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use lictor_proto::v1::{CheckRow, NodeRow, ServiceAddress, ServiceRow};
 
 use super::{Field, Kind, Row, Value};
 
-/// Nodes in `/v1/catalog/nodes`.
+/// Fields of a node in `/v1/catalog/nodes`.
 pub(crate) const NODE: &[Field] = &[
     Field::new("ID", Kind::Text),
     Field::new("Node", Kind::Text),
@@ -17,7 +18,7 @@ pub(crate) const NODE: &[Field] = &[
     Field::new("PeerName", Kind::Text),
 ];
 
-/// Checks in `/v1/health` and `/v1/agent/checks`.
+/// Fields of a check in `/v1/health` and `/v1/agent/checks`.
 pub(crate) const CHECK: &[Field] = &[
     Field::new("Node", Kind::Text),
     Field::new("CheckID", Kind::Text),
@@ -35,7 +36,7 @@ pub(crate) const CHECK: &[Field] = &[
     Field::new("PeerName", Kind::Text),
 ];
 
-/// Services in `/v1/agent/services` and `/v1/catalog/node`.
+/// Fields of a service in `/v1/agent/services` and `/v1/catalog/node`.
 pub(crate) const SERVICE: &[Field] = &[
     Field::new("Kind", Kind::Text),
     Field::new("ID", Kind::Text),
@@ -53,7 +54,7 @@ pub(crate) const SERVICE: &[Field] = &[
     Field::new("PeerName", Kind::Text),
 ];
 
-/// Instances in `/v1/catalog/service` and `/v1/catalog/services`.
+/// Fields of a service instance in `/v1/catalog/service` and `/v1/catalog/services`.
 pub(crate) const CATALOG_SERVICE: &[Field] = &[
     Field::new("ID", Kind::Text),
     Field::new("Node", Kind::Text),
@@ -76,7 +77,7 @@ pub(crate) const CATALOG_SERVICE: &[Field] = &[
     Field::new("ServiceConnect", Kind::Row(CONNECT)),
 ];
 
-/// Instances with their checks in `/v1/health/service`.
+/// Fields of a service instance with its checks in `/v1/health/service`.
 pub(crate) const SERVICE_HEALTH: &[Field] = &[
     Field::new("Node", Kind::Row(NODE)),
     Field::new("Service", Kind::Row(SERVICE)),
@@ -122,13 +123,13 @@ const TRANSPARENT_PROXY: &[Field] = &[
     Field::new("DialedDirectly", Kind::Bool),
 ];
 
-/// An instance with its node.
+/// A service instance with its node.
 pub(crate) struct CatalogService<'a> {
     pub(crate) node: &'a NodeRow,
     pub(crate) service: &'a ServiceRow,
 }
 
-/// An instance with its node and checks.
+/// A service instance with its node and checks.
 pub(crate) struct ServiceHealth<'a> {
     pub(crate) node: &'a NodeRow,
     pub(crate) service: &'a ServiceRow,
@@ -204,7 +205,7 @@ impl Row for ServiceRow {
             "EnableTagOverride" => Value::Bool(self.enable_tag_override),
             "Proxy" => Value::Json(&self.proxy_json),
             "Connect" => Value::Json(&self.connect_json),
-            // The weights have no row of their own; their two fields are answered here.
+            // `Weights` has no row type of its own, so the service row also provides its two fields.
             "Weights" => Value::Row(self),
             "Passing" => Value::Number(self.weight_passing),
             "Warning" => Value::Number(self.weight_warning),
@@ -244,7 +245,7 @@ impl Row for ServiceHealth<'_> {
 mod tests {
     use super::*;
 
-    /// Every declared field is there, with a value of its kind.
+    /// Asserts that `row` provides every declared field with a value of the declared type.
     fn all_are_there(row: &dyn Row, fields: &[Field]) {
         for field in fields {
             let value = row

@@ -1,10 +1,12 @@
 //! The filter language of list endpoints: `?filter=ServiceName == "web" and "v2" in ServiceTags`.
 //!
 //! ```text
-//! text ──parse──> Expression ──compile against the fields of a row──> Filter ──keep(row)──> bool
+//! text ──parse──> Expression ──compile against a row type's fields──> Filter ──matches(row)──> bool
 //! ```
-//! Text comes from anybody, so that everything about it is bounded: nesting ([`MAX_DEPTH`]), the number of
-//! comparisons ([`MAX_COMPARISONS`]) and of regular expressions ([`MAX_REGEXES`]) and the size of each of these.
+//!
+//! Expressions are untrusted input, so there are limits on nesting ([`MAX_DEPTH`]), the number of comparisons
+//! ([`MAX_COMPARISONS`]), the number of regular expressions ([`MAX_REGEXES`]) and their compiled size
+//! ([`MAX_REGEX_BYTES`]).
 
 mod compile;
 mod expression;
@@ -19,16 +21,16 @@ pub(crate) use row::{Field, Kind, Row, Value};
 
 use crate::answer::error::ApiError;
 
-/// How deep parentheses and `not` may nest.
+/// Maximum nesting depth of parentheses and `not`.
 pub(crate) const MAX_DEPTH: usize = 64;
-/// How many comparisons one expression may have.
+/// Maximum number of comparisons in one expression.
 pub(crate) const MAX_COMPARISONS: usize = 1000;
-/// How many `matches` one expression may have.
+/// Maximum number of `matches` comparisons in one expression.
 pub(crate) const MAX_REGEXES: usize = 16;
-/// What the compiled regular expressions of a text may take together, in bytes. To compile takes time with it.
+/// Total size budget of an expression's compiled regular expressions, in bytes. It also bounds compile time.
 pub(crate) const MAX_REGEX_BYTES: usize = 2 << 20;
 
-/// Why rows cannot be filtered by an expression; the text is shown to the client.
+/// An invalid filter expression. The message is returned to the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub(crate) struct FilterError {
@@ -36,18 +38,19 @@ pub(crate) struct FilterError {
     is_costly: bool,
 }
 
-/// How a refusal of an expression begins.
+/// Consul's prefix for errors in a filter expression.
 const UNUSABLE: &str = "Failed to create boolean expression evaluator: ";
 
 impl FilterError {
-    /// What is wrong with the expression, for those who say in their own words that it cannot be used.
+    /// Returns the message without Consul's prefix, for callers that add their own.
     pub(crate) fn reason(&self) -> &str {
         self.why.strip_prefix(UNUSABLE).unwrap_or(&self.why)
     }
 }
 
 impl From<FilterError> for ApiError {
-    /// Consul answers 500 to what is wrong with an expression, and has no bound for what is only too much.
+    /// Maps an invalid expression to 500, as Consul does. Exceeding the regex size budget, which Consul does
+    /// not have, maps to 400.
     fn from(error: FilterError) -> Self {
         if error.is_costly {
             Self::bad_request(error.why)
@@ -57,27 +60,30 @@ impl From<FilterError> for ApiError {
     }
 }
 
-/// When an expression that fits no row of this kind is refused.
+/// When to report a comparison that is invalid for the row type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Validate {
-    /// Before the first row, as catalog and health lists do it.
+    /// Before any row is evaluated, as Consul's catalog and health lists do.
     Always,
-    /// At the first row that comes to the faulty comparison, as the agent's list of checks does it: no row, no error.
+    /// When evaluation of a row reaches it, as Consul's agent check list does. Without rows there is no
+    /// error.
     PerRow,
 }
 
-/// An expression, ready to be asked about rows of one kind.
+/// A filter expression compiled for one row type.
 #[derive(Debug, Clone)]
 pub(crate) struct Filter {
     node: Option<compile::Node>,
 }
 
 impl Filter {
-    /// Reads an expression about rows with these fields. The empty text keeps every row.
+    /// Parses and compiles an expression for rows with the given fields. An empty expression matches every
+    /// row.
     ///
     /// # Errors
-    /// The expression does not parse, is over a bound, or (unless `validate` is per row) asks for what the fields
-    /// do not have.
+    ///
+    /// Returns an error if the expression has a syntax error or exceeds a limit. With [`Validate::Always`],
+    /// also if a comparison is invalid for `fields`.
     pub(crate) fn new(text: &str, fields: &'static [Field], validate: Validate) -> Result<Self, FilterError> {
         if text.is_empty() {
             return Ok(Self { node: None });
@@ -94,10 +100,11 @@ impl Filter {
         }
     }
 
-    /// Whether the row is in the answer.
+    /// Returns whether the row matches the filter.
     ///
     /// # Errors
-    /// With [`Validate::PerRow`]: the row came to a comparison that its fields do not have.
+    ///
+    /// With [`Validate::PerRow`], returns an error if evaluation reaches an invalid comparison.
     pub(crate) fn keep(&self, row: &dyn Row) -> Result<bool, FilterError> {
         match &self.node {
             None => Ok(true),

@@ -1,4 +1,4 @@
-//! Text to [`Expression`].
+//! Parses a filter string into an [`Expression`].
 //!
 //! ```text
 //! any        = all (" or " all)*
@@ -10,7 +10,7 @@
 //!            | value ["not"] "in" selector
 //! selector   = name ("." name | "[" quoted "]")* | quoted JSON pointer
 //! value      = quoted | number | name ("." name)*
-//! quoted     = "..." with Go's escapes but `\"` | `...` without
+//! quoted     = "..." with Go's escapes except `\"` | `...` without escapes
 //! ```
 
 use winnow::ascii::multispace0;
@@ -25,10 +25,10 @@ use winnow::token::{any, none_of, one_of, take_while};
 use super::expression::{Comparison, Expression, Operator, Selector};
 use super::{MAX_COMPARISONS, MAX_DEPTH, MAX_REGEXES};
 
-/// The rest of the text, and what was spent of the bounds.
+/// The remaining input and the counters for the parser's limits.
 type Input<'i> = Stateful<&'i str, Spent>;
 
-/// What an expression may not have without bound.
+/// Counters for the quantities that the parser limits.
 #[derive(Debug, Clone, Copy, Default)]
 struct Spent {
     depth: usize,
@@ -36,10 +36,11 @@ struct Spent {
     regexes: usize,
 }
 
-/// Reads a whole expression.
+/// Parses a complete expression.
 ///
 /// # Errors
-/// A text for the client.
+///
+/// Returns a message for the client on a syntax error or if a limit is exceeded.
 pub(super) fn parse(text: &str) -> Result<Expression, String> {
     let mut input = Input {
         input: text,
@@ -103,7 +104,7 @@ fn factor(input: &mut Input<'_>) -> ModalResult<Expression> {
     .parse_next(input)
 }
 
-/// Runs a parser one level deeper, or fails for good at the bound.
+/// Runs a parser one nesting level deeper. Fails without backtracking at the depth limit.
 fn nested<'i>(
     parser: fn(&mut Input<'i>) -> ModalResult<Expression>,
 ) -> impl Parser<Input<'i>, Expression, ErrMode<ContextError>> {
@@ -244,7 +245,7 @@ fn quoted(input: &mut Input<'_>) -> ModalResult<String> {
     .parse_next(input)
 }
 
-/// One character between double quotes.
+/// Parses one character of a double-quoted string.
 fn character(input: &mut Input<'_>) -> ModalResult<char> {
     alt((none_of(['"', '\\', '\n']), preceded('\\', escape))).parse_next(input)
 }
@@ -258,7 +259,7 @@ fn escape(input: &mut Input<'_>) -> ModalResult<char> {
         'r' => return Ok('\r'),
         't' => return Ok('\t'),
         'v' => return Ok('\u{b}'),
-        // A quote ends the text whatever is before it, as in Consul.
+        // There is no `\"` escape: as in Consul, a quote always ends the string.
         '\\' => return Ok('\\'),
         first @ '0'..='3' => {
             let rest = take_while(2..=2, '0'..='7');
@@ -275,7 +276,7 @@ fn escape(input: &mut Input<'_>) -> ModalResult<char> {
         .parse_next(input)
 }
 
-/// A word between spaces.
+/// Parses a keyword surrounded by whitespace.
 fn word<'i>(word: &'static str) -> impl Parser<Input<'i>, (), ErrMode<ContextError>> {
     (spaces, word, spaces).void()
 }
@@ -284,7 +285,7 @@ fn spaces(input: &mut Input<'_>) -> ModalResult<()> {
     take_while(1.., [' ', '\t', '\r', '\n']).void().parse_next(input)
 }
 
-/// The end of a number or keyword, without reading on.
+/// Checks for the end of a number or keyword without consuming input.
 fn ends_word(input: &mut Input<'_>) -> ModalResult<()> {
     peek(alt((eof.void(), one_of([' ', '\t', '\r', '\n', ')']).void()))).parse_next(input)
 }

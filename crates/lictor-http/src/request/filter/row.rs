@@ -1,71 +1,71 @@
-//! What can be filtered: rows that name their typed fields.
+//! The interface between filters and rows: named, typed fields.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A field of a row as it is named in expressions.
+/// A row field that expressions can select.
 pub(crate) struct Field {
-    /// Its name, case included.
+    /// The field name, which is case-sensitive.
     pub(crate) name: &'static str,
-    /// What it holds.
+    /// The field's type.
     pub(crate) kind: Kind,
 }
 
-/// What a field holds, and with it which comparisons it allows.
+/// The type of a field, which determines the operators that it supports.
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
-    /// Text: equality, substring (`in`), regular expression.
+    /// A string. Supports equality, substring (`in`) and regular expression tests.
     Text,
-    /// A whole number: equality.
+    /// An integer. Supports equality.
     Number,
-    /// A boolean: equality.
+    /// A boolean. Supports equality.
     Bool,
-    /// A list of texts: membership, emptiness.
+    /// A list of strings. Supports membership and emptiness tests.
     List,
-    /// A map of texts: membership of keys, emptiness, and each entry as text.
+    /// A map of strings. Supports key membership and emptiness tests; each entry is a string.
     Map,
-    /// A map of lists of texts: membership of keys, emptiness, and each entry as a list.
+    /// A map of string lists. Supports key membership and emptiness tests; each entry is a list.
     ListMap,
-    /// A row within the row.
+    /// A nested row.
     Row(&'static [Field]),
-    /// A list of rows: emptiness, and comparisons that hold if they hold for any of them.
+    /// A list of rows. Supports emptiness tests; a comparison on a nested field matches if any row matches.
     Rows(&'static [Field]),
-    /// A map of rows: membership of keys, emptiness, and each entry as a row.
+    /// A map of rows. Supports key membership and emptiness tests; each entry is a row.
     RowMap(&'static [Field]),
 }
 
 /// The value of a field in one row.
 pub(crate) enum Value<'a> {
-    /// For [`Kind::Text`].
+    /// Value of a [`FieldType::Text`] field.
     Text(&'a str),
-    /// For [`Kind::Number`].
+    /// Value of a [`FieldType::Number`] field.
     Number(i64),
-    /// For [`Kind::Bool`].
+    /// Value of a [`FieldType::Bool`] field.
     Bool(bool),
-    /// For [`Kind::List`].
+    /// Value of a [`FieldType::List`] field.
     List(&'a [String]),
-    /// For [`Kind::Map`].
+    /// Value of a [`FieldType::Map`] field.
     Map(&'a BTreeMap<String, String>),
-    /// For [`Kind::ListMap`].
+    /// Value of a [`FieldType::ListMap`] field.
     ListMap(&'a BTreeMap<String, Vec<String>>),
-    /// For [`Kind::Row`].
+    /// Value of a [`FieldType::Row`] field.
     Row(&'a dyn Row),
-    /// For [`Kind::Row`], where it is kept as JSON. Fields that are not there are empty.
+    /// Value of a [`FieldType::Row`] field that is stored as raw JSON. Missing fields have their zero value.
     Json(&'a str),
-    /// For [`Kind::Rows`].
+    /// Value of a [`FieldType::Rows`] field.
     Rows(Vec<&'a dyn Row>),
-    /// For [`Kind::RowMap`].
+    /// Value of a [`FieldType::RowMap`] field.
     RowMap(Vec<(&'a str, &'a dyn Row)>),
 }
 
-/// Something that expressions can be asked about.
+/// A record that filter expressions can be evaluated against.
 pub(crate) trait Row {
-    /// The value of the field of this name; `None` is taken as an absent map entry.
+    /// Returns the value of the named field. `None` is treated like a missing map entry.
     fn field(&self, name: &str) -> Option<Value<'_>>;
 }
 
 impl Field {
-    /// A field of this name and kind.
+    /// Declares a field with the given name and type.
     pub(crate) const fn new(name: &'static str, kind: Kind) -> Self {
         Self { name, kind }
     }

@@ -326,7 +326,7 @@ fn any_expression() -> impl Strategy<Value = Expression> {
     })
 }
 
-/// The same question answered the plain way.
+/// A naive reference implementation of filter evaluation.
 fn naive(expression: &Expression, row: &Service) -> bool {
     match expression {
         Expression::All(items) => items.iter().all(|item| naive(item, row)),

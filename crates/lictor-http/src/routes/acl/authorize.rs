@@ -1,4 +1,4 @@
-//! What a token may do, asked in advance; and what other datacenters have of the tokens, which is nothing.
+//! Handlers for batch authorization checks and for the ACL replication status.
 
 use lictor_acl::{Access as Level, Resource as Kind};
 use serde::Serialize;
@@ -11,7 +11,7 @@ use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 use crate::wire::decode;
 
-/// Questions of one request.
+/// Maximum number of authorization checks in one request.
 const QUESTIONS_MAX: usize = 64;
 
 #[derive(Debug, Serialize)]
@@ -24,7 +24,7 @@ struct Answer {
     allow: bool,
 }
 
-/// `POST /v1/internal/acl/authorize`.
+/// Handles `POST /v1/internal/acl/authorize`: checks a list of permissions for the request's token.
 pub(crate) async fn authorize(mut ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
@@ -68,7 +68,8 @@ pub(crate) async fn authorize(mut ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&answers))
 }
 
-/// `GET /v1/acl/replication`: there is none, since each datacenter has tokens of its own.
+/// Handles `GET /v1/acl/replication`. Always reports replication as disabled, because each datacenter has its
+/// own tokens.
 pub(crate) async fn replication(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     ctx.read_options()?;

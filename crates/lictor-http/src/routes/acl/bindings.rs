@@ -1,4 +1,5 @@
-//! `/v1/acl/binding-rule`: what those get whom an auth method knows.
+//! Handlers for `/v1/acl/binding-rule`. Binding rules map the identity verified by an auth method to
+//! permissions.
 
 use bytes::Bytes;
 use lictor_agent::decode::{DecodeError, Object};
@@ -48,7 +49,8 @@ fn not_found() -> ApiError {
     ApiError::not_found("")
 }
 
-/// `GET /v1/acl/binding-rules`, all or those of an auth method.
+/// Handles `GET /v1/acl/binding-rules`: lists all binding rules, or those of the auth method in
+/// `?authmethod`.
 pub(crate) async fn bindings(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let method = ctx.query().text("authmethod").filter(|name| !name.is_empty());
@@ -62,13 +64,13 @@ pub(crate) async fn bindings(ctx: Ctx) -> Result<Reply, ApiError> {
     read(&ctx, Area::AclMethods, not_found, all).await
 }
 
-/// `PUT /v1/acl/binding-rule`.
+/// Handles `PUT /v1/acl/binding-rule`: creates a binding rule.
 pub(crate) async fn create_binding(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     write(ctx, None).await
 }
 
-/// `/v1/acl/binding-rule/:id`.
+/// Handles `/v1/acl/binding-rule/:id`: reads, updates or deletes a binding rule.
 pub(crate) async fn binding(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let text = ctx.param_text().into_owned();

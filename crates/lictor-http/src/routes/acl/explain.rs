@@ -1,4 +1,4 @@
-//! What a token may do, and by which rule.
+//! Handler for `/v1/acl/explain`, which reports whether a token has a permission and which rule decides it.
 
 use lictor_acl::{Access as Level, Resource as Kind};
 use serde::Serialize;
@@ -10,23 +10,23 @@ use crate::request::acl::{Access, Reason, Resource, Source};
 use crate::request::ctx::Ctx;
 use crate::request::query::Query;
 
-/// All rules of a token.
+/// Response that lists all rules of a token.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct All {
     #[serde(rename = "AccessorID", skip_serializing_if = "Option::is_none")]
     accessor_id: Option<String>,
-    /// `allow` or `deny`.
+    /// The configured default policy: `allow` or `deny`.
     default_policy: &'static str,
     rules: Vec<By>,
 }
 
-/// An answer. Its first words are those of `/v1/internal/acl/authorize`.
+/// Response that explains one decision. Its first fields match those of `/v1/internal/acl/authorize`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Explained {
     allow: bool,
-    /// `key`, or `key_prefix` for everything that begins with the segment.
+    /// The rule keyword: for example `key`, or `key_prefix` for all keys that start with the segment.
     resource: String,
     access: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -37,14 +37,14 @@ struct Explained {
     by: By,
 }
 
-/// A rule, and where it comes from.
+/// A rule and the policy, identity or role that it comes from.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct By {
-    /// As a policy has it; none where the default policy decides.
+    /// The rule in HCL, or `None` if the default policy applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<String>,
-    /// In words.
+    /// Human-readable description of the rule's origin.
     source: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     policy: Option<Link>,
@@ -73,7 +73,7 @@ impl By {
     }
 }
 
-/// What is asked about, by the word that rules have for it.
+/// The resource to check, named in the query string by its rule keyword.
 struct Asked {
     word: String,
     kind: Kind,
@@ -82,7 +82,7 @@ struct Asked {
 }
 
 impl Asked {
-    /// None if all is.
+    /// Parses the resource from the query string. Returns `None` if the request asks for all rules.
     fn read(query: Query<'_>) -> Result<Option<Self>, ApiError> {
         let words = Kind::ALL.into_iter().flat_map(|kind| {
             let prefix = (!kind.is_single()).then(|| (kind, true, format!("{}_prefix", kind.word())));
@@ -120,8 +120,8 @@ fn access(text: &str, kind: Kind) -> Result<Level, ApiError> {
     }
 }
 
-/// `GET /v1/acl/explain?key=app/x&access=write`: of the token of the request, or with `accessor` of another. Without a
-/// question it lists all rules of the token.
+/// Handles `GET /v1/acl/explain?key=app/x&access=write` for the request's token, or for the token in
+/// `?accessor`. If the query names no resource, lists all rules of the token.
 pub(crate) async fn explain(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let options = ctx.read_options()?;

@@ -1,4 +1,4 @@
-//! What the leader does for access control: makes what must be there from the start, and removes tokens whose time is over.
+//! ACL tasks of the leader: creates the built-in policies and tokens, and deletes expired tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +14,18 @@ use super::{ANONYMOUS, MANAGEMENT, READ_ONLY};
 use crate::request::acl::{self, is_over, now_ns};
 use crate::request::shared::Shared;
 
-/// How often it looks: at first, and once all is there.
+/// Poll interval until ACLs are initialized, and after a proposal fails.
 const SOON: Duration = Duration::from_millis(50);
+/// Poll interval once ACLs are initialized.
 const LATER: Duration = Duration::from_secs(1);
 
 const MANAGEMENT_TEXT: &str = "A built-in policy that grants read and write access to all Consul features";
 const READ_ONLY_TEXT: &str = "A built-in policy that grants read-only access to all features";
 
-/// Runs until the server stops. `management` is the secret of a token that may do everything; empty for none.
+/// Runs the ACL leader tasks until the server stops. `management` is the secret of the initial management
+/// token, or empty if none is configured.
 pub(crate) async fn keep(shared: Arc<Shared>, management: String) {
-    // Once in a term: who deletes that token is to be rid of it.
+    // Create the initial management token at most once per term, so that an operator can delete it.
     let mut made_in = None;
     while !shared.is_stopping() {
         let status = shared.node.status();
@@ -57,7 +59,7 @@ pub(crate) async fn keep(shared: Arc<Shared>, management: String) {
     }
 }
 
-/// The next thing that has to be written.
+/// Returns the next ACL initialization or token reaping command to propose, if any.
 fn due(state: &State, management: &str) -> Option<Command> {
     let set = |row| {
         Some(Command::AclSet(AclSet {
@@ -106,7 +108,7 @@ fn due(state: &State, management: &str) -> Option<Command> {
                 token: Some(token),
                 reset_index: 0,
             })),
-            // Another was configured since.
+            // ACLs are already bootstrapped, and a different token has been configured since.
             _ => set(acl_set::Row::Token(token)),
         };
     }
@@ -115,7 +117,7 @@ fn due(state: &State, management: &str) -> Option<Command> {
     Some(Command::AclDelete(AclDelete { row }))
 }
 
-/// The rules of a policy that grants this everywhere, laid out as Consul shows its own.
+/// Returns rules that grant `access` to every resource, formatted like Consul's built-in policies.
 fn all_rules(access: &str) -> String {
     let of_names = |kind: &str| format!("\n{kind} \"\" {{\n\tpolicy = \"{access}\"\n}}");
     let single = |kind: &str| format!("\n{kind} = \"{access}\"");

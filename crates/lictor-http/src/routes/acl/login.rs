@@ -1,10 +1,12 @@
-//! `/v1/acl/login` and `logout`: a token of this cluster for whoever shows another's.
+//! Handlers for `/v1/acl/login` and `/v1/acl/logout`. A login exchanges a bearer token from an identity
+//! provider for an ACL token.
 //!
 //! ```text
-//! bearer token ──auth method──> Identity ──binding rules──> a token with what they give
-//!                    └ jwt, oidc: a signature; kubernetes: its API server is asked
+//! bearer token ──auth method──> Identity ──binding rules──> ACL token with the bound permissions
+//!                    └ jwt, oidc: verify the signature; kubernetes: query the API server
 //! ```
-//! Whatever is asked of others is asked by the server that got the request, before anything is written.
+//! The server that receives the login makes all requests to the identity provider, before it writes to the
+//! Raft log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,26 +36,30 @@ mod keys;
 mod kubernetes;
 pub(crate) mod oidc;
 
-/// For everything that is asked of others for one login.
+/// Timeout for all identity provider requests of one login.
 const LOGIN_MAX: Duration = Duration::from_secs(20);
-/// For one answer of them.
+/// Timeout for a single request to an identity provider.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// Requests to others at a time. Anybody may try to log in, which must not turn this server against them.
+/// Maximum number of concurrent requests to identity providers. Logins are unauthenticated, so without a
+/// limit a client could use this server to flood a provider.
 const ASKED_MAX: usize = 32;
 
-/// The kinds of auth methods.
+/// The supported auth method types.
 pub(super) const TYPES: [&str; 3] = ["jwt", "kubernetes", "oidc"];
 
-/// An auth method that can be asked.
+/// An auth method with its parsed configuration.
 pub(super) enum Method {
     Jwt(Box<jwt::Settings>),
     Kubernetes(kubernetes::Settings),
 }
 
 impl Method {
+    /// Parses the configuration of a stored auth method.
+    ///
     /// # Errors
-    /// What is wrong with its configuration, in Consul's words.
+    ///
+    /// Returns Consul's error text if the configuration is invalid.
     pub(super) fn read(row: &AclAuthMethodRow) -> Result<Self, String> {
         let config = serde_json::from_str(&row.config).unwrap_or_default();
         let config = Object::new(config, "Config").map_err(|why| undecoded(&why))?;
@@ -66,7 +72,7 @@ impl Method {
         }
     }
 
-    /// Refuses one whose keys cannot be fetched now.
+    /// Fails if the auth method's signing keys cannot be fetched now.
     pub(super) async fn check(&self) -> Result<(), String> {
         match self {
             Self::Jwt(settings) => settings.check().await,
@@ -74,7 +80,7 @@ impl Method {
         }
     }
 
-    /// Refuses a binding rule for it that could never give anything.
+    /// Validates a binding rule for this auth method, rejecting a rule that could never bind.
     pub(super) fn check_rule(&self, rule: &AclBindingRuleRow) -> Result<(), String> {
         let names = match self {
             Self::Jwt(settings) => settings.names(),
@@ -105,7 +111,7 @@ impl Method {
     }
 }
 
-/// What is wrong with the configuration of an auth method.
+/// Formats an error in an auth method's configuration as Consul does.
 fn undecoded(why: &DecodeError) -> String {
     let why = match why {
         DecodeError::UnknownField(name) => format!("'' has invalid keys: {name}"),
@@ -114,7 +120,7 @@ fn undecoded(why: &DecodeError) -> String {
     format!("error decoding config: 1 error(s) decoding:\n\n* {why}")
 }
 
-/// A request for JSON.
+/// Builds a GET request that accepts JSON.
 fn get(url: String) -> HttpRequest {
     let header = [("Accept", "application/json"), ("User-Agent", "lictor")];
     HttpRequest {
@@ -126,10 +132,11 @@ fn get(url: String) -> HttpRequest {
     }
 }
 
-/// Asks another server.
+/// Sends a request to an identity provider and returns the response's status and body.
 ///
 /// # Errors
-/// In Consul's words.
+///
+/// Returns an error text in Consul's format if the request fails or times out.
 async fn ask(request: &HttpRequest, authorities: &str) -> Result<(StatusCode, Vec<u8>), String> {
     static ASKED: Semaphore = Semaphore::const_new(ASKED_MAX);
     let answer = async {
@@ -141,10 +148,12 @@ async fn ask(request: &HttpRequest, authorities: &str) -> Result<(StatusCode, Ve
     Ok((answer.status, answer.body))
 }
 
-/// Asks another server for JSON.
+/// Fetches and decodes JSON from an identity provider.
 ///
 /// # Errors
-/// There is none. What was sent instead is not told, since anybody may see this.
+///
+/// Fails if the request fails, the status is not 2xx, or the body is invalid. The error omits the body,
+/// because unauthenticated clients can see it.
 async fn json<T: DeserializeOwned>(request: &HttpRequest, authorities: &str) -> Result<T, String> {
     let (status, body) = ask(request, authorities).await?;
     if !status.is_success() {
@@ -167,7 +176,7 @@ fn no_method(name: &str) -> ApiError {
     ApiError::forbidden(format!("ACL not found: auth method {name:?} not found"))
 }
 
-/// The auth method of a name, as it is now.
+/// Looks up an auth method by name in the current state and parses its configuration.
 fn method(ctx: &Ctx, name: &str) -> Result<(AclAuthMethodRow, Method), ApiError> {
     let row = ctx.shared.node.view().acl_auth_method(name).cloned();
     let row = row.ok_or_else(|| no_method(name))?;
@@ -175,10 +184,11 @@ fn method(ctx: &Ctx, name: &str) -> Result<(AclAuthMethodRow, Method), ApiError>
     Ok(((*row).clone(), method))
 }
 
-/// What clients say of themselves at a login, at most.
+/// Maximum total size of the `Meta` keys and values in a login request.
 const META_MAX_BYTES: usize = 1024;
 
-/// It is kept with the token, and told in each line of the audit log.
+/// Limits the size of `Meta`, which is stored with the token and repeated in every audit log record of that
+/// token.
 fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), ApiError> {
     let bytes: usize = meta.iter().map(|(name, value)| name.len() + value.len()).sum();
     if bytes > META_MAX_BYTES {
@@ -188,7 +198,7 @@ fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// `POST /v1/acl/login`.
+/// Handles `POST /v1/acl/login`.
 pub(crate) async fn login(mut ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let undecoded = |why: DecodeError| no_request(&why);
@@ -212,14 +222,14 @@ pub(crate) async fn login(mut ctx: Ctx) -> Result<Reply, ApiError> {
     grant(&ctx, &proof, "token created via login", &meta).await
 }
 
-/// Somebody whom an auth method knows.
+/// An identity and the auth method that verified it.
 struct Proof<'a> {
     row: AclAuthMethodRow,
     method: &'a Method,
     identity: Identity,
 }
 
-/// Makes the token that somebody has a right to.
+/// Applies the binding rules to a verified identity and creates its token.
 async fn grant(
     ctx: &Ctx,
     proof: &Proof<'_>,
@@ -231,12 +241,12 @@ async fn grant(
         method,
         identity,
     } = proof;
-    // Whoever was asked may have taken a while.
+    // The identity provider may have been slow, so wait for up-to-date state.
     ctx.shared.node.read(Consistency::Default).await?;
     let mut variables = method.variables(identity);
     let given = {
         let state = ctx.shared.node.view();
-        // It may have been changed or deleted while others were asked.
+        // The auth method may have been changed or deleted during verification.
         let now = state.acl_auth_method(&row.name).map(|now| now.modify_index);
         if now != Some(row.modify_index) {
             return Err(no_method(&row.name));
@@ -279,14 +289,14 @@ async fn grant(
     tokens::written(ctx, token, true).await
 }
 
-/// What the names of tokens may say beside what binding rules may.
+/// Returns the variables that `TokenNameFormat` can use in addition to those of binding rules.
 fn of_method(row: &AclAuthMethodRow) -> Variables {
     [("auth_method_type", &row.r#type), ("auth_method_name", &row.name)]
         .map(|(name, value)| (name.to_owned(), value.clone()))
         .into()
 }
 
-/// `POST /v1/acl/logout`: deletes the token of this request.
+/// Handles `POST /v1/acl/logout`: deletes the request's token.
 pub(crate) async fn logout(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     ctx.check_datacenter()?;
@@ -307,7 +317,7 @@ pub(crate) async fn logout(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::bool(true))
 }
 
-/// Refuses a name for tokens that could not be filled.
+/// Rejects a `TokenNameFormat` that cannot be interpolated.
 pub(super) fn check_token_name(row: &AclAuthMethodRow, method: &Method) -> Result<(), String> {
     let mut variables = method.variables(&Identity::default());
     variables.extend(of_method(row));

@@ -1,4 +1,4 @@
-//! `/v1/acl/auth-method`: who may say whom somebody is.
+//! Handlers for `/v1/acl/auth-method`. An auth method configures an external identity provider for logins.
 
 use lictor_agent::decode::DecodeError;
 use lictor_proto::go;
@@ -16,7 +16,7 @@ use crate::request::ctx::{Ctx, Verb};
 
 const WHAT: &str = "AuthMethod";
 
-/// The configuration is shown with an auth method, and left out of lists.
+/// An auth method as returned by the API. Lists omit `Config`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct AuthMethod {
@@ -62,7 +62,7 @@ fn not_found() -> ApiError {
     ApiError::not_found("")
 }
 
-/// `GET /v1/acl/auth-methods`.
+/// Handles `GET /v1/acl/auth-methods`.
 pub(crate) async fn methods(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let all = |state: &State| {
@@ -72,13 +72,13 @@ pub(crate) async fn methods(ctx: Ctx) -> Result<Reply, ApiError> {
     read(&ctx, Area::AclMethods, not_found, all).await
 }
 
-/// `PUT /v1/acl/auth-method`.
+/// Handles `PUT /v1/acl/auth-method`: creates an auth method.
 pub(crate) async fn create_method(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     write(ctx, "").await
 }
 
-/// `/v1/acl/auth-method/:name`.
+/// Handles `/v1/acl/auth-method/:name`: reads, updates or deletes an auth method.
 pub(crate) async fn method(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let name = ctx.param_text().into_owned();
@@ -99,7 +99,7 @@ pub(crate) async fn method(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-/// `name` is that of the URL, if it has one.
+/// Creates or updates an auth method. `name` comes from the URL and is empty if the URL has none.
 async fn write(mut ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     let undecoded = |why: DecodeError| super::undecoded(WHAT, &why);
     let mut from = body(&mut ctx, WHAT).await?;

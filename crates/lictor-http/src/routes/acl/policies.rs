@@ -1,4 +1,4 @@
-//! `/v1/acl/policy`.
+//! Handlers for `/v1/acl/policy`.
 
 use bytes::Bytes;
 use lictor_acl::Policy as Rules;
@@ -17,7 +17,7 @@ use crate::request::ctx::{Ctx, Verb};
 
 const WHAT: &str = "Policy";
 
-/// Rules are shown with a policy, and left out of lists.
+/// A policy as returned by the API. Lists omit `Rules`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Policy {
@@ -27,7 +27,7 @@ pub(super) struct Policy {
     description: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     rules: Option<String>,
-    /// `null` in lists.
+    /// If the policy has no datacenters, this is `null` in lists and omitted elsewhere.
     #[serde(skip_serializing_if = "Option::is_none")]
     datacenters: Option<Value>,
     hash: String,
@@ -49,7 +49,7 @@ pub(super) fn show(row: &AclPolicyRow, with_rules: bool) -> Policy {
     }
 }
 
-/// `GET /v1/acl/policies`.
+/// Handles `GET /v1/acl/policies`.
 pub(crate) async fn policies(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let all = |state: &State| {
@@ -63,13 +63,13 @@ fn not_found() -> ApiError {
     ApiError::not_found("Requested policy does not exist: ACL not found")
 }
 
-/// `PUT /v1/acl/policy`.
+/// Handles `PUT /v1/acl/policy`: creates a policy.
 pub(crate) async fn create_policy(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     write(ctx, None).await
 }
 
-/// `/v1/acl/policy/:id`.
+/// Handles `/v1/acl/policy/:id`: reads, updates or deletes a policy.
 pub(crate) async fn policy(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let text = ctx.param_text().into_owned();
@@ -98,7 +98,7 @@ pub(crate) async fn policy(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-/// `GET /v1/acl/policy/name/:name`.
+/// Handles `GET /v1/acl/policy/name/:name`.
 pub(crate) async fn policy_by_name(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let name = ctx.param_text().into_owned();
@@ -185,7 +185,8 @@ fn check(ctx: &Ctx, row: &AclPolicyRow, is_new: bool) -> Result<(), ApiError> {
         .map_err(|why| ApiError::internal(why.to_string()))
 }
 
-/// Letters, digits, `-`, `_`, and one `/` that is not the first.
+/// Returns whether `name` is a valid policy name: up to 128 letters, digits, `-` and `_`, with at most one
+/// `/` that is not the first character.
 pub(super) fn is_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let (first, rest) = name.split_once('/').unwrap_or((name, ""));

@@ -1,4 +1,4 @@
-//! `/v1/acl/role`.
+//! Handlers for `/v1/acl/role`.
 
 use bytes::Bytes;
 use lictor_agent::decode::DecodeError;
@@ -60,7 +60,7 @@ fn not_found() -> ApiError {
     ApiError::not_found("Requested role does not exist: ACL not found")
 }
 
-/// `GET /v1/acl/roles`, all or those of a policy.
+/// Handles `GET /v1/acl/roles`: lists all roles, or those linked to the policy in `?policy`.
 pub(crate) async fn roles(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let policy = ctx.query().text("policy").filter(|text| !text.is_empty());
@@ -73,13 +73,13 @@ pub(crate) async fn roles(ctx: Ctx) -> Result<Reply, ApiError> {
     read(&ctx, Area::AclPolicies, not_found, all).await
 }
 
-/// `PUT /v1/acl/role`.
+/// Handles `PUT /v1/acl/role`: creates a role.
 pub(crate) async fn create_role(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     write(ctx, None).await
 }
 
-/// `/v1/acl/role/:id`.
+/// Handles `/v1/acl/role/:id`: reads, updates or deletes a role.
 pub(crate) async fn role(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let text = ctx.param_text().into_owned();
@@ -104,7 +104,7 @@ pub(crate) async fn role(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-/// `GET /v1/acl/role/name/:name`.
+/// Handles `GET /v1/acl/role/name/:name`.
 pub(crate) async fn role_by_name(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let name = ctx.param_text().into_owned();
@@ -168,7 +168,7 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     Ok(Reply::json(&show(&view, written)))
 }
 
-/// Letters, digits, `-` and `_`.
+/// Returns whether `name` is a valid role name: 1 to 256 letters, digits, `-` and `_`.
 pub(super) fn is_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     (1..=256).contains(&name.len()) && name.chars().all(is_plain)

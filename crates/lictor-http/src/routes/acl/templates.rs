@@ -1,4 +1,5 @@
-//! `/v1/acl/templated-policy`: policies that every cluster has, for something whose name they are told.
+//! Handlers for `/v1/acl/templated-policy`: built-in policies that are parameterized by a service or node
+//! name.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ struct TemplatedPolicy {
 }
 
 fn show(template: Template) -> TemplatedPolicy {
-    // What a variable may be, as JSON Schema.
+    // JSON Schema of the template's variables.
     let schema = json!({
         "type": "object",
         "properties": { "name": { "type": "string", "minLength": 1 } },
@@ -53,7 +54,7 @@ fn named(name: &str) -> Result<Template, ApiError> {
     template.ok_or_else(|| ApiError::bad_request(format!("Invalid templated policy Name: {name}")))
 }
 
-/// `GET /v1/acl/templated-policies`, by name.
+/// Handles `GET /v1/acl/templated-policies`: returns all templates, keyed by name.
 pub(crate) async fn templates(ctx: Ctx) -> Result<Reply, ApiError> {
     may_read(&ctx)?;
     let all: BTreeMap<_, _> = Template::ALL
@@ -62,13 +63,14 @@ pub(crate) async fn templates(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&all))
 }
 
-/// `GET /v1/acl/templated-policy/name/:name`.
+/// Handles `GET /v1/acl/templated-policy/name/:name`.
 pub(crate) async fn template(ctx: Ctx) -> Result<Reply, ApiError> {
     may_read(&ctx)?;
     Ok(Reply::json(&show(named(&ctx.param_text())?)))
 }
 
-/// `POST /v1/acl/templated-policy/preview/:name`: the policy that comes of the variables in the body.
+/// Handles `POST /v1/acl/templated-policy/preview/:name`: renders the template with the variables in the
+/// body.
 pub(crate) async fn preview(mut ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let undecoded = |why: DecodeError| super::undecoded("TemplatedPolicy", &why);
@@ -87,10 +89,10 @@ pub(crate) async fn preview(mut ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&policy(template, &name)))
 }
 
-/// The policy that comes of a template for a name.
+/// Renders `template` for `name` as a synthetic policy.
 pub(super) fn policy(template: Template, name: &str) -> Value {
     let rules = template.policy(name).to_string();
-    // The same for the same rules.
+    // Derive the ID from the rules, so that equal rules get the same ID.
     let id = Uuid::from_slice(&lictor_proto::Sha256::digest(&rules)[..16]).unwrap_or_default();
     json!({
         "ID": id.to_string(),

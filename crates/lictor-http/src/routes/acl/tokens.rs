@@ -1,4 +1,4 @@
-//! `/v1/acl/token`, and the first of all tokens.
+//! Handlers for `/v1/acl/token` and `/v1/acl/bootstrap`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::request::acl::{Source, WhenDown, is_over, now_ns};
 use crate::request::ctx::{Ctx, Verb};
 
 const WHAT: &str = "Token";
-/// How long a token that expires lives at least and at most, as Consul's do.
+/// Minimum and maximum lifetime of an expiring token, as in Consul.
 pub(super) const TTL_MIN: Duration = Duration::from_secs(60);
 pub(super) const TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -91,7 +91,8 @@ fn show(state: &State, row: &AclTokenRow, with_secret: bool) -> Token {
     }
 }
 
-/// What `?expanded` adds to a token: all that it has rights by.
+/// Returns the fields that `?expanded` adds to a token: its effective policies and roles, and the agent's ACL
+/// settings.
 fn expand(ctx: &Ctx, state: &State, row: &AclTokenRow) -> Value {
     let mut whole = state.acl_whole(row);
     whole.policies.sort_unstable();
@@ -129,7 +130,7 @@ fn missing() -> ApiError {
     ApiError::forbidden("token does not exist: ACL not found")
 }
 
-/// `GET /v1/acl/tokens`, all or those of a policy, a role, an auth method or a service.
+/// Handles `GET /v1/acl/tokens`: lists tokens, optionally filtered by policy, role, auth method or service.
 pub(crate) async fn tokens(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let wanted = |name: &str| ctx.query().text(name).filter(|text| !text.is_empty());
@@ -168,7 +169,7 @@ pub(crate) async fn tokens(ctx: Ctx) -> Result<Reply, ApiError> {
     read(&ctx, Area::AclTokens, not_found, all).await
 }
 
-/// `GET /v1/acl/token/self`: what the token of this request is.
+/// Handles `GET /v1/acl/token/self`: returns the request's own token.
 pub(crate) async fn token_self(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let options = ctx.read_options()?;
@@ -185,13 +186,13 @@ pub(crate) async fn token_self(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&show(&view, token, true)).with_meta(meta))
 }
 
-/// `PUT /v1/acl/token`.
+/// Handles `PUT /v1/acl/token`: creates a token.
 pub(crate) async fn create_token(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     write(ctx, None).await
 }
 
-/// `/v1/acl/token/:accessor`, and `/clone` behind it.
+/// Handles `/v1/acl/token/:accessor` (read, update, delete) and `/v1/acl/token/:accessor/clone`.
 pub(crate) async fn token(ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let text = ctx.param_text().into_owned();
@@ -286,7 +287,7 @@ pub(super) async fn written(ctx: &Ctx, row: AclTokenRow, is_new: bool) -> Result
     Ok(Reply::json(&show(&view, written, true)))
 }
 
-/// The time at which a token ends that is made now.
+/// Returns the expiration time of a token created at `now`, in Unix nanoseconds, or 0 if it never expires.
 fn expires_ns(time: &str, ttl_ns: i64, now: u64) -> Result<u64, ApiError> {
     if !time.is_empty() && ttl_ns != 0 {
         return Err(ApiError::internal(
@@ -324,14 +325,14 @@ fn expires_ns(time: &str, ttl_ns: i64, now: u64) -> Result<u64, ApiError> {
     Ok(now + ttl_ns.unsigned_abs())
 }
 
-/// A token as a client sends it, with nothing checked yet.
+/// The unvalidated body of a request to create or update a token.
 struct Asked {
     accessor: String,
     secret: String,
     description: String,
     local: bool,
     auth_method: String,
-    /// When it is to end, or after how many nanoseconds.
+    /// Expiration time in RFC 3339 format. Mutually exclusive with `ttl_ns`.
     expiration_time: String,
     ttl_ns: i64,
     given: Given,
@@ -368,7 +369,8 @@ impl Asked {
         Ok(asked)
     }
 
-    /// The row of a new token, or of one that is to change, still without what it is given.
+    /// Builds the row for a new token, or validates an update of `old`. The caller fills in the description,
+    /// policies, roles and identities.
     fn row(&self, old: Option<&AclTokenRow>) -> Result<AclTokenRow, ApiError> {
         let Some(old) = old else {
             let now = now_ns();
@@ -426,7 +428,7 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     }
     may_write(&ctx)?;
     asked.given.check(WHAT)?;
-    // With `?create` it is brought from another store, where somebody logged in.
+    // With `?create`, the token is imported from another cluster, where a login created it.
     if id.is_none() && !asked.auth_method.is_empty() && !ctx.query().has("create") {
         return Err(ApiError::internal(
             "AuthMethod field is disallowed outside of login",
@@ -464,7 +466,7 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     written(&ctx, row, id.is_none()).await
 }
 
-/// An id that a client has chosen itself.
+/// Validates an ID that the client chose. Returns `None` if `text` is empty.
 fn own_id(text: &str, field: &str) -> Result<Option<Bytes>, ApiError> {
     if text.is_empty() {
         return Ok(None);
@@ -480,7 +482,7 @@ fn own_id(text: &str, field: &str) -> Result<Option<Bytes>, ApiError> {
     Ok(Some(Bytes::copy_from_slice(id.as_bytes())))
 }
 
-/// The first token, which may do everything.
+/// Builds a token that has the `global-management` policy.
 pub(crate) fn first(secret: String, description: &str) -> AclTokenRow {
     AclTokenRow {
         accessor: new_id(),
@@ -492,7 +494,7 @@ pub(crate) fn first(secret: String, description: &str) -> AclTokenRow {
     }
 }
 
-/// What the file says that allows another bootstrap; 0 without one.
+/// Reads the reset index from the ACL bootstrap reset file. Returns 0 if the file is missing or invalid.
 async fn reset_index(file: &Path) -> u64 {
     let Ok(text) = tokio::fs::read_to_string(file).await else {
         return 0;
@@ -503,8 +505,8 @@ async fn reset_index(file: &Path) -> u64 {
     })
 }
 
-/// `PUT /v1/acl/bootstrap`: needs no token, and works once, or again by the file of
-/// [`bootstrap_reset`](crate::request::acl::AccessControl::bootstrap_reset).
+/// Handles `PUT /v1/acl/bootstrap`, which requires no token. It succeeds only once, unless the
+/// `acl-bootstrap-reset` file in the data directory contains the current reset index.
 pub(crate) async fn bootstrap(mut ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let mut secret = String::new();
@@ -536,14 +538,15 @@ pub(crate) async fn bootstrap(mut ctx: Ctx) -> Result<Reply, ApiError> {
         let text = format!("Permission denied: ACL bootstrap no longer allowed (reset index: {last})");
         ApiError::forbidden(text)
     };
-    // Anybody may ask: what will be refused is not to fill the log.
+    // This endpoint is unauthenticated, so reject a request that is certain to fail before it reaches the
+    // Raft log.
     if command.reset_index != last {
         return Err(over());
     }
     let made = propose(&ctx, Command::AclBootstrap(command)).await;
     made.map_err(|error| if last == 0 { error } else { over() })?;
     if let Some(file) = reset {
-        // Its number holds no more either way.
+        // Ignore errors: the reset index in the file is now outdated, so the file has no effect.
         let _ = tokio::fs::remove_file(file).await;
     }
     let view = ctx.shared.node.view();

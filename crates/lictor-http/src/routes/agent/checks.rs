@@ -1,4 +1,4 @@
-//! `/v1/agent/check` and `/v1/agent/checks`.
+//! Handlers for `/v1/agent/check` and `/v1/agent/checks`.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::request::filter::{Filter, Validate, fields};
 use crate::routes::rights;
 use crate::wire;
 
-/// `GET /v1/agent/checks`: an object by check id.
+/// Handles `GET /v1/agent/checks`: returns the local checks, keyed by check ID.
 pub(crate) async fn checks(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let text = ctx.query().text("filter").unwrap_or_default();
@@ -30,7 +30,7 @@ pub(crate) async fn checks(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&shown))
 }
 
-/// `PUT /v1/agent/check/register`.
+/// Handles `PUT /v1/agent/check/register`.
 pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let mut check = CheckDefinition::from_json(json_body(&mut ctx).await?)?;
@@ -43,7 +43,7 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
     };
     let service = service.as_ref().map_or("", |service| &service.service);
     rights::check(&ctx, &ctx.shared.node.identity().node, id, service)?;
-    // What is not in the catalog yet counts too.
+    // Also authorize replacing a local check that has not been synced to the catalog yet.
     if ctx.shared.agent.check(id).is_some() {
         may_change(&ctx, id)?;
     }
@@ -51,7 +51,7 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// `PUT /v1/agent/check/deregister/:id`.
+/// Handles `PUT /v1/agent/check/deregister/:id`.
 pub(crate) async fn deregister(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let id = ctx.param_text();
@@ -60,22 +60,22 @@ pub(crate) async fn deregister(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// `PUT /v1/agent/check/pass/:id`.
+/// Handles `PUT /v1/agent/check/pass/:id`.
 pub(crate) async fn pass(ctx: Ctx) -> Result<Reply, ApiError> {
     noted(&ctx, Health::Passing)
 }
 
-/// `PUT /v1/agent/check/warn/:id`.
+/// Handles `PUT /v1/agent/check/warn/:id`.
 pub(crate) async fn warn(ctx: Ctx) -> Result<Reply, ApiError> {
     noted(&ctx, Health::Warning)
 }
 
-/// `PUT /v1/agent/check/fail/:id`.
+/// Handles `PUT /v1/agent/check/fail/:id`.
 pub(crate) async fn fail(ctx: Ctx) -> Result<Reply, ApiError> {
     noted(&ctx, Health::Critical)
 }
 
-/// `PUT /v1/agent/check/update/:id`.
+/// Handles `PUT /v1/agent/check/update/:id`.
 pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let decoded = |error: lictor_agent::decode::DecodeError| ApiError::decode(&error.to_string());
     let mut body = Object::new(json_body(&mut ctx).await?, "update").map_err(decoded)?;
@@ -109,7 +109,8 @@ fn may_change(ctx: &Ctx, check: &str) -> Result<(), ApiError> {
     )
 }
 
-/// A check of a service asks for rights on that service, another for rights on the node.
+/// Authorizes access to a check. A service check requires the permission on its service, a node check on the
+/// node.
 fn may(ctx: &Ctx, service: &str, access: Access) -> Result<(), ApiError> {
     let resource = if service.is_empty() {
         Resource::Node(&ctx.shared.node.identity().node)

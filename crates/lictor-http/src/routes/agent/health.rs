@@ -1,4 +1,4 @@
-//! `/v1/agent/health/service`: the health of local services as a status code.
+//! Handlers for `/v1/agent/health/service`, which report the health of local services as an HTTP status code.
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -13,7 +13,7 @@ use crate::wire::agent::{AgentService, HealthCheck, ServiceStatus};
 
 const X_REASON: HeaderName = HeaderName::from_static("x-consul-reason");
 
-/// Health in the order of gravity; maintenance outweighs everything.
+/// Aggregated health status, in ascending order of severity. Maintenance overrides all other statuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Aggregate {
     Passing,
@@ -51,7 +51,7 @@ impl Aggregate {
     }
 }
 
-/// `GET /v1/agent/health/service/id/:id`.
+/// Handles `GET /v1/agent/health/service/id/:id`.
 pub(crate) async fn by_id(ctx: Ctx) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
     if id.is_empty() {
@@ -84,7 +84,7 @@ pub(crate) async fn by_id(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(reasoned(reply, health.status(), health.name()))
 }
 
-/// `GET /v1/agent/health/service/name/:name`: the gravest of all instances here.
+/// Handles `GET /v1/agent/health/service/name/:name`: reports the worst status among the local instances.
 pub(crate) async fn by_name(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = ctx.param_text();
     if name.is_empty() {
@@ -125,7 +125,7 @@ pub(crate) async fn by_name(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(reasoned(reply, gravest.status(), gravest.name()))
 }
 
-/// The checks of the node concern every service on it.
+/// Returns the checks that affect `service`: its own checks and all node checks.
 fn concerned<'a>(
     all: &'a [std::sync::Arc<CheckRow>],
     service: &'a ServiceRow,
@@ -147,7 +147,7 @@ fn shown<'a>(
     }
 }
 
-/// A text as these endpoints answer it: without the encoding that Consul's errors name.
+/// Builds a `text/plain` response. Unlike Consul's error responses, these endpoints send no charset.
 fn plain(text: impl Into<Bytes>) -> Reply {
     Reply::file(HeaderValue::from_static("text/plain"), text.into())
 }
@@ -160,7 +160,7 @@ fn reasoned(reply: Reply, status: StatusCode, reason: &str) -> Reply {
     let reply = reply.with_status(status);
     match HeaderValue::from_str(reason) {
         Ok(reason) => reply.with_header(X_REASON, reason),
-        // A name with control characters does not go into a header.
+        // Omit the header if the service name contains control characters.
         Err(_) => reply,
     }
 }

@@ -1,4 +1,4 @@
-//! What this server tells of itself: `/v1/agent/{self,host,version,connect/ca/roots}`.
+//! Handlers that describe the local agent: `/v1/agent/{self,host,version,connect/ca/roots}`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -16,7 +16,7 @@ pub(super) fn may_read(ctx: &Ctx) -> Result<(), ApiError> {
     ctx.authorize(Resource::Agent(&ctx.shared.node.identity().node), Access::Read)
 }
 
-/// `GET /v1/agent/self`.
+/// Handles `GET /v1/agent/self`.
 pub(crate) async fn about(ctx: Ctx) -> Result<Reply, ApiError> {
     may_read(&ctx)?;
     let identity = ctx.shared.node.identity();
@@ -64,12 +64,12 @@ pub(crate) async fn about(ctx: Ctx) -> Result<Reply, ApiError> {
             "serf_lan": is_server.then(|| lan_stats(&ctx)),
         },
         "Meta": agent.own_node().meta,
-        // As of a Consul without gRPC; clients look for it.
+        // Clients expect this field. The values are those of Consul with gRPC disabled.
         "xDS": {"SupportedProxies": {}, "Port": -1, "Ports": {"Plaintext": -1, "TLS": -1}},
     })))
 }
 
-/// Of a client agent how many servers it knows, as Consul shows it.
+/// Builds `Stats.consul`. As in Consul, a client agent reports the number of servers that it knows.
 fn consul_stats(ctx: &Ctx, status: &Status) -> Value {
     let node = &ctx.shared.node;
     if node.is_client() {
@@ -86,7 +86,7 @@ fn consul_stats(ctx: &Ctx, status: &Status) -> Value {
     })
 }
 
-/// A client agent has none.
+/// Builds `Stats.raft`, or returns `None` on a client agent.
 fn raft_stats(ctx: &Ctx, status: &Status) -> Option<Value> {
     let number = |number: u64| number.to_string();
     (!ctx.shared.node.is_client()).then(|| {
@@ -108,7 +108,7 @@ fn raft_stats(ctx: &Ctx, status: &Status) -> Option<Value> {
     })
 }
 
-/// The machine, without what Go alone has.
+/// Builds `Stats.runtime`, without the fields that are specific to the Go runtime.
 fn runtime_stats() -> Value {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -121,7 +121,7 @@ fn runtime_stats() -> Value {
     json!({"arch": arch, "cpu_count": processors, "max_procs": processors, "os": std::env::consts::OS})
 }
 
-/// How long this server has not heard of its leader, in the manner of Consul's library.
+/// Formats the time since the last contact with the leader as `hashicorp/raft` does.
 fn last_contact(ctx: &Ctx) -> String {
     let meta = ctx.shared.node.contact();
     match (meta.known_leader, meta.last_contact_ms) {
@@ -131,7 +131,7 @@ fn last_contact(ctx: &Ctx) -> String {
     }
 }
 
-/// The members in the form that Consul's library prints them.
+/// Formats the Raft membership as `hashicorp/raft` prints its configuration.
 fn latest_configuration(ctx: &Ctx) -> String {
     let roster = ctx.shared.node.roster();
     let voters: Vec<_> = roster.members().voters().collect();
@@ -147,7 +147,7 @@ fn latest_configuration(ctx: &Ctx) -> String {
     format!("[{}]", shown.join(" "))
 }
 
-/// `GET /v1/agent/version`.
+/// Handles `GET /v1/agent/version`.
 pub(crate) async fn version(ctx: Ctx) -> Result<Reply, ApiError> {
     may_read(&ctx)?;
     let version = ctx.shared.agent.version();
@@ -159,7 +159,7 @@ pub(crate) async fn version(ctx: Ctx) -> Result<Reply, ApiError> {
     })))
 }
 
-/// `GET /v1/agent/host`: the machine, as far as the kernel tells it in `/proc`.
+/// Handles `GET /v1/agent/host`: returns host information read from `/proc`.
 pub(crate) async fn host(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.authorize(Resource::Operator, Access::Read)?;
     let machine = tokio::task::spawn_blocking(machine).await;
@@ -207,7 +207,7 @@ pub(super) fn hostname() -> String {
     name.trim().to_owned()
 }
 
-/// The value of a line such as `MemTotal:  16384 kB`.
+/// Returns the value in KiB of a line such as `MemTotal:  16384 kB`, or 0 if the line is missing.
 pub(super) fn kib_of(text: &str, name: &str) -> u64 {
     let line = text
         .lines()
@@ -216,7 +216,7 @@ pub(super) fn kib_of(text: &str, name: &str) -> u64 {
     kib.unwrap_or_default()
 }
 
-/// `GET /v1/agent/connect/ca/roots`: the certificate authority of this server.
+/// Handles `GET /v1/agent/connect/ca/roots`: returns this agent's CA root certificate.
 pub(crate) async fn ca_roots(ctx: Ctx) -> Result<Reply, ApiError> {
     let ca = ctx.shared.agent.certificate_authority();
     Ok(Reply::json(&json!({

@@ -1,4 +1,4 @@
-//! `/v1/agent/members` and what makes members come and go.
+//! Handlers for `/v1/agent/members`, and for joining, leaving and reloading.
 
 use lictor_proto::RaftId;
 use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
@@ -10,7 +10,7 @@ use crate::request::ctx::Ctx;
 use crate::request::filter::{Field, Filter, Kind, Row, Validate, Value};
 use crate::wire::agent::Member;
 
-/// The check that says whether a node lives.
+/// ID of the check that reports whether a node is alive.
 const SERF_HEALTH: &str = "serfHealth";
 
 const FIELDS: &[Field] = &[
@@ -46,13 +46,13 @@ impl Row for Member {
     }
 }
 
-/// `GET /v1/agent/members`: all servers and client agents. Who is alive is what the leader last wrote of it, so that this
-/// needs no leader.
+/// Handles `GET /v1/agent/members`: lists servers and client agents. Their status comes from the `serfHealth`
+/// checks that the leader last wrote, so the endpoint works without a leader.
 pub(crate) async fn members(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let query = ctx.query();
     let segment = query.non_empty("segment");
-    // `_all` is what clients send who know nothing of segments.
+    // Clients that do not use network segments send `_all`.
     if segment.is_some_and(|segment| *segment != *"_all") {
         return Err(ApiError::internal(
             "Network segments are not supported in this version of Consul",
@@ -74,7 +74,7 @@ pub(crate) async fn members(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&members))
 }
 
-/// This agent, the servers and the client agents, those included that left in order.
+/// Returns this agent, the other servers and the client agents, including those that left gracefully.
 fn all_members(ctx: &Ctx) -> Vec<Member> {
     let node = &ctx.shared.node;
     let roster = node.roster();
@@ -100,7 +100,7 @@ fn all_members(ctx: &Ctx) -> Vec<Member> {
         .collect()
 }
 
-/// How many members there are, those that failed and left included.
+/// Builds `Stats.serf_lan`. The member count includes members that have failed or left.
 pub(super) fn lan_stats(ctx: &Ctx) -> serde_json::Value {
     let members = all_members(ctx);
     let count = |status| {
@@ -119,7 +119,7 @@ pub(super) fn lan_stats(ctx: &Ctx) -> serde_json::Value {
     })
 }
 
-/// The servers of all datacenters that are known here, each with its datacenter behind its name.
+/// Returns the known servers of all datacenters, named `<node>.<datacenter>`.
 fn wan_members(ctx: &Ctx) -> Vec<Member> {
     let datacenter = &ctx.shared.node.identity().datacenter;
     let own = all_members(ctx).into_iter().filter(|member| !member.is_client());
@@ -138,7 +138,7 @@ fn wan_members(ctx: &Ctx) -> Vec<Member> {
     own.chain(foreigners).collect()
 }
 
-/// A client agent as a member.
+/// Builds the member entry for a client agent.
 fn client_member(ctx: &Ctx, node: &NodeRow, status: u8) -> Member {
     let mut member = this_member(ctx);
     let client = node.client.as_ref();
@@ -162,10 +162,10 @@ impl Member {
     }
 }
 
-/// The role of a client agent.
+/// Value of the `role` tag for a client agent.
 const CLIENT: &str = "node";
 
-/// Leaves of a server's tags those of a client.
+/// Converts a server's tags to those of a client agent.
 fn make_client(member: &mut Member) {
     for tag in ["bootstrap", "port", "raft_vsn"] {
         member.tags.remove(tag);
@@ -180,14 +180,14 @@ fn is_failed(ctx: &Ctx, node: &str) -> bool {
         .is_some_and(|check| is_critical(check))
 }
 
-/// Where Consul's servers meet those of other datacenters.
+/// Consul's default Serf WAN port.
 const SERF_WAN_PORT: u16 = 8302;
-/// Serf's codes of what a member is.
+/// Serf's member status codes.
 const ALIVE: u8 = 1;
 const LEFT: u8 = 3;
 const FAILED: u8 = 4;
 
-/// Another server of this datacenter as a member.
+/// Builds the member entry for another server in this datacenter.
 fn other_member(ctx: &Ctx, server: &ServerRow) -> Member {
     let mut member = server_member(ctx, server);
     if is_failed(ctx, &server.name) {
@@ -196,21 +196,21 @@ fn other_member(ctx: &Ctx, server: &ServerRow) -> Member {
     member
 }
 
-/// A server that lives, as a member.
+/// Builds the member entry for a server, with status alive.
 fn server_member(ctx: &Ctx, server: &ServerRow) -> Member {
     let mut member = this_member(ctx);
-    // Whether it has founded a cluster alone is not known here.
+    // This agent does not know whether the other server bootstrapped on its own.
     member.tags.remove("bootstrap");
     member.name.clone_from(&server.name);
     member.addr.clone_from(&server.address);
-    // Where it may be joined as well: its other port is not known here.
+    // The server's Serf port is not known here. Report its RPC port, which also accepts joins.
     member.port = u16::try_from(server.port).unwrap_or_default();
     member.set_tag("id", &server.node_id);
     member.set_tag("port", server.port.to_string());
     member
 }
 
-/// This agent as a member.
+/// Builds the member entry for this agent.
 pub(super) fn this_member(ctx: &Ctx) -> Member {
     let identity = ctx.shared.node.identity();
     let agent = &ctx.shared.agent;
@@ -261,8 +261,8 @@ pub(super) fn this_member(ctx: &Ctx) -> Member {
     member
 }
 
-/// `PUT /v1/agent/join/:address`: joins this server, which has a cluster, to nobody else; who is a member of it is
-/// joined already.
+/// Handles `PUT /v1/agent/join/:address`. A client agent joins the given server. A server cannot join another
+/// cluster this way: the request succeeds only if the address already belongs to a member.
 pub(crate) async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     may_administer(&ctx)?;
@@ -300,7 +300,7 @@ pub(crate) async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
     Err(not_joined(&address, why))
 }
 
-/// Makes this server and those of another datacenter known to each other.
+/// Joins this server with a server of another datacenter.
 async fn join_wan(ctx: &Ctx, address: &str) -> Result<Reply, ApiError> {
     let node = &ctx.shared.node;
     if node.is_client() {
@@ -325,8 +325,8 @@ fn not_joined(address: &str, why: &str) -> ApiError {
     ))
 }
 
-/// `PUT /v1/agent/force-leave/:node`: removes a server or a client agent that has failed. One that lives
-/// stays, as it would come back at once in Consul. Nothing is left to prune.
+/// Handles `PUT /v1/agent/force-leave/:node`: removes a failed server or client agent. A live member stays,
+/// because in Consul it would rejoin immediately. Removal is complete, so `?prune` has no effect.
 pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     ctx.authorize(Resource::Operator, Access::Write)?;
@@ -348,7 +348,7 @@ pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
         return Ok(Reply::empty_json());
     }
     let unknown = || ApiError::internal(format!("agent: No node found with name '{name}'"));
-    // Servers have their datacenter behind their name where several datacenters are told apart.
+    // WAN member names have the form `<node>.<datacenter>`.
     let datacenter = &ctx.shared.node.identity().datacenter;
     let bare = name.strip_suffix(&format!(".{datacenter}")).unwrap_or(&name);
     let former = ctx.shared.node.former_servers();
@@ -367,8 +367,8 @@ pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// `PUT /v1/agent/leave`: stops the agent in order; a client agent has left when this answers. A server that its cluster
-/// cannot do without goes on.
+/// Handles `PUT /v1/agent/leave`: leaves the cluster and shuts the agent down gracefully. A client agent has
+/// left by the time the response is sent. A server whose removal the cluster rejects keeps running.
 pub(crate) async fn leave(ctx: Ctx) -> Result<Reply, ApiError> {
     may_administer(&ctx)?;
     let node = &ctx.shared.node;
@@ -384,7 +384,7 @@ pub(crate) async fn leave(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// `PUT /v1/agent/reload`: reads the configuration files again.
+/// Handles `PUT /v1/agent/reload`: reloads the configuration files.
 pub(crate) async fn reload(ctx: Ctx) -> Result<Reply, ApiError> {
     may_administer(&ctx)?;
     let reloaded = ctx.shared.agent.request_reload().await;

@@ -1,4 +1,5 @@
-//! `GET /v1/agent/metrics`: all that this server counts, in the form of Consul's telemetry or for Prometheus.
+//! Handler for `GET /v1/agent/metrics`, which returns all metrics in Consul's JSON format or in Prometheus
+//! format.
 
 mod process;
 
@@ -18,10 +19,10 @@ use crate::answer::reply::Reply;
 use crate::request::ctx::Ctx;
 use crate::request::shared::Shared;
 
-/// The text format of Prometheus.
+/// Content type of the Prometheus text exposition format.
 const TEXT_FORMAT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// `?format=prometheus` answers in the text format of Prometheus.
+/// Handles `GET /v1/agent/metrics`. Responds with JSON, or with Prometheus text for `?format=prometheus`.
 pub(crate) async fn metrics(ctx: Ctx) -> Result<Reply, ApiError> {
     may_read(&ctx)?;
     let process = tokio::task::spawn_blocking(|| (hostname(), Process::read())).await;
@@ -38,7 +39,7 @@ pub(crate) async fn metrics(ctx: Ctx) -> Result<Reply, ApiError> {
     )))
 }
 
-/// Everything, as of now.
+/// Collects the current values of all metrics.
 pub(crate) async fn page(shared: &Shared, process: &Process) -> Page {
     let mut page = Page::default();
     add_state(&mut page, shared);
@@ -69,7 +70,7 @@ pub(crate) async fn page(shared: &Shared, process: &Process) -> Page {
     page
 }
 
-/// What the state holds and where consensus stands.
+/// Adds the gauges for the state store and the Raft indexes.
 fn add_state(page: &mut Page, shared: &Shared) {
     let (status, view) = (shared.node.status(), shared.node.view());
     let count = |count: usize| count as u64;
@@ -163,7 +164,7 @@ fn add_watches(page: &mut Page, shared: &Shared) {
     );
 }
 
-/// Requests above `limits.request_limits`, by Consul's name.
+/// Adds the count of requests that exceeded `limits.request_limits`, under Consul's metric name.
 fn add_rates(page: &mut Page, shared: &Shared) {
     page.counters(
         "consul.rpc.rate_limit.exceeded",
@@ -173,7 +174,7 @@ fn add_rates(page: &mut Page, shared: &Shared) {
     );
 }
 
-/// Every queue in one metric.
+/// Adds the depth, capacity and rejection count of every queue, labelled by queue name.
 fn add_queues(page: &mut Page, shared: &Shared) {
     let (streams, streams_max) = shared.streams.depth();
     let streams = Queue {

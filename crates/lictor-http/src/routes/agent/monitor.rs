@@ -1,4 +1,4 @@
-//! `GET /v1/agent/monitor`: the log of this server as it is written.
+//! Handler for `GET /v1/agent/monitor`, which streams this agent's log.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use crate::request::acl::{Access, Reader, Resource};
 use crate::request::ctx::Ctx;
 use crate::request::shared::Shared;
 
-/// `?loglevel=` names the lowest level, `?logjson` asks for JSON. Ends when the client goes or the server stops.
+/// Streams log lines until the client disconnects or the agent stops. `?loglevel` sets the minimum level, and
+/// `?logjson` selects JSON output.
 pub(crate) async fn monitor(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.authorize(Resource::Agent(&ctx.shared.node.identity().node), Access::Read)?;
     let name = ctx.query().text("loglevel").filter(|name| !name.is_empty());
@@ -36,7 +37,7 @@ pub(crate) async fn monitor(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::flow(Flow::new(body)))
 }
 
-/// Consul's names of levels.
+/// Parses one of Consul's log level names.
 fn level(name: &str) -> Option<LevelFilter> {
     Some(match name.to_ascii_uppercase().as_str() {
         "TRACE" => LevelFilter::TRACE,
@@ -59,7 +60,7 @@ async fn pass_on(
         tokio::select! {
             line = lines.recv() => {
                 let Some(line) = line else { return };
-                // A token that was deleted meanwhile sees no more.
+                // End the stream if the token has been deleted since the request began.
                 if reader.refresh().is_err() || body.send(Ok(line)).await.is_err() {
                     return;
                 }

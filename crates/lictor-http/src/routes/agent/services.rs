@@ -1,4 +1,4 @@
-//! `/v1/agent/service`, `/v1/agent/services` and maintenance.
+//! Handlers for `/v1/agent/service`, `/v1/agent/services` and maintenance mode.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::wire::agent::AgentService;
 
 const X_CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
 
-/// `GET /v1/agent/services`: an object by service id.
+/// Handles `GET /v1/agent/services`: returns the local services, keyed by service ID.
 pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let text = ctx.query().text("filter").unwrap_or_default();
@@ -34,7 +34,7 @@ pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&shown))
 }
 
-/// `GET /v1/agent/service/:id`: waits while the content is the one whose hash the client has.
+/// Handles `GET /v1/agent/service/:id`. Blocks while the service's content hash equals `?hash`.
 pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.wait_options()?;
     let id = ctx.param_text();
@@ -67,7 +67,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-/// `PUT /v1/agent/service/register`.
+/// Handles `PUT /v1/agent/service/register`.
 pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let mut service = ServiceDefinition::from_json(json_body(&mut ctx).await?)?;
@@ -79,21 +79,21 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
     };
     let node = &ctx.shared.node.identity().node;
     rights::service(&ctx, node, id, &service.name)?;
-    // What is not in the catalog yet counts too.
+    // Also authorize replacing a local service that has not been synced to the catalog yet.
     if ctx.shared.agent.service(id).is_some() {
         may_change(&ctx, id)?;
     }
     for check in service.checks.iter().filter(|check| !check.id.is_empty()) {
         rights::check(&ctx, node, &check.id, &service.name)?;
     }
-    // As in Consul, no other value counts, not even "1".
+    // As in Consul, only an empty value or `true` enables this option; `1` does not.
     let replace_checks = ctx.query().text("replace-existing-checks");
     let replace_checks = replace_checks.is_some_and(|value| ["", "true"].contains(&&*value));
     ctx.shared.agent.register_service(service, replace_checks).await?;
     Ok(Reply::empty_json())
 }
 
-/// `PUT /v1/agent/service/deregister/:id`.
+/// Handles `PUT /v1/agent/service/deregister/:id`.
 pub(crate) async fn deregister(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     let id = ctx.param_text();
@@ -102,7 +102,7 @@ pub(crate) async fn deregister(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// `PUT /v1/agent/service/maintenance/:id`.
+/// Handles `PUT /v1/agent/service/maintenance/:id`.
 pub(crate) async fn maintenance(ctx: Ctx) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
     if id.is_empty() {
@@ -116,7 +116,7 @@ pub(crate) async fn maintenance(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// `PUT /v1/agent/maintenance`.
+/// Handles `PUT /v1/agent/maintenance`.
 pub(crate) async fn node_maintenance(ctx: Ctx) -> Result<Reply, ApiError> {
     let enable = enable(&ctx)?;
     ctx.authorize(Resource::Node(&ctx.shared.node.identity().node), Access::Write)?;

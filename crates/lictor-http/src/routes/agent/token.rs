@@ -1,4 +1,4 @@
-//! `PUT /v1/agent/token/:purpose`: the tokens that this agent has itself.
+//! Handler for `PUT /v1/agent/token/:kind`, which sets one of the agent's own ACL tokens.
 
 use hyper::StatusCode;
 use lictor_agent::decode::{DecodeError, Object};

@@ -1,4 +1,4 @@
-//! The bodies of catalog registrations.
+//! Decodes and validates the bodies of catalog register and deregister requests.
 
 use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use serde_json::{Map, Value};
@@ -10,10 +10,11 @@ use crate::wire::rows::{
     unknown_field,
 };
 
-/// Reads the body of `/v1/catalog/register`.
+/// Parses the body of `/v1/catalog/register`.
 ///
 /// # Errors
-/// 400 for what does not decode, 500 for what is missing, in Consul's words.
+///
+/// Returns 400 if the body cannot be decoded, or 500 if a field is missing or invalid, with Consul's text.
 pub(super) fn register(body: &[u8], datacenter: &str) -> Result<Register, ApiError> {
     let mut asked = decode_register(body).map_err(|why| ApiError::decode(&why))?;
     if asked.node.node.is_empty() {
@@ -43,17 +44,18 @@ pub(super) fn register(body: &[u8], datacenter: &str) -> Result<Register, ApiErr
     })
 }
 
-/// Reads the body of `/v1/catalog/deregister`.
+/// Parses the body of `/v1/catalog/deregister`.
 ///
 /// # Errors
-/// As for [`register`].
+///
+/// Returns the same errors as [`register`].
 pub(super) fn deregister(body: &[u8], datacenter: &str) -> Result<Deregister, ApiError> {
     let (mut asked, of_datacenter) = decode_deregister(body).map_err(|why| ApiError::decode(&why))?;
     if asked.node.is_empty() {
         return Err(ApiError::internal("Must provide node"));
     }
     check_datacenter(&of_datacenter, datacenter)?;
-    // A service goes with its checks.
+    // Deregistering a service also removes its checks, so the check ID is ignored.
     if !asked.service_id.is_empty() {
         asked.check_id.clear();
     }
@@ -119,7 +121,8 @@ fn decode_deregister(body: &[u8]) -> Result<(Deregister, String), String> {
     Ok((asked, datacenter))
 }
 
-/// A service or check. Transactions take what they name of the paid edition; here it is unknown.
+/// Returns the fields of a service or check object. Rejects `Namespace`, `Partition` and `Datacenter` as
+/// unknown, although transactions accept them.
 fn part(value: Value, field: &str) -> Result<Map<String, Value>, String> {
     let fields = object(value, field)?;
     let is_known = |name: &&String| {
@@ -132,7 +135,7 @@ fn part(value: Value, field: &str) -> Result<Map<String, Value>, String> {
     }
 }
 
-/// The error for a name that is unknown, which in this spelling is explained.
+/// Returns the error for an unknown field. For the exact spelling `Namespace`, adds Consul's Enterprise hint.
 fn unknown(name: &str) -> String {
     let why = match name {
         "Namespace" => " - Namespaces are a Consul Enterprise feature",
@@ -202,8 +205,8 @@ fn check_of_node(mut check: CheckRow, node: &str) -> Result<CheckRow, ApiError> 
     Ok(check)
 }
 
-/// The type of a registered check follows from a definition that can run, which takes an interval. Transactions
-/// leave it as it is (both seen on a running Consul).
+/// Infers a check's type from its definition, which must have an interval. Transactions do not infer the
+/// type. Both behaviours were observed on a running Consul.
 fn kind_of(definition: &str) -> &'static str {
     let Ok(Value::Object(definition)) = serde_json::from_str(definition) else {
         return "";

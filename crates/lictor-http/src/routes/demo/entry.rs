@@ -1,11 +1,11 @@
-//! The body of a write: `{"key": "K", "value": "V"}`.
+//! Parses the body of a Raft-KV-Demo write: `{"key": "K", "value": "V"}`.
 
 use std::fmt;
 
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// A key and the value that it is to have.
+/// The key and value to write.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) key: String,
@@ -13,8 +13,9 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Reads the first JSON value of a body, as Go's decoder does: names in any case, other fields ignored, what is absent
-    /// or `null` is empty, and of a field that is repeated the last one counts. `None` for anything else.
+    /// Parses the first JSON value of a body as Go's decoder does. Field names are case-insensitive, unknown
+    /// fields are ignored, absent or `null` fields are empty, and the last of repeated fields wins. Returns
+    /// `None` for an invalid body.
     pub(super) fn read(body: &[u8]) -> Option<Self> {
         let mut json = serde_json::Deserializer::from_slice(body);
         Self::deserialize(&mut json).ok()
@@ -131,7 +132,7 @@ mod tests {
         );
     }
 
-    /// What is ignored is skipped without recursion.
+    /// Unknown fields are skipped without recursion.
     #[test]
     fn a_deep_field_that_nobody_asked_for_does_no_harm() {
         let deep = format!(

@@ -1,4 +1,4 @@
-//! What changed among keys since an index, deletes included, as a list that can be done again in its order.
+//! Renders the KV changes since an index, including deletes, as a list that a client can replay in order.
 
 use std::sync::Arc;
 
@@ -12,14 +12,15 @@ use crate::request::acl::{Reader, Resource};
 use crate::wire::json;
 use crate::wire::kv::{push_row_with, row_len_bound};
 
-/// Marks an answer that shows all there is, because what changed is not known any more: whoever follows the changes
-/// forgets what it had.
+/// Marks a response that contains all current keys because the change history no longer reaches back to the
+/// client's index. The client must discard its local copy.
 pub(crate) const X_FULL: HeaderName = HeaderName::from_static("x-lictor-full");
 
-/// Whoever knows less than so many changes is told of them by the writers: they have to be put in order first.
+/// If the client is more than this many indexes behind, the response is built on a writer thread, because
+/// sorting the changes takes time.
 const FAR: u64 = 1000;
 
-/// A span that lives as long as its list.
+/// An owned [`Span`], which a streamed response can keep.
 enum Owned {
     Key(Vec<u8>),
     Prefix(Vec<u8>),
@@ -63,7 +64,7 @@ fn push_delete(out: &mut Vec<u8>, what: &str, name: &[u8], index: u64) {
     out.push(b'}');
 }
 
-/// All rows of these spans, none of which overlap, in the order of the spans.
+/// Renders all rows in `spans`, in the order of the spans. The spans must not overlap.
 pub(crate) fn rows(state: &Arc<State>, spans: &[Span<'_>], with_value: bool, reader: &Reader) -> Reply {
     let (state, reader, spans) = (Arc::clone(state), reader.clone(), owned(spans));
     list::of(async move |mut out: Writer| {
@@ -81,7 +82,8 @@ pub(crate) fn rows(state: &Arc<State>, spans: &[Span<'_>], with_value: bool, rea
     })
 }
 
-/// What happened to these spans after `since`, or all rows with a header that says so.
+/// Renders the changes to `spans` after index `since`. If that history is no longer available, renders all
+/// rows and sets [`X_FULL`].
 pub(crate) fn reply(
     state: &Arc<State>,
     spans: &[Span<'_>],
@@ -90,7 +92,7 @@ pub(crate) fn reply(
     reader: &Reader,
 ) -> Reply {
     let since = ConsulIndex(since);
-    // Of no spans it says whether anything is known.
+    // With no spans, this only tests whether the history reaches back to `since`.
     if state.kv_changes(&[], since).is_none() {
         let all = rows(state, spans, with_value, reader);
         return all.with_header(X_FULL, HeaderValue::from_static("true"));

@@ -1,5 +1,6 @@
-//! What a write of a key did, or why it did not, as headers for clients that ask by `?explain` or `X-Lictor-Explain`; and who
-//! wrote a key, for those that read it with `?explain`.
+//! The `?explain` extension of the KV API, also enabled by `X-Lictor-Explain`. For a write, response headers
+//! give the resulting indexes or the reason for the rejection. For a read, the body gives the key's last
+//! author.
 
 use hyper::header::{HeaderName, HeaderValue};
 use lictor_acl::{Access as Level, Resource as Kind};
@@ -15,7 +16,7 @@ const X_MODIFY_INDEX: HeaderName = HeaderName::from_static("x-lictor-modify-inde
 const X_LOCK_INDEX: HeaderName = HeaderName::from_static("x-lictor-lock-index");
 const X_REFUSED: HeaderName = HeaderName::from_static("x-lictor-refused");
 
-/// The answer that Consul gives, and the headers.
+/// Builds Consul's `true` or `false` response, with the explanation in headers.
 pub(super) fn reply(explained: &Explained) -> Reply {
     let mut reply = Reply::bool(explained.done);
     if let Some(index) = explained.modify_index {
@@ -24,7 +25,7 @@ pub(super) fn reply(explained: &Explained) -> Reply {
     if let Some(index) = explained.lock_index {
         reply = reply.with_header(X_LOCK_INDEX, HeaderValue::from(index));
     }
-    // A session is a uuid as its client wrote it.
+    // The reason can contain a session ID as a client spelled it, so validate the header value.
     if let Some(refused) = &explained.refused
         && let Ok(value) = HeaderValue::from_str(&reason(refused))
     {
@@ -33,15 +34,15 @@ pub(super) fn reply(explained: &Explained) -> Reply {
     reply
 }
 
-/// Adds who wrote a row to the object that shows it, if that was noted.
+/// Appends the row's author, if one was recorded, to the JSON object at the end of `out`.
 pub(super) fn push_author(out: &mut Vec<u8>, row: &KvRow, state: &State, reader: &Reader) {
     let Some(author) = row.author() else { return };
-    // The brace.
+    // Remove the object's closing brace.
     out.pop();
     if author.accessor != [0; 16] {
         out.extend_from_slice(b",\"ModifiedBy\":");
         json::push_str(out, &SessionId(author.accessor).to_text());
-        // What tokens are called is for those who may read them.
+        // A token's description requires `acl:read`.
         if let Some(token) = state.acl_token(&author.accessor)
             && !token.description.is_empty()
             && reader.allows(Kind::Acl, Level::Read, b"").unwrap_or(false)
@@ -62,7 +63,7 @@ fn reason(refused: &Refused) -> String {
         Refused::Held { session } => format!("held; session={session}"),
         Refused::NotHeld => "not-held".to_owned(),
         Refused::LockDelay { remaining_ms } => {
-            // Rounded up, so that it is over when the client comes back.
+            // Round up, so that the lock-delay has expired when the client retries.
             let tenths = remaining_ms.div_ceil(100);
             format!("lock-delay; remaining={}.{}s", tenths / 10, tenths % 10)
         }

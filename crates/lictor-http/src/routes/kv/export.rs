@@ -1,4 +1,5 @@
-//! All keys below a prefix in the form of `lictor kv export`, which `?import` takes.
+//! The `?export` extension: returns all keys under a prefix in the format of `lictor kv export`, which
+//! `?import` accepts.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use crate::answer::list::{self, Writer};
 use crate::answer::reply::Reply;
 use crate::request::acl::{Reader, Resource};
 
-/// A JSON array, laid out as that command does it.
+/// Renders the keys under `prefix` as a JSON array, formatted like the output of `lictor kv export`.
 pub(super) fn reply(state: &Arc<State>, prefix: &[u8], reader: Reader) -> Reply {
     let end: &[u8] = if reader.sees_any_below(state, prefix) {
         b"\n]\n"

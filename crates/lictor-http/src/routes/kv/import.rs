@@ -1,10 +1,11 @@
-//! Many keys from one body, in the form of `lictor kv export`: read as it comes, written in transactions.
+//! The `?import` extension: streams a body in the format of `lictor kv export` and writes its keys in
+//! transactions.
 //!
 //! ```text
-//! body ──pieces──> Objects ──one object at a time──> batch of sets ──full──> transaction ──> the next
+//! body ──chunks──> JSON array splitter ──one object at a time──> batch of sets ──full──> transaction ──> next batch
 //! ```
-//! Only one batch is in memory, beside the pieces that wait. What was written before a failure stays, and the answer
-//! says how much that is.
+//! Memory use is bounded by one batch plus the queued chunks. The import is not atomic: batches written
+//! before a failure remain, and the error reports the number of keys written.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,16 +23,16 @@ use crate::request::acl::{Access, Resource};
 use crate::request::body;
 use crate::request::ctx::Ctx;
 
-/// Pieces of the body that wait while a batch is written.
+/// Maximum number of body chunks queued while a batch is written.
 const PIECES_MAX: usize = 8;
-/// Keys of one transaction.
+/// Maximum number of keys in one transaction.
 const BATCH_KEYS: usize = 128;
-/// Keys and values of one transaction, in bytes, beside its last one.
+/// A batch is written once its keys and values reach this size in bytes.
 const BATCH_BYTES: usize = 256 * 1024;
-/// What an object may have beside its value.
+/// Allowance for the parts of a JSON object other than its value, in bytes.
 const OBJECT_SLACK_BYTES: usize = 128 * 1024;
 
-/// One key of the array. Other members are left out, as the command line does it.
+/// One element of the imported array. Unknown fields are ignored, as by `lictor kv import`.
 #[derive(Debug, Deserialize)]
 struct Imported {
     #[serde(alias = "Key")]
@@ -42,7 +43,7 @@ struct Imported {
     value: Option<String>,
 }
 
-/// `PUT /v1/kv/PREFIX?import`: the prefix goes before each key.
+/// Handles `PUT /v1/kv/PREFIX?import`. The prefix is prepended to every key.
 pub(super) async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     let Some(body) = ctx.take_body() else {
@@ -57,7 +58,8 @@ pub(super) async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
     };
     let pouring = body::pour(body, ctx.shared.limits.body_grace, ctx.route, sender);
     let (poured, written) = tokio::join!(pouring, import.write_all(pieces));
-    // If the client broke off there is no end of the array either; why there is none says more.
+    // A client disconnect also truncates the array. Report the body error first, because it is the root
+    // cause.
     match poured.and(written) {
         Ok(()) => Ok(Reply::json_bytes(format!("{{\"Imported\":{}}}", import.done))),
         Err(error) => Err(error.prefixed(format_args!("Import failed after {} keys: ", import.done))),
@@ -68,7 +70,7 @@ struct Import<'a> {
     ctx: &'a Ctx,
     batch: Vec<v1::TxnOp>,
     batch_bytes: usize,
-    /// Keys that are written for good.
+    /// Number of keys committed so far.
     done: usize,
 }
 
@@ -129,7 +131,7 @@ impl Import<'_> {
         }
         self.batch_bytes = 0;
         let ops = std::mem::take(&mut self.batch);
-        // The body may have taken a while.
+        // Reading the body may have been slow, so check the token again.
         self.ctx.reader().refresh()?;
         for op in &ops {
             if let Some(txn_op::Op::Kv(op)) = &op.op {

@@ -1,4 +1,5 @@
-//! Lists of keys: all below a prefix, or a part of them: by page, by pattern, backwards, without values, or counted.
+//! Renders KV lists: all keys under a prefix, with optional pagination, glob matching, reverse order, omitted
+//! values or a count.
 
 use std::sync::Arc;
 
@@ -13,18 +14,20 @@ use crate::request::glob::Glob;
 use crate::wire::json;
 use crate::wire::kv::{push_row_with, row_len_bound};
 
-/// Where the next page begins: the value for `?after=`. Absent on the last page.
+/// Response header with the `?after` value for the next page. Absent on the last page.
 const X_NEXT: HeaderName = HeaderName::from_static("x-lictor-next");
-/// Names that one page compares with a pattern; it may end early, and then says where to go on.
+/// Maximum number of keys that one page tests against `?match`. At this limit the page ends early and sets
+/// [`X_NEXT`].
 const MATCHED_MAX: usize = 100_000;
 
-/// What is listed, and how.
+/// The range, filters and output options of a KV list.
 #[derive(Debug, Default)]
 pub(super) struct List {
     pub(super) prefix: Vec<u8>,
-    /// Of a list of names, which are cut behind it; an empty one cuts nothing.
+    /// Set for `?keys` queries. Each key is truncated after the first separator that follows the prefix; an
+    /// empty separator truncates nothing.
     pub(super) separator: Option<Vec<u8>>,
-    /// The list begins behind this name.
+    /// The list starts after this key.
     pub(super) after: Option<Vec<u8>>,
     pub(super) limit: Option<usize>,
     pub(super) matching: Option<Glob>,
@@ -35,10 +38,10 @@ pub(super) struct List {
 }
 
 impl List {
-    /// A page, with a header that says where the next one begins.
+    /// Renders one page, and sets [`X_NEXT`] if more entries may follow.
     pub(super) fn page(self, state: &Arc<State>) -> Reply {
         if self.limit.is_none() && self.matching.is_none() {
-            // Has the head say so if something will be left out.
+            // Called for its side effect: it sets the filtered-by-ACLs header before the body is streamed.
             self.reader.sees_any_below(state, &self.prefix);
             return self.reply(state, usize::MAX);
         }
@@ -51,7 +54,7 @@ impl List {
         }
     }
 
-    /// How many entries there are.
+    /// Renders the number of entries, for `?count`.
     pub(super) fn count(&self, state: &State) -> Reply {
         let (count, next) = self.measured(state);
         let reply = Reply::json_bytes(format!("{{\"Count\":{count}}}"));
@@ -61,7 +64,7 @@ impl List {
         }
     }
 
-    /// The first `count` entries.
+    /// Renders the first `count` entries.
     pub(super) fn reply(self, state: &Arc<State>, count: usize) -> Reply {
         let state = Arc::clone(state);
         list::of(async move |mut out: Writer| {
@@ -79,13 +82,13 @@ impl List {
         })
     }
 
-    /// How many entries the page has, and the last name that was looked at if more may follow.
+    /// Returns the number of entries on the page and, if more may follow, the last key examined.
     fn measured<'a>(&'a self, state: &'a State) -> (usize, Option<&'a [u8]>) {
         let (mut count, mut matched) = (0, 0);
         let mut last = None;
         let mut seen = self.reader.keys_in_order();
         for (_, name) in self.walk(state) {
-            // What the token does not see is not even counted: the last name is told.
+            // Skip keys that the token cannot read, because the last key examined is returned to the client.
             if !self.sees(&mut seen, state, name) {
                 continue;
             }
@@ -101,7 +104,7 @@ impl List {
 
     fn sees(&self, keys: &mut KeysInOrder, state: &State, name: &[u8]) -> bool {
         match self.separator.as_deref() {
-            // A folder is there for whoever sees anything in it.
+            // A truncated prefix is visible if the token can read any key under it.
             Some(end) if !end.is_empty() && name.ends_with(end) => self.reader.sees_any_below(state, name),
             _ if self.is_reverse => self.reader.sees(Resource::Key(name)),
             _ => keys.sees(name),
@@ -126,7 +129,7 @@ impl List {
         }
     }
 
-    /// All rows with the names under which they are listed, each name once.
+    /// Iterates over the rows and the names under which they are listed, yielding each name once.
     fn walk<'a>(&'a self, state: &'a State) -> Walk<'a> {
         let after = self.after.as_deref().map(|after| self.cut(after));
         let rows = match after {
@@ -145,7 +148,7 @@ impl List {
         }
     }
 
-    /// The rows behind all that a cut name stands for.
+    /// Returns the rows that follow the truncated `name` in list order, skipping the keys under it.
     fn beyond<'a>(&'a self, state: &'a State, name: &[u8]) -> Rows<'a> {
         if self.is_reverse {
             return state.kv_list_back(&self.prefix, Some(name));
@@ -156,7 +159,7 @@ impl List {
         }
     }
 
-    /// The name under which a key is listed, and whether that is cut.
+    /// Returns the name under which `key` is listed, and whether it was truncated at the separator.
     fn cut<'k>(&self, key: &'k [u8]) -> (&'k [u8], bool) {
         let Some(separator) = self
             .separator
@@ -229,7 +232,7 @@ mod tests {
         Arc::new(state)
     }
 
-    /// The names of a page, and where the next one begins.
+    /// Returns the keys of a page and the cursor for the next page.
     fn page(prefix: &str, separator: Option<&str>, query: &str) -> (Vec<String>, Option<String>) {
         let state = state();
         let reply = list(prefix, separator, query).page(&state);

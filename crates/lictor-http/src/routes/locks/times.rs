@@ -1,4 +1,5 @@
-//! `GET /v1/locks/times`: how long sessions, lock-delays and the leases of fair locks still last, as the leader knows it.
+//! Handler for `GET /v1/locks/times`, which returns the remaining time of sessions, lock-delays and fair lock
+//! leases, as tracked by the leader.
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -12,7 +13,8 @@ use crate::request::acl::Resource;
 use crate::request::ctx::Ctx;
 use crate::wire::json;
 
-/// `?session=`, `?key=` and `?fair-lock=`, each as often as wanted. What does not end by the clock is not in the answer.
+/// Handles `GET /v1/locks/times`. `?session`, `?key` and `?fair-lock` may be repeated. The response omits
+/// objects that have no expiry time.
 pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let asked = Asked::read(&ctx)?;
@@ -27,10 +29,10 @@ pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json_bytes(asked.answer(&left)))
 }
 
-/// What a client wants to know of, each once.
+/// The sessions, keys and fair locks that a request names, without duplicates.
 #[derive(Debug, Default)]
 struct Asked {
-    /// Ids as they were written.
+    /// Each session ID as the client spelled it, with its parsed form.
     sessions: Vec<(Bytes, SessionId)>,
     keys: Vec<Bytes>,
     fair_locks: Vec<Bytes>,
@@ -44,7 +46,7 @@ impl Asked {
         match sessions.len() + keys.len() + fair_locks.len() {
             0 => Err(ApiError::bad_request("Missing session, key or fair-lock\n")),
             1..=TIMES_MAX => Ok(Self {
-                // What is no id is no session's.
+                // Ignore malformed IDs, which cannot match any session.
                 sessions: sessions.into_iter().filter_map(with_id).collect(),
                 keys,
                 fair_locks,
@@ -56,7 +58,7 @@ impl Asked {
         }
     }
 
-    /// Without what the client may not read.
+    /// Removes the objects that the request's token may not read.
     fn readable(mut self, ctx: &Ctx) -> Self {
         let view = ctx.shared.node.view();
         let may_read = |resource: Resource<'_>| ctx.reader().sees(resource);
@@ -95,7 +97,7 @@ impl Asked {
     }
 }
 
-/// All values of a parameter in their order, one more than are allowed at most.
+/// Returns the sorted, distinct values of a query parameter. Reads at most one more value than the limit.
 fn named(ctx: &Ctx, parameter: &str) -> Vec<Bytes> {
     let values = ctx.query().all(parameter).take(TIMES_MAX + 1);
     let mut names: Vec<_> = values.map(|name| Bytes::from(name.into_owned())).collect();
@@ -109,7 +111,8 @@ fn with_id(text: Bytes) -> Option<(Bytes, SessionId)> {
     Some((text, id))
 }
 
-/// An object of what has a time, in milliseconds.
+/// Appends a JSON object that maps each name to its remaining milliseconds, omitting names without an expiry
+/// time.
 fn push<'a>(out: &mut Vec<u8>, names: impl Iterator<Item = &'a Bytes>, times: &[TimeLeft]) {
     out.push(b'{');
     let timed = names.zip(times).filter_map(|(name, time)| Some((name, time.ms?)));

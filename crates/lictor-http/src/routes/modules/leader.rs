@@ -1,4 +1,5 @@
-//! `/mod/v2/leader/NAME`: leader election, which is the fair lock of that name with the candidate for its value.
+//! Handlers for `/mod/v2/leader/NAME`. A leader election is the fair lock of the same name, with the
+//! candidate's name as the lock's value.
 
 use bytes::Bytes;
 
@@ -8,7 +9,7 @@ use crate::request::acl::Access;
 use crate::request::ctx::{Ctx, Verb};
 use crate::routes::table::Answer;
 
-/// Every method of the family.
+/// Dispatches a leader election request by method.
 pub(crate) fn serve(ctx: Ctx) -> Answer {
     match ctx.verb {
         Verb::Put => Box::pin(async move { answer(set(ctx).await) }),

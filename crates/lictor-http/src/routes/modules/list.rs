@@ -1,4 +1,4 @@
-//! `GET /v1/fair-locks`: who holds fair locks and who waits for them, in order.
+//! Handler for `GET /v1/fair-locks`, which lists the holders and waiters of all fair locks.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::request::ctx::Ctx;
 use crate::routes::blocking::{self, ViewOf};
 use crate::wire::json;
 
-/// All entries, by name and place: the first of each name holds the lock.
+/// Handles `GET /v1/fair-locks`. Entries are ordered by lock name and queue position; the first entry of each
+/// lock is its holder.
 pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()

@@ -1,4 +1,4 @@
-//! `/mod/v2/lock/NAME`: fair locks.
+//! Handlers for `/mod/v2/lock/NAME`: acquiring, renewing, releasing and reading fair locks.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use crate::request::ctx::{Ctx, Verb};
 use crate::routes::line;
 use crate::routes::table::Answer;
 
-/// Whoever would wait longer waits for ever: no timer has to be kept for it.
+/// A timeout of this length or more is treated as infinite and needs no timer.
 const PATIENCE_MAX_SECONDS: u64 = 10 * 365 * 24 * 60 * 60;
-/// The value that is shown of an entry without one.
+/// The value returned for a lock holder that has no value.
 const NO_VALUE: &[u8] = b"-";
 
-/// Every method of the family.
+/// Dispatches a fair lock request by method.
 pub(crate) fn serve(ctx: Ctx) -> Answer {
     match ctx.verb {
         Verb::Post => Box::pin(async move { answer(acquire(ctx).await) }),
@@ -84,7 +84,7 @@ async fn show(ctx: &Ctx) -> Result<Reply, Refused> {
     holder(ctx, &name, &field).await
 }
 
-/// The name of the lock, if the client may do this to it.
+/// Returns the lock name from the path, after authorizing `access` to the key of that name.
 pub(super) fn name(ctx: &Ctx, cause: &'static str, access: Access) -> Result<Bytes, Refused> {
     if ctx.param().is_empty() {
         return Err(Failed::new(Code::NameIsRequired, cause).into());
@@ -93,7 +93,7 @@ pub(super) fn name(ctx: &Ctx, cause: &'static str, access: Access) -> Result<Byt
     Ok(Bytes::copy_from_slice(ctx.param()))
 }
 
-/// An index that is no number names no entry.
+/// Parses the `index` parameter. An invalid value becomes 0, which matches no entry.
 fn index(params: &Params<'_>) -> Option<u64> {
     let number = params.number("index")?;
     Some(
@@ -104,7 +104,7 @@ fn index(params: &Params<'_>) -> Option<u64> {
     )
 }
 
-/// Stands in line and waits as long as the client wants to.
+/// Joins the lock's queue and waits until the lock is granted or the client's timeout expires.
 pub(super) async fn enter(
     ctx: &Ctx,
     name: Bytes,
@@ -140,7 +140,7 @@ pub(super) async fn enter(
     }
 }
 
-/// Takes an entry out, by its index or its value.
+/// Removes a holder or waiter, identified by its index or its value.
 pub(super) async fn take_out(
     ctx: &Ctx,
     name: Bytes,
@@ -155,7 +155,7 @@ pub(super) async fn take_out(
     done(ctx, command, "Release", &name, index.is_some()).await
 }
 
-/// Who has the lock.
+/// Responds with the lock holder's value or index, as selected by `field`.
 pub(super) async fn holder(ctx: &Ctx, name: &[u8], field: &[u8]) -> Result<Reply, Refused> {
     let node = &ctx.shared.node;
     if node.try_read(Consistency::Default).is_none() {
@@ -174,8 +174,8 @@ pub(super) async fn holder(ctx: &Ctx, name: &[u8], field: &[u8]) -> Result<Reply
     }
 }
 
-/// Proposes a command on one entry. Who names an entry by its index asks the store, and is told the lock's path when it
-/// is not there.
+/// Proposes a command on one queue entry and builds the response. As in etcd, a missing entry that was named
+/// by index is reported with the lock's path and the store's index.
 async fn done(
     ctx: &Ctx,
     command: Command,
@@ -207,7 +207,7 @@ fn watch_closed() -> Reply {
     failed("lock watch closed\n")
 }
 
-/// Not to have the lock is an error of the server in etcd's contract.
+/// Builds a 500 response, which etcd uses for a failure to acquire the lock.
 fn failed(text: &'static str) -> Reply {
     Reply::text(StatusCode::INTERNAL_SERVER_ERROR, text)
 }

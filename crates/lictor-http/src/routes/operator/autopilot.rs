@@ -1,4 +1,4 @@
-//! `/v1/operator/autopilot`: how the group of servers looks after itself, and how it is.
+//! Handlers for `/v1/operator/autopilot`: the autopilot configuration and the health of the servers.
 
 use std::time::{Duration, SystemTime};
 
@@ -17,7 +17,7 @@ use crate::wire::decode;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
 
-/// `GET` and `PUT /v1/operator/autopilot/configuration`.
+/// Handles `GET` and `PUT /v1/operator/autopilot/configuration`.
 pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()?;
@@ -63,7 +63,7 @@ async fn set(mut ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&done))
 }
 
-/// Reads a configuration; what it leaves out is as it is by default.
+/// Decodes an autopilot configuration. Omitted fields take their default values.
 fn read(value: Value) -> Result<Autopilot, DecodeError> {
     let mut object = Object::new(value, "AutopilotConfiguration")?;
     let default = Autopilot::default();
@@ -85,7 +85,7 @@ fn read(value: Value) -> Result<Autopilot, DecodeError> {
             .and_then(|number| u32::try_from(number).ok())
             .ok_or_else(|| wrong(&value, "MinQuorum", "uint"))?,
     };
-    // Zero is no time that any server could keep.
+    // No server could meet a threshold of zero, so zero and negative durations select the default.
     let mut time = |name, default: Duration| {
         let nanos = object.duration(name)?;
         Ok(u64::try_from(nanos)
@@ -95,7 +95,8 @@ fn read(value: Value) -> Result<Autopilot, DecodeError> {
     };
     let last_contact_threshold = time("LastContactThreshold", default.last_contact_threshold)?;
     let server_stabilization_time = time("ServerStabilizationTime", default.server_stabilization_time)?;
-    // Of the paid edition, and shown by every client that reads and writes back; and what is not for clients to set.
+    // Clients that read the configuration and write it back also send the Consul Enterprise fields and the
+    // read-only indexes.
     object.skip(&[
         "RedundancyZoneTag",
         "DisableUpgradeMigration",
@@ -121,7 +122,7 @@ fn wrong(value: &Value, name: &str, wanted: &'static str) -> DecodeError {
     }
 }
 
-/// Whether the group is healthy, and how many voters it may lose.
+/// Whether all servers are healthy, and how many more voters can fail without losing quorum.
 struct Verdict {
     healthy: bool,
     failure_tolerance: usize,
@@ -141,7 +142,7 @@ impl Verdict {
     }
 }
 
-/// `GET /v1/operator/autopilot/health`: 429 when a server is not healthy.
+/// Handles `GET /v1/operator/autopilot/health`. Responds with 429 if any server is unhealthy.
 pub(crate) async fn health(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
@@ -178,7 +179,7 @@ pub(crate) async fn health(ctx: Ctx) -> Result<Reply, ApiError> {
     })
 }
 
-/// `GET /v1/operator/autopilot/state`.
+/// Handles `GET /v1/operator/autopilot/state`.
 pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
@@ -230,7 +231,7 @@ fn node_status(server: &Seen<'_>) -> &'static str {
     if server.health.alive { "alive" } else { "failed" }
 }
 
-/// The silence of a server; the leader has none.
+/// Formats the time since the leader's last contact with `server`.
 fn last_contact(server: &Seen<'_>) -> String {
     let silence = server.health.silence_ms.map(Duration::from_millis);
     silence.map_or_else(|| "never".to_owned(), duration)

@@ -1,5 +1,7 @@
-//! `/v1/operator/keyring`: the cluster keys, under the names that Consul has for its rings of gossip keys. There is one
-//! ring; it is shown as that of the datacenter (LAN), with servers and client agents, and as that of the servers (WAN).
+//! Handlers for `/v1/operator/keyring`, which manage the cluster keys through Consul's gossip keyring API.
+//!
+//! Lictor has a single keyring. The API reports it twice: as the LAN keyring, counting servers and client
+//! agents, and as the WAN keyring, counting only servers.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +21,10 @@ use crate::wire::decode;
 use crate::wire::rows::unknown_field;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
-/// Consul's bound of a factor that means nothing here.
+/// Consul's limit for `?relay-factor`. Lictor validates the parameter but does not use it.
 const RELAY_FACTOR_MAX: i64 = 5;
 
-/// The keys of a ring. Fields in Consul's order.
+/// One keyring in the list response, with fields in Consul's order.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Ring<'a> {
@@ -37,8 +39,9 @@ struct Ring<'a> {
 
 pub(crate) const PATH: &str = "/v1/operator/keyring";
 
-/// `GET`: the keys, and how many nodes have each. `POST` installs one, `PUT` makes one the primary, `DELETE` removes one,
-/// on all servers; client agents follow them.
+/// Handles `/v1/operator/keyring`. `GET` lists the keys and the number of nodes that have each. `POST`
+/// installs a key, `PUT` makes it the primary key and `DELETE` removes it. Changes go to all servers, and
+/// client agents take their keys from the servers.
 pub(crate) async fn keyring(mut ctx: Ctx) -> Result<Reply, ApiError> {
     check_relay_factor(&ctx)?;
     let local_only = is_local_only(&ctx)?;
@@ -109,7 +112,7 @@ fn is_local_only(ctx: &Ctx) -> Result<bool, ApiError> {
     })
 }
 
-/// The text under `Key`; empty if there is none.
+/// Returns the `Key` field of the request body, or an empty string if it is absent.
 fn named_key(body: &str) -> Result<String, String> {
     match decode::value(body)? {
         Value::Null => Ok(String::new()),
@@ -133,8 +136,8 @@ fn named_key(body: &str) -> Result<String, String> {
     }
 }
 
-/// The bytes of a key. An error is the place in the text that Go names: where the first group of four begins that is
-/// not whole, or the first byte that is no digit.
+/// Decodes a base64 key. The error is the offset that Go reports: the first invalid byte, or the start of an
+/// incomplete group of four characters.
 fn key_bytes(text: &str) -> Result<Vec<u8>, usize> {
     go::decode_base64(text, |text| BASE64_STANDARD.decode(text)).map_err(|error| match error {
         base64::DecodeError::InvalidByte(offset, _) | base64::DecodeError::InvalidLastSymbol(offset, _) => {
@@ -151,7 +154,7 @@ fn key_bytes(text: &str) -> Result<Vec<u8>, usize> {
     })
 }
 
-/// Fails with Consul's words unless all servers did what was asked of them.
+/// Fails with Consul's error text unless every server reported success.
 fn check(found: &[ServerKeys], datacenter: &str) -> Result<(), ApiError> {
     let refusals: Vec<_> = found
         .iter()
@@ -181,7 +184,7 @@ fn check(found: &[ServerKeys], datacenter: &str) -> Result<(), ApiError> {
     Err(errors(&lines))
 }
 
-/// Several errors as one text, as Go's libraries write them.
+/// Combines several errors into one, in the format of Go's `multierror` package.
 fn errors(lines: &[String]) -> ApiError {
     let mut text = format!("{} errors occurred:\n", lines.len());
     for line in lines {
@@ -193,7 +196,7 @@ fn errors(lines: &[String]) -> ApiError {
     ApiError::internal(text)
 }
 
-/// What the servers said, as of one of the two rings.
+/// Aggregates the servers' responses into the LAN or WAN keyring.
 fn ring<'a>(found: &[ServerKeys], datacenter: &'a str, wan: bool) -> Ring<'a> {
     let mut ring = Ring {
         wan,
@@ -287,7 +290,7 @@ mod tests {
         assert!(check(&silent[..1], "dc1").is_ok());
     }
 
-    /// The offsets are those that Consul answers.
+    /// The expected offsets were recorded from Consul.
     #[test]
     fn what_is_no_base64_is_refused_at_the_place_that_go_names() {
         assert_eq!(key_bytes("!!!"), Err(0));

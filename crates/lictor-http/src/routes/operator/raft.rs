@@ -1,4 +1,5 @@
-//! `/v1/operator/raft`: who votes, and changes of that.
+//! Handlers for `/v1/operator/raft`: reading the Raft configuration, removing peers and transferring
+//! leadership.
 
 use lictor_proto::RaftId;
 use lictor_proto::go;
@@ -11,7 +12,7 @@ use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 
-/// `GET /v1/operator/raft/configuration`.
+/// Handles `GET /v1/operator/raft/configuration`.
 pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
     let is_stale = ctx.read_options()?.consistency == lictor_node::Consistency::Stale;
     ctx.check_datacenter()?;
@@ -40,7 +41,7 @@ fn shown(server: &Seen<'_>) -> Value {
     })
 }
 
-/// `DELETE /v1/operator/raft/peer`.
+/// Handles `DELETE /v1/operator/raft/peer`.
 pub(crate) async fn remove_peer(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Write)?;
@@ -57,7 +58,7 @@ pub(crate) async fn remove_peer(ctx: Ctx) -> Result<Reply, ApiError> {
             return Err(ApiError::bad_request("Must specify only one of ?id or ?address"));
         }
     };
-    // As of now, also on a server that lags.
+    // Catch up with the leader first, so that a lagging server uses the current membership.
     ctx.gate(lictor_node::Consistency::Default).await?;
     let roster = ctx.shared.node.roster();
     let found = roster.servers().find(|server| match what {
@@ -75,7 +76,7 @@ pub(crate) async fn remove_peer(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// `POST /v1/operator/raft/transfer-leader`.
+/// Handles `POST /v1/operator/raft/transfer-leader`.
 pub(crate) async fn transfer_leader(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.refuse_paid_features()?;
     ctx.authorize(Resource::Operator, Access::Write)?;

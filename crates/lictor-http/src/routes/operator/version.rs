@@ -1,4 +1,5 @@
-//! `GET /v1/operator/version`: which release each server runs, and what they can read together.
+//! Handler for `GET /v1/operator/version`, which returns each server's Lictor version and the cluster version
+//! that all of them support.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! What a prepared query says: read from requests, kept as JSON, shown again.
+//! The definition of a prepared query: decoding it from requests, storing it as JSON, and returning it to
+//! clients.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-/// What Consul shows of a token to whom it is none of their business; not to be sent back.
+/// Consul's placeholder for a redacted token. A definition that contains it is rejected.
 const HIDDEN_TOKEN: &str = "<hidden>";
 
-/// A query as a client sends it, with nothing checked yet.
+/// The unvalidated body of a request to create or update a prepared query.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) id: String,
@@ -21,11 +22,12 @@ pub(super) struct Request {
     pub(super) definition: Definition,
 }
 
-/// All of a query but its id, name and session. Fields in Consul's order; what is `None` was `null` or absent.
+/// A prepared query without its ID, name and session. Fields are in Consul's order; `None` means `null` or
+/// absent.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Definition {
-    /// Whose rights hold for whoever executes it; empty for those of that one.
+    /// The ACL token used to execute the query. If empty, the caller's token is used.
     pub(super) token: String,
     pub(super) template: Template,
     pub(super) service: Service,
@@ -36,7 +38,7 @@ pub(super) struct Definition {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Template {
-    /// Empty for a query that is no template.
+    /// The template type, or empty if the query is not a template.
     pub(super) r#type: String,
     pub(super) regexp: String,
     pub(super) remove_empty_tags: bool,
@@ -83,10 +85,11 @@ pub(super) struct Dns {
 }
 
 impl Request {
-    /// Reads a body.
+    /// Decodes a request body.
     ///
     /// # Errors
-    /// What comes after `Request decode failed: `.
+    ///
+    /// Returns the error to report after `Request decode failed: `.
     pub(super) fn read(value: Value) -> Result<Self, DecodeError> {
         let mut query = Object::new(value, "PreparedQuery")?;
         let request = Self {
@@ -105,10 +108,11 @@ impl Request {
         Ok(request)
     }
 
-    /// Checks what can be checked without the state.
+    /// Performs the validation that does not depend on the state store.
     ///
     /// # Errors
-    /// What comes after `Invalid prepared query: `, in Consul's order.
+    ///
+    /// Returns the text to report after `Invalid prepared query: `. Checks run in Consul's order.
     pub(super) fn check(&self) -> Result<(), String> {
         let definition = &self.definition;
         if self.name.is_empty() && !definition.is_template() && self.session.is_empty() {
@@ -125,12 +129,13 @@ impl Request {
 }
 
 impl Definition {
-    /// That of a stored query. One that does not read, which nobody wrote, is the empty one.
+    /// Decodes the definition of a stored query. Invalid JSON, which Lictor never writes, yields the empty
+    /// definition.
     pub(super) fn of(row: &PreparedQueryRow) -> Self {
         serde_json::from_str(&row.definition_json).unwrap_or_default()
     }
 
-    /// The same for whoever may see its token or not.
+    /// Like [`Self::from_row`], but redacts the token unless `can_read_tokens` is set.
     pub(super) fn shown(row: &PreparedQueryRow, sees_tokens: bool) -> Self {
         let mut definition = Self::of(row);
         if !sees_tokens {
@@ -251,7 +256,7 @@ fn read_dns(value: Option<Value>) -> Result<Dns, DecodeError> {
     Ok(read)
 }
 
-/// A query as it is shown.
+/// A prepared query as returned by the API.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Shown<'a> {

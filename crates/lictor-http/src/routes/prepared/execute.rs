@@ -1,4 +1,4 @@
-//! Finding the query for a name, and what it answers.
+//! Resolves a prepared query by ID or name, and executes or explains it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use crate::request::ctx::Ctx;
 use crate::routes::read_facts::ReadFacts;
 use crate::wire;
 
-/// How far down the list the node is looked for that results are wanted near to (Consul: the depth of its search).
+/// Number of results searched for the `near` node, as in Consul.
 const NEAR_DEPTH: usize = 10;
 
 #[derive(Debug, Serialize)]
@@ -44,7 +44,7 @@ struct Explained<'a> {
     read: ReadFacts,
 }
 
-/// `GET /v1/query/:id-or-name/execute`.
+/// Handles `GET /v1/query/:id-or-name/execute`.
 pub(super) async fn execute(ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     let (query, near) = (ctx.query(), ctx.query().non_empty("near"));
     let limit = match query.non_empty("limit") {
@@ -82,7 +82,7 @@ pub(super) async fn execute(ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     Ok(Reply::json(&executed).with_meta(meta))
 }
 
-/// `GET /v1/query/:id-or-name/explain`.
+/// Handles `GET /v1/query/:id-or-name/explain`.
 pub(super) async fn explain(ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     let (facts, meta, row, mut definition) = resolve(&ctx, name).await?;
     ctx.authorize(Resource::Query(&row.name), Access::Read)?;
@@ -103,7 +103,7 @@ fn bad_limit(text: &str) -> ApiError {
     ))
 }
 
-/// The query for an id or name, rendered if it is a template.
+/// Looks up a prepared query by ID or name, and renders it if it is a template.
 async fn resolve(
     ctx: &Ctx,
     name: &str,
@@ -134,7 +134,7 @@ async fn resolve(
     Ok((facts, meta, Arc::clone(row), definition))
 }
 
-/// An instance with the checks of its node and its own.
+/// A service instance with its node checks and service checks.
 struct Instance<'a> {
     node: &'a NodeRow,
     service: &'a ServiceRow,
@@ -155,14 +155,14 @@ impl Instance<'_> {
     }
 }
 
-/// The instances that are healthy enough and have what the query asks for, in random order.
+/// Returns the instances that match the query's filters and health requirement, in random order.
 fn instances<'a>(
     state: &'a State,
     query: &Service,
     is_readable: &dyn Fn(Resource<'_>) -> bool,
 ) -> Vec<Instance<'a>> {
     if query.connect {
-        // There is no mesh.
+        // Lictor has no service mesh, so no instance supports Connect.
         return Vec::new();
     }
     let found = state.services_named(&query.service).filter_map(|service| {
@@ -182,7 +182,7 @@ fn instances<'a>(
         })
     });
     let mut found: Vec<_> = found.collect();
-    // Clients that take the first spread over all.
+    // Shuffle, so that clients that use the first result spread their load.
     let random = RandomState::new();
     found.sort_by_cached_key(|instance| random.hash_one((&instance.node.node, &instance.service.id)));
     found
@@ -204,7 +204,8 @@ fn is_healthy(query: &Service, checks: &[&CheckRow]) -> bool {
     })
 }
 
-/// Whether a service has all tags that are asked for and none that begins with `!` there, in any letter case.
+/// Returns whether a service has every required tag and none of the tags prefixed with `!`. Comparison is
+/// case-insensitive.
 fn tags_match(query: &Service, service: &ServiceRow) -> bool {
     query.tags.iter().flatten().all(|tag| {
         let (wanted, tag) = match tag.strip_prefix('!') {
@@ -219,7 +220,8 @@ fn tags_match(query: &Service, service: &ServiceRow) -> bool {
     })
 }
 
-/// Without network coordinates only the node that was named is known to be near.
+/// Moves an instance on the node `near` to the front. Without network coordinates, no other distances are
+/// known.
 fn put_near_first(found: &mut [Instance<'_>], near: &str) {
     let at = found
         .iter()

@@ -1,7 +1,9 @@
-//! Templates: queries that answer for all names that begin with theirs, and put parts of the name into what they ask.
+//! Prepared query templates. A template matches every name that starts with its own name, and interpolates
+//! parts of that name into its definition.
 //!
-//! Of the language that Consul has there, `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${match(N)}` and
-//! `${agent.segment}`, which is always empty; `$${` stands for `${`. Its arithmetic is not there.
+//! Lictor supports a subset of Consul's interpolation language: `${name.full}`, `${name.prefix}`,
+//! `${name.suffix}`, `${match(N)}` and `${agent.segment}`, which is always empty. `$${` is an escaped `${`.
+//! Arithmetic is not supported.
 
 use lictor_proto::v1::PreparedQueryRow;
 use regex::Regex;
@@ -9,15 +11,15 @@ use regex::Regex;
 use super::definition::Definition;
 use crate::request::filter;
 
-/// The only kind of template.
+/// The only supported template type.
 const NAME_PREFIX_MATCH: &str = "name_prefix_match";
 
-/// What a template may put in.
+/// The values that a template can interpolate.
 struct Parts<'a> {
     full: &'a str,
     prefix: &'a str,
     suffix: &'a str,
-    /// Of the template's expression on the name; without a match there are none.
+    /// Capture groups of the template's regular expression, applied to the name. Empty if it does not match.
     groups: Vec<&'a str>,
 }
 
@@ -52,10 +54,11 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// Whether a template can be rendered at all.
+/// Validates a template by rendering it for an empty name.
 ///
 /// # Errors
-/// What comes after `failed compiling template: `.
+///
+/// Returns the text to report after `failed compiling template: `.
 pub(super) fn check(definition: &Definition) -> Result<(), String> {
     let template = &definition.template;
     if template.r#type != NAME_PREFIX_MATCH {
@@ -64,10 +67,11 @@ pub(super) fn check(definition: &Definition) -> Result<(), String> {
     render_for("", "", definition).map(drop)
 }
 
-/// What the template asks for `name`, which begins with its own.
+/// Renders the template for `name`, which must start with the template's name.
 ///
 /// # Errors
-/// As for [`check`], which it passed.
+///
+/// Returns the same errors as [`check`], which a stored template has already passed.
 pub(super) fn render(
     row: &PreparedQueryRow,
     definition: &Definition,
@@ -114,7 +118,7 @@ fn render_for(full: &str, prefix: &str, definition: &Definition) -> Result<Defin
     Ok(rendered)
 }
 
-/// Why a text cannot be filled in; positions count characters from 1.
+/// An interpolation error. Positions are in characters, starting at 1.
 #[derive(Debug, PartialEq)]
 enum Fault {
     Open { at: usize },
@@ -134,7 +138,7 @@ impl Fault {
     }
 }
 
-/// Replaces each `${...}`.
+/// Replaces each `${...}` in `text` with its value.
 fn fill(text: &str, parts: &Parts<'_>) -> Result<String, Fault> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;

@@ -1,4 +1,5 @@
-//! `/v1/operator/adopt`: what a store takes over from another one before its clients come from there.
+//! Handler for `/v1/operator/adopt`, which imports the sessions, locks and index of another cluster before
+//! its clients migrate to this one.
 
 use lictor_proto::v1::{Adopt, AdoptedLock, SessionRow};
 use lictor_proto::{Command, SessionId};
@@ -13,14 +14,14 @@ use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 use crate::wire::decode;
 
-/// Some thousand sessions; all of it is one entry of the log.
+/// Maximum body size, enough for a few thousand sessions. The whole request becomes one Raft log entry.
 const BODY_MAX_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 struct Asked {
     index_above: u64,
-    /// As `/v1/session/list` shows them.
+    /// Sessions in the format of `/v1/session/list`.
     sessions: Vec<Value>,
     locks: Vec<Lock>,
 }
@@ -34,11 +35,12 @@ struct Lock {
     index: u64,
 }
 
-/// `PUT /v1/operator/adopt`.
+/// Handles `PUT /v1/operator/adopt`.
 pub(crate) async fn adopt(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     ctx.check_datacenter()?;
-    // It makes whoever is named the holder of any key, as a restore does.
+    // Like a snapshot restore, this request can make any session the holder of any lock, so it requires
+    // `acl:write`.
     ctx.authorize(Resource::Acl, Access::Write)?;
     let asked: Asked = decode::first(&decode::text(&body)).map_err(|why| ApiError::decode(&why))?;
     if asked.index_above > ARCHIVE_INDEX_MAX {

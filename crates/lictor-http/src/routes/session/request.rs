@@ -1,4 +1,4 @@
-//! The body of `/v1/session/create`: Consul's oldest and most lenient format.
+//! Decodes the body of `/v1/session/create`, with the leniency of Consul's decoder.
 
 use std::time::Duration;
 
@@ -9,29 +9,30 @@ use serde_json::Value;
 use crate::wire::decode;
 use lictor_proto::go;
 
-/// The check that a session is bound to if it names none.
+/// The default node check of a session.
 const SERF_HEALTH: &str = "serfHealth";
 
-/// What a client asks for, with Consul's defaults filled in and nothing checked yet.
+/// An unvalidated request to create a session, with Consul's defaults applied.
 #[derive(Debug)]
 pub(super) struct Request {
     name: String,
     node: String,
     behavior: String,
     ttl: String,
-    /// Lictor's own: the session ends one TTL after its last renewal, and not two.
+    /// Lictor extension: the session expires one TTL after its last renewal, instead of two.
     ttl_exact: bool,
     lock_delay_ns: i64,
-    /// `null` counts as the empty list.
+    /// The deprecated `Checks` field. `null` is treated as an empty list.
     checks: Option<Vec<String>>,
     node_checks: Option<Vec<String>>,
     service_checks: Option<Vec<SessionServiceCheck>>,
 }
 
-/// Reads a body; an empty one asks for the defaults. Unknown fields are ignored.
+/// Decodes a request body. An empty body selects the defaults, and unknown fields are ignored.
 ///
 /// # Errors
-/// What comes after `Request decode failed: `.
+///
+/// Returns the text to report after `Request decode failed: `.
 pub(super) fn decode(body: &[u8], this_node: &str) -> Result<Request, String> {
     let mut request = Request {
         name: String::new(),
@@ -63,7 +64,7 @@ impl Request {
         match name.to_ascii_lowercase().as_str() {
             "checks" => self.checks = Some(decode::strings(value, name)?.unwrap_or_default()),
             "nodechecks" => self.node_checks = decode::strings(value, name)?,
-            // For everything else `null` leaves the default.
+            // For all other fields, `null` keeps the default.
             _ if value.is_null() => {}
             "name" => self.name = decode::string(value, name)?,
             "node" => self.node = decode::string(value, name)?,
@@ -72,18 +73,19 @@ impl Request {
             "ttlexact" => self.ttl_exact = boolean(&value, name)?,
             "lockdelay" => self.lock_delay_ns = lock_delay_ns(&value)?,
             "servicechecks" => self.service_checks = Some(service_checks(value, name)?),
-            // Nobody chooses it, but it has a type.
+            // Clients cannot choose the ID, but the field's type is still validated.
             "id" => drop(decode::string(value, name)?),
             _ => {}
         }
         Ok(())
     }
 
-    /// Checks what can be checked here and draws the id.
+    /// Validates the request and generates a session ID.
     ///
     /// # Errors
-    /// Consul's words, in the order that it checks in: behavior, then TTL, whose range is for the leader. Node and
-    /// checks are for the state.
+    ///
+    /// Returns Consul's error text, checking in Consul's order: the behavior, then the TTL's syntax. The
+    /// leader checks the TTL's range, and the state machine checks the node and its health checks.
     pub(super) fn into_row(self) -> Result<SessionRow, String> {
         if self.node.is_empty() {
             return Err("Must provide Node".to_owned());
@@ -96,7 +98,8 @@ impl Request {
         let ttl_ms = ttl_ms(&self.ttl)?;
         let (checks, node_checks) = self.check_lists();
         let list = |items: Option<Vec<String>>| items.map(|items| StringList { items });
-        // An empty list of service checks is shown as such.
+        // Remember an explicitly empty list of service checks, so that it is returned as `[]` rather than
+        // `null`.
         let is_empty = self.service_checks.as_ref().is_some_and(Vec::is_empty);
         Ok(SessionRow {
             id: bytes::Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes()),
@@ -116,8 +119,9 @@ impl Request {
         })
     }
 
-    /// The deprecated `Checks` beside `NodeChecks`: an empty one stands for no checks at all, and one that names
-    /// the default alone adds nothing and is forgotten, as is any where there are no node checks (recorded answers).
+    /// Reconciles the deprecated `Checks` field with `NodeChecks`, as recorded from Consul. An empty `Checks`
+    /// clears the node checks. `Checks` is dropped if it contains only the default check, or if there are no
+    /// node checks.
     fn check_lists(&self) -> (Option<Vec<String>>, Option<Vec<String>>) {
         let has_node_checks = self.node_checks.as_ref().is_some_and(|checks| !checks.is_empty());
         match self.checks.as_deref() {
@@ -129,8 +133,8 @@ impl Request {
     }
 }
 
-/// A text is a Go duration; a number means seconds below 1000 and nanoseconds from there on, its fraction cut off
-/// first; anything else is 0.
+/// Decodes `LockDelay` into nanoseconds. A string is a Go duration. A number is truncated to an integer, and
+/// means seconds if it is below 1000, otherwise nanoseconds. Any other type yields 0.
 fn lock_delay_ns(value: &Value) -> Result<i64, String> {
     match value {
         Value::String(text) => go::parse_duration(text),
@@ -152,13 +156,13 @@ fn lock_delay_ns(value: &Value) -> Result<i64, String> {
     }
 }
 
-/// 0 for a session that does not expire.
+/// Parses a session TTL into milliseconds. Returns 0 for a session that does not expire.
 fn ttl_ms(ttl: &str) -> Result<u64, String> {
     if ttl.is_empty() {
         return Ok(0);
     }
     let ttl_ns = go::parse_duration(ttl).map_err(|why| format!("Session TTL '{ttl}' invalid: {why}"))?;
-    // A part of a millisecond counts whole: 0 would be a session without an end.
+    // Round up, because 0 would mean that the session never expires.
     Ok(u64::try_from(ttl_ns).unwrap_or(0).div_ceil(1_000_000))
 }
 
@@ -278,7 +282,7 @@ mod tests {
         assert!(row(r#"{"TTLExact":"yes"}"#).is_err());
     }
 
-    /// As they were recorded: what is shown of both lists.
+    /// The expected values of `Checks` and `NodeChecks` were recorded from Consul.
     #[test]
     fn old_checks_count_only_beside_new_ones() {
         let items = |list: Option<StringList>| list.map(|list| list.items);

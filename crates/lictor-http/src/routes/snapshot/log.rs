@@ -1,4 +1,4 @@
-//! `GET /v1/snapshot?log`: the log from now on, or from behind an entry, for as long as the client listens.
+//! Handler for `GET /v1/snapshot?log`, which streams committed log entries until the client disconnects.
 
 use std::io;
 use std::sync::Arc;
@@ -19,14 +19,15 @@ use crate::request::ctx::Ctx;
 use crate::request::extras;
 use crate::request::shared::Shared;
 
-/// 410 if the log does not go on from behind the entry that `?from` names.
+/// Streams the log from its current end, or from the entry after `?from`. Responds with 410 if the log cannot
+/// be resumed from that index.
 pub(super) async fn follow(ctx: &Ctx) -> Result<Reply, ApiError> {
     let from = ctx.query().non_empty("from").map(|from| {
         let index = go::parse_uint(from.as_bytes());
         index.map_err(|_| extras::refused("from", from.as_bytes(), "not a valid index"))
     });
     let from = from.transpose()?.map(LogIndex);
-    // What was committed before the log began is in no entry that comes.
+    // Catch up first, because the stream does not include entries committed before it starts.
     ctx.gate(ctx.read_options()?.consistency).await?;
     let slot = ctx.shared.streams.enter()?;
     let end = ctx.shared.node.watches().register(&[Shared::END])?;
@@ -59,7 +60,7 @@ async fn pass_on(
     let patience = shared.limits.write_timeout;
     let passing = async {
         while let Some(records) = follower.next().await {
-            // A token that was deleted meanwhile sees no more.
+            // End the stream if the token has been deleted since the request began.
             if reader.refresh().is_err() {
                 return;
             }

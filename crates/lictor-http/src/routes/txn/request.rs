@@ -1,6 +1,8 @@
-//! The body of a transaction: a list of operations, each with one of the members KV, Node, Service or Check.
+//! Decodes the body of a transaction: a list of operations, each with a `KV`, `Node`, `Service` or `Check`
+//! member.
 //!
-//! The KV member is read straight from the text, without a tree between: a large transaction is mostly that.
+//! `KV` members make up most of a large transaction, so they are deserialized directly, without an
+//! intermediate JSON tree.
 
 use std::fmt;
 
@@ -21,16 +23,16 @@ use crate::wire::rows::{
 #[derive(Debug, Default)]
 pub(super) struct Request {
     pub(super) txn: v1::Txn,
-    /// How many operations the body has, empty ones included.
+    /// Number of operations in the body, including empty ones.
     pub(super) count: usize,
     /// Whether any operation writes.
     pub(super) writes: bool,
-    /// What is wrong with operations before they are tried.
+    /// Validation errors found before the transaction is executed.
     pub(super) errors: Vec<TxnError>,
 }
 
 impl Request {
-    /// The keys of the lock operations, with their positions.
+    /// Returns the index and key of each lock operation.
     pub(super) fn lock_keys(&self) -> Vec<(usize, Bytes)> {
         let lock = |(at, op): (usize, &v1::TxnOp)| match &op.op {
             Some(Op::Kv(op)) if op.verb() == KvVerb::Lock => Some((at, op.key.clone())),
@@ -51,10 +53,11 @@ impl Request {
     }
 }
 
-/// Reads a body.
+/// Decodes a request body.
 ///
 /// # Errors
-/// What comes after `Failed to parse body: `.
+///
+/// Returns the text to report after `Failed to parse body: `.
 pub(super) fn decode(body: &[u8], datacenter: &str) -> Result<Request, String> {
     let text = decode::text(body);
     let members = decode::first::<Option<Vec<Option<Members<'_>>>>>(&text)?.unwrap_or_default();
@@ -63,7 +66,7 @@ pub(super) fn decode(body: &[u8], datacenter: &str) -> Result<Request, String> {
         ..Request::default()
     };
     for member in members.into_iter().flatten() {
-        // Of several members the first in this order counts.
+        // If an operation has several members, the first in the order below is used.
         if let Some(op) = member.kv {
             request.writes |= op.verb.is_some_and(kv_writes);
             request.push(op.checked());
@@ -84,7 +87,7 @@ pub(super) fn decode(body: &[u8], datacenter: &str) -> Result<Request, String> {
     Ok(request)
 }
 
-/// Whether a verb writes; checks do not.
+/// Returns whether a KV verb modifies state. The `check-*` verbs do not.
 pub(super) fn kv_writes(verb: KvVerb) -> bool {
     match verb {
         KvVerb::Set
@@ -123,7 +126,7 @@ fn kv_verb(text: &str) -> Option<KvVerb> {
     })
 }
 
-/// One element of the list.
+/// One operation in the request, before validation.
 #[derive(Debug, Default)]
 struct Members<'a> {
     kv: Option<KvMember<'a>>,
@@ -135,7 +138,7 @@ struct Members<'a> {
 #[derive(Debug, Default)]
 struct KvMember<'a> {
     verb: Option<KvVerb>,
-    /// As written, for the error.
+    /// The verb as the client sent it, for error messages.
     verb_text: Text<'a>,
     key: Text<'a>,
     value: Bytes,
@@ -240,7 +243,7 @@ impl<'de> Deserialize<'de> for KvMember<'de> {
     }
 }
 
-/// An operation on the catalog: its verb if it is one, and the operation or what is wrong with it.
+/// A decoded catalog operation: its verb, if valid, and the operation or its validation error.
 type CatalogOp = (Option<CatalogVerb>, Result<Op, String>);
 
 fn catalog_verb(text: &str) -> Option<CatalogVerb> {
@@ -306,7 +309,7 @@ fn service_op(member: Map<String, Value>) -> Result<CatalogOp, String> {
     let parsed = catalog_verb(&verb);
     let op = match parsed {
         None => Err(format!("unknown service operation: {verb}")),
-        // Deleting asks for it too, reading does not (recorded answers).
+        // As recorded from Consul, deletes also require the service name, but reads do not.
         Some(verb) if verb != CatalogVerb::Get && row.service.is_empty() => {
             Err("Must provide service name (Service.Service) when service ID is provided".to_owned())
         }
@@ -456,7 +459,7 @@ mod tests {
         assert_eq!(errors, expected.map(|(at, what)| (at, what.to_owned())));
     }
 
-    /// Bodies and texts as they were recorded.
+    /// The bodies and error texts were recorded from Consul.
     #[test]
     fn operations_that_cannot_be_are_told_from_those_that_can() {
         let meta = "Invalid Service Meta for node n and serviceID s: Couldn't load metadata pair ('a b', 'c'): \

@@ -1,4 +1,5 @@
-//! One request to a server and its answer. Dropping either tells the server that nobody wants it any more.
+//! One HTTP/2 request-response exchange with the upstream server. Dropping the request future or the response
+//! body resets the stream, which cancels the request on the server.
 
 use std::future::poll_fn;
 use std::io;
@@ -16,16 +17,17 @@ use hyper::{Request, Response};
 use super::links::Seat;
 use crate::request::body::PassedOn;
 
-/// Why there is no answer.
+/// The failure of a forwarded write.
 pub(super) enum Broken {
-    /// The request was not sent.
+    /// The request was not sent, so it is safe to retry.
     Unsent(h2::Error),
-    /// The server may have carried it out.
+    /// No response arrived. The server may have executed the request.
     Unanswered(String),
 }
 
 impl Seat {
-    /// Sends a request without a body. What waits for the head of its answer is small: there are thousands.
+    /// Sends a request without a body. The returned future is kept small, because thousands of blocking
+    /// queries each hold one.
     pub(super) fn ask(
         self,
         request: Request<()>,
@@ -35,8 +37,8 @@ impl Seat {
         Ok(answer.map(|answer| Ok(Passing::of(answer?, self))))
     }
 
-    /// Sends a request with what there is of its `body`, and waits for the head of its answer, which may come before all of the
-    /// body is sent.
+    /// Sends a request, streams its body, and waits for the response headers. They can arrive before the
+    /// whole body is sent.
     pub(super) async fn write(
         self,
         request: Request<()>,
@@ -61,10 +63,13 @@ impl Seat {
     }
 }
 
-/// Sends a body as the server takes it, until it wants no more.
+/// Streams a request body to the server under HTTP/2 flow control. Stops early if the server closes the
+/// stream.
 ///
 /// # Errors
-/// The client broke off. The server hears of it, and does not take what came for all.
+///
+/// Returns an error if the client aborts the body. The stream is then reset, so that the server does not
+/// treat the partial body as complete.
 async fn pour(body: &mut PassedOn, to: &mut SendStream<Bytes>) -> Result<(), hyper::Error> {
     while let Some(frame) = body.frame().await {
         let frame = frame.inspect_err(|_| to.send_reset(Reason::CANCEL))?;
@@ -85,20 +90,20 @@ async fn pour(body: &mut PassedOn, to: &mut SendStream<Bytes>) -> Result<(), hyp
             }
         }
     }
-    // An error says that the server wants no more.
+    // An error only means that the server has already closed the stream.
     let _ = to.send_data(Bytes::new(), true);
     Ok(())
 }
 
-/// What a server answers, on its way through a client agent.
+/// The body of an upstream response, streamed through the client agent.
 #[derive(Debug)]
 pub(super) struct Passing {
-    /// What was read of it already.
+    /// Bytes that have already been read from the stream and are yielded first.
     begun: Bytes,
     rest: RecvStream,
-    /// The length of the rest, if the server has told it.
+    /// Remaining length, if the server sent `Content-Length`.
     rest_len: Option<u64>,
-    /// Given back when all of the answer has come, or nobody wants the rest.
+    /// Released when the body is dropped.
     _seat: Seat,
 }
 
@@ -114,7 +119,7 @@ impl Passing {
         })
     }
 
-    /// With what was read of it before the rest.
+    /// Prepends bytes that were already read from this body.
     pub(super) fn after(self, begun: Bytes) -> Self {
         Self { begun, ..self }
     }
@@ -135,7 +140,7 @@ impl Body for Passing {
             return Poll::Ready(None);
         };
         let data = data.map_err(io::Error::other)?;
-        // What is taken makes room for more. An error comes with the next data too.
+        // Release flow-control capacity for the consumed bytes. An error here also surfaces on the next poll.
         let _ = self.rest.flow_control().release_capacity(data.len());
         self.rest_len = self.rest_len.map(|len| len.saturating_sub(data.len() as u64));
         Poll::Ready(Some(Ok(Frame::data(data))))

@@ -1,14 +1,16 @@
-//! The connections of a client agent to the server that it attends: HTTP/2, and so many that no request waits for another.
+//! A client agent's pool of HTTP/2 connections to its upstream server. The pool grows so that requests do not
+//! queue behind each other.
 //!
 //! ```text
-//! small    writes, one key, a session ──┐
-//! long     lists, snapshots, uploads ───┼──> connections of their own, a further one when all are full ──> server
-//! waiting  blocking queries, streams ───┘
+//! small     writes, single keys, sessions ──┐
+//! large     lists, snapshots, uploads ──────┼──> separate connections per class, more when all are full ──> server
+//! blocking  blocking queries, streams ──────┘
 //! ```
-//! HTTP/2 bounds what is under way of one answer and of all answers of a connection. The second bound is as large as the first
-//! one for every stream together, so that a client that does not read holds up its own answer alone. How many requests a
-//! connection carries is counted here and not left to HTTP/2, which would queue what is above it: a request in that
-//! queue is sent even when its client has long given up.
+//!
+//! HTTP/2 has a flow-control window per stream and one per connection. The connection window is the sum of
+//! all stream windows, so a client that stops reading stalls only its own response. The pool counts the
+//! streams on each connection itself. HTTP/2 would queue requests above the limit, and would send them even
+//! if their clients had long since disconnected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -27,27 +29,27 @@ use super::{Failure, LAST_WORDS, Lost};
 use crate::request::metrics::Metrics;
 use crate::server::conn::TUNNEL_STREAMS_MAX;
 
-/// A connection in use is asked for a sign of life after this time, and given up after it once more.
+/// Ping interval for connections in use, and also the ping timeout.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Requests that are alike in what they hold up.
+/// A class of requests that occupy a connection in a similar way. Each class has its own connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lane {
-    /// Answered soon, and in few bytes.
+    /// Requests that complete quickly and transfer little data.
     Small,
-    /// Many bytes, one way or the other.
+    /// Requests with a large request or response body.
     Long,
-    /// Answered when something changes.
+    /// Requests that block until something changes.
     Waiting,
 }
 
-/// What the requests of a lane may take.
+/// The connection limits of one request class.
 struct Bounds {
-    /// Connections.
+    /// Maximum number of connections.
     links: usize,
-    /// Requests on each.
+    /// Maximum concurrent requests per connection.
     streams: u32,
-    /// Bytes of each answer that are under way, or wait here for the client.
+    /// Flow-control window per response: the bytes that may be in transit or buffered for the client.
     window: u32,
 }
 
@@ -76,43 +78,46 @@ impl Lane {
     }
 }
 
-/// All connections to the attended server.
+/// The connections to the upstream server, grouped by request class.
 #[derive(Debug)]
 pub(super) struct Links {
     node: Node,
     metrics: Arc<Metrics>,
-    /// Connections live here and not on the workers, which come and go with their own clients.
+    /// The runtime that drives the connections. They are shared by all workers, so they do not run on any one
+    /// of them.
     runtime: runtime::Handle,
     lanes: [Connections; Lane::ALL.len()],
-    /// This agent stops: nothing is waited for.
+    /// Cancelled when this agent shuts down.
     stopping: CancellationToken,
 }
 
-/// Those of one lane.
+/// The connections of one request class.
 #[derive(Debug, Default)]
 struct Connections {
-    /// Held for lookups alone.
+    /// Locked only briefly, never across an await.
     links: Mutex<Vec<Arc<Link>>>,
-    /// Held while one is made, so that a crowd makes no more than it needs.
+    /// Held while connecting, so that a burst of requests opens no more connections than it needs.
     making: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
 struct Link {
     server: RaftId,
-    /// The cluster key that it rests on, see [`Node::key_era`].
+    /// Generation of the cluster key with which the connection was authenticated. The connection is not
+    /// reused after the key changes.
     era: u64,
     lane: Lane,
     usage: Arc<Usage>,
     sender: SendRequest<Bytes>,
-    /// Closes the connection.
+    /// Closes the connection when dropped.
     _unused: DropGuard,
 }
 
-/// What a connection and its task know of each other.
+/// State shared between a pooled connection and the task that drives it.
 #[derive(Debug, Default)]
 struct Usage {
-    /// Requests under way. Only grows while the lane is locked.
+    /// Number of requests in flight. Incremented only while the class's connection list is locked, or before
+    /// the connection is added to it.
     open: AtomicUsize,
     is_over: AtomicBool,
 }
@@ -123,7 +128,7 @@ impl Usage {
     }
 }
 
-/// Room for one request on a connection, to be held until its answer is over.
+/// A permit for one request on a pooled connection. Must be held until the response is complete.
 #[derive(Debug)]
 pub(super) struct Seat {
     link: Arc<Link>,
@@ -135,12 +140,12 @@ impl Seat {
         self.link.server
     }
 
-    /// To send the one request that there is room for.
+    /// Returns a handle for sending the one request that this permit allows.
     pub(super) fn sender(&self) -> SendRequest<Bytes> {
         self.link.sender.clone()
     }
 
-    /// The connection takes no more requests.
+    /// Marks the connection as closed, so that it is not used for further requests.
     pub(super) fn is_over(&self) {
         self.link.usage.is_over.store(true, Ordering::Release);
     }
@@ -156,7 +161,7 @@ impl Drop for Seat {
 }
 
 impl Links {
-    /// Must be called within the runtime that connections are to live on.
+    /// Creates an empty pool. Must be called within the runtime that will drive the connections.
     pub(super) fn new(node: Node, metrics: Arc<Metrics>) -> Self {
         Self {
             node,
@@ -167,7 +172,7 @@ impl Links {
         }
     }
 
-    /// Gives up all that waits, now and from now on.
+    /// Closes the connections for blocking requests, including any that are opened later.
     pub(super) fn stop(&self) {
         self.stopping.cancel();
     }
@@ -176,15 +181,17 @@ impl Links {
         self.stopping.is_cancelled()
     }
 
-    /// Room for a request, on a new connection if need be.
+    /// Acquires a permit for one request, opening a new connection if necessary.
     ///
     /// # Errors
-    /// All connections are full that the lane may have, or none could be made by the `deadline`.
+    ///
+    /// Returns an error if the class has its maximum number of connections and all are full, or if no
+    /// connection can be established before `deadline`.
     pub(super) async fn seat(self: &Arc<Self>, lane: Lane, deadline: Instant) -> Result<Seat, Failure> {
         if let Some(seat) = self.free_seat(lane) {
             return Ok(seat);
         }
-        // Few requests get here, and those that wait long are not to keep room for it.
+        // Box this rare path, so that it does not enlarge the future of every blocking query.
         let made = Box::pin(tokio::time::timeout_at(deadline.into(), self.new_seat(lane)));
         made.await.unwrap_or_else(|_| {
             Err(Failure::Lost(Lost {
@@ -200,7 +207,7 @@ impl Links {
         let is_over = |link: &Link| link.usage.is_over.load(Ordering::Acquire);
         links.retain(|link| !is_over(link) && link.server == server && link.era == era);
         let has_room = |link: &&Arc<Link>| link.usage.open() < lane.bounds().streams as usize;
-        // The first ones are filled first, so that the last ones get empty.
+        // Fill the earliest connections first, so that later ones become idle and can be closed.
         let link = links.iter().find(has_room)?;
         Some(self.seat_on(link))
     }
@@ -240,7 +247,7 @@ impl Links {
         Ok(seat)
     }
 
-    /// Closes connections that nobody uses, unless they may be needed again soon: the others are half full.
+    /// Closes idle connections, as long as the remaining ones would be at most half full.
     fn give_back(&self, lane: Lane) {
         let mut links = self.lanes[lane as usize].links.lock();
         let open = |link: &Arc<Link>| link.usage.open();
@@ -266,7 +273,8 @@ async fn connect(node: Node, lane: Lane, stopping: CancellationToken) -> Result<
         .initial_window_size(window)
         .initial_connection_window_size(window * streams)
         .initial_max_send_streams(streams as usize)
-        // A client that leaves while its answer comes is no fault of the server, however often that happens.
+        // Clients that disconnect during a response cause stream resets. No number of them indicates a faulty
+        // server.
         .max_local_error_reset_streams(None)
         .handshake(stream)
         .await;
@@ -279,7 +287,8 @@ async fn connect(node: Node, lane: Lane, stopping: CancellationToken) -> Result<
     tokio::spawn(async move {
         let pings = connection.ping_pong();
         let given_up = async {
-            // Whoever waits has time to ask another server; other answers may still come.
+            // Blocking requests can be retried on the new server. Other classes keep their connection,
+            // because their responses may still arrive.
             node.attends_another(server).await;
             tokio::time::sleep(LAST_WORDS).await;
         };
@@ -303,7 +312,7 @@ async fn connect(node: Node, lane: Lane, stopping: CancellationToken) -> Result<
     })
 }
 
-/// Resolves when the server owes a sign of life. Nobody minds that of a connection without requests.
+/// Completes when a ping fails or times out. Idle connections are not pinged.
 async fn silence(pings: Option<PingPong>, in_use: &Usage) {
     let Some(mut pings) = pings else {
         return std::future::pending().await;
@@ -324,7 +333,7 @@ async fn silence(pings: Option<PingPong>, in_use: &Usage) {
 mod tests {
     use super::*;
 
-    /// The largest window of HTTP/2.
+    /// The maximum HTTP/2 flow-control window.
     const WINDOW_MAX: u64 = (1 << 31) - 1;
 
     #[test]

@@ -1,4 +1,5 @@
-//! Reads that wait and ask the same share one question for as long as it is under way.
+//! Request coalescing (singleflight). Identical blocking queries share one upstream request while it is in
+//! flight.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,26 +19,27 @@ use super::question::Question;
 use super::{Refusal, Upstream};
 use crate::answer::body::Body;
 
-/// Larger answers are not shared: each who waits asks on its own.
+/// Largest response that is buffered and shared. For a larger one, each waiter needs its own request.
 const SHARED_MAX_BYTES: usize = 8 * 1024 * 1024;
-/// Larger ones are not gathered for a client that is alone with its question.
+/// Largest response that is buffered when only one client is waiting for it. Larger ones are streamed.
 const GATHERED_MAX_BYTES: usize = 64 * 1024;
-/// How often a server is asked that breaks off while it answers.
+/// Maximum number of attempts when the server aborts the response body.
 const ATTEMPTS: usize = 3;
 
 type Asking = BoxFuture<'static, Result<Arc<Whole>, Unshared>>;
-/// With the number that tells a question from an equal one after it.
+/// An in-flight request and a sequence number that distinguishes it from a later identical request.
 type Numbered = (u64, WeakShared<Asking>);
 
-/// The questions that are under way. Each is for as long as somebody waits for its answer.
+/// The coalesced requests in flight. Each one lives for as long as a client is waiting for it.
 #[derive(Debug, Default)]
 pub(super) struct Polls {
-    /// Held for lookups alone: no question may be given up under it.
+    /// Locked only for map operations. A request future must not be dropped under this lock, because its
+    /// guard takes the lock too.
     open: Mutex<HashMap<Arc<Question>, Numbered>>,
     count: AtomicU64,
 }
 
-/// An answer that several wait for.
+/// A fully buffered response that several clients share.
 #[derive(Debug)]
 struct Whole {
     status: StatusCode,
@@ -45,15 +47,15 @@ struct Whole {
     body: Bytes,
 }
 
-/// Why there is no answer for all.
+/// The reason why a coalesced request produced no shareable response.
 #[derive(Debug, Clone)]
 enum Unshared {
-    /// It is too large; one of those who wait can have it.
+    /// The response is too large to buffer. One waiter can take it as a stream.
     TooLarge(Arc<Mutex<Option<Response<Passing>>>>),
     Refused(Refusal),
 }
 
-/// Takes a question from the open ones when it is answered or given up.
+/// Removes a request from the in-flight map when it completes or is cancelled.
 struct Open {
     upstream: Arc<Upstream>,
     question: Arc<Question>,
@@ -61,12 +63,12 @@ struct Open {
 }
 
 impl Open {
-    /// Whether others wait for the same.
+    /// Returns `true` if more than one client is waiting for this request.
     fn is_shared(&self) -> bool {
         let open = self.upstream.polls.open.lock();
         let asking = open.get(&self.question).and_then(|(_, asking)| asking.upgrade());
         drop(open);
-        // One of them is held here.
+        // One of the references is the one upgraded here.
         asking.is_some_and(|asking| asking.strong_count().is_some_and(|count| count > 2))
     }
 }
@@ -84,7 +86,7 @@ impl Drop for Open {
 }
 
 impl Upstream {
-    /// Asks together with all who ask the same at the moment.
+    /// Forwards a blocking query, joining an identical request if one is in flight.
     pub(super) async fn poll(self: Arc<Self>, question: Arc<Question>) -> Result<Response<Body>, Refusal> {
         let large = match self.asking(&question).await {
             Ok(whole) => {
@@ -98,7 +100,7 @@ impl Upstream {
         };
         match large {
             Some(answer) => Ok(super::passed(answer)),
-            // Another who waited has it.
+            // Another waiter took the large response, so send a separate request.
             None => Box::pin(self.read(Lane::Long, &question))
                 .await
                 .map(super::passed),
@@ -118,7 +120,7 @@ impl Upstream {
         };
         let asking = async move {
             let answer = entry.upstream.read_whole(&entry).await;
-            // Who comes from now on asks anew.
+            // From here on, an identical query starts a new request.
             drop(entry);
             answer
         };
@@ -134,7 +136,7 @@ impl Upstream {
         loop {
             attempt += 1;
             let told = match self.read(Lane::Waiting, &entry.question).await {
-                // Most of the time there is none, and nothing is to be kept for it.
+                // Box the buffering step, so that it takes no space while the query is blocking.
                 Ok(answer) => Box::pin(gather(answer, entry)),
                 Err(refusal) => return Err(Unshared::Refused(refusal)),
             };
@@ -147,10 +149,11 @@ impl Upstream {
     }
 }
 
-/// Reads an answer as far as it may be kept here.
+/// Buffers a response, up to the size limits.
 ///
 /// # Errors
-/// The server broke off.
+///
+/// Returns an error if the server aborts the body.
 async fn gather(answer: Response<Passing>, entry: &Open) -> io::Result<Result<Arc<Whole>, Unshared>> {
     let (head, mut body) = answer.into_parts();
     let mut first = Bytes::new();

@@ -1,4 +1,5 @@
-//! Reads as they are asked of a server: they can be asked again, and be the same as others.
+//! Builds the requests that a client agent sends upstream. Reads are stored in a form that can be retried and
+//! compared for coalescing.
 
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use hyper::{Method, Request, Uri, Version};
 
 use crate::request::scope::{X_NAMESPACE, X_PARTITION};
 
-/// What two reads must have in common, beside path and query, to be the same.
+/// The headers that are forwarded with a read. Two reads are identical if these, the path and the query are
+/// equal.
 const TELLING: [HeaderName; 8] = [
     HeaderName::from_static("x-consul-token"),
     header::AUTHORIZATION,
@@ -20,7 +22,7 @@ const TELLING: [HeaderName; 8] = [
     header::ACCEPT,
     HeaderName::from_static("last-event-id"),
 ];
-/// What concerns the connection to this agent, and not the request.
+/// Headers that apply only to the client's connection with this agent and are not forwarded.
 const HOP_BY_HOP: [HeaderName; 10] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
@@ -31,20 +33,21 @@ const HOP_BY_HOP: [HeaderName; 10] = [
     header::TRANSFER_ENCODING,
     header::UPGRADE,
     header::HOST,
-    // What pages of other origins may do is this agent's to say.
+    // CORS is handled by this agent.
     header::ORIGIN,
 ];
 
-/// A read that can be asked again.
+/// A read request that can be retried and coalesced.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(super) struct Question {
     target: Box<str>,
-    /// Numbers of [`TELLING`] with what the client said.
+    /// Header values, each with the index of its name in [`READ_HEADERS`].
     headers: Box<[(u8, Box<[u8]>)]>,
 }
 
 impl Question {
-    /// Copies what it needs: `parts` keep the read buffer of their connection, and the question may be asked for long.
+    /// Copies the relevant parts of a request. `parts` pins its connection's read buffer, and a blocking
+    /// query can last a long time.
     pub(super) fn new(parts: &Parts) -> Arc<Self> {
         let headers = (0_u8..).zip(TELLING).filter_map(|(number, name)| {
             let value = parts.headers.get(&name)?;
@@ -62,7 +65,7 @@ impl Question {
 
     pub(super) fn request(&self) -> Request<()> {
         let headers = self.headers.iter().filter_map(|(number, value)| {
-            // It was a value before.
+            // Cannot fail: the bytes came from a valid header value.
             let value = HeaderValue::from_bytes(value).ok()?;
             Some((TELLING[usize::from(*number)].clone(), value))
         });
@@ -71,7 +74,7 @@ impl Question {
     }
 }
 
-/// A write as it is passed on, without its body.
+/// Builds the upstream request for a write, without its body.
 pub(super) fn write(parts: Parts) -> Request<()> {
     let mut headers = parts.headers;
     for name in HOP_BY_HOP {
@@ -89,7 +92,7 @@ fn request(method: Method, target: Option<PathAndQuery>, headers: HeaderMap) -> 
     if let Some(target) = target {
         uri = uri.path_and_query(target);
     }
-    // Path and query come from a request, so that they fit into another.
+    // Cannot fail: the path and query came from a valid request.
     *request.uri_mut() = uri.build().unwrap_or_default();
     request
 }

@@ -1,12 +1,13 @@
-//! Objects in which a name is given more than once. Go's decoder reads the second value over the first: an object adds
-//! to what is there, `null` leaves what is no list, map or object, and anything else takes its place.
+//! Handles duplicate keys in JSON objects as Go's decoder does, which decodes the later value into the
+//! earlier one. Objects are merged, `null` leaves a scalar unchanged, and any other value replaces the
+//! earlier one.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
-/// A value whose repeated names were read so.
+/// A JSON value whose duplicate keys have been merged.
 pub(super) struct Repeated(pub(super) Value);
 
 fn read_over(before: &mut Value, value: Value) {
@@ -94,7 +95,7 @@ mod tests {
 
     use super::super::value;
 
-    /// As agents were seen to take registrations.
+    /// The expected results were observed by sending registrations to Consul agents.
     #[test]
     fn a_name_that_comes_again_is_read_over_the_first() {
         for (json, expected) in [

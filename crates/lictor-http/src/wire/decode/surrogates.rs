@@ -1,6 +1,6 @@
-//! Escapes of halves of surrogate pairs, which are no text.
+//! Replaces JSON escapes of unpaired UTF-16 surrogates, which Go accepts but `serde_json` rejects.
 
-/// The JSON with U+FFFD for each half that stands alone; `None` if there is none.
+/// Returns the JSON with each unpaired surrogate escape replaced by U+FFFD, or `None` if there is none.
 pub(super) fn mended(json: &str) -> Option<String> {
     let mut lone = Vec::new();
     let bytes = json.as_bytes();
@@ -29,7 +29,7 @@ pub(super) fn mended(json: &str) -> Option<String> {
     Some(text)
 }
 
-/// The length of `\uXXXX`.
+/// Length of a `\uXXXX` escape.
 const ESCAPE_LEN: usize = 6;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -38,11 +38,11 @@ enum Half {
     Second,
 }
 
-/// The half that an escape at the start stands for, if for any.
+/// Returns the kind of surrogate that `bytes` starts with, if it starts with a surrogate escape.
 fn half(bytes: &[u8]) -> Option<Half> {
     let digits = bytes.strip_prefix(b"\\u")?.get(..4)?;
     let digits = std::str::from_utf8(digits).ok()?;
-    // `+123` is no four digits.
+    // `from_str_radix` would also accept a sign, as in `+123`.
     let is_hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     match u16::from_str_radix(digits, 16).ok().filter(|_| is_hex)? {
         0xd800..=0xdbff => Some(Half::First),
@@ -55,7 +55,7 @@ fn half(bytes: &[u8]) -> Option<Half> {
 mod tests {
     use super::*;
 
-    /// As they were recorded.
+    /// The expected results were recorded from Consul.
     #[test]
     fn halves_that_stand_alone_are_replaced() {
         for (json, text) in [

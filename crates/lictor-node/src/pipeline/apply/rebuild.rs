@@ -1,14 +1,16 @@
-//! A state that turned out wrong and is fetched from another server while the log goes on.
+//! Resync: replaces a state that failed the consistency check with another server's state, while the Raft log
+//! keeps growing.
 //!
 //! ```text
-//! Hold ── apply stops at entry a, what comes waits ── Rebuilt(state at p >= a) ── entries up to p are passed over,
-//!         those behind are applied ── the durable copy is replaced, the server serves again
+//! Pause ── apply stops at index a and buffers new work ── ResyncedState(at index p >= a) ── entries up to p are skipped,
+//!          later ones are applied ── the checkpoint is replaced, and the server serves reads again
 //! ```
-//! Raft hears of an entry when it was taken off the queue, as always: it never knows of more than it gave. The durable
-//! copy stays as it was until apply has reached p, so that no crash leaves it with rows of two states.
+//! As usual, an entry is reported to Raft as applied when it is taken from the queue, so the applied index
+//! never exceeds the entries that Raft delivered. The checkpoint is unchanged until the apply stage reaches
+//! `p`, so a crash cannot leave it with rows from two states.
 //!
-//! A restore whose archive no server has any more goes the same way, but for the wait: apply takes the state where it
-//! stands. What is served until then is old and not wrong.
+//! A restore whose snapshot file no server has any more uses the same mechanism, without the pause. Reads
+//! continue in that case, because the published state is stale but not corrupt.
 
 use std::sync::Arc;
 
@@ -20,28 +22,28 @@ use tokio::sync::oneshot;
 use super::{ApplyWork, ApplyWorker, CheckpointWork, Event, Install, Installation};
 use crate::ProposeError;
 
-/// How far a rebuild is.
+/// The phase of a resync.
 #[derive(Debug, Default)]
 pub(super) enum Rebuild {
-    /// There is none.
+    /// No resync is in progress.
     #[default]
     None,
-    /// The state is being fetched; what is to be done waits.
+    /// The state is being fetched. Holds the work that arrived in the meantime.
     Held(Vec<ApplyWork>),
-    /// The state is that of this entry. Entries up to it are in it.
+    /// The fetched state includes all entries up to this index, so they are skipped.
     Skipping(LogIndex),
 }
 
 impl ApplyWorker {
-    /// Stops here, and says where.
+    /// Pauses the apply stage and sends back its applied index.
     pub(super) fn hold(&mut self, held: oneshot::Sender<LogIndex>) {
         self.publish();
         self.rebuild = Rebuild::Held(Vec::new());
-        // Whoever asked may have gone with the runtime.
+        // Sending fails only if the runtime has shut down.
         let _ = held.send(self.state.applied().0);
     }
 
-    /// Puts work aside while a state is fetched; gives back what is to be done all the same.
+    /// Buffers `work` while a state is being fetched. Returns the work if it must be processed now.
     pub(super) fn put_aside(&mut self, work: ApplyWork) -> Option<ApplyWork> {
         match (&mut self.rebuild, work) {
             (Rebuild::Held(_) | Rebuild::Skipping(_), ApplyWork::Pin(view, _)) => {
@@ -57,14 +59,14 @@ impl ApplyWorker {
         }
     }
 
-    /// The state has come.
+    /// Installs the fetched state and processes the buffered work.
     pub(super) fn take_rebuilt(&mut self, state: State) {
         if state.applied().0 < self.consumed {
-            // Asked for by an earlier rebuild, which a snapshot of the leader has ended.
+            // The state was requested by an earlier resync, which a Raft snapshot has superseded.
             return;
         }
         let Rebuild::Held(waiting) = &mut self.rebuild else {
-            // The leader has sent a snapshot meanwhile.
+            // A Raft snapshot from the leader has already ended the resync.
             return;
         };
         let waiting = std::mem::take(waiting);
@@ -73,7 +75,7 @@ impl ApplyWorker {
         self.work_through(waiting);
     }
 
-    /// Takes the state of another server, and with it all entries that it has.
+    /// Adopts the state of another server and starts to skip the entries that it includes.
     pub(super) fn go_ahead(&mut self, state: State) {
         let at = state.applied().0;
         tracing::info!(
@@ -87,7 +89,8 @@ impl ApplyWorker {
         self.rebuild = Rebuild::Skipping(at);
     }
 
-    /// Whether the state has an entry already. Whoever proposed it is told that its outcome is not known here.
+    /// Skips the entry and returns `true` if the state already includes it. Its local proposal, if any,
+    /// completes with an unknown outcome.
     pub(super) fn skips(&mut self, index: LogIndex, proposal: Option<ProposalId>) -> bool {
         let skips = matches!(self.rebuild, Rebuild::Skipping(through) if index <= through);
         if skips {
@@ -99,7 +102,7 @@ impl ApplyWorker {
         skips
     }
 
-    /// Goes on as ever once all entries that the state has were passed over.
+    /// Ends the resync once all entries included in the fetched state have been skipped.
     pub(super) fn finish_rebuild(&mut self) {
         if !matches!(self.rebuild, Rebuild::Skipping(through) if self.consumed >= through) {
             return;
@@ -113,7 +116,7 @@ impl ApplyWorker {
             from: Installation::Copy,
         };
         self.checkpoint_takes(CheckpointWork::Install(Box::new(install)), 1);
-        // Served again only after the wrong state is out of sight.
+        // Publish the new state before lifting the quarantine, so that no read sees the corrupt one.
         self.shared.view.store(Arc::new(self.state.clone()));
         self.mended();
         self.publish();
@@ -123,7 +126,8 @@ impl ApplyWorker {
         );
     }
 
-    /// A snapshot of the leader takes the place of the state: nothing is to be rebuilt any more. Served again is once it has.
+    /// Cancels the resync, because a Raft snapshot replaces the state. The quarantine ends once that snapshot
+    /// is installed.
     pub(super) fn end_rebuild(&mut self) {
         if let Rebuild::Held(waiting) = std::mem::take(&mut self.rebuild) {
             let entries = waiting.into_iter().filter_map(|work| match work {

@@ -5,7 +5,7 @@ use crate::core::harness::{Cluster, config};
 use crate::log::SplitMix;
 use crate::{Config, Input, MemberChange, MonoTime, Output, PeerMessage, ProposalId, ReadId};
 
-/// 15 ticks of 20 ms, less one, less a tenth.
+/// The election timeout of 15 ticks of 20 ms, minus one tick, minus 10%.
 const LEASE_MS: u64 = 300 - 20 - 30;
 
 #[test]
@@ -13,7 +13,8 @@ fn the_lease_is_an_election_timeout_less_a_tick_less_a_tenth() {
     assert_eq!(Config::new(RaftId(1), 1).lease_ms(), LEASE_MS);
 }
 
-/// Voters that count in shorter ticks than the leader help another one sooner.
+/// A voter with shorter ticks than the leader releases its vote sooner, so the lease must not grow with the
+/// leader's tick.
 #[test]
 fn longer_ticks_make_no_longer_lease_and_leave_time_to_renew_it() {
     for factor in [1, 2, 5, 10] {
@@ -34,7 +35,7 @@ fn a_lease_counts_from_when_its_round_was_sent_and_is_renewed() {
     cluster.tick_until(|cluster| cluster.has_lease(1));
     let first = cluster.node(1).lease.unwrap();
 
-    // Answers take 40 ms from here on.
+    // From here on, responses take up to 40 ms.
     for _ in 0..20 {
         cluster.tick();
         cluster.tick();
@@ -43,7 +44,7 @@ fn a_lease_counts_from_when_its_round_was_sent_and_is_renewed() {
 
     let until = cluster.node(1).lease.unwrap();
     assert!(until > first);
-    // Heartbeats go out every 60 ms and are answered 20 or 40 ms later.
+    // Heartbeats are sent every 60 ms and acknowledged 20 or 40 ms later.
     let left = until.0 - cluster.now.0;
     assert!(
         (LEASE_MS - 100..=LEASE_MS).contains(&left),
@@ -59,7 +60,7 @@ fn a_lease_costs_no_message_beside_the_heartbeats() {
 
     cluster.ticks(12);
 
-    // 4 beats to 2 members, and one that raft-rs sends by itself.
+    // Expect 4 heartbeats to each of 2 followers, plus one round that raft-rs sends on its own.
     let beats = cluster.sent(MessageType::MsgHeartbeat).len();
     assert!((8..=10).contains(&beats), "the leader sent {beats} heartbeats");
 }
@@ -97,7 +98,7 @@ fn a_lease_runs_out_without_a_quorum() {
 fn an_answer_on_a_one_way_link_never_renews_a_lease() {
     let mut cluster = Cluster::led(3);
     cluster.ticks(5);
-    // Nobody hears member 1, but it hears all.
+    // Member 1 receives messages, but its own messages are dropped.
     cluster.cut_links.extend([(1, 2), (1, 3)]);
 
     for _ in 0..60 {
@@ -116,7 +117,7 @@ fn an_answer_on_a_one_way_link_never_renews_a_lease() {
 fn a_restarted_voter_cannot_break_a_lease() {
     for delay in 0..40 {
         let mut cluster = Cluster::led(3);
-        // Member 2 wants to lead, but member 3 hears from the leader and refuses.
+        // Member 2 campaigns, but member 3 is in contact with the leader and does not vote for it.
         cluster.cut_links.extend([(1, 2), (2, 1)]);
         cluster.ticks(20 + delay);
         assert!(cluster.has_lease(1));
@@ -143,8 +144,7 @@ fn a_restarted_voter_cannot_break_a_lease() {
 #[test]
 fn a_voter_that_was_just_installed_holds_its_vote_too_after_a_restart() {
     let mut cluster = Cluster::led(3);
-    // As after a snapshot: the log is empty and begins at the state, which was installed whole. No vote was
-    // ever given.
+    // Give member 3 a snapshot, so that its log is empty and starts at the installed state.
     cluster.cut_off.insert(3);
     cluster.ticks(60);
     cluster.propose(1, 0..100);
@@ -195,7 +195,7 @@ fn a_late_refusal_of_a_higher_term_frees_no_voter() {
 
         let votes = cluster.sent(MessageType::MsgRequestVoteResponse);
         assert!(votes.is_empty(), "{kind:?}: {votes:?}");
-        // What the lease rests on: once it is over, the same vote is given.
+        // Control case: once the lease has expired, the same vote request is granted.
         cluster.cut_off.insert(1);
         cluster.ticks(14);
         cluster.input(2, from_third(MessageType::MsgRequestVote));
@@ -211,7 +211,7 @@ fn a_late_refusal_of_a_higher_term_frees_no_voter() {
 #[test]
 fn a_lease_ends_before_timeout_now_is_sent() {
     let mut cluster = Cluster::led(3);
-    // The log of member 2 is behind: raft-rs sends MsgTimeoutNow only on its append response.
+    // Member 2 lags, so raft-rs sends `MsgTimeoutNow` only when its append response arrives.
     cluster.node(2).hold_disk = true;
     cluster.propose(1, 0..1);
     cluster.ticks(5);
@@ -284,8 +284,8 @@ fn a_late_timeout_now_meets_no_lease() {
         let mut cluster = Cluster::led(3);
         cluster.ticks(5);
         cluster.input(1, Input::Transfer(RaftId(2)));
-        // It is on its way for a while; the leader gives the transfer up meanwhile, and does not hear of the
-        // election that follows.
+        // Delay `MsgTimeoutNow`. Meanwhile the leader aborts the transfer, and it does not see the election
+        // that follows.
         cluster.cut_links.insert((2, 1));
         let held = std::mem::take(&mut cluster.network);
         cluster.ticks(ticks);
@@ -313,7 +313,7 @@ fn a_lease_ends_at_each_applied_conf_change() {
     cluster.input(1, Input::ChangeMembers { id, changes, context });
     cluster.ticks(1);
     assert!(cluster.has_lease(1));
-    // A round that was sent before.
+    // Hold back a round that was sent before the change is applied.
     cluster.ticks(3);
     let held = std::mem::take(&mut cluster.network);
 
@@ -358,7 +358,7 @@ fn a_paused_leader_wakes_up_without_a_lease() {
     cluster.propose(2, 0..1);
     cluster.ticks(3);
 
-    // Before it has done anything.
+    // The paused member still considers itself leader, but its lease has expired.
     assert!(cluster.node(1).core.status().is_leader);
     assert!(!cluster.has_lease(1));
     cluster.node(1).paused = false;
@@ -367,7 +367,8 @@ fn a_paused_leader_wakes_up_without_a_lease() {
     assert_eq!(cluster.node(1).core.status().leader, Some(RaftId(2)));
 }
 
-/// Random partitions under clocks of these speeds; answers the first broken lease.
+/// Runs random partitions with these clock rates. Returns the number of leader changes, or the first lease
+/// violation.
 fn drift(rates: [u64; 3], seed: u64) -> Result<usize, String> {
     let mut random = SplitMix(seed);
     let mut cluster = Cluster::led(3);

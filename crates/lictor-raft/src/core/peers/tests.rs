@@ -16,7 +16,7 @@ fn change(cluster: &mut Cluster, leader: u64, id: u64, changes: &[MemberChange])
     cluster.input(leader, input);
 }
 
-/// Starts a member that knows nothing.
+/// Starts a member with an empty log, state and membership.
 fn start_empty(cluster: &mut Cluster, id: u64) {
     let mark = StateMark {
         applied: LogPosition::ZERO,
@@ -59,7 +59,7 @@ fn a_member_that_comes_back_is_not_sent_the_same_with_each_read() {
     cluster.input(1, Input::Unreachable(RaftId(3)));
     cluster.propose(1, 0..100);
     cluster.settle();
-    // It hears all and is slow to write.
+    // Member 3 now receives messages, but its disk is stalled.
     cluster.node(3).paused = false;
     cluster.node(3).hold_disk = true;
     cluster.settle();
@@ -106,7 +106,7 @@ fn the_best_successor_is_the_most_caught_up_voter_that_is_there() {
         "a follower should have no successor"
     );
     cluster.cut_off.insert(3);
-    // Two turns of raft-rs' activity check.
+    // Wait for two quorum checks, so that raft-rs marks member 3 as inactive.
     cluster.ticks(40);
     assert_eq!(cluster.node(1).core.best_successor(), Some(RaftId(2)));
 }
@@ -174,12 +174,12 @@ fn a_wiped_member_is_replaced_in_one_joint_step_while_it_is_cut_off() {
         [RaftId(1), RaftId(2), RaftId(4)]
     );
     assert!(!members.is_joint());
-    // The old one comes back and cannot disturb.
+    // The removed member reconnects and must not disrupt the cluster.
     cluster.cut_off.clear();
     cluster.ticks(100);
     assert_eq!(cluster.leader(), Some(1));
     assert_eq!(cluster.node(1).core.status().term, term);
-    // The new one counts: without member 2 it is the quorum.
+    // The new member counts toward the quorum: it and the leader can commit without member 2.
     cluster.cut_off.extend([2, 3]);
     cluster.propose(1, 200..201);
     cluster.ticks(5);
@@ -237,7 +237,7 @@ fn a_followers_read_before_the_first_commit_of_a_new_leader_is_answered_after_it
     cluster.cut_off.insert(1);
     cluster.node(3).hold_disk = true;
     cluster.node(2).hold_disk = false;
-    // Member 2 leads, but member 3 cannot store its no-op.
+    // Let member 2 become leader while member 3 cannot persist the new leader's no-op.
     cluster.ticks(16);
     cluster.node(3).hold_disk = false;
     cluster.tick_until(|cluster| cluster.node(2).core.status().is_leader);
@@ -262,7 +262,7 @@ fn a_followers_read_before_the_first_commit_of_a_new_leader_is_answered_after_it
 
 #[test]
 fn a_stale_rejection_while_probing_does_not_stop_replication() {
-    // raft-rs #555: next may fall below matched.
+    // raft-rs #555: a follower's next index can fall below its matched index.
     let mut cluster = Cluster::led(3);
     cluster.propose(1, 0..30);
     cluster.ticks(5);
@@ -295,7 +295,7 @@ fn a_stale_rejection_while_probing_does_not_stop_replication() {
 
 #[test]
 fn a_follower_far_behind_in_applying_does_not_campaign_but_votes() {
-    // raft-rs #530: a campaign loads all that is committed and not applied.
+    // raft-rs #530: campaigning loads all committed but unapplied entries.
     let mut cluster = Cluster::of(3);
     let disk = cluster.node(2).disk.clone();
     let lagging = Config {
@@ -353,7 +353,8 @@ fn r9_the_log_is_cut_at_a_restore_for_all_but_live_followers() {
     cluster.ticks(5);
     let restored = cluster.node(1).core.status().applied;
 
-    // One that lags a little has its archive, or gets it.
+    // The leader retains entries for a live follower, which has the restored snapshot file or can still fetch
+    // it.
     cluster.input(1, Input::Restored(restored));
     assert_eq!(cluster.node(1).core.status().first, LogIndex(3));
     cluster.input(2, Input::Restored(restored));
@@ -365,7 +366,7 @@ fn r9_the_log_is_cut_at_a_restore_for_all_but_live_followers() {
     cluster.input(1, Input::Flushed(LogIndex(restored.0 + 1)));
     assert_eq!(cluster.node(1).core.status().first.0, restored.0 + 1);
 
-    // Too late for the log.
+    // The entries are now compacted, so member 3 needs a Raft snapshot.
     cluster.cut_off.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
 }

@@ -36,7 +36,7 @@ fn a_leased_round_costs_two_messages_and_is_a_full_one_without_the_lease() {
     assert_eq!(cluster.node(2).reads.len(), 2);
     assert_eq!(heartbeats(&cluster), 2);
 
-    // Its clock goes on, and nobody answers it: the lease runs out.
+    // Advance the leader's clock without any heartbeat responses, so that its lease expires.
     cluster.node(1).clock += 100_000;
     cluster.sent.clear();
     cluster.input(

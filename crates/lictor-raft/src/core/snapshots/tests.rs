@@ -4,11 +4,12 @@ use raft::eraftpb::MessageType;
 use crate::core::harness::{Cluster, Work, config};
 use crate::{Input, LogPosition, PeerStage};
 
-/// Member 3 was away while the others wrote 100 entries and cut them from their logs.
+/// Returns a cluster in which member 3 was isolated while the others wrote 100 entries and compacted their
+/// logs.
 fn behind() -> Cluster {
     let mut cluster = Cluster::led(3);
     cluster.cut_off.insert(3);
-    // Silent long enough not to be kept for.
+    // Wait until the leader stops retaining entries for member 3.
     cluster.ticks(60);
     cluster.propose(1, 0..100);
     cluster.ticks(5);
@@ -168,7 +169,7 @@ fn an_installation_that_fails_half_way_leaves_the_old_state_and_is_tried_again()
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
     let before = cluster.node(3).core.status().last;
 
-    // The rows cannot be fetched to the end.
+    // Block the link, so that fetching the snapshot data fails.
     cluster.cut_links.insert((1, 3));
     cluster.node(3).hold_install = false;
     cluster.settle();
@@ -206,7 +207,7 @@ fn a_candidate_takes_the_snapshot_its_state_already_is() {
     cluster.node(3).hold_install = true;
     cluster.cut_off.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
-    // It hears nobody and campaigns, in vain: its log is too short.
+    // Member 3 receives no messages and campaigns. It cannot win, because its log is too short.
     cluster.cut_links.extend([(1, 3), (2, 3)]);
     cluster.ticks(40);
     assert_eq!(cluster.node(3).core.status().leader, None);
@@ -224,7 +225,7 @@ fn r6_a_crash_between_the_installed_state_and_the_log_is_mended_at_the_start() {
     let mut cluster = behind();
     cluster.node(3).hold_disk = true;
     cluster.cut_off.clear();
-    // The state is replaced, the log is not reset yet.
+    // Wait until the state is replaced. The stalled disk keeps the log from being reset.
     cluster.tick_until(|cluster| cluster.flushed.contains_key(&3));
     cluster.ticks(3);
     let installed = cluster.flushed[&3].mark.applied;

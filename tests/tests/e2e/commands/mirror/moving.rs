@@ -1,4 +1,4 @@
-//! Clients that move while they work, and what comes over beside keys.
+//! Cutover with active clients, and migration of the catalog, prepared queries and ACLs.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use super::{Pair, fill, from_each};
 
 const WRITERS: usize = 3;
 
-/// Clients of one address, at work until they are told to stop.
+/// Clients that send requests to one address until stopped.
 struct Work {
     at: SocketAddr,
     is_over: AtomicBool,
@@ -33,7 +33,7 @@ impl Work {
             .sum()
     }
 
-    /// Writes one key after the other, and counts in another one.
+    /// Writes sequentially numbered keys, and stores the last number in another key.
     fn write(&self, writer: usize) -> Result<()> {
         let mut client = Client::new(self.at);
         while !self.is_over() {
@@ -50,7 +50,7 @@ impl Work {
         Ok(())
     }
 
-    /// Follows what the first writer counts to its end, as clients do.
+    /// Follows the first writer's counter to its final value with blocking queries.
     fn watch(&self) -> Result<()> {
         let mut client = Client::new(self.at);
         let (mut index, mut seen) = (1, 0);
@@ -71,7 +71,7 @@ impl Work {
         }
     }
 
-    /// Has all clients work around `between`, and for a while after it.
+    /// Runs all clients during `action`, and for 100 more writes afterwards.
     fn around(&self, session: &str, between: impl FnOnce() -> Result<String>) -> Result<String> {
         thread::scope(|scope| {
             let writers = [0, 1, 2].map(|writer| scope.spawn(move || self.write(writer)));
@@ -174,7 +174,7 @@ fn clients_move_under_load_and_lose_nothing() -> Result<()> {
         mirror.signal(Signal::INT)?;
         let (code, said, _) = mirror.end()?;
         assert_eq!(code, Some(0), "{said}");
-        // Started again it goes on to serve from the target, and needs the source no more.
+        // After a restart the mirror keeps proxying to the target, and no longer needs the source.
         pair.source.pause()?;
         let mirror = pair.start(&[&format!("-listen={at}")])?;
         until("the restarted proxy to accept requests", SOON, || {
@@ -201,7 +201,7 @@ fn guarded() -> Result<Server> {
     })
 }
 
-/// Asks a guarded server.
+/// Sends a GET request with the management token, and returns the JSON body.
 fn get(server: &Server, path: &str) -> Result<Value> {
     server.get(&format!("/v1/{path}?token={MANAGEMENT}"))?.json()
 }
@@ -212,7 +212,7 @@ fn put(server: &Server, path: &str, body: &Value) -> Result<Value> {
     answer.json()
 }
 
-/// Without what differs from store to store.
+/// Removes the fields that differ between clusters.
 fn plain(mut row: Value) -> Value {
     for field in ["CreateIndex", "ModifyIndex", "Hash", "CreateTime", "Datacenter"] {
         row.as_object_mut().and_then(|row| row.remove(field));
@@ -220,7 +220,8 @@ fn plain(mut row: Value) -> Value {
     row
 }
 
-/// Puts a row of each kind there. Answers the paths of those of access control, and the query's id.
+/// Creates one object of each kind on the source. Returns the API paths of the ACL objects, and the prepared
+/// query's ID.
 fn furnish(source: &Server) -> Result<([String; 6], Value)> {
     put(source, "kv/a", &json!(1))?;
     let register = json!({
@@ -302,7 +303,8 @@ fn catalog_queries_and_tokens_come_with_their_ids() -> Result<()> {
     mirror.signal(Signal::INT)?;
     assert_eq!(mirror.end()?.0, Some(0));
 
-    // What went while nobody copied goes here, too; what was never the source's stays.
+    // Objects deleted on the source while the mirror is stopped are deleted on the target. Objects created on
+    // the target are kept.
     let mine = put(&pair.target, "acl/token", &json!({"Description": "mine"}))?;
     pair.source
         .delete(&format!("/v1/{}?token={MANAGEMENT}", paths[2]))?;

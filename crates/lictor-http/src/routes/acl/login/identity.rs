@@ -1,4 +1,4 @@
-//! Whom an auth method has found somebody to be, and what binding rules make of it. Pure.
+//! The identity that an auth method verified, and the evaluation of binding rules against it. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use lictor_state::State;
 use super::super::{is_identity, policies, roles};
 use crate::request::filter::{Field, Filter, Kind, Row, Validate, Value};
 
-/// What selectors may ask of whoever has shown a signed token.
+/// Fields that binding rule selectors can use with a JWT or OIDC identity.
 pub(super) const CLAIMS: &[Field] = &[Field::new("value", Kind::Map), Field::new("list", Kind::ListMap)];
-/// What they may ask of a service account of Kubernetes.
+/// Fields that binding rule selectors can use with a Kubernetes service account.
 pub(super) const SERVICE_ACCOUNT: &[Field] = &[Field::new(
     "serviceaccount",
     Kind::Row(&[
@@ -21,7 +21,7 @@ pub(super) const SERVICE_ACCOUNT: &[Field] = &[Field::new(
     ]),
 )];
 
-/// What is known of somebody for certain.
+/// The verified attributes of a client that logs in.
 #[derive(Debug, Default)]
 pub(super) struct Identity {
     pub(super) values: BTreeMap<String, String>,
@@ -33,25 +33,26 @@ impl Row for Identity {
         match name {
             "value" => Some(Value::Map(&self.values)),
             "list" => Some(Value::ListMap(&self.lists)),
-            // A service account has no row of its own; its fields are answered here.
+            // The service account's fields are stored in `values`, so the identity doubles as the nested row.
             "serviceaccount" => Some(Value::Row(self)),
             _ => self.values.get(name).map(|text| Value::Text(text)),
         }
     }
 }
 
-/// What `${...}` may name in the binding rules of an auth method, and with what it is filled.
+/// Names and values of the variables available as `${...}` in binding rules.
 pub(super) type Variables = BTreeMap<String, String>;
 
-/// Fills the `${NAME}` of a text. Values are in lower case there, as names of services have to be.
+/// Replaces each `${NAME}` in `text` with its value in lower case, as service names require.
 ///
 /// # Errors
-/// In Consul's words.
+///
+/// Returns Consul's error text for a syntax error or an unknown variable.
 pub(super) fn fill(text: &str, variables: &Variables) -> Result<String, String> {
     let mut filled = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("${") {
-        // People count from one.
+        // Columns in error messages start at 1.
         let place = text.len() - after.len() + 1;
         let (name, behind) = after.split_once('}').ok_or_else(|| {
             format!(
@@ -75,10 +76,10 @@ pub(super) fn fill(text: &str, variables: &Variables) -> Result<String, String> 
     Ok(filled)
 }
 
-/// What a rule gives, with its variables filled.
+/// The target of a binding rule after interpolation.
 struct Bound {
     name: String,
-    /// What a templated policy is about.
+    /// The `Name` variable of a templated policy.
     about: String,
 }
 
@@ -94,10 +95,11 @@ fn bound(rule: &AclBindingRuleRow, variables: &Variables) -> Result<(Bound, bool
     Ok((Bound { name, about }, is_valid))
 }
 
-/// Refuses a rule that could never give anything.
+/// Validates a binding rule, rejecting a rule that could never bind.
 ///
 /// # Errors
-/// In Consul's words.
+///
+/// Returns Consul's error text for an invalid selector, bind type or bind name.
 pub(super) fn check(
     rule: &AclBindingRuleRow,
     fields: &'static [Field],
@@ -126,15 +128,17 @@ pub(super) fn check(
     }
 }
 
-/// Two rules may give the same.
+/// Appends `new` unless it is already present: two rules may bind the same target.
 fn add<T: PartialEq>(to: &mut Vec<T>, new: Option<T>) {
     to.extend(new.filter(|new| !to.contains(new)));
 }
 
-/// What the binding rules of an auth method give to somebody: a token that has nothing but that. `None` if it is nothing.
+/// Evaluates the binding rules of an auth method for `identity`. Returns a token row with only the bound
+/// permissions set, or `None` if no rule binds any.
 ///
 /// # Errors
-/// A rule fits whose name comes out as none that can be bound.
+///
+/// Fails if the bind name of a matching rule cannot be interpolated or is invalid.
 pub(super) fn bind(
     state: &State,
     method: &str,
@@ -146,7 +150,7 @@ pub(super) fn bind(
     let mut given = AclTokenRow::default();
     for rule in state.acl_binding_rules_of(method) {
         let selector = Filter::new(&rule.selector, fields, Validate::Always);
-        // What cannot be read, as an import may bring it, fits nobody.
+        // An invalid selector, which an import can introduce, matches no identity.
         if !selector.is_ok_and(|selector| selector.keep(identity).unwrap_or(false)) {
             continue;
         }

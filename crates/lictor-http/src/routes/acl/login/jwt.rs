@@ -1,4 +1,4 @@
-//! The auth methods `jwt` and `oidc`: whoever shows a token that an issuer has signed is who it says.
+//! The `jwt` and `oidc` auth methods: verify a signed JWT and map its claims to an identity.
 
 use std::collections::BTreeMap;
 
@@ -10,37 +10,38 @@ use super::identity::{Identity, Variables};
 use super::keys::{self, Key, Source};
 use crate::request::acl::now_ns;
 
-/// How many seconds a token holds around the one time that it names, unless the auth method says otherwise.
+/// Default for `ExpirationLeeway` and `NotBeforeLeeway`, in seconds. These leeways bound the validity of a
+/// JWT that lacks `exp` or `nbf`.
 const AROUND: i64 = 150;
-/// How far the clocks of others may be from this one, unless the auth method says otherwise.
+/// Default for `ClockSkewLeeway`, in seconds.
 const SKEW: i64 = 60;
-/// The same for the start of a token of an issuer that was discovered.
+/// Allowed clock skew, in seconds, for the `nbf` claim of a JWT verified through OIDC discovery.
 const SKEW_OF_ISSUER: i64 = 300;
 
-/// Who has the keys.
+/// The keys that verify signatures: configured directly, or fetched from a URL.
 #[derive(Debug)]
 enum Signer {
     Keys(Vec<Key>),
     Source(Source),
 }
 
-/// How an auth method of these kinds is set up.
+/// The configuration of a `jwt` or `oidc` auth method.
 #[derive(Debug)]
 pub(in crate::routes::acl) struct Settings {
     signer: Signer,
-    /// Those that count; all that fit a key if there are none.
+    /// Accepted signature algorithms. If empty, any algorithm that matches the key is accepted.
     algorithms: Vec<Algorithm>,
     audiences: Vec<String>,
     issuer: String,
-    /// From claims to names.
+    /// `ClaimMappings`: maps claim names to identity attribute names.
     values: BTreeMap<String, String>,
     lists: BTreeMap<String, String>,
     leeways: Leeways,
-    /// Of `oidc` alone.
+    /// OAuth client settings. Set only for `oidc` auth methods.
     pub(super) client: Option<Client>,
 }
 
-/// In seconds.
+/// Tolerances for validating a JWT's time claims, in seconds.
 #[derive(Debug, Default)]
 struct Leeways {
     expiration: i64,
@@ -48,7 +49,7 @@ struct Leeways {
     skew: i64,
 }
 
-/// What this server is to an issuer.
+/// The OAuth client that this cluster uses with the OIDC provider.
 pub(super) struct Client {
     pub(super) id: String,
     pub(super) secret: String,
@@ -59,7 +60,7 @@ pub(super) struct Client {
 }
 
 impl std::fmt::Debug for Client {
-    /// Without the secret.
+    /// Omits the client secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("OidcClient")
             .field("id", &self.id)
@@ -67,7 +68,7 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// A list, or the one text in it.
+/// Decodes a list of strings. A single string is accepted as a list of one.
 fn list(from: &mut Object, name: &str) -> Result<Vec<String>, DecodeError> {
     match from.take(name) {
         None => Ok(Vec::new()),
@@ -76,7 +77,8 @@ fn list(from: &mut Object, name: &str) -> Result<Vec<String>, DecodeError> {
     }
 }
 
-/// In whole seconds: what was set, `usual` for nothing, and nothing for less than that.
+/// Decodes a leeway in whole seconds. An absent or zero value selects `default`; a negative value means no
+/// leeway.
 fn leeway(from: &mut Object, name: &str, usual: i64) -> Result<i64, DecodeError> {
     Ok(match from.duration(name)? {
         0 => usual,
@@ -84,7 +86,7 @@ fn leeway(from: &mut Object, name: &str, usual: i64) -> Result<i64, DecodeError>
     })
 }
 
-/// Refuses two claims for one name.
+/// Rejects mappings in which two claims map to the same name.
 fn check_names(mappings: &BTreeMap<String, String>, field: &str) -> Result<(), String> {
     let mut names: Vec<_> = mappings.values().collect();
     names.sort();
@@ -97,7 +99,7 @@ fn check_names(mappings: &BTreeMap<String, String>, field: &str) -> Result<(), S
     }
 }
 
-/// What a method says of its keys.
+/// The unvalidated key settings of an auth method.
 #[derive(Default)]
 struct Named {
     pem: Vec<String>,
@@ -174,8 +176,11 @@ impl Named {
 }
 
 impl Settings {
+    /// Parses and validates the `Config` object of an auth method.
+    ///
     /// # Errors
-    /// In Consul's words.
+    ///
+    /// Returns Consul's error text if the configuration is invalid.
     pub(super) fn read(mut from: Object, is_oidc: bool) -> Result<Self, String> {
         let decoded = |from: &mut Object| {
             let client = if is_oidc { Some(Client::read(from)?) } else { None };
@@ -219,19 +224,19 @@ impl Settings {
         Ok(settings)
     }
 
-    /// What `${...}` may name.
+    /// Returns the names of the variables that binding rules can use in `${...}`.
     pub(super) fn names(&self) -> Vec<String> {
         self.values.values().map(|name| format!("value.{name}")).collect()
     }
 
-    /// What `${...}` stands for; claims that are not there are empty.
+    /// Returns the values of the `${...}` variables for `identity`. A missing claim yields an empty string.
     pub(super) fn variables(&self, identity: &Identity) -> Variables {
         let value = |name: &String| identity.values.get(name).cloned().unwrap_or_default();
         let names = self.values.values();
         names.map(|name| (format!("value.{name}"), value(name))).collect()
     }
 
-    /// Refuses keys that cannot be fetched now.
+    /// Fails if the signing keys come from a URL and cannot be fetched now.
     pub(super) async fn check(&self) -> Result<(), String> {
         let Signer::Source(source) = &self.signer else {
             return Ok(());
@@ -247,7 +252,7 @@ impl Settings {
             .map_err(|why| format!("error checking {name}: {why}"))
     }
 
-    /// The source of `oidc`, which always has one.
+    /// Returns the remote key source, if any. An `oidc` auth method always has one.
     pub(super) fn source(&self) -> Option<&Source> {
         match &self.signer {
             Signer::Source(source) => Some(source),
@@ -265,9 +270,10 @@ impl Settings {
         self.identity(&self.claims(token).await?)
     }
 
-    /// The claims of a token that holds now.
+    /// Verifies a JWT's signature and current validity, and returns its claims.
     pub(super) async fn claims(&self, token: &str) -> Result<Value, String> {
-        // A subject that is no text is none (RFC 7519), and might come out as somebody else's.
+        // RFC 7519 requires `sub` to be a string. Another type could convert to the subject of a different
+        // user.
         let is_valid = |claims: &Value| claims["sub"].is_null() || claims["sub"].is_string();
         let signed = |keys: &[Key]| keys::claims(token, keys, &self.algorithms).filter(is_valid);
         let source = match &self.signer {
@@ -340,7 +346,7 @@ impl Settings {
         Err("error validating claims: aud claim does not match any bound audience".to_owned())
     }
 
-    /// The same for a token of an issuer that was discovered, of which more is known.
+    /// Validates the claims of an ID token from an issuer found through OIDC discovery.
     fn check_id_token(&self, claims: &Value, issuer: &str, now: i64) -> Result<(), String> {
         let invalid = |why: String| Err(format!("error validating signature: oidc: {why}"));
         if text(claims, "iss") != issuer {
@@ -366,7 +372,7 @@ impl Settings {
         self.check_audience(&audiences)
     }
 
-    /// What the claims come to under the names that they have here.
+    /// Builds an identity by applying the configured claim mappings to `claims`.
     pub(super) fn identity(&self, claims: &Value) -> Result<Identity, String> {
         let mut identity = Identity::default();
         for (claim, name) in &self.values {
@@ -438,12 +444,12 @@ impl Client {
     }
 }
 
-/// In seconds since 1970, as tokens tell time.
+/// Returns the current Unix time in seconds, the unit of JWT time claims.
 pub(super) fn now() -> i64 {
     i64::try_from(now_ns() / 1_000_000_000).unwrap_or(i64::MAX)
 }
 
-/// A time in a token; 0 if it names none.
+/// Returns the time claim `name` in Unix seconds, or 0 if it is absent.
 fn time(claims: &Value, name: &str) -> Result<i64, String> {
     match claims.get(name) {
         None | Some(Value::Null) => Ok(0),
@@ -469,7 +475,7 @@ fn audiences(claims: &Value) -> Result<Vec<String>, String> {
     }
 }
 
-/// A claim by its name, or by a JSON pointer.
+/// Looks up a claim by name, or by JSON pointer if `claim` starts with `/`.
 fn find<'a>(claims: &'a Value, claim: &str) -> Option<&'a Value> {
     let found = if claim.starts_with('/') {
         claims.pointer(claim)
@@ -479,7 +485,7 @@ fn find<'a>(claims: &'a Value, claim: &str) -> Option<&'a Value> {
     found.filter(|value| !value.is_null())
 }
 
-/// A claim as text; of a number the whole part.
+/// Converts a scalar claim to a string. Numbers are truncated to integers.
 fn shown(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),

@@ -1,5 +1,7 @@
-//! Whether a token was signed by somebody who may. Where the keys are elsewhere they are fetched, kept for a minute, and fetched
-//! again for a key that is not among them: a new one counts at once, and one that was withdrawn soon counts no more.
+//! JWT signature verification and the cache of remote signing keys.
+//!
+//! Fetched keys are cached for one minute, and fetched again if none of them verifies a JWT. A new key
+//! therefore works immediately, and a revoked key stops working within a minute.
 
 use std::collections::HashMap;
 use std::str::FromStr as _;
@@ -17,28 +19,30 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
-/// How long keys count that were fetched.
+/// How long fetched keys stay valid in the cache.
 const KEPT: Duration = Duration::from_secs(60);
-/// How soon they may be fetched again, whoever asks.
+/// Minimum interval between fetches from one key source.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Where keys are fetched from. Auth methods name them, so that there are a few.
+/// Maximum number of cached key sources; the cache is cleared at this limit. Sources come from auth methods,
+/// so there are usually few.
 const SOURCES_MAX: usize = 256;
 
-/// A key that may have signed a token.
+/// A public key for verifying JWT signatures.
 #[derive(Debug)]
 pub(super) struct Key {
-    /// What tokens call it; empty if nothing.
+    /// The key ID (`kid`), or empty if the key has none.
     id: String,
-    /// What it is for, if that is said.
+    /// The algorithm that the key is restricted to, if any.
     algorithm: Option<Algorithm>,
     public: DecodingKey,
 }
 
 impl Key {
-    /// A public key, or a certificate that holds one.
+    /// Parses a PEM public key, or a certificate that contains one.
     ///
     /// # Errors
-    /// In Consul's words.
+    ///
+    /// Returns Consul's error text if `pem` contains no supported public key, or contains a private key.
     pub(super) fn read(pem: &str) -> Result<Self, String> {
         let pem = pem.as_bytes();
         let key = DecodingKey::from_rsa_pem(pem)
@@ -55,7 +59,7 @@ impl Key {
         }
     }
 
-    /// One of a set. Those of other kinds and uses are none.
+    /// Parses one key of a JWKS. Returns `None` unless it is a public key for signatures.
     fn of_set(value: Value) -> Option<Self> {
         let jwk: Jwk = serde_json::from_value(value).ok()?;
         let is_to_sign = matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
@@ -68,14 +72,14 @@ impl Key {
     }
 }
 
-/// The algorithm of this name, if it is one with a public key.
+/// Returns the signature algorithm with this name, unless it is unknown or symmetric.
 pub(super) fn algorithm(name: &str) -> Option<Algorithm> {
     let found = Algorithm::from_str(name).ok()?;
     (found.family() != AlgorithmFamily::Hmac).then_some(found)
 }
 
-/// The claims of a token that one of the keys has signed. `allowed` are the algorithms that count; all that fit the key if it is
-/// empty.
+/// Returns the claims of `token` if one of `keys` verifies its signature. `allowed` lists the accepted
+/// algorithms; if it is empty, any algorithm that matches the key is accepted.
 pub(super) fn claims(token: &str, keys: &[Key], allowed: &[Algorithm]) -> Option<Value> {
     static PROVIDER: CryptoProvider = CryptoProvider {
         signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
@@ -89,7 +93,7 @@ pub(super) fn claims(token: &str, keys: &[Key], allowed: &[Algorithm]) -> Option
     };
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
-        // Fails if there is another, which would do as well.
+        // This fails only if another provider is already installed, which works as well.
         let _ = PROVIDER.install_default();
     });
 
@@ -97,7 +101,7 @@ pub(super) fn claims(token: &str, keys: &[Key], allowed: &[Algorithm]) -> Option
     if !allowed.is_empty() && !allowed.contains(&header.alg) {
         return None;
     }
-    // The times and names in it are for the caller to judge.
+    // Verify only the signature here. The caller validates the time and audience claims.
     let mut signed = Validation::new(header.alg);
     signed.required_spec_claims.clear();
     (signed.validate_exp, signed.validate_aud) = (false, false);
@@ -110,7 +114,7 @@ pub(super) fn claims(token: &str, keys: &[Key], allowed: &[Algorithm]) -> Option
         .map(|token| token.claims)
 }
 
-/// Looks at signatures with the library that TLS uses here.
+/// Verifies signatures with `ring`, the library that Lictor also uses for TLS.
 struct Signed {
     algorithm: Algorithm,
     key: DecodingKey,
@@ -150,7 +154,7 @@ impl Verifier<Vec<u8>> for Signed {
                 ring::UnparsedPublicKey::new(rsa, key).verify(message, signature)
             }
             DecodingKeyKind::RsaModulusExponent { n, e } => {
-                // Some write a zero before it, which is not part of the number.
+                // Some issuers encode the modulus with leading zero bytes.
                 let n = &n[n.iter().take_while(|byte| **byte == 0).count()..];
                 ring::RsaPublicKeyComponents { n, e: e.as_slice() }.verify(rsa, message, signature)
             }
@@ -159,17 +163,18 @@ impl Verifier<Vec<u8>> for Signed {
     }
 }
 
-/// Where keys are fetched from.
+/// A URL from which signing keys are fetched.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Source {
     pub(super) url: String,
-    /// PEM; the system's if empty.
+    /// CA certificates in PEM format. If empty, the system's trust store is used.
     pub(super) authorities: String,
-    /// Whether the URL is that of an issuer, who says where its keys are.
+    /// Whether `url` is an OIDC issuer, whose discovery document gives the JWKS URL, rather than the JWKS URL
+    /// itself.
     pub(super) is_issuer: bool,
 }
 
-/// What an issuer says of itself.
+/// An issuer's OIDC discovery document.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Issuer {
@@ -182,24 +187,24 @@ pub(super) struct Issuer {
     pub(super) token_endpoint_auth_methods_supported: Vec<String>,
 }
 
-/// What was fetched.
+/// The keys fetched from a source, with the discovery document if the source is an issuer.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) issuer: Issuer,
     pub(super) keys: Vec<Key>,
 }
 
-/// What is known of a source.
+/// The cached fetch results for one key source.
 #[derive(Default)]
 struct Known {
-    /// The last good answer, and when it came.
+    /// Time and result of the last successful fetch.
     found: Option<(Instant, Arc<Found>)>,
-    /// When it was asked last, and why in vain.
+    /// Time of the last fetch attempt and its error, which is empty on success.
     asked: Option<(Instant, String)>,
 }
 
 impl Known {
-    /// What can be said without asking again.
+    /// Returns the cached keys or error, or `None` if the source should be fetched again.
     fn answer(&self, knows: impl Fn(&Found) -> bool) -> Option<Result<Arc<Found>, String>> {
         let asked = self.asked.as_ref().filter(|(at, _)| at.elapsed() < AGAIN);
         match &self.found {
@@ -211,7 +216,7 @@ impl Known {
     }
 }
 
-/// A source, and whose turn it is to ask it.
+/// The cache for one key source, with a lock that allows one fetch at a time.
 #[derive(Default)]
 struct Asked {
     known: Mutex<Known>,
@@ -221,11 +226,12 @@ struct Asked {
 static SOURCES: LazyLock<Mutex<HashMap<Source, Arc<Asked>>>> = LazyLock::new(Mutex::default);
 
 impl Source {
-    /// What the source has, as of a minute ago at most; `knows` tells whether that will do, or it is worth asking again. One
-    /// asks at a time, and others who need it get the same answer.
+    /// Returns the source's keys, at most one minute old. Fetches them again if `is_sufficient` rejects the
+    /// cached keys. Concurrent callers share one fetch.
     ///
     /// # Errors
-    /// The source does not answer: then nobody can log in by what is not known.
+    ///
+    /// Fails if the fetch fails. Logins that the cached keys cannot verify then fail too.
     pub(super) async fn find(&self, knows: impl Fn(&Found) -> bool) -> Result<Arc<Found>, String> {
         let source = {
             let mut sources = SOURCES.lock();
@@ -235,7 +241,7 @@ impl Source {
             Arc::clone(sources.entry(self.clone()).or_default())
         };
         let answer = || source.known.lock().answer(&knows);
-        // Whoever needs no other keys does not wait for them.
+        // If the cached keys suffice, do not wait for a fetch in progress.
         if let Some(answer) = answer() {
             return answer;
         }
@@ -252,10 +258,11 @@ impl Source {
         found
     }
 
-    /// Asks now, whatever is known.
+    /// Fetches the keys, bypassing the cache.
     ///
     /// # Errors
-    /// In Consul's words.
+    ///
+    /// Returns Consul's error text if discovery or the JWKS request fails.
     pub(super) async fn fetch(&self) -> Result<Found, String> {
         let mut found = Found::default();
         let mut keys = self.url.clone();

@@ -1,4 +1,4 @@
-//! The auth method `kubernetes`: its API server says whose service account a token is.
+//! The `kubernetes` auth method: verifies a service account token with the Kubernetes `TokenReview` API.
 
 use lictor_agent::decode::Object;
 use lictor_agent::definition::HttpRequest;
@@ -7,19 +7,19 @@ use serde_json::{Value, json};
 
 use super::identity::{Identity, Variables};
 
-/// Names a service that is called otherwise than its account.
+/// Service account annotation that overrides the name of the service.
 const SERVICE_NAME: &str = "consul.hashicorp.com/service-name";
 const FIELDS: [&str; 3] = ["namespace", "name", "uid"];
 
-/// How an auth method of this kind is set up.
+/// The configuration of a `kubernetes` auth method.
 pub(in crate::routes::acl) struct Settings {
     host: String,
     authorities: String,
-    /// What this server shows.
+    /// The service account JWT with which this server authenticates to the Kubernetes API server.
     token: String,
 }
 
-/// What the API server says of a token.
+/// The `status` object of a `TokenReview` response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Review {
@@ -35,7 +35,7 @@ struct User {
     uid: String,
 }
 
-/// Whether a text has the form of a signed token.
+/// Checks that `token` has the three parts of a compact JWS.
 fn check_form(token: &str) -> Result<(), &'static str> {
     match token.split('.').count() {
         3 => Ok(()),
@@ -44,8 +44,11 @@ fn check_form(token: &str) -> Result<(), &'static str> {
 }
 
 impl Settings {
+    /// Parses and validates the `Config` object of an auth method.
+    ///
     /// # Errors
-    /// In Consul's words.
+    ///
+    /// Returns Consul's error text if the configuration is invalid.
     pub(super) fn read(mut from: Object) -> Result<Self, String> {
         let mut text = |name| from.text(name).map_err(|why| super::undecoded(&why));
         let settings = Self {
@@ -100,7 +103,7 @@ impl Settings {
         let [system, kind, namespace, name] = parts[..] else {
             return Err("lookup failed: unexpected username format".to_owned());
         };
-        // They become part of a path.
+        // The namespace and name become part of a URL path, so restrict their characters.
         let is_name = |name: &str| {
             !name.is_empty()
                 && name
@@ -127,7 +130,7 @@ impl Settings {
 
     async fn ask(&self, path: &str, body: Option<&Value>) -> Result<Value, String> {
         let mut request = HttpRequest {
-            // It would be asked with the token of this server wherever it led.
+            // Following a redirect would send this server's token to an arbitrary host.
             disable_redirects: true,
             ..super::get(format!("{}{path}", self.host.trim_end_matches('/')))
         };

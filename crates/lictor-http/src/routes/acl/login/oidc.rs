@@ -1,10 +1,11 @@
-//! Logins in a browser: `/v1/acl/oidc`.
+//! Handlers for `/v1/acl/oidc`: browser login with the OIDC authorization code flow.
 //!
 //! ```text
-//! auth-url ──> the issuer's page, with a state ──> redirect with state and code ──> callback ──> token
+//! auth-url ──> provider's login page, with `state` ──> redirect with `state` and `code` ──> callback ──> ACL token
 //! ```
-//! The state is all that is known of a login meanwhile, signed with the secret that this cluster shares with the issuer. So any
-//! server can end what another began, and nobody who begins many takes memory. The issuer takes each code once.
+//! Servers store nothing about a pending login. The `state` parameter carries all of its data, signed with
+//! the OIDC client secret. Any server can therefore finish a login that another started, and pending logins
+//! use no memory. The provider accepts each code only once.
 
 use std::collections::BTreeMap;
 
@@ -26,24 +27,24 @@ use crate::answer::reply::Reply;
 use crate::request::ctx::Ctx;
 use crate::routes::acl::check_on;
 
-/// How long somebody may take for the issuer's page, in seconds.
+/// Time allowed for logging in at the provider, in seconds.
 const STATE_KEPT: i64 = 600;
 
-/// What stands for itself in a form.
+/// Characters to percent-encode in a form: all except the unreserved characters of RFC 3986.
 const FORM: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
 
-/// What is known of a login that has begun.
+/// A pending login, carried in the OAuth `state` parameter.
 #[derive(Debug, Serialize, Deserialize)]
 struct State {
     method: String,
     redirect: String,
-    /// What the issuer puts into its token, so that no other login's fits.
+    /// Nonce that the provider copies into the ID token, which ties that token to this login.
     nonce: String,
-    /// The digest of what the client alone knows.
+    /// SHA-256 hash of the `ClientNonce`, which only the client knows.
     client: String,
     until: i64,
     meta: BTreeMap<String, String>,
@@ -53,7 +54,7 @@ fn digest(nonce: &str) -> String {
     URL_SAFE_NO_PAD.encode(lictor_proto::Sha256::digest(nonce))
 }
 
-/// What only those can make who know the secret.
+/// Returns the HMAC of `text`, keyed with the OIDC client secret.
 fn tag(text: &str, client: &Client) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, client.secret.as_bytes());
     URL_SAFE_NO_PAD.encode(hmac::sign(&key, text.as_bytes()))
@@ -66,7 +67,8 @@ impl State {
         format!("{state}.{tag}")
     }
 
-    /// What the issuer gets with the code, whose digest it got at the beginning (RFC 7636): without it a code is worth nothing.
+    /// Returns the PKCE code verifier (RFC 7636). The provider received its hash when the login started, and
+    /// redeems the code only together with the verifier.
     fn verifier(&self, client: &Client) -> String {
         tag(&format!("verifier {}", self.nonce), client)
     }
@@ -80,15 +82,16 @@ impl State {
     }
 }
 
-/// `NAME=VALUE&...`
+/// Encodes fields as `NAME=VALUE&...`.
 fn form(fields: &[(&str, &str)]) -> String {
     let field = |(name, value): &(&str, &str)| format!("{name}={}", utf8_percent_encode(value, FORM));
     fields.iter().map(field).collect::<Vec<_>>().join("&")
 }
 
-/// Whether a browser may be sent there. Of this computer itself any port will do, since programs take a free one.
+/// Returns whether `to` is an allowed redirect URI. For loopback hosts the port is ignored, because
+/// command-line clients listen on any free port.
 fn may_redirect(to: &str, allowed: &[String]) -> bool {
-    /// Without the port, if it is this computer.
+    /// Splits a URI into scheme, authority and path, dropping the port of a loopback host.
     fn plain(uri: &str) -> Option<(String, String, String)> {
         let uri: http::Uri = uri.parse().ok()?;
         let host = uri.host()?;
@@ -100,7 +103,7 @@ fn may_redirect(to: &str, allowed: &[String]) -> bool {
     plain(to).is_some_and(|to| allowed.iter().any(|allowed| plain(allowed).as_ref() == Some(&to)))
 }
 
-/// The parts of an auth method that is one of a browser.
+/// Returns the configuration, OAuth client and key source of an `oidc` auth method. Fails for other types.
 fn parts(method: &Method) -> Result<(&Settings, &Client, &Source), ApiError> {
     if let Method::Jwt(settings) = method
         && let Some((client, source)) = settings.client.as_ref().zip(settings.source())
@@ -112,7 +115,7 @@ fn parts(method: &Method) -> Result<(&Settings, &Client, &Source), ApiError> {
     ))
 }
 
-/// `POST /v1/acl/oidc/auth-url`: where to send a browser.
+/// Handles `POST /v1/acl/oidc/auth-url`: returns the provider URL for the browser to open.
 pub(crate) async fn auth_url(mut ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let mut from = super::body(&mut ctx).await?;
@@ -172,7 +175,8 @@ pub(crate) async fn auth_url(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ))
 }
 
-/// `POST /v1/acl/oidc/callback`: ends a login with what the browser brought back.
+/// Handles `POST /v1/acl/oidc/callback`: completes a login with the state and code from the browser's
+/// redirect.
 pub(crate) async fn callback(mut ctx: Ctx) -> Result<Reply, ApiError> {
     check_on(&ctx)?;
     let mut from = super::body(&mut ctx).await?;
@@ -216,7 +220,7 @@ pub(crate) async fn callback(mut ctx: Ctx) -> Result<Reply, ApiError> {
     .await
 }
 
-/// What the issuer says of whoever brought a code.
+/// Exchanges an authorization code for an ID token, and returns the verified claims.
 async fn exchange(
     settings: &Settings,
     client: &Client,
@@ -238,7 +242,7 @@ async fn exchange(
     if claims["nonce"] != state.nonce.as_str() {
         return Err("Invalid ID token nonce.".to_owned());
     }
-    // Some put little into the token, and tell the rest to whoever asks.
+    // Some providers return most claims only from the userinfo endpoint.
     if let (false, Some(access)) = (
         found.issuer.userinfo_endpoint.is_empty(),
         answer["access_token"].as_str(),
@@ -258,7 +262,7 @@ async fn exchange(
     Ok(claims)
 }
 
-/// The request that turns a code into tokens.
+/// Builds the token request that redeems an authorization code.
 fn redemption(issuer: &Issuer, client: &Client, state: &State, code: &str) -> HttpRequest {
     let verifier = state.verifier(client);
     let mut fields = vec![

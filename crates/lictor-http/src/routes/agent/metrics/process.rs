@@ -1,13 +1,13 @@
-//! What the operating system says of this process, by the names that Prometheus' clients have for it.
+//! Process metrics read from `/proc`, under the names that Prometheus client libraries use.
 
 use lictor_telemetry::{Kind, Page};
 
 use super::super::info::kib_of;
 
-/// The unit of times in `/proc`, a part of Linux's interface.
+/// Linux's `USER_HZ`, the fixed unit of times in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What is not known is 0.
+/// Resource usage of this process. A value that cannot be read is 0.
 #[derive(Debug, Default)]
 pub(crate) struct Process {
     pub(crate) resident_bytes: u64,
@@ -20,7 +20,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Blocks for some file system calls.
+    /// Reads the current values from `/proc`. Performs blocking file I/O.
     pub(crate) fn read() -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let status = read("/proc/self/status");
@@ -48,7 +48,7 @@ impl Process {
         }
     }
 
-    /// Adds all but what others tell.
+    /// Adds the `process_*` metrics.
     pub(crate) fn add_to(&self, page: &mut Page) {
         let help = "Total user and system CPU time of the process, in seconds.";
         let cpu = page.family(Kind::Counter, "process_cpu_seconds_total", help);
@@ -84,9 +84,10 @@ impl Process {
     }
 }
 
-/// Processor time, and the begin of the process after that of the system; both in seconds.
+/// Parses `/proc/self/stat`. Returns the CPU time and the process start time relative to system boot, both in
+/// seconds.
 fn times(stat: &str) -> (f64, f64) {
-    // The name of the program may hold anything, but it ends at the last parenthesis.
+    // The command name may contain any character, but it ends at the last parenthesis.
     let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let fields: Vec<&str> = fields.split_whitespace().collect();
     let ticks = |at: usize| {

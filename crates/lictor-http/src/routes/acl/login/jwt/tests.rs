@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::*;
 
-/// Somebody who signs tokens.
+/// Signs test JWTs with a generated key.
 struct Signer {
     pem: String,
     key: EcdsaKeyPair,
@@ -70,7 +70,8 @@ fn only_what_the_key_has_signed_counts() {
         assert_eq!(known(&format!("{message}.")), None);
         assert_eq!(known(&format!("{message}.{signature}")), None);
     }
-    // Who takes the public key for a shared secret could be told anything by anybody.
+    // Algorithm confusion attack: if the public key were accepted as an HMAC secret, anyone could forge a
+    // JWT.
     let message = message(&json!({ "alg": "HS256" }), &claims);
     let secret = hmac::Key::new(hmac::HMAC_SHA256, signer.pem.as_bytes());
     let tag = encode(hmac::sign(&secret, message.as_bytes()));
@@ -117,7 +118,7 @@ fn a_token_holds_for_its_time_and_a_little_more() {
             "issued in the future",
             "issued in the future",
         ),
-        // With one time alone it holds around that.
+        // With only one time claim, the leeways determine the validity period.
         (json!({ "exp": 1005 }), "", ""),
         (json!({ "exp": 1100 }), "", "not valid yet"),
         (json!({ "exp": 1300 }), "not valid yet", "not valid yet"),
