@@ -21,23 +21,23 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 /// Timeout for a whole example, generous enough for a loaded machine.
-const RECIPE_LIMIT: Duration = Duration::from_secs(60);
+const EXAMPLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs an example against the server address given on the command line.
 ///
 /// # Errors
 ///
 /// Returns an error if the address is invalid, or if the example fails or times out.
-pub async fn recipe<F: Future<Output = Result<()>>>(run: impl FnOnce(Client) -> F) -> Result<()> {
+pub async fn run_example<F: Future<Output = Result<()>>>(run: impl FnOnce(Client) -> F) -> Result<()> {
     let base = std::env::args().nth(1);
     let client = Client::new(base.as_deref().unwrap_or("http://127.0.0.1:8500"))?;
-    tokio::time::timeout(RECIPE_LIMIT, run(client))
+    tokio::time::timeout(EXAMPLE_TIMEOUT, run(client))
         .await
         .context("the example timed out")?
 }
 
 /// Returns a key prefix that includes the process ID, so that concurrent runs do not collide.
-pub fn unique(name: &str) -> String {
+pub fn unique_prefix(name: &str) -> String {
     format!("examples/{name}-{}", std::process::id())
 }
 
@@ -56,7 +56,7 @@ pub struct Entry {
 
 /// The entries returned by a KV read, and the index for the next blocking query.
 #[derive(Debug)]
-pub struct Found {
+pub struct ReadResult {
     /// The matching entries. Empty if the server responded with 404.
     pub entries: Vec<Entry>,
     /// Value of the `X-Consul-Index` header.
@@ -90,16 +90,16 @@ impl Client {
     /// # Errors
     ///
     /// Returns an error if the server is unreachable or rejects the request.
-    pub async fn read(&self, key: &str, query: &str) -> Result<Found> {
+    pub async fn read(&self, key: &str, query: &str) -> Result<ReadResult> {
         let (status, index, body) = self
             .send(Method::GET, &format!("kv/{key}?{query}"), Bytes::new())
             .await?;
         let entries = match status {
-            StatusCode::OK => entries(&body)?,
+            StatusCode::OK => parse_entries(&body)?,
             StatusCode::NOT_FOUND => Vec::new(),
             _ => bail!("GET {key}: {status}: {}", String::from_utf8_lossy(&body)),
         };
-        Ok(Found {
+        Ok(ReadResult {
             entries,
             index: index.context("the response has no X-Consul-Index header")?,
         })
@@ -113,7 +113,7 @@ impl Client {
     /// Returns an error if the server is unreachable or rejects the request.
     pub async fn write(&self, key: &str, query: &str, value: impl Into<Bytes>) -> Result<bool> {
         Ok(self
-            .call(Method::PUT, &format!("kv/{key}?{query}"), value.into())
+            .send_json(Method::PUT, &format!("kv/{key}?{query}"), value.into())
             .await?
             == json!(true))
     }
@@ -124,7 +124,7 @@ impl Client {
     ///
     /// Returns an error if the server is unreachable or rejects the request.
     pub async fn delete_tree(&self, prefix: &str) -> Result<()> {
-        self.call(Method::DELETE, &format!("kv/{prefix}?recurse"), Bytes::new())
+        self.send_json(Method::DELETE, &format!("kv/{prefix}?recurse"), Bytes::new())
             .await?;
         Ok(())
     }
@@ -138,7 +138,7 @@ impl Client {
     pub async fn create_session(&self, name: &str) -> Result<String> {
         let body = json!({ "Name": name, "TTL": "10s", "LockDelay": "0s", "Behavior": "release" });
         let created = self
-            .call(Method::PUT, "session/create", Bytes::from(body.to_string()))
+            .send_json(Method::PUT, "session/create", Bytes::from(body.to_string()))
             .await?;
         Ok(created["ID"]
             .as_str()
@@ -153,7 +153,7 @@ impl Client {
     /// Returns an error if the request fails or the session no longer exists. The owner must then assume that
     /// it has lost its locks.
     pub async fn renew_session(&self, id: &str) -> Result<()> {
-        self.call(Method::PUT, &format!("session/renew/{id}"), Bytes::new())
+        self.send_json(Method::PUT, &format!("session/renew/{id}"), Bytes::new())
             .await?;
         Ok(())
     }
@@ -164,19 +164,19 @@ impl Client {
     ///
     /// Returns an error if the server is unreachable or rejects the request.
     pub async fn destroy_session(&self, id: &str) -> Result<()> {
-        self.call(Method::PUT, &format!("session/destroy/{id}"), Bytes::new())
+        self.send_json(Method::PUT, &format!("session/destroy/{id}"), Bytes::new())
             .await?;
         Ok(())
     }
 
-    async fn call(&self, method: Method, target: &str, body: Bytes) -> Result<Value> {
-        let (status, _, answer) = self.send(method, target, body).await?;
+    async fn send_json(&self, method: Method, target: &str, body: Bytes) -> Result<Value> {
+        let (status, _, response_body) = self.send(method, target, body).await?;
         ensure!(
             status == StatusCode::OK,
             "{target}: {status}: {}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&response_body)
         );
-        Ok(serde_json::from_slice(&answer)?)
+        Ok(serde_json::from_slice(&response_body)?)
     }
 
     async fn send(
@@ -207,7 +207,7 @@ impl Client {
     }
 }
 
-fn entries(body: &[u8]) -> Result<Vec<Entry>> {
+fn parse_entries(body: &[u8]) -> Result<Vec<Entry>> {
     let list: Vec<Value> = serde_json::from_slice(body)?;
     list.iter()
         .map(|entry| {
@@ -235,7 +235,7 @@ mod tests {
     fn entries_are_decoded() {
         let body = br#"[{"Key":"a","Value":"YmFy","ModifyIndex":7},{"Key":"b","Value":null,"ModifyIndex":8,"Session":"s"}]"#;
 
-        let entries = entries(body).expect("the test body is a valid KV response");
+        let entries = parse_entries(body).expect("the test body is a valid KV response");
 
         assert_eq!((entries[0].value.as_str(), entries[0].modify_index), ("bar", 7));
         assert_eq!(
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_without_a_scheme_is_refused() {
+    fn address_without_scheme_is_rejected() {
         assert!(Client::new("127.0.0.1:8500").is_err());
     }
 }

@@ -17,21 +17,21 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::client::Client;
-use crate::load::PAUSE;
-use crate::wait::until;
+use crate::load::RETRY_DELAY;
+use crate::wait::wait_until;
 
 const ACCOUNTS: usize = 8;
-const BALANCE: u64 = 100;
-const ANSWER_LIMIT: Duration = Duration::from_secs(20);
-const PROGRESS_LIMIT: Duration = Duration::from_secs(60);
-const MODES: [&str; 3] = ["stale", "default", "consistent"];
+const INITIAL_BALANCE: u64 = 100;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+const CONSISTENCY_MODES: [&str; 3] = ["stale", "default", "consistent"];
 
 /// Client threads that transfer money and check the total balance until stopped.
 #[derive(Debug)]
 pub struct Bank {
     stop: Arc<AtomicBool>,
     transfers: Arc<AtomicU64>,
-    sums: Arc<AtomicU64>,
+    balance_checks: Arc<AtomicU64>,
     clients: Vec<JoinHandle<Result<()>>>,
 }
 
@@ -49,21 +49,21 @@ impl Bank {
     /// # Errors
     ///
     /// Returns an error if `servers` is empty or the accounts cannot be created.
-    pub fn open(servers: &[SocketAddr]) -> Result<Self> {
+    pub fn start(servers: &[SocketAddr]) -> Result<Self> {
         let first = *servers
             .first()
             .context("the bank workload needs at least one server")?;
-        let mut client = Client::new(first).with_timeout(ANSWER_LIMIT);
-        let open = |n: usize| set(&format!("bank/{n}"), BALANCE, 0);
-        let opened = client.put(
+        let mut client = Client::new(first).with_timeout(REQUEST_TIMEOUT);
+        let create_account = |n: usize| cas_op(&format!("bank/{n}"), INITIAL_BALANCE, 0);
+        let response = client.put(
             "/v1/txn",
-            Value::Array((0..ACCOUNTS).map(open).collect()).to_string(),
+            Value::Array((0..ACCOUNTS).map(create_account).collect()).to_string(),
         )?;
-        ensure!(opened.status == 200, "{} {}", opened.status, opened.text());
+        ensure!(response.status == 200, "{} {}", response.status, response.text());
         let bank = Self {
             stop: Arc::default(),
             transfers: Arc::default(),
-            sums: Arc::default(),
+            balance_checks: Arc::default(),
             clients: Vec::new(),
         };
         Ok(bank.with_clients(servers))
@@ -73,12 +73,13 @@ impl Bank {
         for (number, &server) in servers.iter().enumerate() {
             let (stop, transfers) = (Arc::clone(&self.stop), Arc::clone(&self.transfers));
             self.clients.push(std::thread::spawn(move || {
-                transfer_until(&stop, server, number, &transfers);
+                run_transfers(&stop, server, number, &transfers);
                 Ok(())
             }));
-            let (stop, sums) = (Arc::clone(&self.stop), Arc::clone(&self.sums));
-            self.clients
-                .push(std::thread::spawn(move || add_up_until(&stop, server, &sums)));
+            let (stop, balance_checks) = (Arc::clone(&self.stop), Arc::clone(&self.balance_checks));
+            self.clients.push(std::thread::spawn(move || {
+                run_balance_checks(&stop, server, &balance_checks)
+            }));
         }
         self
     }
@@ -89,10 +90,10 @@ impl Bank {
     ///
     /// Returns an error on timeout.
     pub fn await_more(&self, transfers: u64) -> Result<()> {
-        let wanted = self.transfers.load(Ordering::Relaxed) + transfers;
-        until("more transfers to be acknowledged", PROGRESS_LIMIT, || {
-            let ended = self.clients.iter().any(JoinHandle::is_finished);
-            Ok((ended || self.transfers.load(Ordering::Relaxed) >= wanted).then_some(()))
+        let target = self.transfers.load(Ordering::Relaxed) + transfers;
+        wait_until("more transfers to be acknowledged", PROGRESS_TIMEOUT, || {
+            let has_exited = self.clients.iter().any(JoinHandle::is_finished);
+            Ok((has_exited || self.transfers.load(Ordering::Relaxed) >= target).then_some(()))
         })
     }
 
@@ -101,14 +102,14 @@ impl Bank {
     /// # Errors
     ///
     /// Returns an error if a client saw a wrong total or panicked.
-    pub fn close(mut self) -> Result<(u64, u64)> {
+    pub fn stop(mut self) -> Result<(u64, u64)> {
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients.drain(..) {
             client.join().map_err(|_| anyhow!("a client thread panicked"))??;
         }
         Ok((
             self.transfers.load(Ordering::Relaxed),
-            self.sums.load(Ordering::Relaxed),
+            self.balance_checks.load(Ordering::Relaxed),
         ))
     }
 }
@@ -119,21 +120,21 @@ impl Drop for Bank {
     }
 }
 
-fn set(key: &str, balance: u64, index: u64) -> Value {
+fn cas_op(key: &str, balance: u64, index: u64) -> Value {
     let value = STANDARD.encode(balance.to_string());
     json!({"KV": {"Verb": "cas", "Key": key, "Value": value, "Index": index}})
 }
 
-fn transfer_until(stop: &AtomicBool, server: SocketAddr, seed: usize, made: &AtomicU64) {
-    let mut client = Client::new(server).with_timeout(ANSWER_LIMIT);
+fn run_transfers(stop: &AtomicBool, server: SocketAddr, seed: usize, acknowledged: &AtomicU64) {
+    let mut client = Client::new(server).with_timeout(REQUEST_TIMEOUT);
     for step in seed.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
         let (from, to) = (step % ACCOUNTS, (step * 3 + 1) % ACCOUNTS);
         // Reads fail while there is no leader.
-        let Ok(accounts) = accounts(&mut client, "default") else {
-            thread::sleep(PAUSE);
+        let Ok(accounts) = read_accounts(&mut client, "default") else {
+            thread::sleep(RETRY_DELAY);
             continue;
         };
         if from == to {
@@ -142,45 +143,45 @@ fn transfer_until(stop: &AtomicBool, server: SocketAddr, seed: usize, made: &Ato
         let (from, to) = (&accounts[from], &accounts[to]);
         let amount = (1 + step as u64 % 7).min(from.balance);
         let body = json!([
-            set(&from.key, from.balance - amount, from.index),
-            set(&to.key, to.balance + amount, to.index),
+            cas_op(&from.key, from.balance - amount, from.index),
+            cas_op(&to.key, to.balance + amount, to.index),
         ]);
         // If the outcome is unknown, the next read of the accounts reveals it.
         if client
             .put("/v1/txn", body.to_string())
-            .is_ok_and(|answer| answer.status == 200)
+            .is_ok_and(|response| response.status == 200)
         {
-            made.fetch_add(1, Ordering::Relaxed);
+            acknowledged.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-fn add_up_until(stop: &AtomicBool, server: SocketAddr, sums: &AtomicU64) -> Result<()> {
-    let mut client = Client::new(server).with_timeout(ANSWER_LIMIT);
-    for mode in MODES.iter().cycle() {
+fn run_balance_checks(stop: &AtomicBool, server: SocketAddr, balance_checks: &AtomicU64) -> Result<()> {
+    let mut client = Client::new(server).with_timeout(REQUEST_TIMEOUT);
+    for mode in CONSISTENCY_MODES.iter().cycle() {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let Ok(accounts) = accounts(&mut client, mode) else {
-            thread::sleep(PAUSE);
+        let Ok(accounts) = read_accounts(&mut client, mode) else {
+            thread::sleep(RETRY_DELAY);
             continue;
         };
         let sum: u64 = accounts.iter().map(|account| account.balance).sum();
-        let wanted = ACCOUNTS as u64 * BALANCE;
+        let expected = ACCOUNTS as u64 * INITIAL_BALANCE;
         ensure!(
-            sum == wanted,
-            "{mode} read on {server}: total balance is {sum}, expected {wanted}"
+            sum == expected,
+            "{mode} read on {server}: total balance is {sum}, expected {expected}"
         );
-        sums.fetch_add(1, Ordering::Relaxed);
+        balance_checks.fetch_add(1, Ordering::Relaxed);
     }
     Ok(())
 }
 
 /// Reads all accounts in one request, so that the balances come from one state.
-fn accounts(client: &mut Client, mode: &str) -> Result<Vec<Account>> {
-    let answer = client.get(&format!("/v1/kv/bank/?recurse&{mode}"))?;
-    ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
-    let rows = answer.json()?;
+fn read_accounts(client: &mut Client, mode: &str) -> Result<Vec<Account>> {
+    let response = client.get(&format!("/v1/kv/bank/?recurse&{mode}"))?;
+    ensure!(response.status == 200, "{} {}", response.status, response.text());
+    let rows = response.json()?;
     let account = |row: &Value| {
         let value = STANDARD.decode(row["Value"].as_str().context("the response has no Value field")?)?;
         Ok(Account {

@@ -127,7 +127,7 @@ impl Client {
     ///
     /// Returns an error on I/O failure or a malformed response. An HTTP error status is returned as `Ok`.
     pub fn get(&mut self, target: &str) -> Result<Response> {
-        self.call("GET", target, &[], b"")
+        self.request("GET", target, &[], b"")
     }
 
     /// Sends a PUT request.
@@ -136,7 +136,7 @@ impl Client {
     ///
     /// See [`Self::get`].
     pub fn put(&mut self, target: &str, body: impl AsRef<[u8]>) -> Result<Response> {
-        self.call("PUT", target, &[], body.as_ref())
+        self.request("PUT", target, &[], body.as_ref())
     }
 
     /// Sends a DELETE request.
@@ -145,7 +145,7 @@ impl Client {
     ///
     /// See [`Self::get`].
     pub fn delete(&mut self, target: &str) -> Result<Response> {
-        self.call("DELETE", target, &[], b"")
+        self.request("DELETE", target, &[], b"")
     }
 
     /// Sends a request with any method, adding the `Host` and `Content-Length` headers.
@@ -153,7 +153,7 @@ impl Client {
     /// # Errors
     ///
     /// See [`Self::get`].
-    pub fn call(
+    pub fn request(
         &mut self,
         method: &str,
         target: &str,
@@ -169,7 +169,7 @@ impl Client {
         }
         bytes.extend_from_slice(b"\r\n");
         bytes.extend_from_slice(body);
-        self.raw(&bytes)
+        self.send_raw(&bytes)
     }
 
     /// Sends `bytes` unchanged and reads one response.
@@ -177,7 +177,7 @@ impl Client {
     /// # Errors
     ///
     /// See [`Self::get`].
-    pub fn raw(&mut self, bytes: &[u8]) -> Result<Response> {
+    pub fn send_raw(&mut self, bytes: &[u8]) -> Result<Response> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => self.connect()?,
@@ -243,10 +243,10 @@ fn read_response(stream: &mut impl Read, without_body: bool) -> Result<Response>
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name.to_owned(), value.trim().to_owned()))
         .collect();
-    let find = |wanted: &str| {
+    let find = |header_name: &str| {
         headers
             .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(wanted))
+            .find(|(name, _)| name.eq_ignore_ascii_case(header_name))
             .map(|(_, v)| v.as_str())
     };
     let body = if without_body || status == 204 || status == 304 {
@@ -271,43 +271,47 @@ struct Reader<'a, S> {
 }
 
 impl<S: Read> Reader<'_, S> {
-    fn more(&mut self) -> Result<()> {
+    fn fill_buffer(&mut self) -> Result<()> {
         let mut chunk = [0; 16 * 1024];
-        let got = loop {
+        let bytes_read = loop {
             match self.stream.read(&mut chunk) {
                 // `SIGSTOP` followed by `SIGCONT` interrupts the read without losing data, so retry.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                got => break got?,
+                bytes_read => break bytes_read?,
             }
         };
-        if got == 0 {
-            let seen = String::from_utf8_lossy(&self.bytes).into_owned();
+        if bytes_read == 0 {
+            let received = String::from_utf8_lossy(&self.bytes).into_owned();
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                format!("the connection closed after receiving {seen:?}"),
+                format!("the connection closed after receiving {received:?}"),
             )
             .into());
         }
-        self.bytes.extend_from_slice(&chunk[..got]);
+        self.bytes.extend_from_slice(&chunk[..bytes_read]);
         Ok(())
     }
 
     fn take(&mut self, count: usize) -> Result<Vec<u8>> {
         while self.bytes.len() < count {
-            self.more()?;
+            self.fill_buffer()?;
         }
         Ok(self.bytes.drain(..count).collect())
     }
 
     /// Consumes input through `delimiter` and returns the bytes before it.
-    fn take_until(&mut self, mark: &[u8]) -> Result<Vec<u8>> {
+    fn take_until(&mut self, delimiter: &[u8]) -> Result<Vec<u8>> {
         loop {
-            if let Some(at) = self.bytes.windows(mark.len()).position(|window| window == mark) {
+            if let Some(at) = self
+                .bytes
+                .windows(delimiter.len())
+                .position(|window| window == delimiter)
+            {
                 let taken = self.bytes.drain(..at).collect();
-                self.bytes.drain(..mark.len());
+                self.bytes.drain(..delimiter.len());
                 return Ok(taken);
             }
-            self.more()?;
+            self.fill_buffer()?;
         }
     }
 
@@ -335,16 +339,16 @@ mod tests {
     use super::*;
 
     /// A stream that returns fixed bytes on read and discards writes.
-    struct Canned<'a>(&'a [u8]);
+    struct CannedStream<'a>(&'a [u8]);
 
-    impl Read for Canned<'_> {
+    impl Read for CannedStream<'_> {
         fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
             // Return one byte per read, because parsing must not depend on packet boundaries.
             self.0.read(&mut buf[..1])
         }
     }
 
-    impl Write for Canned<'_> {
+    impl Write for CannedStream<'_> {
         fn write(&mut self, buf: &[u8]) -> std::io::Result<usize> {
             Ok(buf.len())
         }
@@ -355,10 +359,10 @@ mod tests {
     }
 
     #[test]
-    fn names_keep_their_case_and_chunks_are_joined() {
+    fn header_case_is_preserved_and_chunks_are_reassembled() {
         let wire = b"HTTP/1.1 200 OK\r\nx-Consul-INDEX: 7\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n";
 
-        let response = exchange(&mut Canned(wire), b"GET / HTTP/1.1\r\n\r\n").unwrap();
+        let response = exchange(&mut CannedStream(wire), b"GET / HTTP/1.1\r\n\r\n").unwrap();
 
         assert_eq!(response.body, b"abc");
         assert_eq!(response.header("x-Consul-INDEX"), Some("7"));
@@ -366,14 +370,14 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_ends_early_is_an_error() {
+    fn truncated_response_is_an_error() {
         assert!(
             exchange(
-                &mut Canned(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab"),
+                &mut CannedStream(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab"),
                 b""
             )
             .is_err()
         );
-        assert!(exchange(&mut Canned(b""), b"").is_err());
+        assert!(exchange(&mut CannedStream(b""), b"").is_err());
     }
 }

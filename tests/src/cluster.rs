@@ -11,16 +11,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::server::{Options, Seat, Server, free_port};
-use crate::wait::until;
+use crate::server::{NodeConfig, Server, ServerOptions, free_port};
+use crate::wait::wait_until;
 
 /// Timeout for the servers to agree on a leader or on their state.
-const AGREE_LIMIT: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Servers that are configured to join each other, addressed by number.
 #[derive(Debug)]
 pub struct Cluster {
-    seats: Vec<Seat>,
+    node_configs: Vec<NodeConfig>,
     hcl: String,
     token: String,
     servers: Vec<Option<Server>>,
@@ -33,22 +33,22 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns an error if no port is free.
-    pub fn plan(count: usize, expect: usize) -> Result<Self> {
-        let seats = (0..count)
-            .map(|number| seat(number, Ipv4Addr::LOCALHOST, expect))
+    pub fn new(count: usize, expect: usize) -> Result<Self> {
+        let node_configs = (0..count)
+            .map(|number| node_config(number, Ipv4Addr::LOCALHOST, expect))
             .collect::<Result<_>>()?;
-        Ok(Self::of(seats))
+        Ok(Self::from_configs(node_configs))
     }
 
     /// Creates a cluster from node configurations, and sets each node's `retry_join` to all of the nodes.
-    pub fn of(mut seats: Vec<Seat>) -> Self {
-        let join: Vec<String> = seats.iter().map(join_address).collect();
-        for seat in &mut seats {
-            seat.join.clone_from(&join);
+    pub fn from_configs(mut node_configs: Vec<NodeConfig>) -> Self {
+        let join: Vec<String> = node_configs.iter().map(join_address).collect();
+        for node_config in &mut node_configs {
+            node_config.retry_join.clone_from(&join);
         }
-        let servers = seats.iter().map(|_| None).collect();
+        let servers = node_configs.iter().map(|_| None).collect();
         Self {
-            seats,
+            node_configs,
             hcl: String::new(),
             token: String::new(),
             servers,
@@ -80,7 +80,7 @@ impl Cluster {
     ///
     /// Returns an error if a server exits or does not become ready.
     pub fn start(&mut self) -> Result<()> {
-        for number in 0..self.seats.len() {
+        for number in 0..self.node_configs.len() {
             if self.servers[number].is_none() {
                 self.launch(number)?;
             }
@@ -102,14 +102,14 @@ impl Cluster {
     /// # Errors
     ///
     /// See [`Self::launch`].
-    pub fn launch_with(&mut self, number: usize, change: impl FnOnce(&mut Options)) -> Result<()> {
-        let mut options = Options {
-            seat: Some(self.seats[number].clone()),
+    pub fn launch_with(&mut self, number: usize, customize: impl FnOnce(&mut ServerOptions)) -> Result<()> {
+        let mut options = ServerOptions {
+            node_config: Some(self.node_configs[number].clone()),
             hcl: self.hcl.clone(),
             token: self.token.clone(),
-            ..Options::default()
+            ..ServerOptions::default()
         };
-        change(&mut options);
+        customize(&mut options);
         self.servers[number] = Some(Server::launch(options)?);
         Ok(())
     }
@@ -120,7 +120,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns an error if the agent exits or does not become ready.
-    pub fn client_agent(&self, name: &str) -> Result<Server> {
+    pub fn start_client_agent(&self, name: &str) -> Result<Server> {
         let mut agent = self.launch_client_agent(name, "")?;
         agent.await_ready()?;
         Ok(agent)
@@ -132,15 +132,15 @@ impl Cluster {
     ///
     /// Returns an error if the process cannot be spawned.
     pub fn launch_client_agent(&self, name: &str, hcl: &str) -> Result<Server> {
-        let mut seat = seat(0, Ipv4Addr::LOCALHOST, 0)?;
-        name.clone_into(&mut seat.name);
-        seat.join = self.seats.iter().map(join_address).collect();
-        Server::launch(Options {
-            seat: Some(seat),
+        let mut node_config = node_config(0, Ipv4Addr::LOCALHOST, 0)?;
+        name.clone_into(&mut node_config.name);
+        node_config.retry_join = self.node_configs.iter().map(join_address).collect();
+        Server::launch(ServerOptions {
+            node_config: Some(node_config),
             hcl: format!("{} {hcl}", self.hcl),
             token: self.token.clone(),
             client: true,
-            ..Options::default()
+            ..ServerOptions::default()
         })
     }
 
@@ -150,17 +150,21 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns an error if no port is free.
-    pub fn add(&mut self) -> Result<usize> {
-        let mut seat = seat(self.seats.len(), Ipv4Addr::LOCALHOST, self.seats[0].expect)?;
-        seat.join = self.seats.iter().map(join_address).collect();
-        self.seats.push(seat);
+    pub fn add_server(&mut self) -> Result<usize> {
+        let mut node_config = node_config(
+            self.node_configs.len(),
+            Ipv4Addr::LOCALHOST,
+            self.node_configs[0].bootstrap_expect,
+        )?;
+        node_config.retry_join = self.node_configs.iter().map(join_address).collect();
+        self.node_configs.push(node_config);
         self.servers.push(None);
-        Ok(self.seats.len() - 1)
+        Ok(self.node_configs.len() - 1)
     }
 
     /// Returns a server's node configuration, so that a test can change it before launch.
-    pub fn seat_mut(&mut self, number: usize) -> &mut Seat {
-        &mut self.seats[number]
+    pub fn node_config_mut(&mut self, number: usize) -> &mut NodeConfig {
+        &mut self.node_configs[number]
     }
 
     /// Waits until all launched servers are ready.
@@ -183,8 +187,11 @@ impl Cluster {
     }
 
     /// Returns the numbers of all launched servers except `excluded`.
-    pub fn others(&self, than: usize) -> Vec<usize> {
-        self.all().into_iter().filter(|&number| number != than).collect()
+    pub fn others(&self, excluded: usize) -> Vec<usize> {
+        self.all()
+            .into_iter()
+            .filter(|&number| number != excluded)
+            .collect()
     }
 
     /// Returns the server with this number.
@@ -218,8 +225,11 @@ impl Cluster {
     }
 
     /// Returns the HTTP addresses of the given servers.
-    pub fn http(&self, of: &[usize]) -> Vec<SocketAddr> {
-        of.iter().map(|&number| self.server(number).http()).collect()
+    pub fn http_addrs(&self, numbers: &[usize]) -> Vec<SocketAddr> {
+        numbers
+            .iter()
+            .map(|&number| self.server(number).http_addr())
+            .collect()
     }
 
     /// Waits until the servers in `among` agree on a leader that is one of them, and returns its number.
@@ -227,23 +237,23 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns an error on timeout.
-    pub fn leader(&self, among: &[usize]) -> Result<usize> {
-        until("the servers to agree on a leader", AGREE_LIMIT, || {
+    pub fn await_leader(&self, among: &[usize]) -> Result<usize> {
+        wait_until("the servers to agree on a leader", CONVERGENCE_TIMEOUT, || {
             let mut found = None;
             for &number in among {
-                let answer = self.server(number).get("/v1/status/leader")?.json()?;
-                let named = among.iter().copied().find(|&other| {
-                    let seat = self.server(other).seat();
-                    answer == json!(format!("{}:{}", seat.address, seat.server))
+                let response = self.server(number).get("/v1/status/leader")?.json()?;
+                let reported = among.iter().copied().find(|&other| {
+                    let node_config = self.server(other).node_config();
+                    response == json!(format!("{}:{}", node_config.address, node_config.server_port))
                 });
-                if named.is_none() || found.is_some() && found != named {
-                    bail!("server {number} reports the leader as {answer}");
+                if reported.is_none() || found.is_some() && found != reported {
+                    bail!("server {number} reports the leader as {response}");
                 }
-                found = named;
+                found = reported;
             }
             Ok(found)
         })
-        .with_context(|| self.words())
+        .with_context(|| self.log_tails())
     }
 
     /// Waits until stale reads on all servers in `among` return the same keys and sessions. Returns the keys
@@ -252,16 +262,16 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns an error if the servers still differ at the timeout.
-    pub fn same(&self, among: &[usize]) -> Result<BTreeMap<String, String>> {
-        let dump = until("the servers to converge", AGREE_LIMIT, || {
+    pub fn await_convergence(&self, among: &[usize]) -> Result<BTreeMap<String, String>> {
+        let dump = wait_until("the servers to converge", CONVERGENCE_TIMEOUT, || {
             let mut first: Option<(usize, Value)> = None;
             for &number in among {
-                let dump = dump(self.server(number))?;
+                let dump = dump_state(self.server(number))?;
                 match &first {
                     Some((other, expected)) if *expected != dump => {
                         bail!(
                             "state of server {number} differs from server {other}: {}",
-                            difference(expected, &dump)
+                            describe_difference(expected, &dump)
                         )
                     }
                     Some(_) => {}
@@ -270,21 +280,21 @@ impl Cluster {
             }
             Ok(first.map(|(_, dump)| dump))
         })
-        .with_context(|| self.words())?;
-        rows(&dump[0])
+        .with_context(|| self.log_tails())?;
+        decode_keys(&dump[0])
     }
 
     /// Returns the last log lines of every server.
-    pub fn words(&self) -> String {
-        let words = self.servers.iter().flatten().map(|server| {
+    pub fn log_tails(&self) -> String {
+        let tails = self.servers.iter().flatten().map(|server| {
             format!(
                 "---- {} (HTTP {}): {}",
                 server.node(),
-                server.http(),
+                server.http_addr(),
                 server.log_tail()
             )
         });
-        words.collect::<Vec<_>>().join("\n")
+        tails.collect::<Vec<_>>().join("\n")
     }
 
     /// Runs a test on this cluster. On failure, keeps each server's log and data directory and prints their
@@ -293,11 +303,11 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns the test's error.
-    pub fn trial(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+    pub fn run_test(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let result = test(&mut self);
         if result.is_err() {
-            let words = self.words();
-            writeln!(std::io::stderr(), "{words}")?;
+            let tails = self.log_tails();
+            writeln!(std::io::stderr(), "{tails}")?;
             for server in self.servers.iter_mut().flatten() {
                 let name = server.node().to_owned();
                 writeln!(std::io::stderr(), "{name}: {}", server.keep_files().display())?;
@@ -312,26 +322,26 @@ impl Cluster {
 /// # Errors
 ///
 /// Returns an error if no port is free.
-pub fn seat(number: usize, address: Ipv4Addr, expect: usize) -> Result<Seat> {
-    Ok(Seat {
+pub fn node_config(number: usize, address: Ipv4Addr, expect: usize) -> Result<NodeConfig> {
+    Ok(NodeConfig {
         name: format!("server-{number}"),
         address,
-        http: free_port()?,
-        server: free_port()?,
-        serf_lan: free_port()?,
-        expect,
-        join: Vec::new(),
+        http_port: free_port()?,
+        server_port: free_port()?,
+        serf_lan_port: free_port()?,
+        bootstrap_expect: expect,
+        retry_join: Vec::new(),
         namespace: None,
     })
 }
 
 /// Returns the address that other agents use to join this node.
-pub fn join_address(seat: &Seat) -> String {
-    format!("{}:{}", seat.address, seat.serf_lan)
+pub fn join_address(node_config: &NodeConfig) -> String {
+    format!("{}:{}", node_config.address, node_config.serf_lan_port)
 }
 
 /// Reads a server's keys, KV index and sessions from its local state, using stale reads.
-fn dump(server: &Server) -> Result<Value> {
+fn dump_state(server: &Server) -> Result<Value> {
     let keys = server.get("/v1/kv/?recurse&stale")?;
     ensure!(
         keys.status == 200 || keys.status == 404,
@@ -351,7 +361,7 @@ fn dump(server: &Server) -> Result<Value> {
     Ok(json!([rows, keys.index()?, sessions]))
 }
 
-fn rows(list: &Value) -> Result<BTreeMap<String, String>> {
+fn decode_keys(list: &Value) -> Result<BTreeMap<String, String>> {
     let rows = list
         .as_array()
         .context("the response has no JSON array of keys")?
@@ -368,7 +378,7 @@ fn rows(list: &Value) -> Result<BTreeMap<String, String>> {
 }
 
 /// Describes the first difference between two dumps.
-fn difference(expected: &Value, found: &Value) -> String {
+fn describe_difference(expected: &Value, found: &Value) -> String {
     let list = |dump: &Value| dump[0].as_array().cloned().unwrap_or_default();
     let (a, b) = (list(expected), list(found));
     let at = a.iter().zip(&b).position(|(a, b)| a != b);
@@ -387,6 +397,6 @@ fn difference(expected: &Value, found: &Value) -> String {
 /// # Errors
 ///
 /// Returns an error if the directory cannot be removed.
-pub fn wipe(server: &Server) -> Result<()> {
+pub fn wipe_data_dir(server: &Server) -> Result<()> {
     fs::remove_dir_all(server.data_dir()).context("failed to delete the server's data directory")
 }

@@ -37,7 +37,7 @@ pub struct Effect {
 pub struct History {
     rows: Rows,
     sessions: BTreeSet<String>,
-    undecided: Option<Effect>,
+    in_flight: Option<Effect>,
 }
 
 impl History {
@@ -54,24 +54,24 @@ impl History {
     /// Records the effect of a request that is about to be sent.
     pub fn begin(&mut self, effect: Effect) {
         debug_assert!(
-            self.undecided.is_none(),
+            self.in_flight.is_none(),
             "a client may have only one request in flight"
         );
-        self.undecided = Some(effect);
+        self.in_flight = Some(effect);
     }
 
     /// Applies the in-flight effect after a successful response. `created` is the ID of the session that the
     /// request created, if any.
-    pub fn acknowledged(&mut self, created: Option<String>) {
-        if let Some(effect) = self.undecided.take() {
+    pub fn acknowledge(&mut self, created: Option<String>) {
+        if let Some(effect) = self.in_flight.take() {
             apply(&effect, &mut self.rows, &mut self.sessions);
             self.sessions.extend(created);
         }
     }
 
     /// Discards the in-flight effect after a definite rejection. The effect must never become visible.
-    pub fn refused(&mut self) {
-        self.undecided = None;
+    pub fn reject(&mut self) {
+        self.in_flight = None;
     }
 
     /// Compares the history with the state found after a crash, and adopts that state if it is valid.
@@ -80,29 +80,29 @@ impl History {
     ///
     /// Returns an error if an acknowledged write is missing, a rejected write is present, or an effect is
     /// partially applied.
-    pub fn settle(&mut self, rows: &Rows, sessions: &BTreeSet<String>) -> Result<()> {
+    pub fn reconcile(&mut self, rows: &Rows, sessions: &BTreeSet<String>) -> Result<()> {
         if *rows == self.rows && *sessions == self.sessions {
-            self.undecided = None;
+            self.in_flight = None;
             return Ok(());
         }
-        let undecided = self.undecided.take();
-        if let Some(effect) = &undecided {
-            let (mut with_rows, mut with_sessions) = (self.rows.clone(), self.sessions.clone());
-            apply(effect, &mut with_rows, &mut with_sessions);
+        let in_flight = self.in_flight.take();
+        if let Some(effect) = &in_flight {
+            let (mut applied_rows, mut applied_sessions) = (self.rows.clone(), self.sessions.clone());
+            apply(effect, &mut applied_rows, &mut applied_sessions);
             if effect.creates_session {
-                let new: Vec<&String> = sessions.difference(&with_sessions).collect();
+                let new: Vec<&String> = sessions.difference(&applied_sessions).collect();
                 if let [id] = new[..] {
-                    with_sessions.insert(id.clone());
+                    applied_sessions.insert(id.clone());
                 }
             }
-            if *rows == with_rows && *sessions == with_sessions {
-                (self.rows, self.sessions) = (with_rows, with_sessions);
+            if *rows == applied_rows && *sessions == applied_sessions {
+                (self.rows, self.sessions) = (applied_rows, applied_sessions);
                 return Ok(());
             }
         }
         bail!(
             "stored state does not match the history: {}\nmissing sessions: {:?}, unexpected \
-             sessions: {:?}\nin flight: {undecided:?}",
+             sessions: {:?}\nin flight: {in_flight:?}",
             differences(&self.rows, rows),
             self.sessions.difference(sessions).collect::<Vec<_>>(),
             sessions.difference(&self.sessions).collect::<Vec<_>>(),
@@ -140,16 +140,16 @@ fn differences(expected: &Rows, found: &Rows) -> String {
 
 /// One client's knowledge of a lock that it shares with other clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Claim {
+pub enum LockClaim {
     /// The client never held the lock, or its last release was acknowledged.
     None,
     /// The client's acquire was acknowledged, and it has not sent a release.
     Held,
     /// The outcome of the client's last acquire or release is unknown.
-    Undecided,
+    Unknown,
 }
 
-impl Claim {
+impl LockClaim {
     /// Checks the claims of all clients, keyed by session ID, against the actual lock holder.
     ///
     /// # Errors
@@ -172,11 +172,11 @@ impl Claim {
                 "the lock was granted to session {id}, but the holder is {holder:?}"
             );
         } else if let Some(holder) = holder {
-            let may = claims
+            let is_allowed = claims
                 .iter()
-                .any(|(id, claim)| id == holder && *claim == Self::Undecided);
+                .any(|(id, claim)| id == holder && *claim == Self::Unknown);
             ensure!(
-                may,
+                is_allowed,
                 "session {holder} holds the lock, but has released it or never requested it"
             );
         }
@@ -189,11 +189,11 @@ impl Claim {
 /// # Errors
 ///
 /// Returns an error if an acknowledged increment is missing or a rejected one was applied.
-pub fn check_counter(value: u64, acknowledged: u64, undecided: u64) -> Result<()> {
-    let may = acknowledged..=acknowledged + undecided;
+pub fn check_counter(value: u64, acknowledged: u64, in_flight: u64) -> Result<()> {
+    let allowed = acknowledged..=acknowledged + in_flight;
     ensure!(
-        may.contains(&value),
-        "the counter is {value}, outside the allowed range {may:?}"
+        allowed.contains(&value),
+        "the counter is {value}, outside the allowed range {allowed:?}"
     );
     Ok(())
 }
@@ -209,7 +209,7 @@ mod tests {
         }
     }
 
-    fn sets(pairs: &[(&str, &str)]) -> Effect {
+    fn set_effect(pairs: &[(&str, &str)]) -> Effect {
         let rows = pairs
             .iter()
             .map(|(key, value)| ((*key).to_owned(), Some(row(value))))
@@ -234,82 +234,85 @@ mod tests {
     /// Returns a history with two acknowledged writes, followed by an in-flight write to two keys.
     fn history() -> History {
         let mut history = History::default();
-        history.begin(sets(&[("a", "1")]));
-        history.acknowledged(None);
-        history.begin(sets(&[("b", "1")]));
-        history.acknowledged(None);
-        history.begin(sets(&[("a", "2"), ("b", "2")]));
+        history.begin(set_effect(&[("a", "1")]));
+        history.acknowledge(None);
+        history.begin(set_effect(&[("b", "1")]));
+        history.acknowledge(None);
+        history.begin(set_effect(&[("a", "2"), ("b", "2")]));
         history
     }
 
     #[test]
-    fn an_undecided_effect_may_be_there_or_not() {
+    fn in_flight_effect_may_or_may_not_be_applied() {
         assert!(
             history()
-                .settle(&stored(&[("a", "1"), ("b", "1")]), &ids(&[]))
+                .reconcile(&stored(&[("a", "1"), ("b", "1")]), &ids(&[]))
                 .is_ok()
         );
         assert!(
             history()
-                .settle(&stored(&[("a", "2"), ("b", "2")]), &ids(&[]))
+                .reconcile(&stored(&[("a", "2"), ("b", "2")]), &ids(&[]))
                 .is_ok()
         );
     }
 
     #[test]
-    fn half_an_effect_is_a_complaint() {
+    fn partially_applied_effect_is_detected() {
         assert!(
             history()
-                .settle(&stored(&[("a", "2"), ("b", "1")]), &ids(&[]))
+                .reconcile(&stored(&[("a", "2"), ("b", "1")]), &ids(&[]))
                 .is_err()
         );
     }
 
     #[test]
-    fn a_lost_write_is_a_complaint() {
-        assert!(history().settle(&stored(&[("a", "1")]), &ids(&[])).is_err());
+    fn lost_write_is_detected() {
+        assert!(history().reconcile(&stored(&[("a", "1")]), &ids(&[])).is_err());
     }
 
     #[test]
-    fn a_refused_write_that_shows_is_a_complaint() {
+    fn visible_rejected_write_is_detected() {
         let mut history = history();
-        history.refused();
+        history.reject();
 
         assert!(
             history
-                .settle(&stored(&[("a", "2"), ("b", "2")]), &ids(&[]))
+                .reconcile(&stored(&[("a", "2"), ("b", "2")]), &ids(&[]))
                 .is_err()
         );
     }
 
     #[test]
-    fn what_was_settled_holds_from_then_on() {
+    fn reconciled_state_becomes_the_baseline() {
         let mut history = history();
         history
-            .settle(&stored(&[("a", "2"), ("b", "2")]), &ids(&[]))
+            .reconcile(&stored(&[("a", "2"), ("b", "2")]), &ids(&[]))
             .unwrap();
 
         assert!(
             history
-                .settle(&stored(&[("a", "1"), ("b", "1")]), &ids(&[]))
+                .reconcile(&stored(&[("a", "1"), ("b", "1")]), &ids(&[]))
                 .is_err()
         );
     }
 
     #[test]
-    fn sessions_follow_the_same_rules() {
+    fn lost_and_unexpected_sessions_are_detected() {
         let mut history = History::default();
         history.begin(Effect {
             creates_session: true,
             ..Effect::default()
         });
-        history.acknowledged(Some("s".to_owned()));
+        history.acknowledge(Some("s".to_owned()));
         assert!(
-            history.clone().settle(&Rows::new(), &ids(&[])).is_err(),
+            history.clone().reconcile(&Rows::new(), &ids(&[])).is_err(),
             "a lost acknowledged session should be detected"
         );
         assert!(
-            history.clone().settle(&Rows::new(), &ids(&["s", "t"])).is_err(),
+            history
+                .clone()
+                .reconcile(&Rows::new(), &ids(&["s", "t"]))
+                .is_err(),
             "an unexpected session should be detected"
         );
 
@@ -318,49 +321,49 @@ mod tests {
             ..Effect::default()
         });
         assert!(
-            history.clone().settle(&Rows::new(), &ids(&["s", "t"])).is_ok(),
+            history.clone().reconcile(&Rows::new(), &ids(&["s", "t"])).is_ok(),
             "a session from an in-flight create should be accepted"
         );
 
-        history.acknowledged(Some("t".to_owned()));
+        history.acknowledge(Some("t".to_owned()));
         history.begin(Effect {
             destroys_session: Some("s".to_owned()),
             ..Effect::default()
         });
-        history.acknowledged(None);
+        history.acknowledge(None);
         assert!(
-            history.settle(&Rows::new(), &ids(&["s", "t"])).is_err(),
+            history.reconcile(&Rows::new(), &ids(&["s", "t"])).is_err(),
             "a destroyed session that reappears should be detected"
         );
     }
 
     #[test]
-    fn claims_are_compared_with_the_holder() {
+    fn lock_claims_are_checked_against_the_holder() {
         let claims = |a, b| [("a".to_owned(), a), ("b".to_owned(), b)];
 
-        assert!(Claim::check(&claims(Claim::Held, Claim::None), Some("a")).is_ok());
-        assert!(Claim::check(&claims(Claim::None, Claim::Undecided), Some("b")).is_ok());
-        assert!(Claim::check(&claims(Claim::None, Claim::Undecided), None).is_ok());
+        assert!(LockClaim::check(&claims(LockClaim::Held, LockClaim::None), Some("a")).is_ok());
+        assert!(LockClaim::check(&claims(LockClaim::None, LockClaim::Unknown), Some("b")).is_ok());
+        assert!(LockClaim::check(&claims(LockClaim::None, LockClaim::Unknown), None).is_ok());
         assert!(
-            Claim::check(&claims(Claim::Held, Claim::None), None).is_err(),
+            LockClaim::check(&claims(LockClaim::Held, LockClaim::None), None).is_err(),
             "a lost acknowledged lock should be detected"
         );
         assert!(
-            Claim::check(&claims(Claim::Held, Claim::Undecided), Some("b")).is_err(),
+            LockClaim::check(&claims(LockClaim::Held, LockClaim::Unknown), Some("b")).is_err(),
             "a lock that moved to another session should be detected"
         );
         assert!(
-            Claim::check(&claims(Claim::Held, Claim::Held), Some("a")).is_err(),
+            LockClaim::check(&claims(LockClaim::Held, LockClaim::Held), Some("a")).is_err(),
             "two simultaneous holders should be detected"
         );
         assert!(
-            Claim::check(&claims(Claim::None, Claim::None), Some("a")).is_err(),
+            LockClaim::check(&claims(LockClaim::None, LockClaim::None), Some("a")).is_err(),
             "a released lock that is held again should be detected"
         );
     }
 
     #[test]
-    fn a_counter_may_only_count_steps_that_were_asked_for() {
+    fn counter_must_be_within_acknowledged_and_in_flight_increments() {
         assert!(check_counter(5, 5, 0).is_ok());
         assert!(check_counter(6, 5, 1).is_ok());
         assert!(check_counter(4, 5, 1).is_err());

@@ -22,17 +22,19 @@
 mod bank;
 mod client;
 mod cluster;
+mod fake_s3;
 mod history;
 mod load;
 mod server;
-mod store;
 mod wait;
 
 pub use bank::Bank;
 pub use client::{Client, Response, exchange};
-pub use cluster::{Cluster, join_address, seat, wipe};
-pub use history::{Claim, Effect, History, Row, Rows, check_counter};
-pub use load::{Load, Told};
-pub use server::{Options, Seat, Server, binary, consul, free_port, is_consul, run};
-pub use store::Store;
-pub use wait::until;
+pub use cluster::{Cluster, join_address, node_config, wipe_data_dir};
+pub use fake_s3::FakeS3;
+pub use history::{Effect, History, LockClaim, Row, Rows, check_counter};
+pub use load::{Load, WriteHistory};
+pub use server::{
+    NodeConfig, Server, ServerOptions, binary, consul_binary, free_port, is_consul, run_binary,
+};
+pub use wait::wait_until;

@@ -21,28 +21,28 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::client::{Client, Response};
-use crate::wait::until;
+use crate::wait::wait_until;
 
-const ANSWER_LIMIT: Duration = Duration::from_secs(20);
-const PROGRESS_LIMIT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before a worker retries after a failed request.
-pub(crate) const PAUSE: Duration = Duration::from_millis(5);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Workers per server in a batching load. With two servers, this is twice the number of in-flight proposals
 /// at which the leader starts batching.
-const CROWD_OF_EACH: usize = 16;
+const BATCHING_WORKERS_PER_SERVER: usize = 16;
 
 /// Worker threads that write until stopped.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
-    workers: Vec<JoinHandle<Result<Told>>>,
+    workers: Vec<JoinHandle<Result<WriteHistory>>>,
 }
 
 impl Load {
     /// Starts enough workers per address to make the leader batch their proposals.
-    pub fn crowd(name: &str, addresses: &[SocketAddr]) -> Self {
-        Self::start(name, &addresses.repeat(CROWD_OF_EACH))
+    pub fn start_batching(name: &str, addresses: &[SocketAddr]) -> Self {
+        Self::start(name, &addresses.repeat(BATCHING_WORKERS_PER_SERVER))
     }
 
     /// Starts one worker per address. `name` is the key prefix, and must be unique among loads.
@@ -68,11 +68,11 @@ impl Load {
     ///
     /// Returns an error on timeout.
     pub fn await_more(&self, writes: u64) -> Result<()> {
-        let wanted = self.acknowledged.load(Ordering::Relaxed) + writes;
-        until("more writes to be acknowledged", PROGRESS_LIMIT, || {
-            let ended = self.workers.iter().any(JoinHandle::is_finished);
-            let enough = self.acknowledged.load(Ordering::Relaxed) >= wanted;
-            Ok((enough || ended).then_some(()))
+        let target = self.acknowledged.load(Ordering::Relaxed) + writes;
+        wait_until("more writes to be acknowledged", PROGRESS_TIMEOUT, || {
+            let has_exited = self.workers.iter().any(JoinHandle::is_finished);
+            let enough = self.acknowledged.load(Ordering::Relaxed) >= target;
+            Ok((enough || has_exited).then_some(()))
         })
     }
 
@@ -81,7 +81,7 @@ impl Load {
     /// # Errors
     ///
     /// Returns an error if a worker saw a consistency violation or panicked.
-    pub fn stop(mut self) -> Result<Vec<Told>> {
+    pub fn stop(mut self) -> Result<Vec<WriteHistory>> {
         self.stop.store(true, Ordering::Relaxed);
         self.workers
             .drain(..)
@@ -98,9 +98,9 @@ impl Drop for Load {
 
 /// The writes that one worker sent, and their outcomes.
 #[derive(Debug, Clone, Default)]
-pub struct Told {
+pub struct WriteHistory {
     /// Write-once keys, each with its value and whether the write was acknowledged.
-    pub once: BTreeMap<String, (String, bool)>,
+    pub write_once: BTreeMap<String, (String, bool)>,
     /// Key of the worker's register.
     pub register: String,
     /// Highest register value that was acknowledged.
@@ -108,21 +108,21 @@ pub struct Told {
     /// Highest register value that was sent.
     pub sent: u64,
     /// Number of writes with an unknown outcome.
-    pub unclear: u64,
+    pub indeterminate: u64,
     /// Response or error of the last write with an unknown outcome.
-    pub last_unclear: String,
+    pub last_error: String,
     /// Longest interval between two acknowledged writes.
-    pub longest_pause: Duration,
+    pub longest_gap: Duration,
 }
 
-impl Told {
+impl WriteHistory {
     /// Checks this history against all stored keys.
     ///
     /// # Errors
     ///
     /// Returns an error if an acknowledged write is missing, or if a stored value was never sent.
     pub fn check(&self, stored: &BTreeMap<String, String>) -> Result<()> {
-        for (key, (value, acknowledged)) in &self.once {
+        for (key, (value, acknowledged)) in &self.write_once {
             match stored.get(key) {
                 Some(found) => ensure!(
                     found == value,
@@ -140,10 +140,10 @@ impl Told {
         self.check_register(number)
     }
 
-    fn note_unclear(&mut self, answer: &Result<Response>) {
-        self.unclear += 1;
-        self.last_unclear = match answer {
-            Ok(answer) => format!("{} {}", answer.status, answer.text()),
+    fn record_indeterminate(&mut self, response: &Result<Response>) {
+        self.indeterminate += 1;
+        self.last_error = match response {
+            Ok(response) => format!("{} {}", response.status, response.text()),
             Err(error) => format!("{error:#}"),
         };
     }
@@ -163,7 +163,7 @@ impl Told {
 struct Worker {
     client: Client,
     prefix: String,
-    told: Told,
+    history: WriteHistory,
     /// `ModifyIndex` of the register, if known from the last read.
     index: Option<u64>,
     sequence: u64,
@@ -171,78 +171,78 @@ struct Worker {
 
 impl Worker {
     fn new(prefix: String, address: SocketAddr) -> Self {
-        let told = Told {
+        let history = WriteHistory {
             register: format!("{prefix}/register"),
-            ..Told::default()
+            ..WriteHistory::default()
         };
         Self {
-            client: Client::new(address).with_timeout(ANSWER_LIMIT),
+            client: Client::new(address).with_timeout(REQUEST_TIMEOUT),
             prefix,
-            told,
+            history,
             index: None,
             sequence: 0,
         }
     }
 
-    fn run(mut self, stop: &AtomicBool, acknowledged: &AtomicU64) -> Result<Told> {
+    fn run(mut self, stop: &AtomicBool, acknowledged: &AtomicU64) -> Result<WriteHistory> {
         let mut last = Instant::now();
         while !stop.load(Ordering::Relaxed) {
-            let done = if self.sequence.is_multiple_of(2) {
+            let succeeded = if self.sequence.is_multiple_of(2) {
                 self.write_once()
             } else {
-                self.step_register()?
+                self.increment_register()?
             };
             self.sequence += 1;
-            if done {
+            if succeeded {
                 acknowledged.fetch_add(1, Ordering::Relaxed);
-                self.told.longest_pause = self.told.longest_pause.max(last.elapsed());
+                self.history.longest_gap = self.history.longest_gap.max(last.elapsed());
                 last = Instant::now();
             } else {
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_DELAY);
             }
         }
-        Ok(self.told)
+        Ok(self.history)
     }
 
     fn write_once(&mut self) -> bool {
         let key = format!("{}/{}", self.prefix, self.sequence);
         let value = format!("value of {key}");
-        let answer = self.client.put(&format!("/v1/kv/{key}"), &value);
-        let done = answer.as_ref().is_ok_and(Response::is_true);
-        if !done {
-            self.told.note_unclear(&answer);
+        let response = self.client.put(&format!("/v1/kv/{key}"), &value);
+        let succeeded = response.as_ref().is_ok_and(Response::is_true);
+        if !succeeded {
+            self.history.record_indeterminate(&response);
         }
-        self.told.once.insert(key, (value, done));
-        done
+        self.history.write_once.insert(key, (value, succeeded));
+        succeeded
     }
 
-    fn step_register(&mut self) -> Result<bool> {
+    fn increment_register(&mut self) -> Result<bool> {
         let Some(index) = self.index.take() else {
-            self.look("consistent")?;
+            self.read_register("consistent")?;
             return Ok(false);
         };
-        let next = self.told.acknowledged + 1;
-        self.told.sent = next;
-        let target = format!("/v1/kv/{}?cas={index}", self.told.register);
+        let next = self.history.acknowledged + 1;
+        self.history.sent = next;
+        let target = format!("/v1/kv/{}?cas={index}", self.history.register);
         match self.client.put(&target, next.to_string()) {
-            Ok(answer) if answer.is_true() => {
-                self.told.acknowledged = next;
+            Ok(response) if response.is_true() => {
+                self.history.acknowledged = next;
                 let mode = ["stale", "default", "consistent"][usize::try_from(self.sequence / 2 % 3)?];
-                self.look(mode)?;
+                self.read_register(mode)?;
                 Ok(true)
             }
-            Ok(answer) if answer.is_false() => {
+            Ok(response) if response.is_false() => {
                 // The index came from an up-to-date read, so only a delayed write with an unknown outcome can
                 // make the CAS fail.
                 ensure!(
-                    self.told.unclear > 0,
+                    self.history.indeterminate > 0,
                     "register {} changed without a write from its worker",
-                    self.told.register
+                    self.history.register
                 );
                 Ok(false)
             }
-            answer => {
-                self.told.note_unclear(&answer);
+            response => {
+                self.history.record_indeterminate(&response);
                 Ok(false)
             }
         }
@@ -250,45 +250,45 @@ impl Worker {
 
     /// Reads and checks the register. After a write with an unknown outcome, it may hold any value from the
     /// acknowledged one to the sent one.
-    fn look(&mut self, mode: &str) -> Result<()> {
-        let target = format!("/v1/kv/{}?{mode}", self.told.register);
-        let Ok(answer) = self.client.get(&target) else {
+    fn read_register(&mut self, mode: &str) -> Result<()> {
+        let target = format!("/v1/kv/{}?{mode}", self.history.register);
+        let Ok(response) = self.client.get(&target) else {
             return Ok(());
         };
-        let (number, index) = match answer.status {
+        let (number, index) = match response.status {
             404 => (0, 0),
-            200 => entry(&answer)?,
+            200 => parse_register(&response)?,
             _ => return Ok(()),
         };
-        self.told
+        self.history
             .check_register(number)
             .with_context(|| format!("{mode} read returned an invalid register value"))?;
-        self.told.acknowledged = number;
+        self.history.acknowledged = number;
         self.index = Some(index);
         Ok(())
     }
 }
 
-fn entry(answer: &Response) -> Result<(u64, u64)> {
-    let index = answer.entry()?["ModifyIndex"]
+fn parse_register(response: &Response) -> Result<(u64, u64)> {
+    let index = response.entry()?["ModifyIndex"]
         .as_u64()
         .context("the response has no ModifyIndex field")?;
-    Ok((String::from_utf8(answer.value()?)?.parse()?, index))
+    Ok((String::from_utf8(response.value()?)?.parse()?, index))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn told() -> Told {
-        let once = [("once/1", true), ("once/2", false)]
+    fn history() -> WriteHistory {
+        let write_once = [("once/1", true), ("once/2", false)]
             .map(|(key, acknowledged)| (key.to_owned(), ("v".to_owned(), acknowledged)));
-        Told {
-            once: once.into(),
+        WriteHistory {
+            write_once: write_once.into(),
             register: "register".to_owned(),
             acknowledged: 5,
             sent: 6,
-            ..Told::default()
+            ..WriteHistory::default()
         }
     }
 
@@ -299,19 +299,19 @@ mod tests {
     }
 
     #[test]
-    fn what_was_unclear_may_be_there_or_not() {
+    fn indeterminate_write_may_or_may_not_be_applied() {
         for number in ["5", "6"] {
-            told()
+            history()
                 .check(&stored(&[("once/1", "v"), ("register", number)]))
                 .unwrap();
         }
-        told()
+        history()
             .check(&stored(&[("once/1", "v"), ("once/2", "v"), ("register", "5")]))
             .unwrap();
     }
 
     #[test]
-    fn a_bad_history_is_seen() {
+    fn invalid_history_is_detected() {
         for rows in [
             &[("once/1", "v")][..],
             &[("register", "5")],
@@ -319,7 +319,7 @@ mod tests {
             &[("once/1", "v"), ("register", "4")],
             &[("once/1", "v"), ("register", "7")],
         ] {
-            assert!(told().check(&stored(rows)).is_err(), "{rows:?}");
+            assert!(history().check(&stored(rows)).is_err(), "{rows:?}");
         }
     }
 }

@@ -14,20 +14,20 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::client::{Client, Response};
-use crate::wait::until;
+use crate::wait::wait_until;
 
 /// Timeout for a server to become ready. Consul needs about ten seconds to bootstrap.
-const START_LIMIT: Duration = Duration::from_secs(60);
-const STOP_LIMIT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Start of the test port range. It is below the ephemeral range, so that no outgoing connection takes a
 /// server's port between a kill and a restart.
 const FIRST_PORT: u16 = 11_000;
 /// Number of ports reserved for each test process.
-const PORTS: u16 = 2_000;
+const PORTS_PER_PROCESS: u16 = 2_000;
 /// Maximum number of concurrent test processes.
-const PROCESSES: u16 = 9;
+const MAX_PROCESSES: u16 = 9;
 /// Node name of a standalone server.
-pub(crate) const NODE: &str = "node-under-test";
+pub(crate) const NODE_NAME: &str = "node-under-test";
 
 /// Returns the path of the binary under test.
 ///
@@ -69,20 +69,20 @@ pub fn is_consul() -> Result<bool> {
 /// # Errors
 ///
 /// Returns an error if the binary cannot be run.
-pub fn consul() -> Result<Option<PathBuf>> {
-    let named = std::env::var_os("CONSUL_BIN").map(PathBuf::from);
-    let path = named.or_else(|| {
-        let folders = std::env::var_os("PATH")?;
-        std::env::split_paths(&folders)
-            .map(|folder| folder.join("consul"))
+pub fn consul_binary() -> Result<Option<PathBuf>> {
+    let from_env = std::env::var_os("CONSUL_BIN").map(PathBuf::from);
+    let path = from_env.or_else(|| {
+        let dirs = std::env::var_os("PATH")?;
+        std::env::split_paths(&dirs)
+            .map(|dir| dir.join("consul"))
             .find(|path| path.is_file())
     });
     let Some(path) = path else {
         return Ok(None);
     };
-    let said = Command::new(&path).arg("version").output();
-    let said = said.with_context(|| path.display().to_string())?;
-    Ok(said.stdout.starts_with(b"Consul").then_some(path))
+    let output = Command::new(&path).arg("version").output();
+    let output = output.with_context(|| path.display().to_string())?;
+    Ok(output.stdout.starts_with(b"Consul").then_some(path))
 }
 
 /// Runs the binary under test to completion and returns its output.
@@ -90,7 +90,7 @@ pub fn consul() -> Result<Option<PathBuf>> {
 /// # Errors
 ///
 /// Returns an error if the process cannot be spawned.
-pub fn run(args: &[&str]) -> Result<Output> {
+pub fn run_binary(args: &[&str]) -> Result<Output> {
     Ok(Command::new(binary()?).args(args).stdin(Stdio::null()).output()?)
 }
 
@@ -103,8 +103,8 @@ pub fn run(args: &[&str]) -> Result<Output> {
 pub fn free_port() -> Result<u16> {
     static OFFSET: AtomicU16 = AtomicU16::new(0);
     let first = first_port()?;
-    for _ in 0..PORTS {
-        let port = first + OFFSET.fetch_add(1, Ordering::Relaxed) % PORTS;
+    for _ in 0..PORTS_PER_PROCESS {
+        let port = first + OFFSET.fetch_add(1, Ordering::Relaxed) % PORTS_PER_PROCESS;
         if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
             return Ok(port);
         }
@@ -115,65 +115,65 @@ pub fn free_port() -> Result<u16> {
 /// Returns the first port of the range that this process reserves with a lock file. The reservation keeps
 /// other test processes from taking a killed server's ports before it restarts.
 fn first_port() -> Result<u16> {
-    static MINE: Mutex<Option<(u16, File)>> = Mutex::new(None);
-    let mut mine = MINE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((first, _)) = *mine {
+    static RESERVED: Mutex<Option<(u16, File)>> = Mutex::new(None);
+    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((first, _)) = *reserved {
         return Ok(first);
     }
-    for number in 0..PROCESSES {
+    for number in 0..MAX_PROCESSES {
         let path = std::env::temp_dir().join(format!("lictor-test-ports-{number}"));
         // Try to open the file read-only first, because another user may own it.
-        let claim = File::open(&path).or_else(|_| File::create(&path));
-        let claim = claim.with_context(|| path.display().to_string())?;
-        match claim.try_lock() {
+        let lock_file = File::open(&path).or_else(|_| File::create(&path));
+        let lock_file = lock_file.with_context(|| path.display().to_string())?;
+        match lock_file.try_lock() {
             Ok(()) => {
-                let first = FIRST_PORT + number * PORTS;
-                *mine = Some((first, claim));
+                let first = FIRST_PORT + number * PORTS_PER_PROCESS;
+                *reserved = Some((first, lock_file));
                 return Ok(first);
             }
             Err(TryLockError::WouldBlock) => {}
             Err(TryLockError::Error(error)) => return Err(error).with_context(|| path.display().to_string()),
         }
     }
-    bail!("no free port range: {PROCESSES} test processes are already running")
+    bail!("no free port range: {MAX_PROCESSES} test processes are already running")
 }
 
 /// A node's name, addresses and join settings.
 #[derive(Debug, Clone)]
-pub struct Seat {
+pub struct NodeConfig {
     /// The node name.
     pub name: String,
     /// The bind and client address.
     pub address: Ipv4Addr,
     /// The HTTP API port.
-    pub http: u16,
+    pub http_port: u16,
     /// The server RPC port.
-    pub server: u16,
+    pub server_port: u16,
     /// The Serf LAN port, which other agents use to join.
-    pub serf_lan: u16,
+    pub serf_lan_port: u16,
     /// The value of `-bootstrap-expect`.
-    pub expect: usize,
+    pub bootstrap_expect: usize,
     /// The `-retry-join` addresses, as `host:port`.
-    pub join: Vec<String>,
+    pub retry_join: Vec<String>,
     /// The network namespace to run in, if any.
     pub namespace: Option<String>,
 }
 
-impl Seat {
+impl NodeConfig {
     /// Returns the configuration of a standalone server on loopback.
     ///
     /// # Errors
     ///
     /// Returns an error if no port is free.
-    pub fn alone() -> Result<Self> {
+    pub fn standalone() -> Result<Self> {
         Ok(Self {
-            name: NODE.to_owned(),
+            name: NODE_NAME.to_owned(),
             address: Ipv4Addr::LOCALHOST,
-            http: free_port()?,
-            server: free_port()?,
-            serf_lan: free_port()?,
-            expect: 1,
-            join: Vec::new(),
+            http_port: free_port()?,
+            server_port: free_port()?,
+            serf_lan_port: free_port()?,
+            bootstrap_expect: 1,
+            retry_join: Vec::new(),
             namespace: None,
         })
     }
@@ -181,9 +181,9 @@ impl Seat {
     fn hcl(&self) -> Result<String> {
         Ok(format!(
             "ports {{\n http = {}\n server = {}\n serf_lan = {}\n serf_wan = {}\n dns = -1\n grpc = -1\n grpc_tls = -1\n}}\n",
-            self.http,
-            self.server,
-            self.serf_lan,
+            self.http_port,
+            self.server_port,
+            self.serf_lan_port,
             free_port()?
         ))
     }
@@ -191,9 +191,9 @@ impl Seat {
 
 /// Options for launching a server.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub struct ServerOptions {
     /// The node's name and addresses. Default: a standalone server on loopback.
-    pub seat: Option<Seat>,
+    pub node_config: Option<NodeConfig>,
     /// The executable to run. Default: the binary under test.
     pub program: Option<PathBuf>,
     /// Extra HCL configuration.
@@ -216,8 +216,8 @@ pub struct Options {
 #[derive(Debug)]
 pub struct Server {
     child: Child,
-    seat: Seat,
-    options: Options,
+    node_config: NodeConfig,
+    options: ServerOptions,
     args: Vec<String>,
     data_dir: PathBuf,
     /// Contains the log, and the data directory unless the test specified one.
@@ -231,7 +231,7 @@ impl Server {
     ///
     /// Returns an error if the server exits or does not become ready.
     pub fn start() -> Result<Self> {
-        Self::with(Options::default())
+        Self::start_with(ServerOptions::default())
     }
 
     /// Starts a server with the given options and waits until it is ready.
@@ -239,7 +239,7 @@ impl Server {
     /// # Errors
     ///
     /// See [`Self::start`].
-    pub fn with(options: Options) -> Result<Self> {
+    pub fn start_with(options: ServerOptions) -> Result<Self> {
         let mut server = Self::launch(options)?;
         server.await_ready()?;
         Ok(server)
@@ -250,18 +250,21 @@ impl Server {
     /// # Errors
     ///
     /// Returns an error if the process cannot be spawned.
-    pub fn launch(options: Options) -> Result<Self> {
+    pub fn launch(options: ServerOptions) -> Result<Self> {
         let temp = tempfile::Builder::new().prefix("lictor-test-").tempdir()?;
         let data_dir = options
             .data_dir
             .clone()
             .unwrap_or_else(|| temp.path().join("data"));
-        let seat = options.seat.clone().map_or_else(Seat::alone, Ok)?;
-        let args = arguments(&seat, &options, &data_dir)?;
-        let child = spawn(&args, &seat, &options, temp.path())?;
+        let node_config = options
+            .node_config
+            .clone()
+            .map_or_else(NodeConfig::standalone, Ok)?;
+        let args = arguments(&node_config, &options, &data_dir)?;
+        let child = spawn(&args, &node_config, &options, temp.path())?;
         Ok(Self {
             child,
-            seat,
+            node_config,
             options,
             args,
             data_dir,
@@ -276,29 +279,32 @@ impl Server {
     /// Returns an error if the process exits first, or on timeout.
     pub fn await_ready(&mut self) -> Result<()> {
         let mut client = self.client().with_timeout(Duration::from_secs(5));
-        let leader = until("the server to become ready", START_LIMIT, || {
+        let leader = wait_until("the server to become ready", START_TIMEOUT, || {
             if let Some(status) = self.child.try_wait()? {
                 return Ok(Some(Err(status)));
             }
             let response = client.get("/v1/status/leader")?;
-            let leads =
+            let has_leader =
                 response.status == 200 && response.json()?.as_str().is_some_and(|leader| !leader.is_empty());
-            let target = format!("/v1/health/node/{}?token={}", self.seat.name, self.options.token);
+            let target = format!(
+                "/v1/health/node/{}?token={}",
+                self.node_config.name, self.options.token
+            );
             let health = client.get(&target)?;
-            Ok((leads && health.text().contains("serfHealth")).then_some(Ok(())))
+            Ok((has_leader && health.text().contains("serfHealth")).then_some(Ok(())))
         })
         .with_context(|| self.log_tail())?;
         leader.map_err(|status| anyhow::anyhow!("the server exited with {status}: {}", self.log_tail()))
     }
 
     /// Returns the address of the HTTP API.
-    pub fn http(&self) -> SocketAddr {
-        SocketAddr::from((self.seat.address, self.seat.http))
+    pub fn http_addr(&self) -> SocketAddr {
+        SocketAddr::from((self.node_config.address, self.node_config.http_port))
     }
 
     /// Returns the node's name and addresses.
-    pub fn seat(&self) -> &Seat {
-        &self.seat
+    pub fn node_config(&self) -> &NodeConfig {
+        &self.node_config
     }
 
     /// Returns the data directory.
@@ -312,18 +318,18 @@ impl Server {
     }
 
     /// Returns the process ID.
-    pub fn id(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Returns the node name.
     pub fn node(&self) -> &str {
-        &self.seat.name
+        &self.node_config.name
     }
 
     /// Returns a new HTTP client for this server.
     pub fn client(&self) -> Client {
-        Client::new(self.http())
+        Client::new(self.http_addr())
     }
 
     /// Sends a GET request on a new connection.
@@ -358,7 +364,7 @@ impl Server {
     /// # Errors
     ///
     /// Returns an error if the request fails or is rejected.
-    pub fn session(&self, body: &str) -> Result<String> {
+    pub fn create_session(&self, body: &str) -> Result<String> {
         let response = self.put("/v1/session/create", body)?;
         ensure!(response.status == 200, "{} {}", response.status, response.text());
         Ok(response.json()?["ID"]
@@ -372,14 +378,14 @@ impl Server {
     /// # Errors
     ///
     /// Returns an error if connecting or writing fails.
-    pub fn ask(&self, target: &str) -> Result<TcpStream> {
+    pub fn send_get(&self, target: &str) -> Result<TcpStream> {
         let mut stream = self.client().connect()?;
         write!(stream, "GET {target} HTTP/1.1\r\nHost: x\r\n\r\n")?;
         Ok(stream)
     }
 
     /// Sends a GET request from a background thread.
-    pub fn watch(&self, target: String) -> std::thread::JoinHandle<Result<Response>> {
+    pub fn spawn_get(&self, target: String) -> std::thread::JoinHandle<Result<Response>> {
         let mut client = self.client().with_timeout(Duration::from_secs(120));
         std::thread::spawn(move || client.get(&target))
     }
@@ -390,7 +396,7 @@ impl Server {
     ///
     /// Returns an error on timeout.
     pub fn await_open_connections(&self, count: usize) -> Result<()> {
-        until(
+        wait_until(
             "the HTTP connections to be established",
             Duration::from_secs(10),
             || Ok((self.open_connections()? >= count).then_some(())),
@@ -403,13 +409,13 @@ impl Server {
     /// # Errors
     ///
     /// Returns an error on timeout.
-    pub fn await_waiting_queries(&self, count: usize) -> Result<()> {
+    pub fn await_blocking_queries(&self, count: usize) -> Result<()> {
         let waiting = |page: &str| {
             let mut lines = page.lines();
             let depth = lines.find_map(|line| line.strip_prefix("lictor_queue_depth{queue=\"watches\"} "));
             depth.and_then(|depth| depth.parse::<usize>().ok())
         };
-        until(
+        wait_until(
             "the blocking queries to be registered",
             Duration::from_secs(60),
             || {
@@ -426,7 +432,7 @@ impl Server {
     ///
     /// Returns an error if `/proc` cannot be read.
     pub fn open_connections(&self) -> Result<usize> {
-        let local = format!("0100007F:{:04X}", self.seat.http);
+        let local = format!("0100007F:{:04X}", self.node_config.http_port);
         let table = fs::read_to_string("/proc/net/tcp")?;
         let established = |line: &&str| {
             let mut fields = line.split_whitespace();
@@ -440,8 +446,8 @@ impl Server {
     /// # Errors
     ///
     /// Returns an error if `/proc` cannot be read.
-    pub fn descriptors(&self) -> Result<usize> {
-        Ok(fs::read_dir(format!("/proc/{}/fd", self.id()))?.count())
+    pub fn open_fds(&self) -> Result<usize> {
+        Ok(fs::read_dir(format!("/proc/{}/fd", self.pid()))?.count())
     }
 
     /// Sends a signal to the process.
@@ -460,8 +466,8 @@ impl Server {
     /// Returns an error if the signal cannot be sent, or on timeout.
     pub fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)?;
-        until("all threads to stop after SIGSTOP", STOP_LIMIT, || {
-            for task in fs::read_dir(format!("/proc/{}/task", self.id()))? {
+        wait_until("all threads to stop after SIGSTOP", STOP_TIMEOUT, || {
+            for task in fs::read_dir(format!("/proc/{}/task", self.pid()))? {
                 let stat = fs::read_to_string(task?.path().join("stat"))?;
                 // The thread state follows the parenthesized command name.
                 if !stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" T")) {
@@ -489,8 +495,10 @@ impl Server {
     ///
     /// Returns an error on timeout.
     pub fn await_exit(&mut self) -> Result<ExitStatus> {
-        until("the server to exit", STOP_LIMIT, || Ok(self.child.try_wait()?))
-            .with_context(|| self.log_tail())
+        wait_until("the server to exit", STOP_TIMEOUT, || {
+            Ok(self.child.try_wait()?)
+        })
+        .with_context(|| self.log_tail())
     }
 
     /// Restarts a stopped server with the same arguments and data directory, without waiting for it.
@@ -499,7 +507,7 @@ impl Server {
     ///
     /// Returns an error if the process cannot be spawned.
     pub fn relaunch(&mut self) -> Result<()> {
-        self.child = spawn(&self.args, &self.seat, &self.options, self.temp.path())?;
+        self.child = spawn(&self.args, &self.node_config, &self.options, self.temp.path())?;
         Ok(())
     }
 
@@ -520,9 +528,9 @@ impl Server {
     /// # Errors
     ///
     /// See [`Self::relaunch`].
-    pub fn relaunch_at(&mut self, seat: Seat) -> Result<()> {
-        self.args = arguments(&seat, &self.options, &self.data_dir)?;
-        self.seat = seat;
+    pub fn relaunch_with_config(&mut self, node_config: NodeConfig) -> Result<()> {
+        self.args = arguments(&node_config, &self.options, &self.data_dir)?;
+        self.node_config = node_config;
         self.relaunch()
     }
 
@@ -548,7 +556,7 @@ impl Server {
     /// # Errors
     ///
     /// Returns an error if the process status cannot be read.
-    pub fn has_ended(&mut self) -> Result<bool> {
+    pub fn has_exited(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_some())
     }
 
@@ -571,7 +579,7 @@ impl Server {
     }
 
     fn memory_kib(&self, kind: &str) -> Result<u64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.id()))?;
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
         let line = status.lines().find_map(|line| line.strip_prefix(kind));
         let number = line.and_then(|line| line.trim().strip_suffix(" kB"));
         Ok(number
@@ -605,10 +613,16 @@ impl Drop for Server {
     }
 }
 
-fn arguments(seat: &Seat, options: &Options, data_dir: &Path) -> Result<Vec<String>> {
-    let address = seat.address.to_string();
+fn arguments(node_config: &NodeConfig, options: &ServerOptions, data_dir: &Path) -> Result<Vec<String>> {
+    let address = node_config.address.to_string();
     let mut args: Vec<String> = [
-        "agent", "-bind", &address, "-client", &address, "-node", &seat.name,
+        "agent",
+        "-bind",
+        &address,
+        "-client",
+        &address,
+        "-node",
+        &node_config.name,
     ]
     .map(str::to_owned)
     .into();
@@ -617,7 +631,7 @@ fn arguments(seat: &Seat, options: &Options, data_dir: &Path) -> Result<Vec<Stri
     } else {
         if !options.client {
             args.push("-server".to_owned());
-            args.push(format!("-bootstrap-expect={}", seat.expect));
+            args.push(format!("-bootstrap-expect={}", node_config.bootstrap_expect));
         }
         args.push("-data-dir".to_owned());
         args.push(
@@ -627,8 +641,8 @@ fn arguments(seat: &Seat, options: &Options, data_dir: &Path) -> Result<Vec<Stri
                 .to_owned(),
         );
     }
-    args.extend(["-hcl".to_owned(), seat.hcl()?]);
-    for other in &seat.join {
+    args.extend(["-hcl".to_owned(), node_config.hcl()?]);
+    for other in &node_config.retry_join {
         args.extend(["-retry-join".to_owned(), other.clone()]);
     }
     if !options.hcl.is_empty() {
@@ -638,10 +652,10 @@ fn arguments(seat: &Seat, options: &Options, data_dir: &Path) -> Result<Vec<Stri
     Ok(args)
 }
 
-fn spawn(args: &[String], seat: &Seat, options: &Options, dir: &Path) -> Result<Child> {
+fn spawn(args: &[String], node_config: &NodeConfig, options: &ServerOptions, dir: &Path) -> Result<Child> {
     let log = File::options().create(true).append(true).open(dir.join("log"))?;
     let binary = options.program.clone().map_or_else(binary, Ok)?;
-    let mut command = match &seat.namespace {
+    let mut command = match &node_config.namespace {
         // `ip netns exec` replaces itself with the server, so the child's PID is the server's.
         Some(namespace) => {
             let mut command = Command::new("ip");

@@ -13,24 +13,24 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use lictor_tests::{Claim, Client, Effect, History, Row, Rows, Server, check_counter};
+use lictor_tests::{Client, Effect, History, LockClaim, Row, Rows, Server, check_counter};
 
 const WORKERS: usize = 6;
 /// Number of keys per worker. Kept small so that each key sees every kind of change.
 const KEYS: usize = 8;
 /// Approximate number of additional keys per worker, which are written and deleted 100 at a time.
-const MANY: u64 = 400;
+const BULK_KEYS: u64 = 400;
 const SESSIONS_MAX: usize = 3;
 const LOAD_MS: std::ops::Range<u64> = 20..300;
 /// One in this many restarts is killed again during startup.
-const EARLY_KILL_IN: u64 = 6;
+const STARTUP_KILL_ONE_IN: u64 = 6;
 const COUNTER: &str = "/v1/kv/crash-shared/counter";
 const LOCK: &str = "/v1/kv/crash-shared/lock";
 
 /// A small xorshift64* generator, so that a seed reproduces the random choices.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
     }
@@ -53,7 +53,7 @@ struct Shared {
 }
 
 impl Shared {
-    fn saw(&self, index: u64) -> Result<()> {
+    fn observe_index(&self, index: u64) -> Result<()> {
         let mut highest = self
             .index
             .lock()
@@ -66,10 +66,10 @@ impl Shared {
 /// A client that owns the keys under `crash/N/` and the sessions named `crash-N`.
 struct Worker {
     number: usize,
-    dice: Dice,
+    rng: Rng,
     history: History,
     /// The session that this worker uses for the shared lock, and its claim on that lock.
-    claim: (String, Claim),
+    claim: (String, LockClaim),
     sequence: u64,
     acknowledged: u64,
 }
@@ -78,9 +78,9 @@ impl Worker {
     fn new(number: usize, seed: u64) -> Self {
         Self {
             number,
-            dice: Dice::new(seed + number as u64),
+            rng: Rng::new(seed + number as u64),
             history: History::default(),
-            claim: (String::new(), Claim::None),
+            claim: (String::new(), LockClaim::None),
             sequence: 0,
             acknowledged: 0,
         }
@@ -91,12 +91,12 @@ impl Worker {
     }
 
     fn pick_key(&mut self) -> String {
-        format!("{}{}", self.prefix(), self.dice.below(KEYS as u64))
+        format!("{}{}", self.prefix(), self.rng.below(KEYS as u64))
     }
 
     fn pick_session(&mut self) -> Option<String> {
         let count = self.history.sessions().len() as u64;
-        let n = (count > 0).then(|| self.dice.below(count))?;
+        let n = (count > 0).then(|| self.rng.below(count))?;
         self.history
             .sessions()
             .iter()
@@ -104,7 +104,7 @@ impl Worker {
             .cloned()
     }
 
-    fn fresh_value(&mut self) -> String {
+    fn next_value(&mut self) -> String {
         self.sequence += 1;
         format!("{}-{}", self.number, self.sequence)
     }
@@ -121,16 +121,16 @@ impl Worker {
     }
 
     fn step(&mut self, client: &mut Client, shared: &Shared) -> Result<()> {
-        match self.dice.below(12) {
+        match self.rng.below(12) {
             0..=3 => self.write(client),
             4 => self.delete(client),
-            5 => self.write_several(client),
+            5 => self.write_txn(client),
             6 => self.create_session(client),
             7 => self.destroy_session(client),
-            8 => self.take_or_free_own_key(client),
-            9 => Self::count(client, shared),
-            10 => self.take_or_free_shared_lock(client),
-            _ => self.look(client, shared),
+            8 => self.toggle_own_lock(client),
+            9 => Self::increment_counter(client, shared),
+            10 => self.toggle_shared_lock(client),
+            _ => self.read_keys(client, shared),
         }
     }
 
@@ -145,15 +145,15 @@ impl Worker {
             response.text()
         );
         if response.is_true() {
-            self.history.acknowledged(None);
+            self.history.acknowledge(None);
         } else {
-            self.history.refused();
+            self.history.reject();
         }
         Ok(response.is_true())
     }
 
     fn write(&mut self, client: &mut Client) -> Result<()> {
-        let (key, value) = (self.pick_key(), self.fresh_value());
+        let (key, value) = (self.pick_key(), self.next_value());
         let session = self.history.rows().get(&key).and_then(|row| row.session.clone());
         let row = Row {
             value: value.clone(),
@@ -172,36 +172,40 @@ impl Worker {
 
     /// Deletes one key, or recursively deletes all of the worker's keys, its bulk keys or a subset of those.
     fn delete(&mut self, client: &mut Client) -> Result<()> {
-        let tree = match self.dice.below(12) {
+        let tree = match self.rng.below(12) {
             0..=1 => Some(self.prefix()),
             2 => Some(format!("{}many/", self.prefix())),
-            3 => Some(format!("{}many/{}", self.prefix(), self.dice.below(MANY / 100))),
+            3 => Some(format!(
+                "{}many/{}",
+                self.prefix(),
+                self.rng.below(BULK_KEYS / 100)
+            )),
             _ => None,
         };
-        let (target, gone) = if let Some(prefix) = tree {
+        let (target, deleted) = if let Some(prefix) = tree {
             let below = self.history.rows().keys().filter(|key| key.starts_with(&prefix));
             (format!("/v1/kv/{prefix}?recurse"), below.cloned().collect())
         } else {
             let key = self.pick_key();
             (format!("/v1/kv/{key}"), vec![key])
         };
-        let rows = gone.into_iter().map(|key| (key, None)).collect();
+        let rows = deleted.into_iter().map(|key| (key, None)).collect();
         self.history.begin(Effect {
             rows,
             ..Effect::default()
         });
         ensure!(client.delete(&target)?.is_true(), "a delete did not return true");
-        self.history.acknowledged(None);
+        self.history.acknowledge(None);
         Ok(())
     }
 
     /// Writes two keys in one transaction, or enough keys to fill several B+tree leaves.
-    fn write_several(&mut self, client: &mut Client) -> Result<()> {
-        let value = self.fresh_value();
-        let keys: Vec<String> = if self.dice.below(2) == 0 {
+    fn write_txn(&mut self, client: &mut Client) -> Result<()> {
+        let value = self.next_value();
+        let keys: Vec<String> = if self.rng.below(2) == 0 {
             vec![self.pick_key(), format!("{}pair", self.prefix())]
         } else {
-            let first = self.dice.below(MANY);
+            let first = self.rng.below(BULK_KEYS);
             let key = |number| format!("{}many/{number:03}", self.prefix());
             (first..first + 100).map(key).collect()
         };
@@ -229,7 +233,7 @@ impl Worker {
         });
         let response = client.put("/v1/txn", body)?;
         ensure!(response.status == 200, "{} {}", response.status, response.text());
-        self.history.acknowledged(None);
+        self.history.acknowledge(None);
         Ok(())
     }
 
@@ -248,7 +252,7 @@ impl Worker {
             .as_str()
             .context("the response has no ID field")?
             .to_owned();
-        self.history.acknowledged(Some(id));
+        self.history.acknowledge(Some(id));
         Ok(())
     }
 
@@ -285,8 +289,8 @@ impl Worker {
         Ok(())
     }
 
-    fn take_or_free_own_key(&mut self, client: &mut Client) -> Result<()> {
-        let (key, value) = (self.pick_key(), self.fresh_value());
+    fn toggle_own_lock(&mut self, client: &mut Client) -> Result<()> {
+        let (key, value) = (self.pick_key(), self.next_value());
         let holder = self.history.rows().get(&key).and_then(|row| row.session.clone());
         let (verb, session, after) = match (holder, self.pick_session()) {
             (Some(holder), _) => ("release", holder, None),
@@ -307,23 +311,23 @@ impl Worker {
     }
 
     /// Increments the shared counter with check-and-set.
-    fn count(client: &mut Client, shared: &Shared) -> Result<()> {
-        let seen = client.get(COUNTER)?;
-        let (index, value) = if seen.status == 404 {
+    fn increment_counter(client: &mut Client, shared: &Shared) -> Result<()> {
+        let current = client.get(COUNTER)?;
+        let (index, value) = if current.status == 404 {
             (0, 0)
         } else {
-            let index = seen.entry()?["ModifyIndex"]
+            let index = current.entry()?["ModifyIndex"]
                 .as_u64()
                 .context("the response has no ModifyIndex field")?;
-            (index, String::from_utf8(seen.value()?)?.parse::<u64>()?)
+            (index, String::from_utf8(current.value()?)?.parse::<u64>()?)
         };
-        let steps = || {
+        let increments = || {
             shared
                 .counter
                 .lock()
                 .map_err(|_| anyhow!("a worker thread panicked"))
         };
-        steps()?.1 += 1;
+        increments()?.1 += 1;
         let response = client.put(&format!("{COUNTER}?cas={index}"), (value + 1).to_string())?;
         ensure!(
             response.is_true() || response.is_false(),
@@ -331,48 +335,48 @@ impl Worker {
             response.status,
             response.text()
         );
-        let mut steps = steps()?;
-        steps.1 -= 1;
-        steps.0 += u64::from(response.is_true());
+        let mut increments = increments()?;
+        increments.1 -= 1;
+        increments.0 += u64::from(response.is_true());
         Ok(())
     }
 
-    fn take_or_free_shared_lock(&mut self, client: &mut Client) -> Result<()> {
-        if self.claim.1 == Claim::None {
+    fn toggle_shared_lock(&mut self, client: &mut Client) -> Result<()> {
+        if self.claim.1 == LockClaim::None {
             let Some(id) = self.pick_session() else {
                 return self.write(client);
             };
-            self.claim = (id, Claim::None);
+            self.claim = (id, LockClaim::None);
         }
         let (id, before) = self.claim.clone();
-        let verb = if before == Claim::Held {
+        let verb = if before == LockClaim::Held {
             "release"
         } else {
             "acquire"
         };
-        self.claim.1 = Claim::Undecided;
+        self.claim.1 = LockClaim::Unknown;
         let response = client.put(&format!("{LOCK}?{verb}={id}"), &id)?;
         self.claim.1 = match (before, response.is_true(), response.is_false()) {
-            (Claim::Held, true, _) | (Claim::None, _, true) => Claim::None,
-            (Claim::None, true, _) => Claim::Held,
+            (LockClaim::Held, true, _) | (LockClaim::None, _, true) => LockClaim::None,
+            (LockClaim::None, true, _) => LockClaim::Held,
             _ => bail!("{verb}: {} {}", response.status, response.text()),
         };
         Ok(())
     }
 
-    fn look(&mut self, client: &mut Client, shared: &Shared) -> Result<()> {
+    fn read_keys(&mut self, client: &mut Client, shared: &Shared) -> Result<()> {
         let response = client.get(&format!("/v1/kv/{}?recurse", self.prefix()))?;
         ensure!(
             response.status == 200 || response.status == 404,
             "{}",
             response.status
         );
-        shared.saw(response.index()?)
+        shared.observe_index(response.index()?)
     }
 
     /// Checks the stored keys and sessions against this worker's history.
-    fn settle(&mut self, client: &mut Client) -> Result<()> {
-        let rows = stored(client, &self.prefix())?;
+    fn reconcile(&mut self, client: &mut Client) -> Result<()> {
+        let rows = read_rows(client, &self.prefix())?;
         let name = format!("crash-{}", self.number);
         let list = client.get("/v1/session/list?consistent")?.json()?;
         let sessions: BTreeSet<String> = list
@@ -383,12 +387,12 @@ impl Worker {
             .filter_map(|session| Some(session["ID"].as_str()?.to_owned()))
             .collect();
         self.history
-            .settle(&rows, &sessions)
+            .reconcile(&rows, &sessions)
             .with_context(|| format!("history check failed for worker {}", self.number))
     }
 }
 
-fn stored(client: &mut Client, prefix: &str) -> Result<Rows> {
+fn read_rows(client: &mut Client, prefix: &str) -> Result<Rows> {
     let response = client.get(&format!("/v1/kv/{prefix}?recurse&consistent"))?;
     if response.status == 404 {
         return Ok(Rows::new());
@@ -397,11 +401,11 @@ fn stored(client: &mut Client, prefix: &str) -> Result<Rows> {
     list.as_array()
         .context("the response has no JSON array of keys")?
         .iter()
-        .map(row)
+        .map(parse_row)
         .collect()
 }
 
-fn row(entry: &serde_json::Value) -> Result<(String, Row)> {
+fn parse_row(entry: &serde_json::Value) -> Result<(String, Row)> {
     let key = entry["Key"]
         .as_str()
         .context("the response has no Key field")?
@@ -412,10 +416,10 @@ fn row(entry: &serde_json::Value) -> Result<(String, Row)> {
 }
 
 /// Runs all checks after a restart.
-fn settle(server: &Server, workers: &mut [Worker], shared: &Shared) -> Result<()> {
+fn verify_after_restart(server: &Server, workers: &mut [Worker], shared: &Shared) -> Result<()> {
     let mut client = server.client();
     for worker in workers.iter_mut() {
-        worker.settle(&mut client)?;
+        worker.reconcile(&mut client)?;
     }
     let counter = client.get(&format!("{COUNTER}?consistent"))?;
     let value = if counter.status == 404 {
@@ -423,23 +427,23 @@ fn settle(server: &Server, workers: &mut [Worker], shared: &Shared) -> Result<()
     } else {
         String::from_utf8(counter.value()?)?.parse()?
     };
-    let mut steps = shared
+    let mut increments = shared
         .counter
         .lock()
         .map_err(|_| anyhow!("a worker thread panicked"))?;
-    check_counter(value, steps.0, steps.1)?;
-    *steps = (value, 0);
+    check_counter(value, increments.0, increments.1)?;
+    *increments = (value, 0);
     let lock = client.get(&format!("{LOCK}?consistent"))?;
     let holder = if lock.status == 404 {
         None
     } else {
         lock.entry()?["Session"].as_str().map(str::to_owned)
     };
-    let claims: Vec<(String, Claim)> = workers.iter().map(|worker| worker.claim.clone()).collect();
-    Claim::check(&claims, holder.as_deref())?;
+    let claims: Vec<(String, LockClaim)> = workers.iter().map(|worker| worker.claim.clone()).collect();
+    LockClaim::check(&claims, holder.as_deref())?;
     for worker in workers.iter_mut() {
         let holds = holder.as_ref() == Some(&worker.claim.0);
-        worker.claim.1 = if holds { Claim::Held } else { Claim::None };
+        worker.claim.1 = if holds { LockClaim::Held } else { LockClaim::None };
     }
     let highest = *shared
         .index
@@ -463,11 +467,11 @@ fn settle(server: &Server, workers: &mut [Worker], shared: &Shared) -> Result<()
         probe > highest,
         "a new write got index {probe}, but index {highest} was seen before the restart"
     );
-    shared.saw(probe)
+    shared.observe_index(probe)
 }
 
-fn number(variable: &str, otherwise: u64) -> Result<u64> {
-    std::env::var(variable).map_or(Ok(otherwise), |text| {
+fn env_number(variable: &str, default: u64) -> Result<u64> {
+    std::env::var(variable).map_or(Ok(default), |text| {
         text.parse().with_context(|| format!("{variable}={text}"))
     })
 }
@@ -494,47 +498,47 @@ fn load_then_kill(
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_kill_9() -> Result<()> {
-    let kills = number("CRASH_KILLS", 20)?;
-    let seed = number("CRASH_SEED", u64::from(std::process::id()))?;
+fn acknowledged_writes_survive_sigkill() -> Result<()> {
+    let kills = env_number("CRASH_KILLS", 20)?;
+    let seed = env_number("CRASH_SEED", u64::from(std::process::id()))?;
     let mut out = std::io::stderr();
     writeln!(out, "{kills} kills, CRASH_SEED={seed}")?;
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let mut workers: Vec<Worker> = (0..WORKERS).map(|number| Worker::new(number, seed)).collect();
     let shared = Shared::default();
-    let begun = Instant::now();
+    let start = Instant::now();
 
     let mut server = Server::start()?;
     for kill in 0..kills {
-        let load = Duration::from_millis(LOAD_MS.start + dice.below(LOAD_MS.end - LOAD_MS.start));
+        let load = Duration::from_millis(LOAD_MS.start + rng.below(LOAD_MS.end - LOAD_MS.start));
         load_then_kill(&mut server, &mut workers, &shared, load)?;
         server.relaunch()?;
-        if dice.below(EARLY_KILL_IN) == 0 {
-            std::thread::sleep(Duration::from_millis(dice.below(60)));
+        if rng.below(STARTUP_KILL_ONE_IN) == 0 {
+            std::thread::sleep(Duration::from_millis(rng.below(60)));
             server.kill()?;
             server.relaunch()?;
         }
         server
             .await_ready()
             .with_context(|| format!("failed to restart after kill {kill} (CRASH_SEED={seed})"))?;
-        settle(&server, &mut workers, &shared)
+        verify_after_restart(&server, &mut workers, &shared)
             .with_context(|| format!("verification failed after kill {kill} (CRASH_SEED={seed})"))?;
     }
 
     let acknowledged: u64 = workers.iter().map(|worker| worker.acknowledged).sum();
-    let steps = shared
+    let increments = shared
         .counter
         .lock()
         .map_err(|_| anyhow!("a worker thread panicked"))?
         .0;
     writeln!(
         out,
-        "{kills} kills in {:.1?}: {acknowledged} requests acknowledged, {steps} counter increments, \
-         no writes lost",
-        begun.elapsed()
+        "{kills} kills in {:.1?}: {acknowledged} requests acknowledged, {increments} counter \
+         increments, no writes lost",
+        start.elapsed()
     )?;
     ensure!(
-        acknowledged > kills * 10 && steps > 0,
+        acknowledged > kills * 10 && increments > 0,
         "too few requests succeeded for the test to be meaningful"
     );
     Ok(())

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Client, Options, Server, until};
+use lictor_tests::{Client, Server, ServerOptions, wait_until};
 use serde_json::json;
 
 /// Number of rounds. After each round, all clients except the lock holders stop and memory usage is measured.
@@ -21,13 +21,13 @@ const READERS: usize = 6;
 const STALLED: usize = 20;
 const WATCHERS: usize = 8;
 /// Number of blocking queries on keys that never change.
-const WAITING: usize = 200;
+const IDLE_QUERIES: usize = 200;
 /// Session TTL. Sessions are renewed after a third of it, as lock libraries do.
 const TTL: Duration = Duration::from_secs(10);
 /// Allowed memory growth after the first round, for storage buffers that fill up and for fragmentation.
 const GROWTH_KIB: u64 = 48 * 1024;
 
-fn length() -> Result<Duration> {
+fn soak_duration() -> Result<Duration> {
     let seconds = std::env::var("SOAK_SECONDS").map_or(Ok(60), |text| text.parse());
     Ok(Duration::from_secs(
         seconds.context("SOAK_SECONDS must be a whole number")?,
@@ -45,40 +45,40 @@ fn fill(server: &Server) -> Result<()> {
 
 /// Statistics and the stop flag, shared by all clients.
 #[derive(Default)]
-struct Course {
-    is_over: AtomicBool,
+struct SoakState {
+    is_done: AtomicBool,
     lists: AtomicU64,
     wakes: AtomicU64,
     longest_renewal: Mutex<Duration>,
 }
 
-impl Course {
-    fn goes_on(&self) -> bool {
-        !self.is_over.load(Ordering::Relaxed)
+impl SoakState {
+    fn is_running(&self) -> bool {
+        !self.is_done.load(Ordering::Relaxed)
     }
 }
 
 /// Acquires a lock and renews its session until the test ends, then checks that the lock was never lost.
-fn hold(server: &Server, number: usize, course: &Course) -> Result<()> {
-    let session = server.session(&format!(r#"{{"TTL": "{}s"}}"#, TTL.as_secs()))?;
+fn hold_lock(server: &Server, number: usize, state: &SoakState) -> Result<()> {
+    let session = server.create_session(&format!(r#"{{"TTL": "{}s"}}"#, TTL.as_secs()))?;
     let mut client = server.client();
     let lock = format!("/v1/kv/locks/{number}");
     ensure!(client.put(&format!("{lock}?acquire={session}"), "")?.is_true());
-    while course.goes_on() {
-        let began = Instant::now();
+    while state.is_running() {
+        let start = Instant::now();
         let renewed = client.put(&format!("/v1/session/renew/{session}"), "")?;
         ensure!(
             renewed.status == 200,
             "lock holder {number} failed to renew its session: {}",
             renewed.text()
         );
-        let mut longest = course
+        let mut longest = state
             .longest_renewal
             .lock()
             .map_err(|_| anyhow!("a holder thread panicked"))?;
-        *longest = (*longest).max(began.elapsed());
+        *longest = (*longest).max(start.elapsed());
         drop(longest);
-        while course.goes_on() && began.elapsed() < TTL / 3 {
+        while state.is_running() && start.elapsed() < TTL / 3 {
             thread::sleep(Duration::from_millis(50));
         }
     }
@@ -90,56 +90,63 @@ fn hold(server: &Server, number: usize, course: &Course) -> Result<()> {
     Ok(())
 }
 
-fn read(client: &mut Client, number: usize, course: &Course) -> Result<()> {
-    let packed = [("Accept-Encoding", "gzip")];
+fn read_list(client: &mut Client, number: usize, state: &SoakState) -> Result<()> {
+    let gzip_header = [("Accept-Encoding", "gzip")];
     let headers = if number.is_multiple_of(2) {
-        &packed[..]
+        &gzip_header[..]
     } else {
         &[]
     };
-    let list = client.call("GET", "/v1/kv/many/?recurse", headers, b"")?;
+    let list = client.request("GET", "/v1/kv/many/?recurse", headers, b"")?;
     ensure!(list.status == 200, "{}", list.text());
-    course.lists.fetch_add(1, Ordering::Relaxed);
+    state.lists.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }
 
 /// Changes a watched key and checks that the blocking query returns the new value.
-fn watch(client: &mut Client, number: usize, server: &Server, course: &Course) -> Result<()> {
+fn watch(client: &mut Client, number: usize, server: &Server, state: &SoakState) -> Result<()> {
     let key = format!("/v1/kv/watched/{number}");
     ensure!(client.put(&key, "")?.is_true());
     let index = client.get(&key)?.index()?;
-    let told = server.watch(format!("{key}?index={index}&wait=60s"));
+    let query = server.spawn_get(format!("{key}?index={index}&wait=60s"));
     ensure!(client.put(&key, "new")?.is_true());
-    let told = told.join().map_err(|_| anyhow!("a watcher thread panicked"))??;
-    ensure!(told.value()? == b"new", "{}", told.text());
-    course.wakes.fetch_add(1, Ordering::Relaxed);
+    let query = query.join().map_err(|_| anyhow!("a watcher thread panicked"))??;
+    ensure!(query.value()? == b"new", "{}", query.text());
+    state.wakes.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }
 
 /// Runs `step` repeatedly for `length`.
-fn again(server: &Server, length: Duration, mut step: impl FnMut(&mut Client) -> Result<()>) -> Result<()> {
-    let began = Instant::now();
+fn repeat_for(
+    server: &Server,
+    length: Duration,
+    mut step: impl FnMut(&mut Client) -> Result<()>,
+) -> Result<()> {
+    let start = Instant::now();
     let mut client = server.client().with_timeout(Duration::from_secs(60));
-    while began.elapsed() < length {
+    while start.elapsed() < length {
         step(&mut client)?;
     }
     Ok(())
 }
 
 /// Runs all clients except the lock holders for `length`.
-fn round(server: &Server, length: Duration, course: &Course) -> Result<()> {
+fn run_round(server: &Server, length: Duration, state: &SoakState) -> Result<()> {
     let index = server.get("/v1/kv/many/000000")?.index()?;
-    let stalled = (0..STALLED).map(|_| server.ask("/v1/kv/many/?recurse"));
-    let waiting = (0..WAITING).map(|at| server.ask(&format!("/v1/kv/never/{at}?index={index}&wait=9m")));
+    let stalled = (0..STALLED).map(|_| server.send_get("/v1/kv/many/?recurse"));
+    let waiting =
+        (0..IDLE_QUERIES).map(|at| server.send_get(&format!("/v1/kv/never/{at}?index={index}&wait=9m")));
     let idle = stalled.chain(waiting).collect::<Result<Vec<_>>>()?;
     thread::scope(|scope| {
         let mut clients = Vec::new();
         for at in 0..READERS {
-            clients.push(scope.spawn(move || again(server, length, |client| read(client, at, course))));
+            clients
+                .push(scope.spawn(move || repeat_for(server, length, |client| read_list(client, at, state))));
         }
         for at in 0..WATCHERS {
-            clients
-                .push(scope.spawn(move || again(server, length, |client| watch(client, at, server, course))));
+            clients.push(
+                scope.spawn(move || repeat_for(server, length, |client| watch(client, at, server, state))),
+            );
         }
         for client in clients {
             client.join().map_err(|_| anyhow!("a client thread panicked"))??;
@@ -151,14 +158,14 @@ fn round(server: &Server, length: Duration, course: &Course) -> Result<()> {
 }
 
 /// Returns the server's anonymous memory in KiB, after it has closed the round's connections.
-fn memory_at_rest(server: &Server, bound_kib: u64) -> Result<u64> {
-    until(
+fn idle_memory_kib(server: &Server, bound_kib: u64) -> Result<u64> {
+    wait_until(
         "the round's connections to close",
         Duration::from_secs(60),
         || Ok((server.open_connections()? <= HOLDERS).then_some(())),
     )?;
     // If memory stays above the bound, return the actual value, so that the caller's assertion reports it.
-    let low = until(
+    let low = wait_until(
         "memory usage to drop below the bound",
         Duration::from_secs(30),
         || Ok(Some(server.anonymous_kib()?).filter(|&kib| kib <= bound_kib)),
@@ -167,37 +174,37 @@ fn memory_at_rest(server: &Server, bound_kib: u64) -> Result<u64> {
 }
 
 #[test]
-fn nobody_loses_a_lock_and_memory_ends_where_it_began() -> Result<()> {
-    let server = Server::with(Options {
+fn locks_are_kept_and_memory_is_stable_under_sustained_load() -> Result<()> {
+    let server = Server::start_with(ServerOptions {
         hcl: "limits { http_max_conns_per_client = 1000 }".to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
     fill(&server)?;
-    let length = length()? / ROUNDS;
-    let course = Course::default();
+    let length = soak_duration()? / ROUNDS;
+    let state = SoakState::default();
 
     let memory = thread::scope(|scope| {
         let holders: Vec<_> = (0..HOLDERS)
             .map(|number| {
-                let (server, course) = (&server, &course);
-                scope.spawn(move || hold(server, number, course))
+                let (server, state) = (&server, &state);
+                scope.spawn(move || hold_lock(server, number, state))
             })
             .collect();
         let mut memory = Vec::new();
         let rounds = (0..ROUNDS).try_for_each(|_| {
-            round(&server, length, &course)?;
+            run_round(&server, length, &state)?;
             let bound = memory.first().map_or(u64::MAX, |first| first + GROWTH_KIB);
-            memory.push(memory_at_rest(&server, bound)?);
+            memory.push(idle_memory_kib(&server, bound)?);
             anyhow::Ok(())
         });
-        course.is_over.store(true, Ordering::Relaxed);
+        state.is_done.store(true, Ordering::Relaxed);
         for holder in holders {
             holder.join().map_err(|_| anyhow!("a holder thread panicked"))??;
         }
         rounds.map(|()| memory)
     })?;
 
-    let longest = *course
+    let longest = *state
         .longest_renewal
         .lock()
         .map_err(|_| anyhow!("a holder thread panicked"))?;
@@ -205,10 +212,10 @@ fn nobody_loses_a_lock_and_memory_ends_where_it_began() -> Result<()> {
         stderr(),
         "{} lists, {} query wake-ups; slowest renewal {longest:?}; memory in KiB after each round: \
          {memory:?}",
-        course.lists.load(Ordering::Relaxed),
-        course.wakes.load(Ordering::Relaxed),
+        state.lists.load(Ordering::Relaxed),
+        state.wakes.load(Ordering::Relaxed),
     )?;
-    ensure!(course.lists.into_inner() > 0 && course.wakes.into_inner() > 0);
+    ensure!(state.lists.into_inner() > 0 && state.wakes.into_inner() > 0);
     ensure!(longest < TTL / 4, "the slowest session renewal took {longest:?}");
     let (first, last) = (memory[0], memory[memory.len() - 1]);
     ensure!(

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::policy::{Access, Policy, Resource};
-use super::table::{Grant, Grants, Place, Table, keep_stronger};
+use super::table::{Grant, Grants, LookupPosition, Table, keep_stronger};
 
 /// Decides requests that match no rule, like Consul's `acl.default_policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Otherwise {
+pub enum DefaultPolicy {
     /// Denies all access.
     Deny,
     /// Allows all access except to [`Resource::Acl`].
@@ -20,12 +20,12 @@ pub enum Otherwise {
 #[derive(Debug)]
 pub struct Authorizer {
     tables: [Table; Resource::ALL.len()],
-    otherwise: Otherwise,
+    default_policy: DefaultPolicy,
 }
 
 /// An authorization decision and the rule that produced it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer {
+pub struct Decision {
     /// Whether the access is allowed.
     pub is_allowed: bool,
     /// The matching rule, or `None` if no rule matched and the [`DefaultPolicy`] applied.
@@ -35,7 +35,7 @@ pub struct Answer {
 /// Caches the previous decision during a scan of sorted names, where consecutive names usually match the same
 /// rule.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Last(Option<(Place, bool)>);
+pub struct ScanCursor(Option<(LookupPosition, bool)>);
 
 /// Identifies a rule within the policies of an [`Authorizer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,16 +51,16 @@ impl Authorizer {
     ///
     /// If several rules have the same name, `deny` takes precedence, then the highest access level. Exact
     /// rules and prefix rules are merged separately.
-    pub fn new<'p>(policies: impl IntoIterator<Item = &'p Policy>, otherwise: Otherwise) -> Self {
+    pub fn new<'p>(policies: impl IntoIterator<Item = &'p Policy>, default_policy: DefaultPolicy) -> Self {
         let mut merged: [BTreeMap<&str, Grants>; Resource::ALL.len()] = Default::default();
         let mut add = |resource: Resource, name, is_prefix, grant| {
             let grants: &mut Grants = merged[resource as usize].entry(name).or_default();
-            let kept = if is_prefix {
+            let slot = if is_prefix {
                 &mut grants.prefix
             } else {
                 &mut grants.exact
             };
-            keep_stronger(kept, grant);
+            keep_stronger(slot, grant);
         };
         for (policy, Policy { rules, .. }) in (0_u32..).zip(policies) {
             for (id, rule) in (0_u32..).zip(rules) {
@@ -86,19 +86,19 @@ impl Authorizer {
             ..grant
         };
         for (name, service) in merged[Resource::Service as usize].clone() {
-            let own = merged[Resource::Intention as usize].entry(name).or_default();
-            own.exact = own.exact.or(service.exact.map(implied));
-            own.prefix = own.prefix.or(service.prefix.map(implied));
+            let intention = merged[Resource::Intention as usize].entry(name).or_default();
+            intention.exact = intention.exact.or(service.exact.map(implied));
+            intention.prefix = intention.prefix.or(service.prefix.map(implied));
         }
         Self {
             tables: merged.map(|names| Table::new(&names)),
-            otherwise,
+            default_policy,
         }
     }
 
     /// Returns an authorizer that allows all access.
     pub fn management() -> Self {
-        Self::new([], Otherwise::Manage)
+        Self::new([], DefaultPolicy::Manage)
     }
 
     /// Returns whether `access` to the named resource is allowed. Pass an empty `name` for a singleton
@@ -109,31 +109,37 @@ impl Authorizer {
 
     /// Like [`Self::allows`], but faster for names in ascending order. Pass the same `cursor`, `resource` and
     /// `access` for every name of the scan.
-    pub fn allows_next(&self, resource: Resource, access: Access, name: &[u8], last: &mut Last) -> bool {
+    pub fn allows_next(
+        &self,
+        resource: Resource,
+        access: Access,
+        name: &[u8],
+        cursor: &mut ScanCursor,
+    ) -> bool {
         let table = self.table(resource);
-        if let Some((place, is_allowed)) = last.0
-            && table.is_at(place, name)
+        if let Some((position, is_allowed)) = cursor.0
+            && table.still_applies(position, name)
         {
             return is_allowed;
         }
-        let (found, place) = table.find_place(name);
-        let is_allowed = self.is_enough(resource, access, found);
-        last.0 = place.map(|place| (place, is_allowed));
+        let (found, position) = table.find_with_position(name);
+        let is_allowed = self.satisfies(resource, access, found);
+        cursor.0 = position.map(|position| (position, is_allowed));
         is_allowed
     }
 
     /// Like [`Self::allows`], but also returns the matching rule.
-    pub fn explain(&self, resource: Resource, access: Access, name: &[u8]) -> Answer {
-        self.answer(resource, access, self.table(resource).find(name))
+    pub fn explain(&self, resource: Resource, access: Access, name: &[u8]) -> Decision {
+        self.decide(resource, access, self.table(resource).find(name))
     }
 
     /// Decides whether `access` is allowed to every name that starts with `prefix`. Reports the first rule
     /// that denies the access or, if none does, the rule that covers the whole prefix.
-    pub fn explain_below(&self, resource: Resource, access: Access, prefix: &[u8]) -> Answer {
-        let mut all = self.table(resource).below(prefix).peekable();
+    pub fn explain_prefix(&self, resource: Resource, access: Access, prefix: &[u8]) -> Decision {
+        let mut all = self.table(resource).grants_under(prefix).peekable();
         let base = all.peek().copied().flatten();
-        let refused = all.find(|found| !self.is_enough(resource, access, *found));
-        self.answer(resource, access, refused.unwrap_or(base))
+        let denial = all.find(|found| !self.satisfies(resource, access, *found));
+        self.decide(resource, access, denial.unwrap_or(base))
     }
 
     /// Returns the decision shared by all names that start with `prefix`, or `None` if the decision depends
@@ -141,9 +147,9 @@ impl Authorizer {
     ///
     /// If the result is `Some`, a list under `prefix` needs no per-row checks. Takes time linear in the
     /// number of rules under `prefix`.
-    pub fn allows_below(&self, resource: Resource, access: Access, prefix: &[u8]) -> Option<bool> {
-        let all = self.table(resource).below(prefix);
-        let mut is_allowed = all.map(|found| self.is_enough(resource, access, found));
+    pub fn allows_prefix(&self, resource: Resource, access: Access, prefix: &[u8]) -> Option<bool> {
+        let all = self.table(resource).grants_under(prefix);
+        let mut is_allowed = all.map(|found| self.satisfies(resource, access, found));
         let base = is_allowed.next()?;
         is_allowed.all(|other| other == base).then_some(base)
     }
@@ -158,9 +164,9 @@ impl Authorizer {
         }
     }
 
-    fn answer(&self, resource: Resource, access: Access, found: Option<Grant>) -> Answer {
-        Answer {
-            is_allowed: self.is_enough(resource, access, found),
+    fn decide(&self, resource: Resource, access: Access, found: Option<Grant>) -> Decision {
+        Decision {
+            is_allowed: self.satisfies(resource, access, found),
             rule: found.map(|grant| RuleId {
                 policy: grant.policy as usize,
                 rule: grant.rule as usize,
@@ -168,12 +174,12 @@ impl Authorizer {
         }
     }
 
-    fn is_enough(&self, resource: Resource, access: Access, found: Option<Grant>) -> bool {
-        match (found, self.otherwise) {
+    fn satisfies(&self, resource: Resource, access: Access, found: Option<Grant>) -> bool {
+        match (found, self.default_policy) {
             (Some(grant), _) => grant.access >= access,
-            (None, Otherwise::Deny) => false,
-            (None, Otherwise::Allow) => resource != Resource::Acl,
-            (None, Otherwise::Manage) => true,
+            (None, DefaultPolicy::Deny) => false,
+            (None, DefaultPolicy::Allow) => resource != Resource::Acl,
+            (None, DefaultPolicy::Manage) => true,
         }
     }
 }

@@ -45,11 +45,11 @@
 //!   [`Resource::as_str`] and [`Access::as_str`]. Singleton resources have no `on` part.
 
 mod authorizer;
+mod checks;
 mod policy;
-mod questions;
 mod table;
 mod template;
 
-pub use authorizer::{Answer, Authorizer, Last, Otherwise, RuleId};
+pub use authorizer::{Authorizer, Decision, DefaultPolicy, RuleId, ScanCursor};
 pub use policy::{Access, Policy, RULES_BYTES_MAX, Resource, Rule, RulesError};
 pub use template::Template;

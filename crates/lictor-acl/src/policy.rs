@@ -6,7 +6,7 @@ use std::fmt::{self, Display, Write as _};
 use lictor_hcl::{Kind, Position, Setting, Value};
 
 /// Maximum number of characters of an invalid access level that an error quotes.
-const SHOWN_MAX: usize = 40;
+const EXCERPT_CHARS_MAX: usize = 40;
 
 /// Maximum size of one policy's rules, in bytes.
 pub const RULES_BYTES_MAX: usize = 512 * 1024;
@@ -29,7 +29,7 @@ impl Access {
     const ALL: [Self; 4] = [Self::Deny, Self::Read, Self::List, Self::Write];
 
     /// Returns the keyword used in rules and in "Permission denied" errors.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Deny => "deny",
             Self::Read => "read",
@@ -89,7 +89,7 @@ impl Resource {
     ];
 
     /// Returns the keyword used in rules and in "Permission denied" errors.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Acl => "acl",
             Self::Agent => "agent",
@@ -108,7 +108,7 @@ impl Resource {
     }
 
     /// Returns whether the resource has only one instance, so that its rules take no name (`acl = "read"`).
-    pub fn is_single(self) -> bool {
+    pub fn is_singleton(self) -> bool {
         matches!(
             self,
             Self::Acl | Self::Keyring | Self::Mesh | Self::Operator | Self::Peering
@@ -134,11 +134,11 @@ pub struct Rule {
 
 impl Rule {
     /// Returns the rule's keyword, such as `key` or `key_prefix`.
-    fn word(&self) -> String {
-        let is_prefix = self.is_prefix && !self.resource.is_single();
+    fn keyword(&self) -> String {
+        let is_prefix = self.is_prefix && !self.resource.is_singleton();
         format!(
             "{}{}",
-            self.resource.word(),
+            self.resource.as_str(),
             if is_prefix { "_prefix" } else { "" }
         )
     }
@@ -147,10 +147,10 @@ impl Rule {
 /// Formats the rule in HCL.
 impl Display for Rule {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.resource.is_single() {
-            return write!(out, "{} = \"{}\"", self.word(), self.access.word());
+        if self.resource.is_singleton() {
+            return write!(out, "{} = \"{}\"", self.keyword(), self.access.as_str());
         }
-        write!(out, "{} \"", self.word())?;
+        write!(out, "{} \"", self.keyword())?;
         for c in self.name.chars() {
             match c {
                 '"' | '\\' => write!(out, "\\{c}")?,
@@ -159,9 +159,9 @@ impl Display for Rule {
                 _ => out.write_char(c)?,
             }
         }
-        write!(out, "\" {{ policy = \"{}\"", self.access.word())?;
+        write!(out, "\" {{ policy = \"{}\"", self.access.as_str())?;
         if let Some(access) = self.intentions {
-            write!(out, " intentions = \"{}\"", access.word())?;
+            write!(out, " intentions = \"{}\"", access.as_str())?;
         }
         write!(out, " }}")
     }
@@ -200,7 +200,7 @@ pub enum RulesError {
     #[error("Failed to parse ACL rules: {0}")]
     Syntax(#[from] lictor_hcl::Error),
     /// An access level is missing, unknown, or not valid for the resource.
-    #[error("Invalid {rule} policy: line {}, column {}: {given:?} is not deny, read, write or (for keys) list",
+    #[error("Invalid {rule} policy: line {}, column {}: {found:?} is not deny, read, write or (for keys) list",
         .at.line, .at.column)]
     Access {
         /// The rule's keyword, such as `key_prefix`.
@@ -208,7 +208,7 @@ pub enum RulesError {
         /// Position of the access level, or of the rule if the access level is missing.
         at: Position,
         /// The invalid access level, truncated. Empty if it is missing.
-        given: String,
+        found: String,
     },
 }
 
@@ -225,20 +225,20 @@ impl Policy {
         let settings = lictor_hcl::parse(text)?;
         let mut policy = Self::default();
         // For a singleton resource, the last rule wins.
-        let mut single = BTreeMap::new();
+        let mut singletons = BTreeMap::new();
         for setting in &settings {
-            let word = setting.name.to_ascii_lowercase();
-            let (bare, is_prefix) = word
+            let keyword = setting.name.to_ascii_lowercase();
+            let (bare, is_prefix) = keyword
                 .strip_suffix("_prefix")
-                .map_or((&*word, false), |bare| (bare, true));
+                .map_or((&*keyword, false), |bare| (bare, true));
             let resource = Resource::ALL.into_iter().find(|resource| {
                 *resource != Resource::Intention
-                    && resource.word() == bare
-                    && !(is_prefix && resource.is_single())
+                    && resource.as_str() == bare
+                    && !(is_prefix && resource.is_singleton())
             });
             match resource {
                 None => policy.unknown.push(setting.name.clone()),
-                Some(resource) if resource.is_single() => drop(single.insert(resource, setting)),
+                Some(resource) if resource.is_singleton() => drop(singletons.insert(resource, setting)),
                 Some(resource) => {
                     for named in blocks(&setting.value)?.into_iter().flatten() {
                         policy.rules.push(rule(resource, is_prefix, named)?);
@@ -246,8 +246,8 @@ impl Policy {
                 }
             }
         }
-        for (resource, setting) in single {
-            let access = access(resource.word(), resource, &setting.value)?;
+        for (resource, setting) in singletons {
+            let access = access(resource.as_str(), resource, &setting.value)?;
             policy.rules.extend(access.map(|access| Rule {
                 resource,
                 name: String::new(),
@@ -276,16 +276,17 @@ impl Policy {
 
 /// Returns the settings of a block, or of each block in a list (the JSON form).
 fn blocks(value: &Value) -> Result<Vec<&[Setting]>, lictor_hcl::Error> {
-    let one = |value| {
-        Value::settings(value).ok_or_else(|| lacks(value, "a block such as key \"a\" { policy = \"read\" }"))
+    let block_settings = |value| {
+        Value::settings(value)
+            .ok_or_else(|| type_error(value, "a block such as key \"a\" { policy = \"read\" }"))
     };
     match &value.kind {
-        Kind::List(values) => values.iter().map(one).collect(),
-        _ => Ok(vec![one(value)?]),
+        Kind::List(values) => values.iter().map(block_settings).collect(),
+        _ => Ok(vec![block_settings(value)?]),
     }
 }
 
-fn lacks(value: &Value, expected: &str) -> lictor_hcl::Error {
+fn type_error(value: &Value, expected: &str) -> lictor_hcl::Error {
     lictor_hcl::Error {
         at: value.at,
         expected: expected.to_owned(),
@@ -301,39 +302,39 @@ fn rule(resource: Resource, is_prefix: bool, named: &Setting) -> Result<Rule, Ru
         access: Access::Deny,
         intentions: None,
     };
-    let word = rule.word();
+    let keyword = rule.keyword();
     let mut granted = None;
     for setting in blocks(&named.value)?.into_iter().flatten() {
         if setting.name.eq_ignore_ascii_case("policy") {
-            granted = access(&word, resource, &setting.value)?;
+            granted = access(&keyword, resource, &setting.value)?;
         } else if resource == Resource::Service && setting.name.eq_ignore_ascii_case("intentions") {
-            rule.intentions = access(&format!("{word} intentions"), resource, &setting.value)?;
+            rule.intentions = access(&format!("{keyword} intentions"), resource, &setting.value)?;
         }
     }
     rule.access = granted.ok_or(RulesError::Access {
-        rule: word,
+        rule: keyword,
         at: named.at,
-        given: String::new(),
+        found: String::new(),
     })?;
     Ok(rule)
 }
 
 /// Parses an access level. Returns `None` for `null` or an empty string.
 fn access(rule: &str, resource: Resource, value: &Value) -> Result<Option<Access>, RulesError> {
-    let given = match &value.kind {
+    let level = match &value.kind {
         Kind::Null => return Ok(None),
         Kind::Text(text) if text.is_empty() => return Ok(None),
         Kind::Text(text) => text.clone(),
         Kind::Integer(number) => number.to_string(),
-        _ => return Err(lacks(value, "an access level such as \"read\"").into()),
+        _ => return Err(type_error(value, "an access level such as \"read\"").into()),
     };
-    let known = |access: &Access| {
-        access.word().eq_ignore_ascii_case(&given) && (*access != Access::List || resource == Resource::Key)
+    let is_match = |access: &Access| {
+        access.as_str().eq_ignore_ascii_case(&level) && (*access != Access::List || resource == Resource::Key)
     };
-    let access = Access::ALL.into_iter().find(known);
+    let access = Access::ALL.into_iter().find(is_match);
     access.map(Some).ok_or_else(|| RulesError::Access {
         rule: rule.to_owned(),
         at: value.at,
-        given: given.chars().take(SHOWN_MAX).collect(),
+        found: level.chars().take(EXCERPT_CHARS_MAX).collect(),
     })
 }

@@ -28,10 +28,10 @@ pub(crate) struct Grants {
 }
 
 /// Merges two grants for the same name: `deny` takes precedence, then the higher access level.
-pub(crate) fn keep_stronger(kept: &mut Option<Grant>, new: Grant) {
+pub(crate) fn keep_stronger(current: &mut Option<Grant>, new: Grant) {
     let strength = |grant: &Grant| (grant.access == Access::Deny, grant.access);
-    if kept.is_none_or(|kept| strength(&new) > strength(&kept)) {
-        *kept = Some(new);
+    if current.is_none_or(|current| strength(&new) > strength(&current)) {
+        *current = Some(new);
     }
 }
 
@@ -41,12 +41,12 @@ struct Row {
     grants: Grants,
     /// Index of the row that has a prefix rule and whose name is the longest proper prefix of this row's
     /// name.
-    outer: Option<u32>,
+    parent: Option<u32>,
 }
 
 /// The position in the table at which a lookup ended.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct LookupPosition {
     /// Index of the first row that sorts after the name.
     next: usize,
     /// Index of the row whose prefix rule matches the name.
@@ -60,17 +60,20 @@ pub(crate) struct Table {
 
 impl Table {
     pub(crate) fn new(names: &BTreeMap<&str, Grants>) -> Self {
-        let mut open: Vec<(u32, &str)> = Vec::new();
+        let mut ancestors: Vec<(u32, &str)> = Vec::new();
         let rows = (0_u32..).zip(names).map(|(at, (name, grants))| {
-            while open.pop_if(|(_, outer)| !name.starts_with(*outer)).is_some() {}
-            let outer = open.last().map(|(outer, _)| *outer);
+            while ancestors
+                .pop_if(|(_, parent)| !name.starts_with(*parent))
+                .is_some()
+            {}
+            let parent = ancestors.last().map(|(parent, _)| *parent);
             if grants.prefix.is_some() {
-                open.push((at, name));
+                ancestors.push((at, name));
             }
             Row {
                 name: name.as_bytes().into(),
                 grants: *grants,
-                outer,
+                parent,
             }
         });
         Self { rows: rows.collect() }
@@ -83,22 +86,22 @@ impl Table {
     /// Returns the grant for `name`: the exact rule if there is one, otherwise the longest matching prefix
     /// rule.
     pub(crate) fn find(&self, name: &[u8]) -> Option<Grant> {
-        self.find_place(name).0
+        self.find_with_position(name).0
     }
 
     /// Like [`Self::find`], but also returns the position, for reuse with later names. The position is `None`
     /// if a row has exactly this name.
-    pub(crate) fn find_place(&self, name: &[u8]) -> (Option<Grant>, Option<Place>) {
+    pub(crate) fn find_with_position(&self, name: &[u8]) -> (Option<Grant>, Option<LookupPosition>) {
         let next = self.rows.partition_point(|row| *row.name <= *name);
         let Some(last) = next.checked_sub(1) else {
-            return (None, Some(Place { next, covering: None }));
+            return (None, Some(LookupPosition { next, covering: None }));
         };
         let covering = self.covering(last, name);
         let grant = covering.and_then(|at| self.rows[at].grants.prefix);
         if *self.rows[last].name == *name {
             return (self.rows[last].grants.exact.or(grant), None);
         }
-        (grant, Some(Place { next, covering }))
+        (grant, Some(LookupPosition { next, covering }))
     }
 
     /// Returns whether the rule found at `position` also applies to `name`, which must not sort before the
@@ -106,17 +109,17 @@ impl Table {
     ///
     /// This holds if no row lies between the two names and `name` still starts with the matching prefix,
     /// because names with a common prefix are contiguous.
-    pub(crate) fn is_at(&self, place: Place, name: &[u8]) -> bool {
-        let ends = self.rows.get(place.next).is_some_and(|row| *row.name <= *name);
-        !ends
-            && place
+    pub(crate) fn still_applies(&self, position: LookupPosition, name: &[u8]) -> bool {
+        let is_past_next_row = self.rows.get(position.next).is_some_and(|row| *row.name <= *name);
+        !is_past_next_row
+            && position
                 .covering
                 .is_none_or(|at| name.starts_with(&self.rows[at].name))
     }
 
     /// Returns the grants that apply to names starting with `prefix`. The first item is the grant that covers
     /// the whole prefix (`None` if there is none); the more specific grants follow.
-    pub(crate) fn below(&self, prefix: &[u8]) -> impl Iterator<Item = Option<Grant>> {
+    pub(crate) fn grants_under(&self, prefix: &[u8]) -> impl Iterator<Item = Option<Grant>> {
         let last = self
             .rows
             .partition_point(|row| *row.name <= *prefix)
@@ -138,7 +141,7 @@ impl Table {
             if row.grants.prefix.is_some() && name.starts_with(&row.name) {
                 return Some(at);
             }
-            at = row.outer? as usize;
+            at = row.parent? as usize;
         }
     }
 }

@@ -23,7 +23,7 @@ pub enum Template {
 }
 
 /// The names that a template rule applies to.
-enum About {
+enum RuleTarget {
     /// Every name of the resource type.
     All,
     /// The name passed to the template.
@@ -68,7 +68,7 @@ impl Template {
     }
 
     /// Returns the template with this name, if there is one.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|template| template.name() == name)
     }
 
@@ -76,19 +76,19 @@ impl Template {
     pub fn needs_name(self) -> bool {
         self.rules()
             .iter()
-            .any(|(_, about, _)| !matches!(about, About::All))
+            .any(|(_, target, _)| !matches!(target, RuleTarget::All))
     }
 
     /// Returns the template's rules for `name`. The caller validates `name`; any value is safe here.
     pub fn policy(self, name: &str) -> Policy {
-        let rule = |(resource, about, access): &(Resource, About, Access)| Rule {
+        let rule = |(resource, target, access): &(Resource, RuleTarget, Access)| Rule {
             resource: *resource,
-            name: match about {
-                About::All => String::new(),
-                About::Named => name.to_owned(),
-                About::Proxy => format!("{name}-sidecar-proxy"),
+            name: match target {
+                RuleTarget::All => String::new(),
+                RuleTarget::Named => name.to_owned(),
+                RuleTarget::Proxy => format!("{name}-sidecar-proxy"),
             },
-            is_prefix: matches!(about, About::All),
+            is_prefix: matches!(target, RuleTarget::All),
             access: *access,
             intentions: None,
         };
@@ -98,10 +98,10 @@ impl Template {
         }
     }
 
-    fn rules(self) -> &'static [(Resource, About, Access)] {
-        use About::{All, Named, Proxy};
+    fn rules(self) -> &'static [(Resource, RuleTarget, Access)] {
         use Access::{Read, Write};
         use Resource::{Acl, Agent, Key, Mesh, Node, Query, Service};
+        use RuleTarget::{All, Named, Proxy};
         match self {
             Self::Service => &[
                 (Service, Named, Write),

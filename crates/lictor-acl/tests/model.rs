@@ -1,7 +1,7 @@
 //! Compares the authorizer with a naive model of Consul's precedence: the exact rule, then the longest prefix
 //! rule, then the default policy.
 
-use lictor_acl::{Access, Authorizer, Last, Otherwise, Policy, Resource, Rule};
+use lictor_acl::{Access, Authorizer, DefaultPolicy, Policy, Resource, Rule, ScanCursor};
 use proptest::prelude::*;
 
 const ACCESSES: [Access; 4] = [Access::Deny, Access::Read, Access::List, Access::Write];
@@ -23,8 +23,12 @@ fn rules() -> impl Strategy<Value = Vec<Policy>> {
     );
     let rule = rule.prop_map(|(resource, name, is_prefix, access, intentions)| Rule {
         resource,
-        name: if resource.is_single() { String::new() } else { name },
-        is_prefix: is_prefix || resource.is_single(),
+        name: if resource.is_singleton() {
+            String::new()
+        } else {
+            name
+        },
+        is_prefix: is_prefix || resource.is_singleton(),
         access,
         intentions: intentions.filter(|_| resource == Resource::Service),
     });
@@ -56,25 +60,26 @@ fn strongest(accesses: impl Iterator<Item = Access>) -> Option<Access> {
 /// Returns the access level granted to `name`, by trying the exact name and then each prefix, longest first.
 fn granted(policies: &[Policy], resource: Resource, name: &str) -> Option<Access> {
     let all = || policies.iter().flat_map(|policy| &policy.rules);
-    let of = |name: &str, is_prefix: bool| {
-        let wanted = if resource == Resource::Intention {
+    let lookup = |name: &str, is_prefix: bool| {
+        let rule_resource = if resource == Resource::Intention {
             Resource::Service
         } else {
             resource
         };
-        let same =
-            move |rule: &&Rule| rule.resource == wanted && rule.name == name && rule.is_prefix == is_prefix;
+        let same = move |rule: &&Rule| {
+            rule.resource == rule_resource && rule.name == name && rule.is_prefix == is_prefix
+        };
         let access = strongest(all().filter(same).map(|rule| rule.access));
         if resource != Resource::Intention {
             return access;
         }
-        let said = strongest(all().filter(same).filter_map(|rule| rule.intentions));
-        said.or(access.map(|access| access.min(Access::Read)))
+        let explicit = strongest(all().filter(same).filter_map(|rule| rule.intentions));
+        explicit.or(access.map(|access| access.min(Access::Read)))
     };
-    of(name, false).or_else(|| {
+    lookup(name, false).or_else(|| {
         (0..=name.len())
             .rev()
-            .find_map(|length| of(&name[..length], true))
+            .find_map(|length| lookup(&name[..length], true))
     })
 }
 
@@ -83,63 +88,65 @@ fn is_allowed(
     resource: Resource,
     access: Access,
     name: &str,
-    otherwise: Otherwise,
+    default_policy: DefaultPolicy,
 ) -> bool {
     let found = granted(policies, resource, name);
     let found = match resource {
         Resource::Mesh | Resource::Peering => found.or_else(|| granted(policies, Resource::Operator, name)),
         _ => found,
     };
-    found.map_or(otherwise == Otherwise::Allow, |granted| granted >= access)
+    found.map_or(default_policy == DefaultPolicy::Allow, |granted| {
+        granted >= access
+    })
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn answers_are_those_of_the_model(
+    fn decisions_match_model(
         policies in rules(),
         resource in prop::sample::select(vec![Resource::Key, Resource::Service, Resource::Intention, Resource::Operator, Resource::Mesh]),
         access in prop::sample::select(ACCESSES[1..].to_vec()),
-        otherwise in prop::sample::select(vec![Otherwise::Deny, Otherwise::Allow]),
+        default_policy in prop::sample::select(vec![DefaultPolicy::Deny, DefaultPolicy::Allow]),
     ) {
-        let token = Authorizer::new(&policies, otherwise);
-        let names = if resource.is_single() { vec![String::new()] } else { names() };
-        let wanted: Vec<_> = names
+        let token = Authorizer::new(&policies, default_policy);
+        let names = if resource.is_singleton() { vec![String::new()] } else { names() };
+        let expected: Vec<_> = names
             .iter()
-            .map(|name| is_allowed(&policies, resource, access, name, otherwise))
+            .map(|name| is_allowed(&policies, resource, access, name, default_policy))
             .collect();
-        for (name, wanted) in names.iter().zip(&wanted) {
-            let answer = token.explain(resource, access, name.as_bytes());
-            prop_assert_eq!(answer.is_allowed, *wanted, "{}", name);
-            if let Some(id) = answer.rule {
+        for (name, expected) in names.iter().zip(&expected) {
+            let decision = token.explain(resource, access, name.as_bytes());
+            prop_assert_eq!(decision.is_allowed, *expected, "{}", name);
+            if let Some(id) = decision.rule {
                 let rule = &policies[id.policy].rules[id.rule];
                 prop_assert!(name.starts_with(&rule.name), "{} by {}", name, rule);
             }
         }
-        let mut in_order: Vec<_> = names.iter().zip(&wanted).collect();
+        let mut in_order: Vec<_> = names.iter().zip(&expected).collect();
         in_order.sort_unstable();
-        let mut last = Last::default();
-        for (name, wanted) in in_order {
-            let is_allowed = token.allows_next(resource, access, name.as_bytes(), &mut last);
-            prop_assert_eq!(is_allowed, *wanted, "{} in a sorted scan", name);
+        let mut cursor = ScanCursor::default();
+        for (name, expected) in in_order {
+            let is_allowed = token.allows_next(resource, access, name.as_bytes(), &mut cursor);
+            prop_assert_eq!(is_allowed, *expected, "{} in a sorted scan", name);
         }
         for prefix in names.iter().filter(|name| name.len() < 4) {
-            let below = names.iter().zip(&wanted).filter(|(name, _)| name.starts_with(prefix.as_str()));
-            let mut below = below.map(|(_, wanted)| *wanted);
+            let below = names.iter().zip(&expected).filter(|(name, _)| name.starts_with(prefix.as_str()));
+            let mut below = below.map(|(_, expected)| *expected);
             let first = below.next().expect("a prefix should match itself");
-            let uniform = below.all(|wanted| wanted == first).then_some(first);
-            prop_assert_eq!(token.allows_below(resource, access, prefix.as_bytes()), uniform, "{}", prefix);
-            let answer = token.explain_below(resource, access, prefix.as_bytes());
-            prop_assert_eq!(answer.is_allowed, uniform == Some(true), "{}", prefix);
+            let uniform = below.all(|expected| expected == first).then_some(first);
+            prop_assert_eq!(token.allows_prefix(resource, access, prefix.as_bytes()), uniform, "{}", prefix);
+            let decision = token.explain_prefix(resource, access, prefix.as_bytes());
+            prop_assert_eq!(decision.is_allowed, uniform == Some(true), "{}", prefix);
         }
     }
 
     #[test]
-    fn rules_are_read_as_they_are_shown(policies in rules(), name in any::<String>()) {
+    fn formatted_rules_round_trip(policies in rules(), name in any::<String>()) {
         for mut policy in policies {
             // A parsed policy has at most one rule per singleton resource.
-            policy.rules.retain(|rule| !rule.resource.is_single());
+            policy.rules.retain(|rule| !rule.resource.is_singleton());
             for rule in &mut policy.rules {
                 rule.name.push_str(&name);
                 // `list` is valid only for keys.
@@ -154,11 +161,11 @@ proptest! {
     }
 
     #[test]
-    fn no_text_of_rules_is_too_much(text in any::<String>(), pieces in prop::collection::vec(prop::sample::select(vec![
+    fn parser_never_panics(text in any::<String>(), fragments in prop::collection::vec(prop::sample::select(vec![
         "key", "key_prefix", "service", "operator", "nothing", "policy", "intentions", "\"a\"", "\"\"", "\"read\"", "\"list\"", "{", "}",
         "=", "[", "]", " ", "\n", "1",
     ]), 0..30)) {
         let _ = Policy::parse(&text);
-        let _ = Policy::parse(&pieces.concat());
+        let _ = Policy::parse(&fragments.concat());
     }
 }

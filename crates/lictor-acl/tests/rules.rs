@@ -1,13 +1,13 @@
 //! Tests that ACL rules are accepted and rejected as in Consul.
 
-use lictor_acl::{Access, Authorizer, Otherwise, Policy, RULES_BYTES_MAX, Resource, Template};
+use lictor_acl::{Access, Authorizer, DefaultPolicy, Policy, RULES_BYTES_MAX, Resource, Template};
 
-fn said(text: &str) -> String {
+fn parse_and_format(text: &str) -> String {
     Policy::parse(text).map_or_else(|error| error.to_string(), |policy| policy.to_string())
 }
 
 #[test]
-fn every_kind_of_rule_is_taken() {
+fn all_rule_types_parse() {
     let text = r#"key "a" { policy = "read" } key_prefix "b" { policy = "list" } session "n" { policy = "write" }
         session_prefix "" { policy = "read" } node "n" { policy = "write" } node_prefix "" { policy = "read" }
         agent "a" { policy = "read" } agent_prefix "" { policy = "write" } service "s" { policy = "write" }
@@ -27,7 +27,7 @@ fn every_kind_of_rule_is_taken() {
 }
 
 #[test]
-fn json_says_the_same_as_hcl() {
+fn json_and_hcl_are_equivalent() {
     for text in [
         r#"{"key_prefix": {"a/": {"policy": "write"}, "b": {"policy": "read"}}, "acl": "read"}"#,
         r#"{"key_prefix": [{"a/": {"policy": "write"}}, {"b": {"policy": "read"}}], "acl": "read"}"#,
@@ -35,7 +35,7 @@ fn json_says_the_same_as_hcl() {
         r#"KEY_PREFIX "a/" { Policy = "WRITE" } "key_prefix" { b = { policy = "read" } } acl = "deny" acl = "read""#,
     ] {
         assert_eq!(
-            said(text),
+            parse_and_format(text),
             "key_prefix \"a/\" { policy = \"write\" }\nkey_prefix \"b\" { policy = \"read\" }\nacl = \"read\"\n",
             "{text}"
         );
@@ -43,7 +43,7 @@ fn json_says_the_same_as_hcl() {
 }
 
 #[test]
-fn what_is_wrong_is_refused_in_consuls_words() {
+fn invalid_rules_fail_with_consul_error_prefixes() {
     for (text, expected) in [
         (
             "junk",
@@ -84,9 +84,9 @@ fn what_is_wrong_is_refused_in_consuls_words() {
              policy = \"read\" }, found a value of another type",
         ),
     ] {
-        assert_eq!(said(text), expected, "{text}");
+        assert_eq!(parse_and_format(text), expected, "{text}");
     }
-    let long = said(&" ".repeat(RULES_BYTES_MAX + 1));
+    let long = parse_and_format(&" ".repeat(RULES_BYTES_MAX + 1));
     assert!(
         long.starts_with("Failed to parse ACL rules: 524289 bytes"),
         "{long}"
@@ -94,7 +94,7 @@ fn what_is_wrong_is_refused_in_consuls_words() {
 }
 
 #[test]
-fn names_that_are_no_resource_are_taken_and_told() {
+fn unknown_resources_are_accepted_and_reported() {
     let policy = Policy::parse(
         r#"nothing "a" { policy = "read" } kye_prefix "b" { policy = "deny" } acl_prefix "" {}"#,
     );
@@ -105,7 +105,7 @@ fn names_that_are_no_resource_are_taken_and_told() {
 }
 
 #[test]
-fn a_legacy_name_stands_for_all_that_begin_with_it() {
+fn legacy_names_are_prefixes() {
     let policy = Policy::parse_legacy(r#"key "a/" { policy = "write" } operator = "read""#)
         .expect("legacy rules should parse");
 
@@ -116,8 +116,8 @@ fn a_legacy_name_stands_for_all_that_begin_with_it() {
 }
 
 #[test]
-fn a_default_of_allow_leaves_tokens_to_those_with_rules() {
-    let open = Authorizer::new([], Otherwise::Allow);
+fn default_allow_excludes_acl_resource() {
+    let open = Authorizer::new([], DefaultPolicy::Allow);
     assert!(open.key_write(b"a") && open.operator_write() && !open.acl_read());
     let all = Authorizer::management();
     assert!(all.key_write_prefix(b"") && all.acl_write());
@@ -125,16 +125,16 @@ fn a_default_of_allow_leaves_tokens_to_those_with_rules() {
 }
 
 #[test]
-fn templates_are_found_by_name_and_grant_no_more_than_their_part() {
+fn templates_resolve_by_name_and_grant_only_their_rules() {
     for template in Template::ALL {
-        assert_eq!(Template::named(template.name()), Some(template));
+        assert_eq!(Template::from_name(template.name()), Some(template));
     }
-    assert_eq!(Template::named("builtin/nothing"), None);
+    assert_eq!(Template::from_name("builtin/nothing"), None);
 
-    let service = Authorizer::new([&Template::Service.policy("web")], Otherwise::Deny);
+    let service = Authorizer::new([&Template::Service.policy("web")], DefaultPolicy::Deny);
     assert!(service.service_write("web") && service.service_write("web-sidecar-proxy"));
     assert!(service.service_read("db") && service.node_read("n") && !service.service_write("db"));
     assert!(Template::Service.needs_name() && !Template::Dns.needs_name());
-    let node = Authorizer::new([&Template::Node.policy("n")], Otherwise::Deny);
+    let node = Authorizer::new([&Template::Node.policy("n")], DefaultPolicy::Deny);
     assert!(node.node_write("n") && !node.node_read("m") && !node.key_read(b"a"));
 }

@@ -28,11 +28,13 @@ use tokio_util::task::TaskTracker;
 use crate::ca::CertificateAuthority;
 use crate::definition::{CheckDefinition, CheckKind, Health, OUTPUT_MAX_BYTES, ServiceDefinition};
 use crate::events::Events;
-use crate::local::{Local, LocalError, NODE_MAINTENANCE, OUTPUT_SYNC_DELAY, Restored, Scripts, Source};
-use crate::reconcile::Own;
+use crate::local::{
+    LocalError, LocalState, NODE_MAINTENANCE, OUTPUT_SYNC_DELAY, RestoredStatus, ScriptPolicy, Source,
+};
+use crate::reconcile::SelfEntries;
 use crate::store::{Store, StoredCheck};
-use crate::tokens::{Held, Purpose, Secret, Tokens};
-use crate::{runner, saver, sync};
+use crate::tokens::{Secret, TokenKind, TokenMap, Tokens};
+use crate::{anti_entropy, runner, saver};
 
 /// An error returned by an agent operation.
 #[derive(Debug, thiserror::Error)]
@@ -64,10 +66,11 @@ impl Definitions {
     pub fn from_json(services: Vec<Value>, checks: Vec<Value>) -> Result<Self, String> {
         let services = services.into_iter().enumerate().map(|(at, value)| {
             ServiceDefinition::from_file(value)
-                .map_err(|error| format!("services[{at}]: {}", error.in_file()))
+                .map_err(|error| format!("services[{at}]: {}", error.config_file_message()))
         });
         let checks = checks.into_iter().enumerate().map(|(at, value)| {
-            CheckDefinition::from_file(value).map_err(|error| format!("checks[{at}]: {}", error.in_file()))
+            CheckDefinition::from_file(value)
+                .map_err(|error| format!("checks[{at}]: {}", error.config_file_message()))
         });
         Ok(Self {
             services: services.collect::<Result<_, _>>()?,
@@ -79,17 +82,17 @@ impl Definitions {
 impl Definitions {
     /// Returns all checks, including those embedded in services.
     fn all_checks(&self) -> impl Iterator<Item = &CheckDefinition> {
-        let of_services = self.services.iter().flat_map(|service| &service.checks);
-        of_services.chain(&self.checks)
+        let service_checks = self.services.iter().flat_map(|service| &service.checks);
+        service_checks.chain(&self.checks)
     }
 }
 
 /// Callback that makes the process reload its configuration, for `/v1/agent/reload`. The process passes the
 /// new definitions to [`Agent::reload`] before the future resolves.
-pub type RequestReload =
+pub type ReloadCallback =
     Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
 /// Callback that starts a graceful shutdown, for `/v1/agent/leave`.
-pub type Leave = Arc<dyn Fn() + Send + Sync>;
+pub type LeaveCallback = Arc<dyn Fn() + Send + Sync>;
 
 /// Startup configuration of an agent.
 #[derive(Clone, Default)]
@@ -112,17 +115,17 @@ pub struct Config {
     /// to five minutes.
     pub output_delay: Option<Duration>,
     /// Whether check output is discarded instead of stored.
-    pub discards_output: bool,
+    pub discard_output: bool,
     /// Which registration sources may define script checks.
-    pub scripts: Scripts,
+    pub scripts: ScriptPolicy,
     /// The agent's own ACL tokens (Consul's `acl.tokens`).
-    pub tokens: Held,
+    pub tokens: TokenMap,
     /// File for tokens that are set through the API. `None` disables token persistence.
     pub tokens_file: Option<PathBuf>,
     /// Callback that reloads the configuration. If `None`, a reload request does nothing.
-    pub request_reload: Option<RequestReload>,
+    pub request_reload: Option<ReloadCallback>,
     /// Callback that shuts the process down. If `None`, a leave request does nothing.
-    pub leave: Option<Leave>,
+    pub leave: Option<LeaveCallback>,
 }
 
 /// Handle to the local agent. Clones share the same state.
@@ -134,8 +137,8 @@ pub struct Agent {
 /// State shared by the agent's tasks.
 pub(crate) struct Shared {
     pub(crate) node: Node,
-    own: Mutex<Arc<Own>>,
-    pub(crate) local: Mutex<Local>,
+    self_entries: Mutex<Arc<SelfEntries>>,
+    pub(crate) local: Mutex<LocalState>,
     pub(crate) store: Store,
     /// Serializes registration changes, so that files and memory are updated in the same order.
     pub(crate) registrations: tokio::sync::Mutex<()>,
@@ -154,8 +157,8 @@ pub(crate) struct Shared {
     serf_lan_port: u16,
     /// Maximum check output to store, in bytes.
     pub(crate) output_max_bytes: usize,
-    request_reload: Option<RequestReload>,
-    leave: Option<Leave>,
+    request_reload: Option<ReloadCallback>,
+    leave: Option<LeaveCallback>,
 }
 
 impl Agent {
@@ -169,17 +172,17 @@ impl Agent {
         let store = Store::open(config.data_dir.as_deref())?;
         let ca = CertificateAuthority::open(config.data_dir.as_deref())?;
         let tokens = Tokens::open(config.tokens.clone(), config.tokens_file.clone())?;
-        let own = own_rows(node.identity(), &config);
+        let self_entries = build_self_entries(node.identity(), &config);
         let output_max_bytes = match config.output_max_bytes {
             0 => OUTPUT_MAX_BYTES,
-            given => given,
+            configured => configured,
         };
-        let mut local = Local::new(&own.node.node, output_max_bytes, config.scripts);
+        let mut local = LocalState::new(&self_entries.node.node, output_max_bytes, config.scripts);
         local.output_delay = config.output_delay.unwrap_or(OUTPUT_SYNC_DELAY);
-        local.discards_output = config.discards_output;
+        local.discard_output = config.discard_output;
         let now = Instant::now();
         let stored = store.load();
-        let health: BTreeMap<&str, &Restored> = stored
+        let health: BTreeMap<&str, &RestoredStatus> = stored
             .checks
             .iter()
             .map(|(check, restored)| (check.definition.id.as_str(), restored))
@@ -209,7 +212,7 @@ impl Agent {
         }
         let shared = Arc::new(Shared {
             node,
-            own: Mutex::new(Arc::new(own)),
+            self_entries: Mutex::new(Arc::new(self_entries)),
             local: Mutex::new(local),
             store,
             registrations: tokio::sync::Mutex::default(),
@@ -243,7 +246,7 @@ impl Agent {
     ///
     /// Returns [`ProposeError::Stopping`] if the agent or the node shuts down first.
     pub async fn register_self(&self) -> Result<(), ProposeError> {
-        sync::register_own(&self.shared).await
+        anti_entropy::register_self(&self.shared).await
     }
 
     /// Stops the agent's tasks and waits for them to persist any pending state.
@@ -264,17 +267,17 @@ impl Agent {
         mut service: ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), Error> {
-        let _turn = self.shared.registrations.lock().await;
+        let _guard = self.shared.registrations.lock().await;
         let checks = std::mem::take(&mut service.checks);
         let now = Instant::now();
-        let (saved, removed) = self.shared.change(|local| {
+        let (saved, removed) = self.shared.update_local(|local| {
             checks
                 .iter()
-                .try_for_each(|check| local.permit(check, Source::Api))?;
+                .try_for_each(|check| local.check_script_policy(check, Source::Api))?;
             let mut removed = Vec::new();
-            if replace_checks && let Some(known) = local.services().get(&service.id) {
+            if replace_checks && let Some(existing) = local.services().get(&service.id) {
                 let named = |id: &&String| checks.iter().any(|check| check.id == **id);
-                removed.extend(known.checks.iter().filter(|id| !named(id)).cloned());
+                removed.extend(existing.checks.iter().filter(|id| !named(id)).cloned());
             }
             for id in &removed {
                 local.remove_check(id)?;
@@ -283,15 +286,18 @@ impl Agent {
             let mut saved = Vec::with_capacity(checks.len());
             for check in checks {
                 let id = check.id.clone();
-                let restored = local.checks().get(&id).map(|known| known.restored(now));
+                let restored = local
+                    .checks()
+                    .get(&id)
+                    .map(|existing| existing.status_snapshot(now));
                 put_check(local, check, Source::Api, restored, now)?;
                 saved.extend(local.checks().get(&id).map(StoredCheck::from));
             }
             Ok::<_, LocalError>((saved, removed))
         })?;
-        self.shared.services_changed();
+        self.shared.notify_services_changed();
         self.shared
-            .on_disk(move |store| {
+            .with_store(move |store| {
                 store.save_service(&service)?;
                 saved.iter().try_for_each(|check| store.save_check(check))?;
                 removed.iter().try_for_each(|id| store.remove_check(id))
@@ -306,10 +312,10 @@ impl Agent {
     /// Returns [`LocalError::UnknownService`] if the service is not registered, or [`Error::Disk`] if its
     /// files cannot be removed.
     pub async fn deregister_service(&self, id: &str) -> Result<(), Error> {
-        let _turn = self.shared.registrations.lock().await;
-        let checks = self.shared.change(|local| local.remove_service(id))?;
-        self.shared.services_changed();
-        self.shared.forget_service(id.to_owned(), checks).await
+        let _guard = self.shared.registrations.lock().await;
+        let checks = self.shared.update_local(|local| local.remove_service(id))?;
+        self.shared.notify_services_changed();
+        self.shared.delete_service_files(id.to_owned(), checks).await
     }
 
     /// Registers or replaces a check. A replaced check keeps its current status.
@@ -319,16 +325,19 @@ impl Agent {
     /// Returns [`Error::Local`] if the check is rejected, for example because its service is not registered,
     /// or [`Error::Disk`] if it cannot be persisted.
     pub async fn register_check(&self, check: CheckDefinition) -> Result<(), Error> {
-        let _turn = self.shared.registrations.lock().await;
+        let _guard = self.shared.registrations.lock().await;
         let id = check.id.clone();
-        let saved = self.shared.change(|local| {
+        let saved = self.shared.update_local(|local| {
             let now = Instant::now();
-            let restored = local.checks().get(&id).map(|known| known.restored(now));
+            let restored = local
+                .checks()
+                .get(&id)
+                .map(|existing| existing.status_snapshot(now));
             put_check(local, check, Source::Api, restored, now)?;
             Ok::<_, LocalError>(local.checks().get(&id).map(StoredCheck::from))
         })?;
         self.shared
-            .on_disk(move |store| saved.iter().try_for_each(|check| store.save_check(check)))
+            .with_store(move |store| saved.iter().try_for_each(|check| store.save_check(check)))
             .await
     }
 
@@ -339,10 +348,10 @@ impl Agent {
     /// Returns [`LocalError::UnknownCheck`] if the check is not registered, or [`Error::Disk`] if its file
     /// cannot be removed.
     pub async fn deregister_check(&self, id: &str) -> Result<(), Error> {
-        let _turn = self.shared.registrations.lock().await;
-        self.shared.change(|local| local.remove_check(id))?;
+        let _guard = self.shared.registrations.lock().await;
+        self.shared.update_local(|local| local.remove_check(id))?;
         let id = id.to_owned();
-        self.shared.on_disk(move |store| store.remove_check(&id)).await
+        self.shared.with_store(move |store| store.remove_check(&id)).await
     }
 
     /// Sets the status and output of a TTL check and resets its TTL.
@@ -351,9 +360,9 @@ impl Agent {
     ///
     /// Returns [`LocalError::UnknownCheck`] if the check is not registered, or [`LocalError::NotTtl`] if it
     /// is not a TTL check.
-    pub fn report(&self, check: &str, health: Health, output: &str) -> Result<(), LocalError> {
+    pub fn update_ttl(&self, check: &str, health: Health, output: &str) -> Result<(), LocalError> {
         self.shared
-            .change(|local| local.report(check, health, output, Instant::now()))
+            .update_local(|local| local.update_ttl(check, health, output, Instant::now()))
     }
 
     /// Enables or disables maintenance mode for a service, or for the node if `service` is `None`. As in
@@ -363,14 +372,19 @@ impl Agent {
     ///
     /// Returns [`LocalError::UnknownService`] if the service is not registered, or [`Error::Disk`] if the
     /// change cannot be persisted.
-    pub async fn maintain(&self, service: Option<&str>, enable: bool, reason: &str) -> Result<(), Error> {
+    pub async fn set_maintenance(
+        &self,
+        service: Option<&str>,
+        enable: bool,
+        reason: &str,
+    ) -> Result<(), Error> {
         let id = match service {
             None => NODE_MAINTENANCE.to_owned(),
             Some(service) if self.service(service).is_some() => format!("_service_maintenance:{service}"),
             Some(service) => return Err(LocalError::UnknownService(service.to_owned()).into()),
         };
-        let is_on = self.shared.local.lock().checks().contains_key(&id);
-        if is_on == enable {
+        let is_enabled = self.shared.local.lock().checks().contains_key(&id);
+        if is_enabled == enable {
             return Ok(());
         }
         if !enable {
@@ -411,46 +425,46 @@ impl Agent {
         &self,
         definitions: Definitions,
         node_meta: BTreeMap<String, String>,
-        tokens: Held,
+        tokens: TokenMap,
     ) -> Result<(), Error> {
-        let _turn = self.shared.registrations.lock().await;
+        let _guard = self.shared.registrations.lock().await;
         self.shared.tokens.configure(tokens)?;
         let now = Instant::now();
-        let gone = self.shared.change(|local| {
+        let removed_checks = self.shared.update_local(|local| {
             definitions
                 .all_checks()
-                .try_for_each(|check| local.permit(check, Source::Config))?;
-            let known: BTreeMap<String, Restored> = local
+                .try_for_each(|check| local.check_script_policy(check, Source::Config))?;
+            let existing: BTreeMap<String, RestoredStatus> = local
                 .checks()
                 .iter()
-                .map(|(id, check)| (id.clone(), check.restored(now)))
+                .map(|(id, check)| (id.clone(), check.status_snapshot(now)))
                 .collect();
             let before = local.clone();
-            let gone = remove_configured(local, &definitions);
-            put_definitions(local, definitions, &|id| known.get(id).cloned(), now)
+            let removed_checks = remove_stale_definitions(local, &definitions);
+            put_definitions(local, definitions, &|id| existing.get(id).cloned(), now)
                 .inspect_err(|_| *local = before)?;
-            Ok::<_, LocalError>(gone)
+            Ok::<_, LocalError>(removed_checks)
         })?;
-        self.shared.services_changed();
+        self.shared.notify_services_changed();
         let removed = self
             .shared
-            .on_disk(move |store| gone.iter().try_for_each(|id| store.remove_check(id)));
+            .with_store(move |store| removed_checks.iter().try_for_each(|id| store.remove_check(id)));
         if let Err(error) = removed.await {
             tracing::warn!(%error, "failed to delete state files of checks removed from the configuration");
         }
-        self.describe_node(node_meta);
+        self.update_node_meta(node_meta);
         Ok(())
     }
 
-    fn describe_node(&self, meta: BTreeMap<String, String>) {
-        let own = self.shared.own();
-        let meta = shown_meta(meta, &self.shared.version);
-        if own.node.meta == meta {
+    fn update_node_meta(&self, meta: BTreeMap<String, String>) {
+        let current = self.shared.self_entries();
+        let meta = with_builtin_meta(meta, &self.shared.version);
+        if current.node.meta == meta {
             return;
         }
-        let mut changed = (*own).clone();
+        let mut changed = (*current).clone();
         changed.node.meta = meta;
-        *self.shared.own.lock() = Arc::new(changed);
+        *self.shared.self_entries.lock() = Arc::new(changed);
         let agent = self.clone();
         // Registration waits for a leader, so it runs in the background and does not block the reload.
         tokio::spawn(async move { agent.register_self().await });
@@ -524,11 +538,11 @@ impl Agent {
     ///
     /// Returns [`Error::Disk`] if the token cannot be persisted. The token then stays in effect until the
     /// agent stops or reloads.
-    pub async fn set_token(&self, purpose: Purpose, secret: Secret) -> Result<(), Error> {
+    pub async fn set_token(&self, kind: TokenKind, secret: Secret) -> Result<(), Error> {
         let tokens = Arc::clone(&self.shared.tokens);
-        let done = tokio::task::spawn_blocking(move || tokens.set(purpose, secret)).await;
+        let result = tokio::task::spawn_blocking(move || tokens.set(kind, secret)).await;
         self.shared.wake_full.notify_one();
-        Ok(done.map_err(io::Error::other)??)
+        Ok(result.map_err(io::Error::other)??)
     }
 
     /// Returns the version that this agent reports.
@@ -562,7 +576,7 @@ impl Agent {
 
     /// Returns the catalog row of this agent's node.
     pub fn own_node(&self) -> NodeRow {
-        self.shared.own().node.clone()
+        self.shared.self_entries().node.clone()
     }
 }
 
@@ -570,12 +584,12 @@ impl Shared {
     /// Returns the secret of the ACL token to propose `command` with. The token supplied at registration
     /// takes precedence over the agent's own tokens.
     pub(crate) fn token_for(&self, command: &Command) -> String {
-        let first = |purposes: &[Purpose]| {
-            let mut tokens = purposes.iter().map(|purpose| self.tokens.get(*purpose));
+        let first = |kinds: &[TokenKind]| {
+            let mut tokens = kinds.iter().map(|kind| self.tokens.get(*kind));
             tokens.find(|token| !token.is_empty()).unwrap_or_default()
         };
         let Command::Register(register) = command else {
-            return first(&[Purpose::Agent, Purpose::Default]);
+            return first(&[TokenKind::Agent, TokenKind::Default]);
         };
         let check = register.checks.first();
         let service = match (&register.service, check) {
@@ -587,22 +601,22 @@ impl Shared {
         match local.token_of(service, check.map(|check| check.check_id.as_str())) {
             (_, token) if !token.is_empty() => token.to_owned(),
             (Some(Source::Config), _) => first(&[
-                Purpose::ConfigFileServiceRegistration,
-                Purpose::Default,
-                Purpose::Agent,
+                TokenKind::ConfigFileServiceRegistration,
+                TokenKind::Default,
+                TokenKind::Agent,
             ]),
-            (Some(Source::Api), _) if !service.is_empty() => first(&[Purpose::Default, Purpose::Agent]),
-            _ => first(&[Purpose::Agent, Purpose::Default]),
+            (Some(Source::Api), _) if !service.is_empty() => first(&[TokenKind::Default, TokenKind::Agent]),
+            _ => first(&[TokenKind::Agent, TokenKind::Default]),
         }
     }
 
     /// Returns the catalog entries that the agent registers for itself.
-    pub(crate) fn own(&self) -> Arc<Own> {
-        Arc::clone(&self.own.lock())
+    pub(crate) fn self_entries(&self) -> Arc<SelfEntries> {
+        Arc::clone(&self.self_entries.lock())
     }
 
     /// Mutates the local state, then wakes each background task that has new work.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Local) -> T) -> T {
+    pub(crate) fn update_local<T>(&self, change: impl FnOnce(&mut LocalState) -> T) -> T {
         let (result, sync, save, rearm) = {
             let mut local = self.local.lock();
             let result = change(&mut local);
@@ -626,7 +640,7 @@ impl Shared {
     }
 
     /// Notifies the receivers returned by [`Agent::watch_services`].
-    pub(crate) fn services_changed(&self) {
+    pub(crate) fn notify_services_changed(&self) {
         self.services_changed.send_modify(|count| *count += 1);
     }
 
@@ -635,13 +649,13 @@ impl Shared {
     /// # Errors
     ///
     /// Returns [`Error::Disk`] if the I/O fails.
-    pub(crate) async fn on_disk(
+    pub(crate) async fn with_store(
         &self,
         work: impl FnOnce(&Store) -> io::Result<()> + Send + 'static,
     ) -> Result<(), Error> {
         let store = self.store.clone();
-        let done = tokio::task::spawn_blocking(move || work(&store)).await;
-        Ok(done.map_err(io::Error::other)??)
+        let result = tokio::task::spawn_blocking(move || work(&store)).await;
+        Ok(result.map_err(io::Error::other)??)
     }
 
     /// Deletes the state files of a service and its checks.
@@ -649,8 +663,8 @@ impl Shared {
     /// # Errors
     ///
     /// Returns [`Error::Disk`] if a file cannot be deleted.
-    pub(crate) async fn forget_service(&self, id: String, checks: Vec<String>) -> Result<(), Error> {
-        self.on_disk(move |store| {
+    pub(crate) async fn delete_service_files(&self, id: String, checks: Vec<String>) -> Result<(), Error> {
+        self.with_store(move |store| {
             store.remove_service(&id)?;
             checks.iter().try_for_each(|check| store.remove_check(check))
         })
@@ -665,12 +679,12 @@ enum Task {
 }
 
 fn spawn(shared: &Arc<Shared>, task: Task) -> tokio::task::JoinHandle<()> {
-    let own = Arc::clone(shared);
+    let task_shared = Arc::clone(shared);
     shared.tasks.spawn(async move {
         match task {
-            Task::Run => runner::run(&own).await,
-            Task::Sync => sync::run(&own).await,
-            Task::Save => saver::run(&own).await,
+            Task::Run => runner::run(&task_shared).await,
+            Task::Sync => anti_entropy::run(&task_shared).await,
+            Task::Save => saver::run(&task_shared).await,
         }
     })
 }
@@ -690,16 +704,16 @@ pub fn rfc3339(at: SystemTime) -> String {
 
 /// Registers a check and schedules its first run at a random point within its interval, to spread the load.
 fn put_check(
-    local: &mut Local,
+    local: &mut LocalState,
     check: CheckDefinition,
     source: Source,
-    restored: Option<Restored>,
+    restored: Option<RestoredStatus>,
     now: Instant,
 ) -> Result<(), LocalError> {
     let offset = match check.kind {
         // Alias checks are cheap to evaluate, so their first result is not delayed.
         CheckKind::Alias(_) => Duration::ZERO,
-        _ if check.kind.runs() => check.run_interval().mul_f64(random_fraction()),
+        _ if check.kind.is_periodic() => check.run_interval().mul_f64(random_fraction()),
         _ => Duration::ZERO,
     };
     local.put_check(check, source, restored, offset, now)
@@ -714,16 +728,16 @@ fn random_fraction() -> f64 {
 }
 
 /// Adds the node metadata keys that Consul sets automatically.
-fn shown_meta(mut meta: BTreeMap<String, String>, version: &str) -> BTreeMap<String, String> {
+fn with_builtin_meta(mut meta: BTreeMap<String, String>, version: &str) -> BTreeMap<String, String> {
     meta.insert("consul-network-segment".to_owned(), String::new());
     meta.insert("consul-version".to_owned(), version.to_owned());
     meta
 }
 
 fn put_definitions(
-    local: &mut Local,
+    local: &mut LocalState,
     definitions: Definitions,
-    restored: &dyn Fn(&str) -> Option<Restored>,
+    restored: &dyn Fn(&str) -> Option<RestoredStatus>,
     now: Instant,
 ) -> Result<(), LocalError> {
     let mut checks = definitions.checks;
@@ -732,15 +746,15 @@ fn put_definitions(
         local.put_service(&service, Source::Config)?;
     }
     for check in checks {
-        let known = restored(&check.id);
-        put_check(local, check, Source::Config, known, now)?;
+        let existing = restored(&check.id);
+        put_check(local, check, Source::Config, existing, now)?;
     }
     Ok(())
 }
 
 /// Removes the services and checks that came from configuration files and are not in `definitions`. Returns
 /// the IDs of the removed checks.
-fn remove_configured(local: &mut Local, definitions: &Definitions) -> Vec<String> {
+fn remove_stale_definitions(local: &mut LocalState, definitions: &Definitions) -> Vec<String> {
     let from_config = |source: Source| source == Source::Config;
     let services: Vec<String> = local
         .services()
@@ -782,7 +796,7 @@ pub fn node_row(identity: &Identity, config: &Config) -> NodeRow {
         address: identity.address.clone(),
         datacenter: identity.datacenter.clone(),
         tagged_addresses: addresses.into(),
-        meta: shown_meta(config.node_meta.clone(), &config.version),
+        meta: with_builtin_meta(config.node_meta.clone(), &config.version),
         client: config.is_client.then(|| ClientAgent {
             port: config.serf_lan_port.into(),
             version: config.version.clone(),
@@ -792,7 +806,7 @@ pub fn node_row(identity: &Identity, config: &Config) -> NodeRow {
 }
 
 /// Builds the catalog entries that an agent registers for itself. Only servers register the `consul` service.
-fn own_rows(identity: &Identity, config: &Config) -> Own {
+fn build_self_entries(identity: &Identity, config: &Config) -> SelfEntries {
     let text = |text: &str| text.to_owned();
     let entries = |entries: &[(&str, &str)]| {
         entries
@@ -827,7 +841,7 @@ fn own_rows(identity: &Identity, config: &Config) -> Own {
         output: text("Agent alive and reachable"),
         ..CheckRow::default()
     };
-    Own {
+    SelfEntries {
         node,
         services: if config.is_client {
             Vec::new()

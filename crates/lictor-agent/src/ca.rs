@@ -18,7 +18,7 @@ use uuid::Uuid;
 use crate::store;
 
 /// Validity period of the root certificate.
-const VALID_FOR: Duration = Duration::days(3650);
+const ROOT_VALIDITY: Duration = Duration::days(3650);
 
 /// A self-signed root CA. Times are RFC 3339; IDs are colon-separated hexadecimal.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ impl CertificateAuthority {
     /// Returns an error if `ca.json` cannot be read or written, or is corrupt.
     pub fn open(data_dir: Option<&Path>) -> io::Result<Self> {
         let Some(data_dir) = data_dir else {
-            return Self::make();
+            return Self::generate();
         };
         let path = data_dir.join("agent").join("ca.json");
         match fs::read(&path) {
@@ -62,16 +62,16 @@ impl CertificateAuthority {
                 io::Error::new(io::ErrorKind::InvalidData, text)
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let made = Self::make()?;
+                let generated = Self::generate()?;
                 fs::create_dir_all(data_dir.join("agent"))?;
-                store::write_whole(&path, &serde_json::to_vec_pretty(&made)?)?;
-                Ok(made)
+                store::write_atomic(&path, &serde_json::to_vec_pretty(&generated)?)?;
+                Ok(generated)
             }
             Err(error) => Err(error),
         }
     }
 
-    fn make() -> io::Result<Self> {
+    fn generate() -> io::Result<Self> {
         let cluster = Uuid::new_v4();
         let trust_domain = format!("{cluster}.consul");
         let now = OffsetDateTime::now_utc().truncate_to_second();
@@ -90,7 +90,7 @@ impl CertificateAuthority {
         ];
         params.serial_number = Some(SerialNumber::from(serial));
         params.not_before = now - Duration::minutes(1);
-        params.not_after = now + VALID_FOR;
+        params.not_after = now + ROOT_VALIDITY;
         let identity = format!("spiffe://{trust_domain}")
             .try_into()
             .map_err(io::Error::other)?;
@@ -99,9 +99,9 @@ impl CertificateAuthority {
         let (not_before, not_after) = (params.not_before, params.not_after);
         let certificate = params.self_signed(&key).map_err(io::Error::other)?;
         Ok(Self {
-            id: colons(&Sha256::digest(certificate.der())[..20]),
+            id: colon_hex(&Sha256::digest(certificate.der())[..20]),
             serial,
-            signing_key_id: colons(&key_id),
+            signing_key_id: colon_hex(&key_id),
             trust_domain,
             not_before: not_before.format(&Rfc3339).map_err(io::Error::other)?,
             not_after: not_after.format(&Rfc3339).map_err(io::Error::other)?,
@@ -111,7 +111,7 @@ impl CertificateAuthority {
     }
 }
 
-fn colons(bytes: &[u8]) -> String {
+fn colon_hex(bytes: &[u8]) -> String {
     bytes
         .iter()
         .map(|byte| format!("{byte:02x}"))
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_authority_is_made_once_and_kept_from_others() {
+    fn ca_is_generated_once_and_readable_only_by_owner() {
         use std::os::unix::fs::PermissionsExt as _;
 
         let dir = tempfile::tempdir().unwrap();
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_said_to_be_one_and_left_alone() {
+    fn corrupt_ca_file_is_reported_and_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("agent")).unwrap();
         fs::write(dir.path().join("agent/ca.json"), "{").unwrap();

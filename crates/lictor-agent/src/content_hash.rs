@@ -30,7 +30,7 @@ pub fn content_hash(service: &ServiceRow) -> String {
             map(service.meta.iter().map(|(key, value)| (text(key), text(value)))),
         ),
         ("Port", number(service.port.into())),
-        ("Ports", kept(&service.ports_json, 0)),
+        ("Ports", raw_json(&service.ports_json, 0)),
         ("Address", text(&service.address)),
         ("SocketPath", text(&service.socket_path)),
         ("TaggedAddresses", map(addresses)),
@@ -39,8 +39,8 @@ pub fn content_hash(service: &ServiceRow) -> String {
         ("CreateIndex", number(0)),
         ("ModifyIndex", number(0)),
         ("ContentHash", text("")),
-        ("Proxy", kept(&service.proxy_json, number(0))),
-        ("Connect", kept(&service.connect_json, number(0))),
+        ("Proxy", raw_json(&service.proxy_json, number(0))),
+        ("Connect", raw_json(&service.connect_json, number(0))),
         ("PeerName", text("")),
     ];
     format!("{:x}", object("AgentService", &fields))
@@ -63,7 +63,7 @@ fn number(number: i64) -> u64 {
 }
 
 /// Hashes a field stored as raw JSON. Returns `absent` if the field is empty.
-fn kept(json: &str, absent: u64) -> u64 {
+fn raw_json(json: &str, absent: u64) -> u64 {
     if json.is_empty() { absent } else { text(json) }
 }
 
@@ -89,7 +89,7 @@ mod tests {
 
     /// The expected value is the hash that Consul returns for this service.
     #[test]
-    fn the_hash_is_consuls() {
+    fn hash_matches_consul() {
         let service = ServiceRow {
             id: "foo".into(),
             service: "foo".into(),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_counts() {
+    fn hash_changes_with_each_field() {
         let plain = ServiceRow::default();
         let others = [
             ServiceRow {

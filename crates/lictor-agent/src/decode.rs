@@ -12,11 +12,11 @@ use serde_json::{Map, Value};
 #[non_exhaustive]
 pub enum DecodeError {
     /// The object has a field that the target type does not define.
-    #[error("json: unknown field {}", lictor_proto::go::quote(.0.as_bytes()))]
+    #[error("json: unknown field {}", lictor_proto::go_compat::quote(.0.as_bytes()))]
     UnknownField(String),
     /// A field has the wrong JSON type.
     #[error("json: cannot unmarshal {found} into field {field} of type {wanted}")]
-    WrongKind {
+    WrongType {
         /// The JSON type that was found.
         found: &'static str,
         /// The name of the field.
@@ -46,12 +46,12 @@ impl Object {
         let map = match value {
             Value::Null => Map::new(),
             Value::Object(map) => map,
-            other => return Err(wrong_kind(&other, field, "object")),
+            other => return Err(wrong_type(&other, field, "object")),
         };
         Ok(Self {
             fields: map
                 .into_iter()
-                .map(|(name, value)| (normal(&name), name, value))
+                .map(|(name, value)| (normalize(&name), name, value))
                 .collect(),
         })
     }
@@ -60,8 +60,8 @@ impl Object {
     /// the name are present, the last one wins.
     pub fn take(&mut self, name: &str) -> Option<Value> {
         let mut found = None;
-        self.fields.retain_mut(|(normal, _, value)| {
-            let hit = is_normal_of(normal, name);
+        self.fields.retain_mut(|(normalized, _, value)| {
+            let hit = matches_normalized(normalized, name);
             if hit {
                 found = Some(value.take());
             }
@@ -75,11 +75,11 @@ impl Object {
     /// # Errors
     ///
     /// Returns [`DecodeError::WrongType`] if the value is not a string.
-    pub fn text(&mut self, name: &str) -> Result<String, DecodeError> {
+    pub fn string(&mut self, name: &str) -> Result<String, DecodeError> {
         match self.take(name) {
             None => Ok(String::new()),
             Some(Value::String(text)) => Ok(text),
-            Some(other) => Err(wrong_kind(&other, name, "string")),
+            Some(other) => Err(wrong_type(&other, name, "string")),
         }
     }
 
@@ -88,10 +88,10 @@ impl Object {
     /// # Errors
     ///
     /// Returns [`DecodeError::WrongType`] if a value is not a string.
-    pub fn text_of(&mut self, names: &[&str]) -> Result<String, DecodeError> {
+    pub fn first_string(&mut self, names: &[&str]) -> Result<String, DecodeError> {
         let mut first = String::new();
         for name in names {
-            let text = self.text(name)?;
+            let text = self.string(name)?;
             if first.is_empty() {
                 first = text;
             }
@@ -108,7 +108,7 @@ impl Object {
         match self.take(name) {
             None => Ok(false),
             Some(Value::Bool(flag)) => Ok(flag),
-            Some(other) => Err(wrong_kind(&other, name, "bool")),
+            Some(other) => Err(wrong_type(&other, name, "bool")),
         }
     }
 
@@ -122,7 +122,7 @@ impl Object {
             return Ok(N::default());
         };
         let number = value.as_i64().and_then(|number| N::try_from(number).ok());
-        number.ok_or_else(|| wrong_kind(&value, name, "int"))
+        number.ok_or_else(|| wrong_type(&value, name, "int"))
     }
 
     /// Takes a duration field, given as a Go duration string or as a number of nanoseconds. Returns
@@ -137,7 +137,7 @@ impl Object {
             None => Ok(0),
             Some(Value::String(text)) if text.is_empty() => Ok(0),
             Some(Value::String(text)) => {
-                lictor_proto::go::parse_duration(&text).map_err(DecodeError::Duration)
+                lictor_proto::go_compat::parse_duration(&text).map_err(DecodeError::Duration)
             }
             #[expect(
                 clippy::cast_possible_truncation,
@@ -146,7 +146,7 @@ impl Object {
             Some(Value::Number(number)) => Ok(number
                 .as_i64()
                 .unwrap_or_else(|| number.as_f64().unwrap_or_default() as i64)),
-            Some(other) => Err(wrong_kind(&other, name, "duration")),
+            Some(other) => Err(wrong_type(&other, name, "duration")),
         }
     }
 
@@ -155,8 +155,8 @@ impl Object {
     /// # Errors
     ///
     /// Returns [`DecodeError::WrongType`] if the value is not a list of strings.
-    pub fn texts(&mut self, name: &str) -> Result<Option<Vec<String>>, DecodeError> {
-        self.take(name).map(|value| texts(value, name)).transpose()
+    pub fn strings(&mut self, name: &str) -> Result<Option<Vec<String>>, DecodeError> {
+        self.take(name).map(|value| strings(value, name)).transpose()
     }
 
     /// Takes a map of strings. Returns `None` if the field is absent.
@@ -164,11 +164,11 @@ impl Object {
     /// # Errors
     ///
     /// Returns [`DecodeError::WrongType`] if the value is not a map of strings.
-    pub fn text_map(&mut self, name: &str) -> Result<Option<BTreeMap<String, String>>, DecodeError> {
+    pub fn string_map(&mut self, name: &str) -> Result<Option<BTreeMap<String, String>>, DecodeError> {
         self.map(name, |value, field| match value {
             Value::String(text) => Ok(text),
             Value::Null => Ok(String::new()),
-            other => Err(wrong_kind(&other, field, "string")),
+            other => Err(wrong_type(&other, field, "string")),
         })
     }
 
@@ -182,16 +182,16 @@ impl Object {
     pub fn map<T>(
         &mut self,
         name: &str,
-        each: impl Fn(Value, &str) -> Result<T, DecodeError>,
+        decode_value: impl Fn(Value, &str) -> Result<T, DecodeError>,
     ) -> Result<Option<BTreeMap<String, T>>, DecodeError> {
         match self.take(name) {
             None => Ok(None),
             Some(Value::Object(map)) => map
                 .into_iter()
-                .map(|(key, value)| Ok((key, each(value, name)?)))
+                .map(|(key, value)| Ok((key, decode_value(value, name)?)))
                 .collect::<Result<_, _>>()
                 .map(Some),
-            Some(other) => Err(wrong_kind(&other, name, "map")),
+            Some(other) => Err(wrong_type(&other, name, "map")),
         }
     }
 
@@ -208,7 +208,7 @@ impl Object {
                 .filter(|item| !item.is_null())
                 .map(|item| Self::new(item, name))
                 .collect(),
-            Some(other) => Err(wrong_kind(&other, name, "list")),
+            Some(other) => Err(wrong_type(&other, name, "list")),
         }
     }
 
@@ -232,7 +232,7 @@ impl Object {
     pub fn finish(self) -> Result<(), DecodeError> {
         match self.fields.into_iter().next() {
             None => Ok(()),
-            Some((_, written, _)) => Err(DecodeError::UnknownField(written)),
+            Some((_, original_name, _)) => Err(DecodeError::UnknownField(original_name)),
         }
     }
 }
@@ -242,21 +242,21 @@ impl Object {
 /// # Errors
 ///
 /// Returns [`DecodeError::WrongType`] if the value is not a list of strings.
-pub fn texts(value: Value, field: &str) -> Result<Vec<String>, DecodeError> {
+pub fn strings(value: Value, field: &str) -> Result<Vec<String>, DecodeError> {
     let Value::Array(items) = value else {
-        return Err(wrong_kind(&value, field, "list"));
+        return Err(wrong_type(&value, field, "list"));
     };
     items
         .into_iter()
         .map(|item| match item {
             Value::String(text) => Ok(text),
             Value::Null => Ok(String::new()),
-            other => Err(wrong_kind(&other, field, "string")),
+            other => Err(wrong_type(&other, field, "string")),
         })
         .collect()
 }
 
-fn normal(name: &str) -> String {
+fn normalize(name: &str) -> String {
     name.chars()
         .filter(|c| *c != '_')
         .flat_map(char::to_lowercase)
@@ -265,13 +265,15 @@ fn normal(name: &str) -> String {
 
 /// Returns `true` if `normalized` equals [`normalize`] applied to `name`, without allocating. `name` must be
 /// ASCII.
-fn is_normal_of(normal: &str, name: &str) -> bool {
+fn matches_normalized(normalized: &str, name: &str) -> bool {
     let wanted = name.bytes().filter(|byte| *byte != b'_');
-    normal.bytes().eq(wanted.map(|byte| byte.to_ascii_lowercase()))
+    normalized
+        .bytes()
+        .eq(wanted.map(|byte| byte.to_ascii_lowercase()))
 }
 
 /// Returns the name that Go's JSON decoder uses for the value's type.
-pub fn kind(value: &Value) -> &'static str {
+pub fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",
@@ -282,9 +284,9 @@ pub fn kind(value: &Value) -> &'static str {
     }
 }
 
-fn wrong_kind(found: &Value, field: &str, wanted: &'static str) -> DecodeError {
-    DecodeError::WrongKind {
-        found: kind(found),
+fn wrong_type(found: &Value, field: &str, wanted: &'static str) -> DecodeError {
+    DecodeError::WrongType {
+        found: type_name(found),
         field: field.to_owned(),
         wanted,
     }
@@ -301,49 +303,49 @@ mod tests {
     }
 
     #[test]
-    fn names_are_found_in_any_case_and_with_underscores() {
-        let mut thing = object(json!({"lockdelay": "1s", "Enable_Tag_Override": true, "ID": null}));
+    fn field_names_ignore_case_and_underscores() {
+        let mut fields = object(json!({"lockdelay": "1s", "Enable_Tag_Override": true, "ID": null}));
 
-        assert_eq!(thing.duration("LockDelay"), Ok(1_000_000_000));
-        assert_eq!(thing.flag("EnableTagOverride"), Ok(true));
-        assert_eq!(thing.text("ID"), Ok(String::new()));
-        assert_eq!(thing.finish(), Ok(()));
+        assert_eq!(fields.duration("LockDelay"), Ok(1_000_000_000));
+        assert_eq!(fields.flag("EnableTagOverride"), Ok(true));
+        assert_eq!(fields.string("ID"), Ok(String::new()));
+        assert_eq!(fields.finish(), Ok(()));
     }
 
     #[test]
-    fn what_nobody_asked_for_is_an_error_with_its_name_as_written() {
-        let mut thing = object(json!({"a": 1, "Foo_Bar": 1}));
-        thing.skip(&["A"]);
+    fn unknown_field_is_reported_with_its_original_name() {
+        let mut fields = object(json!({"a": 1, "Foo_Bar": 1}));
+        fields.skip(&["A"]);
 
         assert_eq!(
-            thing.finish().unwrap_err().to_string(),
+            fields.finish().unwrap_err().to_string(),
             "json: unknown field \"Foo_Bar\""
         );
     }
 
     #[test]
-    fn durations_are_text_or_nanoseconds() {
-        let mut thing = object(json!({"a": 5, "b": 1.9, "c": "", "d": "x"}));
+    fn durations_are_strings_or_nanoseconds() {
+        let mut fields = object(json!({"a": 5, "b": 1.9, "c": "", "d": "x"}));
 
-        assert_eq!(thing.duration("a"), Ok(5));
-        assert_eq!(thing.duration("b"), Ok(1));
-        assert_eq!(thing.duration("c"), Ok(0));
+        assert_eq!(fields.duration("a"), Ok(5));
+        assert_eq!(fields.duration("b"), Ok(1));
+        assert_eq!(fields.duration("c"), Ok(0));
         assert_eq!(
-            thing.duration("d").unwrap_err().to_string(),
+            fields.duration("d").unwrap_err().to_string(),
             "time: invalid duration \"x\""
         );
     }
 
     #[test]
-    fn values_of_another_kind_are_refused() {
-        let mut thing = object(json!({"a": "x", "b": 1.5, "c": {}, "d": [1], "e": {"k": 1}, "f": -1}));
+    fn values_of_wrong_type_are_rejected() {
+        let mut fields = object(json!({"a": "x", "b": 1.5, "c": {}, "d": [1], "e": {"k": 1}, "f": -1}));
 
-        assert!(thing.number::<i64>("a").is_err());
-        assert!(thing.number::<i64>("b").is_err());
-        assert!(thing.text("c").is_err());
-        assert!(thing.texts("d").is_err());
-        assert!(thing.text_map("e").is_err());
-        assert!(thing.number::<u16>("f").is_err());
+        assert!(fields.number::<i64>("a").is_err());
+        assert!(fields.number::<i64>("b").is_err());
+        assert!(fields.string("c").is_err());
+        assert!(fields.strings("d").is_err());
+        assert!(fields.string_map("e").is_err());
+        assert!(fields.number::<u16>("f").is_err());
         assert!(Object::new(json!([]), "Thing").is_err());
         assert!(Object::new(Value::Null, "Thing").is_ok());
     }

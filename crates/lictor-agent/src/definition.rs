@@ -64,15 +64,18 @@ pub enum InvalidDefinition {
     #[error("Invalid Service Meta: {0}")]
     Meta(String),
     /// The service mesh settings are invalid. Holds one message per violation.
-    #[error("Validation failed: {}", listed(.0))]
+    #[error("Validation failed: {}", format_error_list(.0))]
     Mesh(Vec<String>),
 }
 
 /// Formats several errors as a bulleted list, as Consul does.
-fn listed(faults: &[String]) -> String {
-    let errors = if faults.len() == 1 { "error" } else { "errors" };
-    let list: Vec<_> = faults.iter().map(|fault| format!("\t* {fault}\n")).collect();
-    format!("{} {errors} occurred:\n{}\n", faults.len(), list.concat())
+fn format_error_list(violations: &[String]) -> String {
+    let errors = if violations.len() == 1 { "error" } else { "errors" };
+    let list: Vec<_> = violations
+        .iter()
+        .map(|violation| format!("\t* {violation}\n"))
+        .collect();
+    format!("{} {errors} occurred:\n{}\n", violations.len(), list.concat())
 }
 
 /// A service definition as registered with the agent.
@@ -129,13 +132,13 @@ pub enum CheckKind {
     /// Sends an HTTP request.
     Http(HttpRequest),
     /// Opens a TCP connection, optionally with a TLS handshake.
-    Tcp(Target),
+    Tcp(CheckTarget),
     /// Sends a UDP datagram to this address. Passes unless the datagram is refused.
     Udp(String),
     /// Calls the standard gRPC health service. The address may end in `/SERVICE`.
-    Grpc(Target),
+    Grpc(CheckTarget),
     /// Opens an HTTP/2 connection and sends a ping.
-    H2ping(Target),
+    H2ping(CheckTarget),
     /// Runs a program. Holds the program and its arguments.
     Script(Vec<String>),
     /// Mirrors the health of another service or node.
@@ -145,7 +148,7 @@ pub enum CheckKind {
 /// The endpoint that a TCP, gRPC or H2PING check connects to.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Target {
+pub struct CheckTarget {
     /// Address in `HOST:PORT` form.
     pub address: String,
     /// Whether to connect with TLS.
@@ -156,7 +159,7 @@ pub struct Target {
     pub tls_skip_verify: bool,
 }
 
-impl Target {
+impl CheckTarget {
     /// Returns the TLS server name: the configured one, or else the host part of `server` (`HOST:PORT`).
     pub(crate) fn server_name<'a>(&'a self, server: &'a str) -> &'a str {
         if self.tls_server_name.is_empty() {
@@ -259,7 +262,7 @@ impl Health {
 /// An error parsing a service or check definition from JSON.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ReadError {
+pub enum DefinitionError {
     /// The JSON has an unknown field or a malformed value.
     #[error("Request decode failed: {0}")]
     Decode(#[from] DecodeError),
@@ -268,13 +271,13 @@ pub enum ReadError {
     Invalid(#[from] InvalidDefinition),
 }
 
-impl ReadError {
+impl DefinitionError {
     /// Returns a single-line message for configuration file errors, without the "Request decode failed"
     /// prefix.
-    pub fn in_file(&self) -> String {
+    pub fn config_file_message(&self) -> String {
         match self {
             Self::Decode(error) => error.to_string(),
-            Self::Invalid(InvalidDefinition::Mesh(faults)) => faults.join("; "),
+            Self::Invalid(InvalidDefinition::Mesh(violations)) => violations.join("; "),
             Self::Invalid(error) => error.to_string(),
         }
     }
@@ -286,9 +289,9 @@ impl ServiceDefinition {
     /// # Errors
     ///
     /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
-    pub fn from_json(value: Value) -> Result<Self, ReadError> {
-        let service = Self::read(value, false)?;
-        if is_no_address(&service.address) {
+    pub fn from_json(value: Value) -> Result<Self, DefinitionError> {
+        let service = Self::decode(value, false)?;
+        if is_wildcard_address(&service.address) {
             return Err(InvalidDefinition::BadAddress.into());
         }
         Ok(service)
@@ -299,34 +302,34 @@ impl ServiceDefinition {
     /// # Errors
     ///
     /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
-    pub fn from_file(value: Value) -> Result<Self, ReadError> {
-        Self::read(value, true)
+    pub fn from_file(value: Value) -> Result<Self, DefinitionError> {
+        Self::decode(value, true)
     }
 
-    fn read(value: Value, is_in_file: bool) -> Result<Self, ReadError> {
+    fn decode(value: Value, from_file: bool) -> Result<Self, DefinitionError> {
         let mut object = Object::new(value, "service")?;
         let mut service = Self {
-            id: object.text("ID")?,
-            name: object.text("Name")?,
-            tags: object.texts("Tags")?.unwrap_or_default(),
-            address: object.text("Address")?,
+            id: object.string("ID")?,
+            name: object.string("Name")?,
+            tags: object.strings("Tags")?.unwrap_or_default(),
+            address: object.string("Address")?,
             port: object.number("Port")?,
-            socket_path: object.text("SocketPath")?,
-            meta: object.text_map("Meta")?.unwrap_or_default(),
+            socket_path: object.string("SocketPath")?,
+            meta: object.string_map("Meta")?.unwrap_or_default(),
             tagged_addresses: object.map("TaggedAddresses", tagged_address)?.unwrap_or_default(),
             weights: object.take("Weights").map(weights).transpose()?,
             enable_tag_override: object.flag("EnableTagOverride")?,
-            kind: object.text("Kind")?,
+            kind: object.string("Kind")?,
             proxy: object.take("Proxy").map(|value| value.to_string()),
             connect: object.take("Connect").map(|value| value.to_string()),
             ports: None,
             locality: object.take("Locality").map(|value| value.to_string()),
             ai: object.take("AI").map(|value| value.to_string()),
             checks: Vec::new(),
-            token: Secret(object.text("Token")?),
+            token: Secret(object.string("Token")?),
         };
         if let Some(ports) = object.take("Ports") {
-            service.port = port_of(service.port, &ports);
+            service.port = default_port(service.port, &ports);
             service.ports = Some(ports.to_string());
         }
         let single = Object::new(object.take("Check").unwrap_or_default(), "Check")?;
@@ -335,18 +338,18 @@ impl ServiceDefinition {
         let checks = std::iter::once(single)
             .filter(|check| !check.is_empty())
             .chain(several);
-        let of_service = |error| match error {
-            ReadError::Invalid(InvalidDefinition::BadStatus) => {
+        let map_status_error = |error| match error {
+            DefinitionError::Invalid(InvalidDefinition::BadStatus) => {
                 InvalidDefinition::BadServiceCheckStatus.into()
             }
             other => other,
         };
-        let read = |check| CheckDefinition::read(check, is_in_file).map_err(of_service);
-        service.checks = checks.map(read).collect::<Result<_, _>>()?;
-        service.complete()?;
-        let faults = mesh::faults(&service)?;
-        if !faults.is_empty() {
-            return Err(InvalidDefinition::Mesh(faults).into());
+        let decode_check = |check| CheckDefinition::decode(check, from_file).map_err(map_status_error);
+        service.checks = checks.map(decode_check).collect::<Result<_, _>>()?;
+        service.normalize()?;
+        let violations = mesh::validate(&service)?;
+        if !violations.is_empty() {
+            return Err(InvalidDefinition::Mesh(violations).into());
         }
         Ok(service)
     }
@@ -356,7 +359,7 @@ impl ServiceDefinition {
     /// # Errors
     ///
     /// Returns the first [`InvalidDefinition`] found.
-    fn complete(&mut self) -> Result<(), InvalidDefinition> {
+    fn normalize(&mut self) -> Result<(), InvalidDefinition> {
         if self.name.is_empty() {
             return Err(InvalidDefinition::NoServiceName);
         }
@@ -372,7 +375,7 @@ impl ServiceDefinition {
             }
             _ => {}
         }
-        check_meta(&self.meta).map_err(InvalidDefinition::Meta)?;
+        validate_meta(&self.meta).map_err(InvalidDefinition::Meta)?;
         let several = self.checks.len() > 1;
         for (at, check) in self.checks.iter_mut().enumerate() {
             check.validate()?;
@@ -440,11 +443,11 @@ impl ServiceDefinition {
             Err(_) => return all,
         };
         for name in names {
-            let own = || ServiceAddress {
+            let default_address = || ServiceAddress {
                 address: self.address.clone(),
                 port: self.port,
             };
-            all.entry(name.to_owned()).or_insert_with(own);
+            all.entry(name.to_owned()).or_insert_with(default_address);
         }
         all
     }
@@ -452,7 +455,7 @@ impl ServiceDefinition {
 
 /// Returns the port to report to clients that do not support named ports: `explicit` if it is nonzero,
 /// otherwise the default entry of `ports`, otherwise its first entry.
-pub fn port_of(given: i32, ports: &Value) -> i32 {
+pub fn default_port(explicit: i32, ports: &Value) -> i32 {
     let member = |port: &Value, name: &str| {
         let mut members = port.as_object()?.iter();
         let (_, value) = members.find(|(found, _)| found.eq_ignore_ascii_case(name))?;
@@ -462,11 +465,15 @@ pub fn port_of(given: i32, ports: &Value) -> i32 {
     let is_default = |port: &&Value| member(port, "Default") == Some(Value::Bool(true));
     let default = all.iter().find(is_default).or(all.first());
     let default = default.and_then(|port| member(port, "Port")?.as_i64()?.try_into().ok());
-    if given == 0 { default.unwrap_or(0) } else { given }
+    if explicit == 0 {
+        default.unwrap_or(0)
+    } else {
+        explicit
+    }
 }
 
 /// Returns `true` for a wildcard address, which is valid for listening but not for connecting.
-pub fn is_no_address(address: &str) -> bool {
+pub fn is_wildcard_address(address: &str) -> bool {
     matches!(address, "0.0.0.0" | "::" | "[::]")
 }
 
@@ -476,13 +483,13 @@ pub fn is_no_address(address: &str) -> bool {
 /// # Errors
 ///
 /// Returns Consul's error message for the first violation.
-pub fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
+pub fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
     if meta.len() > 64 {
         return Err("Node metadata cannot contain more than 64 key/value pairs".to_owned());
     }
     let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     for (key, value) in meta {
-        let fault = if key.is_empty() {
+        let violation = if key.is_empty() {
             "Key cannot be blank"
         } else if !key.chars().all(is_name) {
             "Key contains invalid characters"
@@ -496,7 +503,7 @@ pub fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
             continue;
         };
         return Err(format!(
-            "Couldn't load metadata pair ('{key}', '{value}'): {fault}"
+            "Couldn't load metadata pair ('{key}', '{value}'): {violation}"
         ));
     }
     Ok(())
@@ -504,16 +511,16 @@ pub fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
 
 fn tagged_address(value: Value, field: &str) -> Result<(String, i32), DecodeError> {
     let mut object = Object::new(value, field)?;
-    let read = (object.text("Address")?, object.number::<u16>("Port")?.into());
+    let decoded = (object.string("Address")?, object.number::<u16>("Port")?.into());
     object.finish()?;
-    Ok(read)
+    Ok(decoded)
 }
 
 fn weights(value: Value) -> Result<(i64, i64), DecodeError> {
     let mut object = Object::new(value, "Weights")?;
-    let read = (object.number("Passing")?, object.number("Warning")?);
+    let decoded = (object.number("Passing")?, object.number("Warning")?);
     object.finish()?;
-    Ok(read)
+    Ok(decoded)
 }
 
 impl CheckDefinition {
@@ -522,8 +529,8 @@ impl CheckDefinition {
     /// # Errors
     ///
     /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
-    pub fn from_json(value: Value) -> Result<Self, ReadError> {
-        let check = Self::alone(value, false)?;
+    pub fn from_json(value: Value) -> Result<Self, DefinitionError> {
+        let check = Self::decode_standalone(value, false)?;
         if check.name.is_empty() {
             return Err(InvalidDefinition::NoCheckName.into());
         }
@@ -536,12 +543,12 @@ impl CheckDefinition {
     /// # Errors
     ///
     /// Returns a [`DefinitionError`] if the JSON cannot be decoded or the definition is invalid.
-    pub fn from_file(value: Value) -> Result<Self, ReadError> {
-        Self::alone(value, true)
+    pub fn from_file(value: Value) -> Result<Self, DefinitionError> {
+        Self::decode_standalone(value, true)
     }
 
-    fn alone(value: Value, is_in_file: bool) -> Result<Self, ReadError> {
-        let mut check = Self::read(Object::new(value, "check")?, is_in_file)?;
+    fn decode_standalone(value: Value, from_file: bool) -> Result<Self, DefinitionError> {
+        let mut check = Self::decode(Object::new(value, "check")?, from_file)?;
         if check.name.is_empty() && check.id.is_empty() {
             return Err(InvalidDefinition::NoCheckName.into());
         }
@@ -555,27 +562,27 @@ impl CheckDefinition {
 
     /// Decodes the fields of a check. In a configuration file, an unknown status is ignored instead of
     /// rejected.
-    fn read(mut object: Object, is_in_file: bool) -> Result<Self, ReadError> {
-        let http = object.text("HTTP")?;
+    fn decode(mut object: Object, from_file: bool) -> Result<Self, DefinitionError> {
+        let http = object.string("HTTP")?;
         let request = HttpRequest {
             url: http,
-            method: object.text("Method")?,
-            header: object.map("Header", decode::texts)?.unwrap_or_default(),
-            body: object.text("Body")?,
+            method: object.string("Method")?,
+            header: object.map("Header", decode::strings)?.unwrap_or_default(),
+            body: object.string("Body")?,
             disable_redirects: object.flag("DisableRedirects")?,
-            tls_server_name: object.text("TLSServerName")?,
+            tls_server_name: object.string("TLSServerName")?,
             tls_skip_verify: object.flag("TLSSkipVerify")?,
         };
         let ttl = object.duration("TTL")?;
         let kind = kind(&mut object, request, ttl)?;
-        let unavailable = unavailable_kind(&mut object)?;
-        let status = object.text("Status")?;
+        let unsupported = unsupported_kind(&mut object)?;
+        let status = object.string("Status")?;
         let output_max_size = object.number::<i64>("OutputMaxSize")?;
         let check = Self {
-            id: object.text_of(&["CheckID", "ID"])?,
-            name: object.text("Name")?,
-            notes: object.text("Notes")?,
-            service_id: object.text("ServiceID")?,
+            id: object.first_string(&["CheckID", "ID"])?,
+            name: object.string("Name")?,
+            notes: object.string("Notes")?,
+            service_id: object.string("ServiceID")?,
             status: Health::parse(&status),
             interval: object.duration("Interval")?,
             timeout: object.duration("Timeout")?,
@@ -585,12 +592,12 @@ impl CheckDefinition {
             deregister_critical_service_after: object.duration("DeregisterCriticalServiceAfter")?,
             output_max_size: usize::try_from(output_max_size).unwrap_or(0),
             kind,
-            token: Secret(object.text("Token")?),
+            token: Secret(object.string("Token")?),
             is_alone: false,
         };
         object.skip(&["Shell", "ProxyHTTP", "ProxyGRPC"]);
         object.finish()?;
-        if !status.is_empty() && check.status.is_none() && !is_in_file {
+        if !status.is_empty() && check.status.is_none() && !from_file {
             return Err(InvalidDefinition::BadStatus.into());
         }
         if ttl > 0 && check.interval > 0 {
@@ -602,13 +609,13 @@ impl CheckDefinition {
         if output_max_size < 0 {
             return Err(InvalidDefinition::Check("MaxOutputMaxSize must be positive").into());
         }
-        unavailable.map_or(Ok(check), |why| Err(why.into()))
+        unsupported.map_or(Ok(check), |reason| Err(reason.into()))
     }
 
     fn validate(&self) -> Result<(), InvalidDefinition> {
-        let fault = match &self.kind {
+        let violation = match &self.kind {
             CheckKind::Ttl(ttl) if *ttl <= 0 => Some("TTL must be > 0 for TTL checks"),
-            kind if kind.has_interval() && self.interval <= 0 => {
+            kind if kind.requires_interval() && self.interval <= 0 => {
                 Some("Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks")
             }
             _ if self.failures_before_warning > self.failures_before_critical => {
@@ -616,16 +623,16 @@ impl CheckDefinition {
             }
             _ => None,
         };
-        fault.map_or(Ok(()), |fault| Err(InvalidDefinition::Check(fault)))
+        violation.map_or(Ok(()), |violation| Err(InvalidDefinition::Check(violation)))
     }
 
     /// Builds the catalog row for this check on `node`. `service` is the associated service, if any.
     pub fn to_row(&self, node: &str, service: Option<&ServiceRow>, health: Health, output: &str) -> CheckRow {
         // Embedded checks report an unset duration as an empty string; standalone checks report `0s`.
-        let shown = |nanos: i64| match (service, &self.kind) {
+        let format_duration = |nanos: i64| match (service, &self.kind) {
             (_, CheckKind::Fixed) => String::new(),
             (Some(_), _) if nanos == 0 && !self.is_alone => String::new(),
-            _ => lictor_proto::go::format_duration(nanos),
+            _ => lictor_proto::go_compat::format_duration(nanos),
         };
         CheckRow {
             node: node.to_owned(),
@@ -638,8 +645,8 @@ impl CheckDefinition {
             service_name: service.map(|service| service.service.clone()).unwrap_or_default(),
             service_tags: service.map(|service| service.tags.clone()).unwrap_or_default(),
             r#type: self.kind.name().to_owned(),
-            interval: shown(self.interval),
-            timeout: shown(self.timeout),
+            interval: format_duration(self.interval),
+            timeout: format_duration(self.timeout),
             ..CheckRow::default()
         }
     }
@@ -665,11 +672,11 @@ impl CheckDefinition {
     }
 
     /// Returns the output limit in bytes: the check's own limit, capped at `agent_limit`.
-    pub fn output_max_bytes(&self, most: usize) -> usize {
+    pub fn output_max_bytes(&self, agent_limit: usize) -> usize {
         if self.output_max_size > 0 {
-            self.output_max_size.min(most)
+            self.output_max_size.min(agent_limit)
         } else {
-            most
+            agent_limit
         }
     }
 }
@@ -691,39 +698,39 @@ impl CheckKind {
     }
 
     /// Returns `true` if the agent runs this type of check periodically.
-    pub fn runs(&self) -> bool {
+    pub fn is_periodic(&self) -> bool {
         !matches!(self, Self::Fixed | Self::Ttl(_))
     }
 
     /// Returns `true` if the definition must specify an interval.
-    fn has_interval(&self) -> bool {
-        self.runs() && !matches!(self, Self::Alias(_))
+    fn requires_interval(&self) -> bool {
+        self.is_periodic() && !matches!(self, Self::Alias(_))
     }
 }
 
 /// Determines the check type from the fields that are set. If several types match, the first in the order
 /// below wins.
 fn kind(object: &mut Object, http: HttpRequest, ttl: i64) -> Result<CheckKind, DecodeError> {
-    let target = |address: String, use_tls: bool| Target {
+    let target = |address: String, use_tls: bool| CheckTarget {
         address,
         use_tls,
         tls_server_name: http.tls_server_name.clone(),
         tls_skip_verify: http.tls_skip_verify,
     };
-    let tcp = target(object.text("TCP")?, object.flag("TCPUseTLS")?);
-    let udp = object.text("UDP")?;
-    let grpc = target(object.text("GRPC")?, object.flag("GRPCUseTLS")?);
+    let tcp = target(object.string("TCP")?, object.flag("TCPUseTLS")?);
+    let udp = object.string("UDP")?;
+    let grpc = target(object.string("GRPC")?, object.flag("GRPCUseTLS")?);
     // H2PING checks use TLS by default.
     let h2ping_tls = object.take("H2PingUseTLS") != Some(Value::Bool(false));
-    let h2ping = target(object.text("H2PING")?, h2ping_tls);
-    let mut args = object.texts("ScriptArgs")?.unwrap_or_default();
-    let short = object.texts("Args")?.unwrap_or_default();
+    let h2ping = target(object.string("H2PING")?, h2ping_tls);
+    let mut args = object.strings("ScriptArgs")?.unwrap_or_default();
+    let short = object.strings("Args")?.unwrap_or_default();
     if args.is_empty() {
         args = short;
     }
     let alias = Alias {
-        node: object.text("AliasNode")?,
-        service: object.text("AliasService")?,
+        node: object.string("AliasNode")?,
+        service: object.string("AliasService")?,
     };
     Ok(if !http.url.is_empty() {
         CheckKind::Http(http)
@@ -745,17 +752,17 @@ fn kind(object: &mut Object, http: HttpRequest, ttl: i64) -> Result<CheckKind, D
 }
 
 /// Consumes the fields of unsupported check types. Returns the error to report if one of them is set.
-fn unavailable_kind(object: &mut Object) -> Result<Option<InvalidDefinition>, DecodeError> {
+fn unsupported_kind(object: &mut Object) -> Result<Option<InvalidDefinition>, DecodeError> {
     let mut found = None;
-    for (name, why) in [
+    for (name, reason) in [
         ("OSService", "OSService checks are not supported by this agent"),
         (
             "DockerContainerID",
             "Docker checks are not supported by this agent",
         ),
     ] {
-        if !object.text(name)?.is_empty() {
-            found = found.or(Some(InvalidDefinition::Check(why)));
+        if !object.string(name)?.is_empty() {
+            found = found.or(Some(InvalidDefinition::Check(reason)));
         }
     }
     Ok(found)

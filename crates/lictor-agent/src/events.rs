@@ -33,12 +33,12 @@ pub struct Event {
 /// The most recent user events that this agent has received.
 #[derive(Debug)]
 pub struct Events {
-    received: Mutex<Received>,
+    buffer: Mutex<EventBuffer>,
     changed: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Received {
+struct EventBuffer {
     events: VecDeque<Event>,
     ltime: u64,
 }
@@ -46,7 +46,7 @@ struct Received {
 impl Default for Events {
     fn default() -> Self {
         Self {
-            received: Mutex::default(),
+            buffer: Mutex::default(),
             changed: watch::channel(0).0,
         }
     }
@@ -56,22 +56,22 @@ impl Events {
     /// Appends an event, evicts the oldest one if the buffer is full, and notifies watchers.
     pub fn receive(&self, mut event: Event) {
         let ltime = {
-            let mut received = self.received.lock();
-            received.ltime += 1;
-            event.ltime = received.ltime;
-            if received.events.len() == EVENTS_MAX {
-                received.events.pop_front();
+            let mut buffer = self.buffer.lock();
+            buffer.ltime += 1;
+            event.ltime = buffer.ltime;
+            if buffer.events.len() == EVENTS_MAX {
+                buffer.events.pop_front();
             }
-            received.events.push_back(event);
-            received.ltime
+            buffer.events.push_back(event);
+            buffer.ltime
         };
         self.changed.send_replace(ltime);
     }
 
     /// Returns the buffered events with the given name, oldest first. An empty name matches all events.
     pub fn list(&self, name: &str) -> Vec<Event> {
-        let received = self.received.lock();
-        received
+        let buffer = self.buffer.lock();
+        buffer
             .events
             .iter()
             .filter(|event| name.is_empty() || event.name == name)
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_events_are_remembered_in_order() {
+    fn buffer_keeps_newest_events_in_order() {
         let events = Events::default();
         let watch = events.watch();
 

@@ -16,6 +16,7 @@
 
 mod agent;
 mod alias;
+mod anti_entropy;
 mod ca;
 mod content_hash;
 pub mod decode;
@@ -23,20 +24,21 @@ pub mod definition;
 mod events;
 mod local;
 mod mesh;
+mod probe;
 mod reconcile;
-mod run;
 mod runner;
 mod saver;
 mod store;
-mod sync;
 mod tokens;
 pub mod umask;
 
-pub use agent::{Agent, Config, Definitions, Error, Leave, RequestReload, node_row, rfc3339, timestamp};
+pub use agent::{
+    Agent, Config, Definitions, Error, LeaveCallback, ReloadCallback, node_row, rfc3339, timestamp,
+};
 pub use ca::CertificateAuthority;
 pub use content_hash::content_hash;
-pub use definition::{CheckDefinition, CheckKind, Health, ReadError, ServiceDefinition};
+pub use definition::{CheckDefinition, CheckKind, DefinitionError, Health, ServiceDefinition};
 pub use events::{Event, Events};
-pub use local::{LocalError, Scripts};
-pub use run::http::{Answer, ask, check_authorities};
-pub use tokens::{Held, Purpose, Secret, Tokens};
+pub use local::{LocalError, ScriptPolicy};
+pub use probe::http::{HttpResponse, fetch, validate_ca_pem};
+pub use tokens::{Secret, TokenKind, TokenMap, Tokens};

@@ -63,7 +63,7 @@ pub enum LocalError {
 pub(crate) const ENTRIES_MAX: usize = 100_000;
 
 fn quote(text: &str) -> String {
-    lictor_proto::go::quote(text.as_bytes())
+    lictor_proto::go_compat::quote(text.as_bytes())
 }
 
 /// The origin of a registration.
@@ -79,11 +79,11 @@ pub(crate) enum Source {
 /// Which registration sources may define script checks. A script check can run arbitrary commands as the
 /// agent's user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Scripts {
+pub struct ScriptPolicy {
     /// Allows script checks registered through the API (Consul's `enable_script_checks`).
-    pub from_clients: bool,
+    pub allow_remote: bool,
     /// Allows script checks in configuration files (Consul's `enable_local_script_checks`).
-    pub from_files: bool,
+    pub allow_local: bool,
 }
 
 /// A service registered with this agent.
@@ -109,19 +109,19 @@ pub(crate) struct LocalCheck {
     /// Expiry time of a TTL check.
     expires: Option<Instant>,
     /// Whether the check has received a TTL update since it was registered or last expired.
-    is_reported: bool,
+    has_ttl_update: bool,
     /// Start of the current uninterrupted critical period.
     critical_since: Option<Instant>,
     /// Consecutive successes or failures.
     streak: Streak,
     /// Whether an output-only change is waiting for its deferred sync to the catalog.
     output_deferred: bool,
-    armed: Armed,
+    scheduled: ScheduledTimers,
 }
 
 /// Tracks which of a check's timers are in the heap, so that each kind is scheduled at most once.
 #[derive(Debug, Clone, Copy, Default)]
-struct Armed {
+struct ScheduledTimers {
     expire: bool,
     deregister: bool,
     output: bool,
@@ -135,7 +135,7 @@ struct Streak {
 
 /// The purpose of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Due {
+enum TimerKind {
     /// Expire the TTL, unless it has been renewed.
     Expire,
     /// Run the check.
@@ -146,7 +146,7 @@ enum Due {
     Output,
 }
 
-type Timer = Reverse<(Instant, Due, u64, String)>;
+type Timer = Reverse<(Instant, TimerKind, u64, String)>;
 
 /// Work that the runner task must do after a timer fires.
 #[derive(Debug)]
@@ -164,12 +164,12 @@ pub(crate) enum Action {
 
 /// IDs of the services and checks that may be out of sync with the catalog.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Pending {
+pub(crate) struct PendingSync {
     pub(crate) services: BTreeSet<String>,
     pub(crate) checks: BTreeSet<String>,
 }
 
-impl Pending {
+impl PendingSync {
     pub(crate) fn is_empty(&self) -> bool {
         self.services.is_empty() && self.checks.is_empty()
     }
@@ -177,51 +177,51 @@ impl Pending {
 
 /// All services and checks registered with this agent.
 #[derive(Debug, Clone)]
-pub(crate) struct Local {
+pub(crate) struct LocalState {
     node: String,
     /// Agent-wide limit on stored check output, in bytes.
     output_max_bytes: usize,
     /// How long the sync of an output-only change is deferred.
     pub(crate) output_delay: Duration,
     /// Whether check output is discarded instead of stored.
-    pub(crate) discards_output: bool,
-    scripts: Scripts,
+    pub(crate) discard_output: bool,
+    scripts: ScriptPolicy,
     services: BTreeMap<String, LocalService>,
     checks: BTreeMap<String, LocalCheck>,
     timers: BinaryHeap<Timer>,
     generation: u64,
-    pending: Pending,
+    pending: PendingSync,
     unsaved: BTreeSet<String>,
-    fed: bool,
+    ttl_updated: bool,
     /// The deadline that the runner task is currently sleeping until.
-    armed_for: Option<Instant>,
+    sleep_deadline: Option<Instant>,
 }
 
 /// Check status carried over from a previous registration or loaded from disk.
 #[derive(Debug, Clone)]
-pub(crate) struct Restored {
+pub(crate) struct RestoredStatus {
     pub(crate) health: Health,
     pub(crate) output: String,
     /// The part of the TTL that has already elapsed.
     pub(crate) age: Duration,
 }
 
-impl Local {
-    pub(crate) fn new(node: &str, output_max_bytes: usize, scripts: Scripts) -> Self {
+impl LocalState {
+    pub(crate) fn new(node: &str, output_max_bytes: usize, scripts: ScriptPolicy) -> Self {
         Self {
             node: node.to_owned(),
             output_max_bytes,
             output_delay: OUTPUT_SYNC_DELAY,
-            discards_output: false,
+            discard_output: false,
             scripts,
             services: BTreeMap::new(),
             checks: BTreeMap::new(),
             timers: BinaryHeap::new(),
             generation: 0,
-            pending: Pending::default(),
+            pending: PendingSync::default(),
             unsaved: BTreeSet::new(),
-            fed: false,
-            armed_for: None,
+            ttl_updated: false,
+            sleep_deadline: None,
         }
     }
 
@@ -238,13 +238,13 @@ impl Local {
     pub(crate) fn token_of(&self, service: &str, check: Option<&str>) -> (Option<Source>, &str) {
         let check = check.and_then(|check| self.checks.get(check));
         let service = self.services.get(service);
-        let of_check = check.map(|check| (check.source, &check.definition.token));
-        let of_service = service.map(|service| (service.source, &service.token));
-        let named = [of_check, of_service].into_iter().flatten();
-        let found = named
+        let check_token = check.map(|check| (check.source, &check.definition.token));
+        let service_token = service.map(|service| (service.source, &service.token));
+        let candidates = [check_token, service_token].into_iter().flatten();
+        let found = candidates
             .clone()
             .find(|(_, token)| !token.0.is_empty())
-            .or(named.last());
+            .or(candidates.last());
         found.map_or((None, ""), |(source, token)| (Some(source), &token.0))
     }
 
@@ -266,13 +266,13 @@ impl Local {
         let checks = self
             .services
             .remove(&id)
-            .map(|known| known.checks)
+            .map(|existing| existing.checks)
             .unwrap_or_default();
         for check in &checks {
             if let Some(check) = self.checks.get_mut(check) {
-                let of_check = Arc::make_mut(&mut check.row);
-                of_check.service_name.clone_from(&row.service);
-                of_check.service_tags.clone_from(&row.tags);
+                let check_row = Arc::make_mut(&mut check.row);
+                check_row.service_name.clone_from(&row.service);
+                check_row.service_tags.clone_from(&row.tags);
             }
         }
         self.pending.services.insert(id.clone());
@@ -292,13 +292,17 @@ impl Local {
     ///
     /// Returns [`LocalError::RemoteScriptsDisabled`] or [`LocalError::ScriptsDisabled`], depending on
     /// `source`.
-    pub(crate) fn permit(&self, definition: &CheckDefinition, source: Source) -> Result<(), LocalError> {
+    pub(crate) fn check_script_policy(
+        &self,
+        definition: &CheckDefinition,
+        source: Source,
+    ) -> Result<(), LocalError> {
         if !matches!(definition.kind, CheckKind::Script(_)) {
             return Ok(());
         }
         match source {
-            Source::Api if !self.scripts.from_clients => Err(LocalError::RemoteScriptsDisabled),
-            Source::Config if !self.scripts.from_files => Err(LocalError::ScriptsDisabled),
+            Source::Api if !self.scripts.allow_remote => Err(LocalError::RemoteScriptsDisabled),
+            Source::Config if !self.scripts.allow_local => Err(LocalError::ScriptsDisabled),
             _ => Ok(()),
         }
     }
@@ -313,11 +317,11 @@ impl Local {
         &mut self,
         definition: CheckDefinition,
         source: Source,
-        restored: Option<Restored>,
+        restored: Option<RestoredStatus>,
         first_run_after: Duration,
         now: Instant,
     ) -> Result<(), LocalError> {
-        self.permit(&definition, source)?;
+        self.check_script_policy(&definition, source)?;
         let service = match definition.service_id.as_str() {
             "" => None,
             id => Some(
@@ -349,29 +353,33 @@ impl Local {
             generation: self.generation,
             health,
             expires,
-            is_reported: false,
+            has_ttl_update: false,
             critical_since: None,
             streak: Streak::default(),
             output_deferred: false,
-            armed: Armed {
+            scheduled: ScheduledTimers {
                 expire: expires.is_some(),
-                ..Armed::default()
+                ..ScheduledTimers::default()
             },
             definition: Arc::new(definition),
         };
         if let Some(expires) = expires {
-            self.timers
-                .push(Reverse((expires, Due::Expire, check.generation, id.clone())));
-        }
-        if check.definition.kind.runs() {
             self.timers.push(Reverse((
-                now + first_run_after,
-                Due::Run,
+                expires,
+                TimerKind::Expire,
                 check.generation,
                 id.clone(),
             )));
         }
-        self.fed |= check.expires.is_some();
+        if check.definition.kind.is_periodic() {
+            self.timers.push(Reverse((
+                now + first_run_after,
+                TimerKind::Run,
+                check.generation,
+                id.clone(),
+            )));
+        }
+        self.ttl_updated |= check.expires.is_some();
         self.pending.checks.insert(id.clone());
         let service_id = check.row.service_id.clone();
         if let Some(old) = self.checks.insert(id.clone(), check)
@@ -383,7 +391,7 @@ impl Local {
         if let Some(service) = self.services.get_mut(&service_id) {
             service.checks.insert(id.clone());
         }
-        self.turned(&id, now);
+        self.on_status_change(&id, now);
         self.drop_stale_timers();
         Ok(())
     }
@@ -430,7 +438,7 @@ impl Local {
     ///
     /// Returns [`LocalError::UnknownCheck`] if the check is not registered, or [`LocalError::NotTtl`] if it
     /// is not a TTL check.
-    pub(crate) fn report(
+    pub(crate) fn update_ttl(
         &mut self,
         id: &str,
         health: Health,
@@ -445,20 +453,31 @@ impl Local {
             return Err(LocalError::NotTtl(id.to_owned()));
         };
         let expires = now + nanos(ttl);
-        (check.expires, check.is_reported) = (Some(expires), true);
-        if !std::mem::replace(&mut check.armed.expire, true) {
-            self.timers
-                .push(Reverse((expires, Due::Expire, check.generation, id.to_owned())));
+        (check.expires, check.has_ttl_update) = (Some(expires), true);
+        if !std::mem::replace(&mut check.scheduled.expire, true) {
+            self.timers.push(Reverse((
+                expires,
+                TimerKind::Expire,
+                check.generation,
+                id.to_owned(),
+            )));
         }
-        let output = cut(output, check.definition.output_max_bytes(self.output_max_bytes));
-        self.fed = true;
-        self.set(id, health, &output, now);
+        let output = truncate_output(output, check.definition.output_max_bytes(self.output_max_bytes));
+        self.ttl_updated = true;
+        self.set_status(id, health, &output, now);
         Ok(())
     }
 
     /// Records the result of a check run and schedules the next run. Ignores results from an earlier
     /// generation.
-    pub(crate) fn ran(&mut self, id: &str, generation: u64, health: Health, output: &str, now: Instant) {
+    pub(crate) fn record_result(
+        &mut self,
+        id: &str,
+        generation: u64,
+        health: Health,
+        output: &str,
+        now: Instant,
+    ) {
         let Some(check) = self
             .checks
             .get_mut(id)
@@ -468,18 +487,18 @@ impl Local {
         };
         let timer = (
             now + check.definition.run_interval(),
-            Due::Run,
+            TimerKind::Run,
             generation,
             id.to_owned(),
         );
         self.timers.push(Reverse(timer));
-        let health = check.streak.judge(&check.definition, health, check.health);
-        self.set(id, health, output, now);
+        let health = check.streak.record(&check.definition, health, check.health);
+        self.set_status(id, health, output, now);
     }
 
     /// Postpones a check run until `at`. Used when too many runs are in flight.
-    pub(crate) fn run_later(&mut self, id: String, generation: u64, at: Instant) {
-        self.timers.push(Reverse((at, Due::Run, generation, id)));
+    pub(crate) fn postpone_run(&mut self, id: String, generation: u64, at: Instant) {
+        self.timers.push(Reverse((at, TimerKind::Run, generation, id)));
     }
 
     /// Returns the deadline of the earliest timer.
@@ -489,21 +508,21 @@ impl Local {
 
     /// Returns the earliest deadline and records that the runner task is sleeping until then.
     pub(crate) fn arm(&mut self) -> Option<Instant> {
-        self.armed_for = self.next_deadline();
-        self.armed_for
+        self.sleep_deadline = self.next_deadline();
+        self.sleep_deadline
     }
 
     /// Returns `true` if a timer is due before the deadline that the runner task is sleeping until.
     pub(crate) fn must_rearm(&self) -> bool {
-        match (self.next_deadline(), self.armed_for) {
-            (Some(next), Some(armed)) => next < armed,
+        match (self.next_deadline(), self.sleep_deadline) {
+            (Some(next), Some(scheduled)) => next < scheduled,
             (next, None) => next.is_some(),
             (None, Some(_)) => false,
         }
     }
 
     /// Fires up to `limit` timers that are due. Returns the resulting work for the runner task.
-    pub(crate) fn due(&mut self, now: Instant, limit: usize) -> Vec<Action> {
+    pub(crate) fn fire_timers(&mut self, now: Instant, limit: usize) -> Vec<Action> {
         let mut actions = Vec::new();
         for _ in 0..limit {
             let Some(Reverse((at, ..))) = self.timers.peek() else {
@@ -512,7 +531,7 @@ impl Local {
             if *at > now {
                 break;
             }
-            let Some(Reverse((_, due, generation, id))) = self.timers.pop() else {
+            let Some(Reverse((_, kind, generation, id))) = self.timers.pop() else {
                 break;
             };
             if self
@@ -520,16 +539,16 @@ impl Local {
                 .get(&id)
                 .is_some_and(|check| check.generation == generation)
             {
-                actions.extend(self.one_due(due, id, now));
+                actions.extend(self.fire_timer(kind, id, now));
             }
         }
         actions
     }
 
-    fn one_due(&mut self, due: Due, id: String, now: Instant) -> Option<Action> {
+    fn fire_timer(&mut self, kind: TimerKind, id: String, now: Instant) -> Option<Action> {
         let check = self.checks.get_mut(&id)?;
-        match due {
-            Due::Run => {
+        match kind {
+            TimerKind::Run => {
                 let (generation, definition) = (check.generation, Arc::clone(&check.definition));
                 Some(Action::Run {
                     id,
@@ -537,36 +556,36 @@ impl Local {
                     definition,
                 })
             }
-            Due::Expire => {
-                check.armed.expire = false;
+            TimerKind::Expire => {
+                check.scheduled.expire = false;
                 let expires = check.expires?;
                 if expires > now {
-                    check.armed.expire = true;
-                    self.timers.push(Reverse((expires, due, check.generation, id)));
+                    check.scheduled.expire = true;
+                    self.timers.push(Reverse((expires, kind, check.generation, id)));
                     return None;
                 }
                 let output = match check.row.output.as_str() {
-                    last if last.is_empty() || !check.is_reported => EXPIRED.to_owned(),
+                    last if last.is_empty() || !check.has_ttl_update => EXPIRED.to_owned(),
                     last => format!("{EXPIRED} (last output before timeout follows): {last}"),
                 };
-                (check.expires, check.is_reported) = (None, false);
-                self.set(&id, Health::Critical, &output, now);
+                (check.expires, check.has_ttl_update) = (None, false);
+                self.set_status(&id, Health::Critical, &output, now);
                 None
             }
-            Due::Deregister => {
-                check.armed.deregister = false;
-                let ripe = check.critical_since? + check.definition.deregister_after()?;
-                if ripe > now {
-                    check.armed.deregister = true;
-                    self.timers.push(Reverse((ripe, due, check.generation, id)));
+            TimerKind::Deregister => {
+                check.scheduled.deregister = false;
+                let deadline = check.critical_since? + check.definition.deregister_after()?;
+                if deadline > now {
+                    check.scheduled.deregister = true;
+                    self.timers.push(Reverse((deadline, kind, check.generation, id)));
                     return None;
                 }
                 let service = check.row.service_id.clone();
                 let checks = self.remove_service(&service).ok()?;
                 Some(Action::Removed { service, checks })
             }
-            Due::Output => {
-                check.armed.output = false;
+            TimerKind::Output => {
+                check.scheduled.output = false;
                 if std::mem::take(&mut check.output_deferred) {
                     self.pending.checks.insert(id);
                 }
@@ -575,16 +594,16 @@ impl Local {
         }
     }
 
-    fn set(&mut self, id: &str, health: Health, output: &str, now: Instant) {
+    fn set_status(&mut self, id: &str, health: Health, output: &str, now: Instant) {
         let Some(check) = self.checks.get_mut(id) else {
             return;
         };
-        let output = if self.discards_output { "" } else { output };
-        let turned = check.health != health;
-        if turned && health == Health::Critical {
+        let output = if self.discard_output { "" } else { output };
+        let status_changed = check.health != health;
+        if status_changed && health == Health::Critical {
             tracing::warn!(check = id, "Check is now critical");
         }
-        if !turned && check.row.output == output {
+        if !status_changed && check.row.output == output {
             return;
         }
         check.health = health;
@@ -592,19 +611,19 @@ impl Local {
         health.as_str().clone_into(&mut row.status);
         output.clone_into(&mut row.output);
         self.unsaved.insert(id.to_owned());
-        if turned || self.output_delay.is_zero() {
+        if status_changed || self.output_delay.is_zero() {
             check.output_deferred = false;
             self.pending.checks.insert(id.to_owned());
-            if turned {
-                self.turned(id, now);
+            if status_changed {
+                self.on_status_change(id, now);
             }
         } else {
             check.output_deferred = true;
-            if !check.armed.output {
-                check.armed.output = true;
+            if !check.scheduled.output {
+                check.scheduled.output = true;
                 let timer = (
                     now + self.output_delay,
-                    Due::Output,
+                    TimerKind::Output,
                     check.generation,
                     id.to_owned(),
                 );
@@ -614,19 +633,23 @@ impl Local {
     }
 
     /// Schedules the timers that a change of status requires.
-    fn turned(&mut self, id: &str, now: Instant) {
+    fn on_status_change(&mut self, id: &str, now: Instant) {
         let Some(check) = self.checks.get_mut(id) else {
             return;
         };
-        let Armed {
+        let ScheduledTimers {
             expire, deregister, ..
-        } = &mut check.armed;
+        } = &mut check.scheduled;
         if check.health != Health::Critical {
             check.critical_since = None;
             if let (Some(expires), false) = (check.expires, *expire) {
                 *expire = true;
-                self.timers
-                    .push(Reverse((expires, Due::Expire, check.generation, id.to_owned())));
+                self.timers.push(Reverse((
+                    expires,
+                    TimerKind::Expire,
+                    check.generation,
+                    id.to_owned(),
+                )));
             }
             return;
         }
@@ -639,7 +662,7 @@ impl Local {
             *deregister = true;
             self.timers.push(Reverse((
                 now + after,
-                Due::Deregister,
+                TimerKind::Deregister,
                 check.generation,
                 id.to_owned(),
             )));
@@ -664,7 +687,7 @@ impl Local {
     }
 
     /// Takes the IDs that need to be synced to the catalog.
-    pub(crate) fn take_pending(&mut self) -> Pending {
+    pub(crate) fn take_pending(&mut self) -> PendingSync {
         std::mem::take(&mut self.pending)
     }
 
@@ -680,8 +703,8 @@ impl Local {
     }
 
     /// Returns `true` if any TTL check has been registered or updated since the previous call.
-    pub(crate) fn take_fed(&mut self) -> bool {
-        std::mem::take(&mut self.fed)
+    pub(crate) fn take_ttl_updated(&mut self) -> bool {
+        std::mem::take(&mut self.ttl_updated)
     }
 }
 
@@ -695,14 +718,14 @@ impl LocalCheck {
     }
 
     /// Returns the current status, to be carried over when the check is registered again.
-    pub(crate) fn restored(&self, now: Instant) -> Restored {
+    pub(crate) fn status_snapshot(&self, now: Instant) -> RestoredStatus {
         let age = match (&self.definition.kind, self.expires) {
             (CheckKind::Ttl(ttl), Some(expires)) => {
                 nanos(*ttl).saturating_sub(expires.saturating_duration_since(now))
             }
             _ => Duration::ZERO,
         };
-        Restored {
+        RestoredStatus {
             health: self.health,
             output: self.row.output.clone(),
             age,
@@ -712,12 +735,12 @@ impl LocalCheck {
 
 impl Streak {
     /// Records one result and returns the new status, applying the check's success and failure thresholds.
-    fn judge(&mut self, definition: &CheckDefinition, result: Health, present: Health) -> Health {
+    fn record(&mut self, definition: &CheckDefinition, result: Health, current: Health) -> Health {
         if result == Health::Passing {
             self.failures = 0;
             self.successes = self.successes.saturating_add(1);
             let enough = self.successes >= definition.success_before_passing;
-            return if enough { Health::Passing } else { present };
+            return if enough { Health::Passing } else { current };
         }
         self.successes = 0;
         self.failures = self.failures.saturating_add(1);
@@ -730,13 +753,13 @@ impl Streak {
         } else if self.failures >= warning_from {
             Health::Warning
         } else {
-            present
+            current
         }
     }
 }
 
 /// Truncates `output` to at most `max` bytes and, if it was longer, appends its original length.
-fn cut(output: &str, max: usize) -> String {
+fn truncate_output(output: &str, max: usize) -> String {
     if output.len() <= max {
         return output.to_owned();
     }

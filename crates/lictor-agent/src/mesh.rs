@@ -11,8 +11,8 @@ use crate::definition::ServiceDefinition;
 /// # Errors
 ///
 /// Returns [`DecodeError::WrongType`] if a `Proxy` or `Connect` field has the wrong JSON type.
-pub(crate) fn faults(service: &ServiceDefinition) -> Result<Vec<String>, DecodeError> {
-    let destination = object(service.proxy.as_deref(), "Proxy")?.text("DestinationServiceName")?;
+pub(crate) fn validate(service: &ServiceDefinition) -> Result<Vec<String>, DecodeError> {
+    let destination = object(service.proxy.as_deref(), "Proxy")?.string("DestinationServiceName")?;
     let native = object(service.connect.as_deref(), "Connect")?.flag("Native")?;
     let reachable = service.port != 0 || !service.socket_path.is_empty();
     let kind = service.kind.as_str();
@@ -50,7 +50,7 @@ pub(crate) fn faults(service: &ServiceDefinition) -> Result<Vec<String>, DecodeE
     ];
     Ok(all
         .into_iter()
-        .filter(|(wrong, _)| *wrong)
+        .filter(|(violated, _)| *violated)
         .map(|(_, text)| text)
         .collect())
 }
@@ -67,7 +67,7 @@ mod tests {
 
     use super::*;
 
-    fn refusal(fields: &Value) -> Option<String> {
+    fn error_message(fields: &Value) -> Option<String> {
         let mut service = json!({"Name": "s"});
         for (name, value) in fields.as_object().unwrap() {
             service[name] = value.clone();
@@ -78,8 +78,8 @@ mod tests {
     }
 
     #[test]
-    fn members_of_a_mesh_are_refused_with_consuls_words() {
-        for (fields, faults) in [
+    fn invalid_mesh_services_get_consul_error_messages() {
+        for (fields, violations) in [
             (
                 json!({"Kind": "connect-proxy"}),
                 &[
@@ -107,16 +107,16 @@ mod tests {
                 &["Port or SocketPath must be set for a Connect native service."][..],
             ),
         ] {
-            let text = refusal(&fields).unwrap();
+            let text = error_message(&fields).unwrap();
 
-            let errors = if faults.len() == 1 { "error" } else { "errors" };
-            let head = format!("Validation failed: {} {errors} occurred:\n", faults.len());
-            assert_eq!(text, format!("{head}\t* {}\n\n", faults.join("\n\t* ")));
+            let errors = if violations.len() == 1 { "error" } else { "errors" };
+            let head = format!("Validation failed: {} {errors} occurred:\n", violations.len());
+            assert_eq!(text, format!("{head}\t* {}\n\n", violations.join("\n\t* ")));
         }
     }
 
     #[test]
-    fn members_of_a_mesh_that_say_enough_are_taken() {
+    fn valid_mesh_services_are_accepted() {
         for fields in [
             json!({"Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "w"}}),
             json!({"Kind": "connect-proxy", "SocketPath": "/s", "Proxy": {"DestinationServiceName": "w"}}),
@@ -125,7 +125,7 @@ mod tests {
             json!({"SocketPath": "/s", "Connect": {"Native": true}}),
             json!({"Connect": {"SidecarService": {}}}),
         ] {
-            assert_eq!(refusal(&fields), None, "{fields}");
+            assert_eq!(error_message(&fields), None, "{fields}");
         }
     }
 }

@@ -7,11 +7,11 @@ use lictor_proto::Command;
 use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use lictor_state::State;
 
-use crate::local::{Local, Pending};
+use crate::local::{LocalState, PendingSync};
 
 /// The catalog entries that an agent registers for itself, as opposed to those that clients register with it.
 #[derive(Debug, Clone)]
-pub(crate) struct Own {
+pub(crate) struct SelfEntries {
     pub(crate) node: NodeRow,
     pub(crate) services: Vec<Arc<ServiceRow>>,
     pub(crate) checks: Vec<Arc<CheckRow>>,
@@ -20,101 +20,102 @@ pub(crate) struct Own {
 /// The desired catalog rows for some or all of this node's service and check IDs. `None` means that the row
 /// must not exist.
 #[derive(Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredState {
     services: BTreeMap<String, Option<Arc<ServiceRow>>>,
     checks: BTreeMap<String, Option<(Arc<CheckRow>, bool)>>,
 }
 
-impl Wanted {
+impl DesiredState {
     /// Returns the desired state of the IDs in `pending`.
-    pub(crate) fn of(pending: &Pending, local: &Local) -> Self {
-        let mut wanted = Self::default();
+    pub(crate) fn for_pending(pending: &PendingSync, local: &LocalState) -> Self {
+        let mut desired = Self::default();
         for id in &pending.services {
             let service = local.services().get(id).map(|service| Arc::clone(&service.row));
-            wanted.services.insert(id.clone(), service);
+            desired.services.insert(id.clone(), service);
         }
         for id in &pending.checks {
             let check = local.checks().get(id);
-            wanted.checks.insert(
+            desired.checks.insert(
                 id.clone(),
                 check.map(|check| (Arc::clone(&check.row), check.output_is_deferred())),
             );
         }
         // The catalog rejects a check whose service is missing, so the service is compared as well.
-        for (check, _) in wanted.checks.values().flatten() {
+        for (check, _) in desired.checks.values().flatten() {
             if let Some(service) = local.services().get(&check.service_id) {
-                wanted
+                desired
                     .services
                     .entry(check.service_id.clone())
                     .or_insert_with(|| Some(Arc::clone(&service.row)));
             }
         }
-        wanted
+        desired
     }
 
     /// Returns the desired state of the whole node, including the removal of rows that exist only in the
     /// catalog.
-    pub(crate) fn all(local: &Local, own: &Own, state: &State) -> Self {
-        let mut wanted = Self::default();
-        let node = own.node.node.as_str();
-        wanted.services.extend(
+    pub(crate) fn for_node(local: &LocalState, self_entries: &SelfEntries, state: &State) -> Self {
+        let mut desired = Self::default();
+        let node = self_entries.node.node.as_str();
+        desired.services.extend(
             state
                 .services_of_node(node)
                 .map(|service| (service.id.clone(), None)),
         );
-        wanted.checks.extend(
+        desired.checks.extend(
             state
                 .checks_of_node(node)
                 .map(|check| (check.check_id.clone(), None)),
         );
-        for service in own
+        for service in self_entries
             .services
             .iter()
             .chain(local.services().values().map(|service| &service.row))
         {
-            wanted
+            desired
                 .services
                 .insert(service.id.clone(), Some(Arc::clone(service)));
         }
-        for check in &own.checks {
-            wanted
+        for check in &self_entries.checks {
+            desired
                 .checks
                 .insert(check.check_id.clone(), Some((Arc::clone(check), false)));
         }
         for (id, check) in local.checks() {
-            wanted.checks.insert(
+            desired.checks.insert(
                 id.clone(),
                 Some((Arc::clone(&check.row), check.output_is_deferred())),
             );
         }
-        wanted
+        desired
     }
 
     /// Returns the commands that bring the catalog to the desired state. They can be applied in any order.
-    pub(crate) fn commands(&self, own: &Own, state: &State) -> Vec<Command> {
-        let node = own.node.node.as_str();
+    pub(crate) fn commands(&self, self_entries: &SelfEntries, state: &State) -> Vec<Command> {
+        let node = self_entries.node.node.as_str();
         let mut commands = Vec::new();
         let mut by_service: BTreeMap<&str, Vec<CheckRow>> = BTreeMap::new();
-        let mut gone = BTreeSet::new();
+        let mut removed = BTreeSet::new();
         for (id, service) in &self.services {
             if service.is_none() {
-                gone.insert(id.as_str());
+                removed.insert(id.as_str());
                 if state.service(node, id).is_some() {
                     commands.push(deregister(node, id, ""));
                 }
             }
         }
         for (id, check) in &self.checks {
-            let known = state.check(node, id);
-            match (check, known) {
+            let existing = state.check(node, id);
+            match (check, existing) {
                 (None, None) => {}
-                (None, Some(known)) if gone.contains(known.service_id.as_str()) => {}
+                (None, Some(existing)) if removed.contains(existing.service_id.as_str()) => {}
                 (None, Some(_)) => commands.push(deregister(node, "", id)),
-                (Some((check, deferred)), known) => {
+                (Some((check, deferred)), existing) => {
                     let service = self.services.get(&check.service_id).and_then(Option::as_deref);
                     let overridden = service.is_some_and(|service| service.enable_tag_override);
-                    let differs = |known: &Arc<CheckRow>| check_differs(check, known, *deferred, overridden);
-                    if known.is_none_or(differs) {
+                    let differs =
+                        |existing: &Arc<CheckRow>| check_differs(check, existing, *deferred, overridden);
+                    if existing.is_none_or(differs) {
                         by_service
                             .entry(&check.service_id)
                             .or_default()
@@ -128,13 +129,13 @@ impl Wanted {
             let checks = by_service.remove(id.as_str()).unwrap_or_default();
             let service = changed_service(service, state);
             if service.is_some() || !checks.is_empty() {
-                commands.push(register(&own.node, service, checks));
+                commands.push(register(&self_entries.node, service, checks));
             }
         }
         commands.extend(
             by_service
                 .into_values()
-                .map(|checks| register(&own.node, None, checks)),
+                .map(|checks| register(&self_entries.node, None, checks)),
         );
         commands
     }
@@ -142,35 +143,39 @@ impl Wanted {
 
 /// Returns the commands that register the agent's own node row, services and checks. Empty if the catalog is
 /// up to date.
-pub(crate) fn own_registration(own: &Own, state: &State) -> Vec<Command> {
-    let node_differs = state.node(&own.node.node).is_none_or(|known| {
-        let indexes = (known.create_index, known.modify_index);
+pub(crate) fn self_registration(self_entries: &SelfEntries, state: &State) -> Vec<Command> {
+    let node_differs = state.node(&self_entries.node.node).is_none_or(|existing| {
+        let indexes = (existing.create_index, existing.modify_index);
         NodeRow {
             create_index: indexes.0,
             modify_index: indexes.1,
             // A server that used to be a client agent keeps its client marker in the catalog.
-            client: own.node.client.clone().or_else(|| known.client.clone()),
-            ..own.node.clone()
-        } != **known
+            client: self_entries
+                .node
+                .client
+                .clone()
+                .or_else(|| existing.client.clone()),
+            ..self_entries.node.clone()
+        } != **existing
     });
-    let checks: Vec<CheckRow> = own
+    let checks: Vec<CheckRow> = self_entries
         .checks
         .iter()
         .filter(|check| {
             state
-                .check(&own.node.node, &check.check_id)
-                .is_none_or(|known| check_differs(check, known, false, false))
+                .check(&self_entries.node.node, &check.check_id)
+                .is_none_or(|existing| check_differs(check, existing, false, false))
         })
         .map(|check| (**check).clone())
         .collect();
-    let mut services = own
+    let mut services = self_entries
         .services
         .iter()
         .filter_map(|service| changed_service(service, state));
     let first = services.next();
     let mut commands = Vec::new();
     if node_differs || first.is_some() || !checks.is_empty() {
-        let node = Some(own.node.clone());
+        let node = Some(self_entries.node.clone());
         commands.push(Command::Register(Register {
             node,
             service: first,
@@ -178,7 +183,7 @@ pub(crate) fn own_registration(own: &Own, state: &State) -> Vec<Command> {
             skip_node_update: !node_differs,
         }));
     }
-    commands.extend(services.map(|service| register(&own.node, Some(service), Vec::new())));
+    commands.extend(services.map(|service| register(&self_entries.node, Some(service), Vec::new())));
     commands
 }
 
@@ -203,36 +208,36 @@ fn deregister(node: &str, service_id: &str, check_id: &str) -> Command {
 /// Returns the row to propose, or `None` if the catalog is up to date. With `EnableTagOverride`, the
 /// catalog's tags are preserved.
 fn changed_service(service: &ServiceRow, state: &State) -> Option<ServiceRow> {
-    let mut wanted = service.clone();
-    if let Some(known) = state.service(&service.node, &service.id) {
-        (wanted.create_index, wanted.modify_index) = (known.create_index, known.modify_index);
-        if wanted.enable_tag_override {
-            wanted.tags.clone_from(&known.tags);
-            wanted.tags_null = known.tags_null;
+    let mut desired = service.clone();
+    if let Some(existing) = state.service(&service.node, &service.id) {
+        (desired.create_index, desired.modify_index) = (existing.create_index, existing.modify_index);
+        if desired.enable_tag_override {
+            desired.tags.clone_from(&existing.tags);
+            desired.tags_null = existing.tags_null;
         }
-        if wanted == **known {
+        if desired == **existing {
             return None;
         }
-        (wanted.create_index, wanted.modify_index) = (0, 0);
+        (desired.create_index, desired.modify_index) = (0, 0);
     }
-    Some(wanted)
+    Some(desired)
 }
 
 fn check_differs(
-    wanted: &CheckRow,
-    known: &CheckRow,
+    desired: &CheckRow,
+    existing: &CheckRow,
     output_is_deferred: bool,
     tags_are_overridden: bool,
 ) -> bool {
-    let mut wanted = wanted.clone();
-    (wanted.create_index, wanted.modify_index) = (known.create_index, known.modify_index);
+    let mut desired = desired.clone();
+    (desired.create_index, desired.modify_index) = (existing.create_index, existing.modify_index);
     if tags_are_overridden {
-        wanted.service_tags.clone_from(&known.service_tags);
+        desired.service_tags.clone_from(&existing.service_tags);
     }
     if output_is_deferred {
-        wanted.output.clone_from(&known.output);
+        desired.output.clone_from(&existing.output);
     }
-    wanted != *known
+    desired != *existing
 }
 
 #[cfg(test)]

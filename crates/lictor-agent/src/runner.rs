@@ -10,25 +10,25 @@ use tokio::task::JoinSet;
 use crate::agent::Shared;
 use crate::definition::{CheckDefinition, CheckKind};
 use crate::local::Action;
-use crate::run::{self, Finding};
+use crate::probe::{self, CheckResult};
 
 /// Maximum number of concurrent check runs.
 const RUNS_MAX: usize = 128;
 /// How long a due check is postponed when [`RUNS_MAX`] runs are in flight.
 const BUSY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of timers fired before the local state lock is released.
-const DEADLINES_PER_TURN: usize = 256;
+const TIMERS_PER_BATCH: usize = 256;
 
 /// A completed check run: check ID, generation and result.
-type Ran = (String, u64, Finding);
+type CompletedRun = (String, u64, CheckResult);
 
 /// Runs until the agent stops, then cancels the check runs in flight.
 pub(crate) async fn run(shared: &Shared) {
-    let mut runs: JoinSet<Ran> = JoinSet::new();
+    let mut runs: JoinSet<CompletedRun> = JoinSet::new();
     loop {
-        let actions = shared.change(|local| local.due(Instant::now(), DEADLINES_PER_TURN));
+        let actions = shared.update_local(|local| local.fire_timers(Instant::now(), TIMERS_PER_BATCH));
         for action in actions {
-            act(shared, &mut runs, action).await;
+            handle_action(shared, &mut runs, action).await;
         }
         let next = shared.local.lock().arm();
         let sleep = async {
@@ -41,19 +41,19 @@ pub(crate) async fn run(shared: &Shared) {
             () = shared.stop.cancelled() => return,
             () = sleep => {}
             () = shared.wake_runner.notified() => {}
-            Some(ran) = runs.join_next() => {
-                if let Ok((id, generation, Finding { health, output })) = ran {
-                    shared.change(|local| local.ran(&id, generation, health, &output, Instant::now()));
+            Some(completed) = runs.join_next() => {
+                if let Ok((id, generation, CheckResult { health, output })) = completed {
+                    shared.update_local(|local| local.record_result(&id, generation, health, &output, Instant::now()));
                 }
             }
         }
     }
 }
 
-async fn act(shared: &Shared, runs: &mut JoinSet<Ran>, action: Action) {
+async fn handle_action(shared: &Shared, runs: &mut JoinSet<CompletedRun>, action: Action) {
     match action {
         Action::Run { id, generation, .. } if runs.len() >= RUNS_MAX => {
-            shared.change(|local| local.run_later(id, generation, Instant::now() + BUSY_DELAY));
+            shared.update_local(|local| local.postpone_run(id, generation, Instant::now() + BUSY_DELAY));
         }
         Action::Run {
             id,
@@ -61,31 +61,38 @@ async fn act(shared: &Shared, runs: &mut JoinSet<Ran>, action: Action) {
             definition,
         } => {
             if let CheckKind::Alias(alias) = &definition.kind {
-                let Finding { health, output } = shared.follow(&id, alias);
-                shared.change(|local| local.ran(&id, generation, health, &output, Instant::now()));
+                let CheckResult { health, output } = shared.evaluate_alias(&id, alias);
+                shared.update_local(|local| {
+                    local.record_result(&id, generation, health, &output, Instant::now())
+                });
                 return;
             }
-            runs.spawn(one(id, generation, definition, shared.output_max_bytes));
+            runs.spawn(run_check(id, generation, definition, shared.output_max_bytes));
         }
         Action::Removed { service, checks } => {
             tracing::info!(
                 service,
                 "deregistered service: check was critical for longer than DeregisterCriticalServiceAfter"
             );
-            let _turn = shared.registrations.lock().await;
-            shared.services_changed();
+            let _guard = shared.registrations.lock().await;
+            shared.notify_services_changed();
             // If the service was registered again in the meantime, the files belong to the new registration.
             if shared.local.lock().services().contains_key(&service) {
                 return;
             }
-            if let Err(error) = shared.forget_service(service, checks).await {
+            if let Err(error) = shared.delete_service_files(service, checks).await {
                 tracing::error!(%error, "failed to delete state files of deregistered service");
             }
         }
     }
 }
 
-async fn one(id: String, generation: u64, definition: Arc<CheckDefinition>, output_max_bytes: usize) -> Ran {
-    let finding = run::run(&definition, output_max_bytes).await;
-    (id, generation, finding)
+async fn run_check(
+    id: String,
+    generation: u64,
+    definition: Arc<CheckDefinition>,
+    output_max_bytes: usize,
+) -> CompletedRun {
+    let result = probe::run(&definition, output_max_bytes).await;
+    (id, generation, result)
 }

@@ -8,27 +8,27 @@ use crate::store::StoredCheck;
 
 /// Interval between writes of the TTL timestamp. This is also the precision with which remaining TTLs are
 /// restored after a crash.
-const ALIVE_EVERY: Duration = Duration::from_secs(5);
+const TTL_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until the agent stops, then persists any remaining changes.
 pub(crate) async fn run(shared: &Shared) {
-    let mut alive = tokio::time::interval(ALIVE_EVERY);
-    alive.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(TTL_TIMESTAMP_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             () = shared.stop.cancelled() => break,
-            _ = alive.tick() => save_alive(shared).await,
+            _ = ticker.tick() => save_ttl_timestamp(shared).await,
             () = shared.wake_saver.notified() => save(shared).await,
         }
     }
     save(shared).await;
-    save_alive(shared).await;
+    save_ttl_timestamp(shared).await;
 }
 
 async fn save(shared: &Shared) {
     // Holding the lock prevents a check from being deregistered after it is taken and before its file is
     // written.
-    let _turn = shared.registrations.lock().await;
+    let _guard = shared.registrations.lock().await;
     let unsaved: Vec<StoredCheck> = shared
         .local
         .lock()
@@ -40,18 +40,18 @@ async fn save(shared: &Shared) {
         return;
     }
     let saved = shared
-        .on_disk(move |store| unsaved.iter().try_for_each(|check| store.save_check(check)))
+        .with_store(move |store| unsaved.iter().try_for_each(|check| store.save_check(check)))
         .await;
     if let Err(error) = saved {
         tracing::error!(%error, "failed to persist check status");
     }
 }
 
-async fn save_alive(shared: &Shared) {
-    if !shared.local.lock().take_fed() {
+async fn save_ttl_timestamp(shared: &Shared) {
+    if !shared.local.lock().take_ttl_updated() {
         return;
     }
-    let saved = shared.on_disk(crate::store::Store::save_alive).await;
+    let saved = shared.with_store(crate::store::Store::save_ttl_timestamp).await;
     if let Err(error) = saved {
         tracing::error!(%error, "failed to persist timestamp of the last TTL check update");
     }

@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::definition::{CheckDefinition, Health, ServiceDefinition};
-use crate::local::{LocalCheck, Restored, Source};
+use crate::local::{LocalCheck, RestoredStatus, Source};
 
 /// Access to the agent's state files. Without a data directory, every operation is a no-op.
 #[derive(Debug, Clone)]
@@ -32,9 +32,9 @@ pub(crate) struct Store {
 
 /// The services and checks loaded from disk at startup.
 #[derive(Debug, Default)]
-pub(crate) struct Stored {
+pub(crate) struct StoredState {
     pub(crate) services: Vec<ServiceDefinition>,
-    pub(crate) checks: Vec<(StoredCheck, Restored)>,
+    pub(crate) checks: Vec<(StoredCheck, RestoredStatus)>,
 }
 
 /// A persisted check. For a check from a configuration file, only the status and output are restored.
@@ -73,9 +73,9 @@ impl Store {
     }
 
     /// Loads all state files. An unreadable file is logged, skipped and left on disk.
-    pub(crate) fn load(&self) -> Stored {
+    pub(crate) fn load(&self) -> StoredState {
         let Some(dir) = &self.dir else {
-            return Stored::default();
+            return StoredState::default();
         };
         let alive = fs::read_to_string(dir.join("alive"))
             .ok()
@@ -84,14 +84,14 @@ impl Store {
         let restored = |(check, written): (StoredCheck, SystemTime)| {
             let seen = alive.map_or(written, |alive| alive.max(written));
             let age = seen.elapsed().unwrap_or_default();
-            let restored = Restored {
+            let restored = RestoredStatus {
                 health: check.health,
                 output: check.output.clone(),
                 age,
             };
             (check, restored)
         };
-        Stored {
+        StoredState {
             services: read_all(&dir.join("services"))
                 .into_iter()
                 .map(|(service, _)| service)
@@ -141,20 +141,20 @@ impl Store {
     /// # Errors
     ///
     /// Returns an error if the file cannot be written.
-    pub(crate) fn save_alive(&self) -> io::Result<()> {
+    pub(crate) fn save_ttl_timestamp(&self) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         let now = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         // No fsync: if this write is lost, TTL checks only expire slightly early.
-        let beside = dir.join("alive.tmp");
-        fs::write(&beside, now.as_millis().to_string())?;
-        fs::rename(beside, dir.join("alive"))
+        let temp_path = dir.join("alive.tmp");
+        fs::write(&temp_path, now.as_millis().to_string())?;
+        fs::rename(temp_path, dir.join("alive"))
     }
 
     fn save(&self, kind: &str, id: &str, content: &impl Serialize) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
-        write_whole(
+        write_atomic(
             &dir.join(kind).join(file_name(id)),
             &serde_json::to_vec_pretty(content)?,
         )
@@ -175,17 +175,17 @@ impl Store {
 /// # Errors
 ///
 /// Returns an error if writing, syncing or renaming the file fails.
-pub(crate) fn write_whole(path: &Path, content: &[u8]) -> io::Result<()> {
-    let beside = path.with_extension("tmp");
+pub(crate) fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_extension("tmp");
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(&beside)?;
+        .open(&temp_path)?;
     file.write_all(content)?;
     file.sync_all()?;
-    fs::rename(&beside, path)?;
+    fs::rename(&temp_path, path)?;
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_found_again_until_it_is_removed() {
+    fn saved_entries_are_loaded_until_removed() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(Some(dir.path())).unwrap();
         let long = "../\0/".repeat(100);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_does_not_hide_the_others() {
+    fn corrupt_file_does_not_prevent_loading_others() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(Some(dir.path())).unwrap();
         store.save_service(&service("a")).unwrap();
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn the_age_of_a_check_counts_from_the_last_sign_of_life() {
+    fn check_age_counts_from_ttl_timestamp() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(Some(dir.path())).unwrap();
         store.save_check(&check("a")).unwrap();
@@ -303,12 +303,12 @@ mod tests {
             .set_modified(old)
             .unwrap();
         assert!(age() >= Duration::from_secs(1000));
-        store.save_alive().unwrap();
+        store.save_ttl_timestamp().unwrap();
         assert!(age() < Duration::from_secs(500));
     }
 
     #[test]
-    fn without_a_directory_nothing_is_kept() {
+    fn nothing_is_persisted_without_data_dir() {
         let store = Store::open(None).unwrap();
 
         store.save_service(&service("a")).unwrap();

@@ -11,7 +11,7 @@ use std::{fmt, fs, io};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::store::write_whole;
+use crate::store::write_atomic;
 
 /// The secret ID of an ACL token. Its `Debug` output is redacted.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ impl fmt::Debug for Secret {
 /// The purpose of an agent token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Purpose {
+pub enum TokenKind {
     /// Used for requests that do not supply a token.
     Default,
     /// Used for the agent's internal operations, such as anti-entropy.
@@ -42,9 +42,9 @@ pub enum Purpose {
     Dns,
 }
 
-impl Purpose {
+impl TokenKind {
     /// Parses a token name from the configuration or the API, including Consul's legacy names.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "default" | "acl_token" => Self::Default,
             "agent" | "acl_agent_token" => Self::Agent,
@@ -58,12 +58,12 @@ impl Purpose {
 }
 
 /// Agent tokens by kind.
-pub type Held = BTreeMap<Purpose, Secret>;
+pub type TokenMap = BTreeMap<TokenKind, Secret>;
 
 /// The current tokens of a running agent.
 #[derive(Debug)]
 pub struct Tokens {
-    held: Mutex<Held>,
+    current: Mutex<TokenMap>,
     /// File for tokens that are set through the API. `None` disables token persistence.
     file: Option<PathBuf>,
 }
@@ -74,9 +74,9 @@ impl Tokens {
     /// # Errors
     ///
     /// Returns an error if the token file cannot be read or parsed.
-    pub(crate) fn open(configured: Held, file: Option<PathBuf>) -> io::Result<Self> {
+    pub(crate) fn open(configured: TokenMap, file: Option<PathBuf>) -> io::Result<Self> {
         let tokens = Self {
-            held: Mutex::default(),
+            current: Mutex::default(),
             file,
         };
         tokens.configure(configured)?;
@@ -84,29 +84,30 @@ impl Tokens {
     }
 
     /// Replaces all tokens with those of a new configuration. Persisted tokens override them.
-    pub(crate) fn configure(&self, mut configured: Held) -> io::Result<()> {
-        configured.extend(self.kept()?);
-        *self.held.lock() = configured;
+    pub(crate) fn configure(&self, mut configured: TokenMap) -> io::Result<()> {
+        configured.extend(self.load_persisted()?);
+        *self.current.lock() = configured;
         Ok(())
     }
 
-    fn kept(&self) -> io::Result<Held> {
+    fn load_persisted(&self) -> io::Result<TokenMap> {
         let Some(file) = &self.file else {
-            return Ok(Held::default());
+            return Ok(TokenMap::default());
         };
         match fs::read(file) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| {
                 io::Error::other(format!("failed to parse token file {}: {error}", file.display()))
             }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Held::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(TokenMap::default()),
             Err(error) => Err(error),
         }
     }
 
     /// Returns the secret of the given token, or an empty string if it is not set.
-    pub fn get(&self, purpose: Purpose) -> String {
-        let held = self.held.lock();
-        held.get(&purpose)
+    pub fn get(&self, kind: TokenKind) -> String {
+        let current = self.current.lock();
+        current
+            .get(&kind)
             .map(|secret| secret.0.clone())
             .unwrap_or_default()
     }
@@ -117,12 +118,12 @@ impl Tokens {
     ///
     /// Returns an error if the token file cannot be updated. The token then stays in effect until the agent
     /// stops or reloads.
-    pub(crate) fn set(&self, purpose: Purpose, secret: Secret) -> io::Result<()> {
-        self.held.lock().insert(purpose, secret.clone());
+    pub(crate) fn set(&self, kind: TokenKind, secret: Secret) -> io::Result<()> {
+        self.current.lock().insert(kind, secret.clone());
         let Some(file) = &self.file else { return Ok(()) };
-        let mut kept = self.kept()?;
-        kept.insert(purpose, secret);
-        write_whole(file, &serde_json::to_vec_pretty(&kept)?)
+        let mut persisted = self.load_persisted()?;
+        persisted.insert(kind, secret);
+        write_atomic(file, &serde_json::to_vec_pretty(&persisted)?)
     }
 }
 
@@ -133,22 +134,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_set_goes_before_the_configuration_and_only_its_owner_may_read_it() {
+    fn persisted_tokens_override_config_and_file_is_private() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("acl-tokens.json");
         let configured = || {
-            [Purpose::Default, Purpose::Agent]
-                .map(|purpose| (purpose, Secret("configured".to_owned())))
+            [TokenKind::Default, TokenKind::Agent]
+                .map(|kind| (kind, Secret("configured".to_owned())))
                 .into()
         };
         let tokens = Tokens::open(configured(), Some(file.clone())).unwrap();
-        tokens.set(Purpose::Default, Secret("set".to_owned())).unwrap();
+        tokens.set(TokenKind::Default, Secret("set".to_owned())).unwrap();
 
         let again = Tokens::open(configured(), Some(file.clone())).unwrap();
 
-        assert_eq!(again.get(Purpose::Default), "set");
-        assert_eq!(again.get(Purpose::Agent), "configured");
-        assert_eq!(again.get(Purpose::Dns), "");
+        assert_eq!(again.get(TokenKind::Default), "set");
+        assert_eq!(again.get(TokenKind::Agent), "configured");
+        assert_eq!(again.get(TokenKind::Dns), "");
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(!format!("{again:?}").contains("set\""));
     }

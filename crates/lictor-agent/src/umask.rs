@@ -9,26 +9,26 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
-const OWNER_ALONE: Mode = Mode::RWXG.union(Mode::RWXO);
+const OWNER_ONLY: Mode = Mode::RWXG.union(Mode::RWXO);
 
 /// The umask that the process inherited at startup.
 static INHERITED: OnceLock<Mode> = OnceLock::new();
 
 /// Sets the umask so that new files are accessible only to their owner.
-pub fn close_new_files() {
-    INHERITED.get_or_init(|| umask(OWNER_ALONE));
+pub fn restrict_to_owner() {
+    INHERITED.get_or_init(|| umask(OWNER_ONLY));
 }
 
 /// Runs `create` with a umask that yields exactly `mode`, or with the inherited umask if `mode` is `None`.
-pub fn with_mode<T>(mode: Option<u32>, make: impl FnOnce() -> T) -> T {
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+pub fn with_mode<T>(mode: Option<u32>, create: impl FnOnce() -> T) -> T {
+    static UMASK_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = UMASK_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let mask = mode.map(|mode| Mode::from_raw_mode(!mode & 0o777));
     let Some(mask) = mask.or(INHERITED.get().copied()) else {
-        return make();
+        return create();
     };
     let before = umask(mask);
-    let made = make();
+    let result = create();
     umask(before);
-    made
+    result
 }

@@ -13,11 +13,11 @@ use std::time::Duration;
 use lictor_agent::{Agent, CheckDefinition, Config, Definitions, Health, ServiceDefinition};
 use lictor_node::{Identity, Node, Topic};
 use lictor_proto::{Command, v1};
-use lictor_state::{Area, Outcome, State};
+use lictor_state::{Outcome, State, WatchScope};
 use serde_json::{Value, json};
 
 /// Generous timeout for operations that normally take milliseconds, to tolerate a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn node() -> Node {
     let identity = Identity {
@@ -49,16 +49,21 @@ fn service(value: Value) -> ServiceDefinition {
 }
 
 /// Waits until the replicated state satisfies `condition`.
-async fn until(node: &Node, wanted: impl Fn(&State) -> bool) {
-    let topics =
-        [Area::Nodes, Area::Services, Area::Checks, Area::Sessions].map(|area| Topic::Row(area, b""));
+async fn wait_until(node: &Node, condition: impl Fn(&State) -> bool) {
+    let topics = [
+        WatchScope::Nodes,
+        WatchScope::Services,
+        WatchScope::Checks,
+        WatchScope::Sessions,
+    ]
+    .map(|area| Topic::Row(area, b""));
     let mut waiter = node.watches().register(&topics).unwrap();
     let reached = async {
-        while !wanted(&node.view()) {
+        while !condition(&node.view()) {
             waiter.changed().await;
         }
     };
-    tokio::time::timeout(PATIENCE, reached)
+    tokio::time::timeout(TIMEOUT, reached)
         .await
         .expect("timed out waiting for the expected catalog state");
 }
@@ -69,12 +74,12 @@ fn status(state: &State, check: &str) -> Option<String> {
 
 /// Registers a marker service and waits for it to reach the catalog. All earlier changes have been proposed
 /// by then.
-async fn marked(node: &Node, agent: &Agent, name: &str) {
+async fn sync_barrier(node: &Node, agent: &Agent, name: &str) {
     agent
         .register_service(service(json!({"Name": name})), false)
         .await
         .unwrap();
-    until(node, |state| state.service("n1", name).is_some()).await;
+    wait_until(node, |state| state.service("n1", name).is_some()).await;
 }
 
 #[tokio::test]
@@ -101,49 +106,49 @@ async fn a_server_registers_itself_once() {
 }
 
 #[tokio::test]
-async fn services_and_checks_reach_the_catalog_and_leave_it() {
+async fn services_and_checks_are_synced_to_and_removed_from_catalog() {
     let node = node();
     let agent = agent(&node, Config::default()).await;
     let web = service(json!({"Name": "web", "ID": "w1", "Tags": ["a"], "Check": {"TTL": "60s"}}));
 
     agent.register_service(web, false).await.unwrap();
-    until(&node, |state| {
+    wait_until(&node, |state| {
         status(state, "service:w1").as_deref() == Some("critical")
     })
     .await;
-    agent.report("service:w1", Health::Passing, "").unwrap();
-    until(&node, |state| {
+    agent.update_ttl("service:w1", Health::Passing, "").unwrap();
+    wait_until(&node, |state| {
         status(state, "service:w1").as_deref() == Some("passing")
     })
     .await;
     assert_eq!(node.view().check("n1", "service:w1").unwrap().service_tags, ["a"]);
     agent.deregister_service("w1").await.unwrap();
-    until(&node, |state| {
+    wait_until(&node, |state| {
         state.service("n1", "w1").is_none() && state.check("n1", "service:w1").is_none()
     })
     .await;
 }
 
 #[tokio::test]
-async fn reports_and_registrations_that_change_nothing_propose_nothing() {
+async fn no_op_updates_and_registrations_propose_nothing() {
     let node = node();
     let agent = agent(&node, Config::default()).await;
     let web = || service(json!({"Name": "web", "Check": {"TTL": "60s", "Status": "passing"}}));
     agent.register_service(web(), false).await.unwrap();
-    until(&node, |state| status(state, "service:web").is_some()).await;
+    wait_until(&node, |state| status(state, "service:web").is_some()).await;
     let before = node.status().applied;
 
     for _ in 0..100 {
-        agent.report("service:web", Health::Passing, "").unwrap();
+        agent.update_ttl("service:web", Health::Passing, "").unwrap();
     }
     agent.register_service(web(), false).await.unwrap();
-    marked(&node, &agent, "marker").await;
+    sync_barrier(&node, &agent, "marker").await;
 
     assert_eq!(node.status().applied.0, before.0 + 1);
 }
 
 #[tokio::test]
-async fn a_ttl_that_lapses_ends_the_session_of_its_check() {
+async fn expired_ttl_check_invalidates_its_session() {
     let node = node();
     let agent = agent(&node, Config::default()).await;
     let check = json!({"TTL": "2s", "Status": "passing"});
@@ -151,7 +156,7 @@ async fn a_ttl_that_lapses_ends_the_session_of_its_check() {
         .register_service(service(json!({"Name": "web", "Check": check})), false)
         .await
         .unwrap();
-    until(&node, |state| status(state, "service:web").is_some()).await;
+    wait_until(&node, |state| status(state, "service:web").is_some()).await;
     let session = v1::SessionRow {
         id: vec![7; 16].into(),
         node: "n1".into(),
@@ -165,7 +170,7 @@ async fn a_ttl_that_lapses_ends_the_session_of_its_check() {
     });
     assert!(!matches!(node.propose(create).await.unwrap(), Outcome::Failed(_)));
 
-    until(&node, |state| state.sessions().next().is_none()).await;
+    wait_until(&node, |state| state.sessions().next().is_none()).await;
 
     let view = node.view();
     let check = view.check("n1", "service:web").unwrap();
@@ -176,7 +181,7 @@ async fn a_ttl_that_lapses_ends_the_session_of_its_check() {
 }
 
 #[tokio::test]
-async fn what_the_catalog_has_and_the_agent_does_not_is_removed_at_the_start() {
+async fn stray_catalog_entries_are_removed_at_startup() {
     let node = node();
     let row = v1::NodeRow {
         node: "n1".into(),
@@ -198,22 +203,24 @@ async fn what_the_catalog_has_and_the_agent_does_not_is_removed_at_the_start() {
 
     let _agent = agent(&node, Config::default()).await;
 
-    until(&node, |state| state.service("n1", "stray").is_none()).await;
+    wait_until(&node, |state| state.service("n1", "stray").is_none()).await;
 }
 
 #[tokio::test]
-async fn after_a_restart_checks_are_as_they_were_and_the_catalog_does_not_change() {
+async fn restart_restores_checks_without_changing_catalog() {
     let dir = tempfile::tempdir().unwrap();
     let node = node();
     let first = agent(&node, in_dir(dir.path())).await;
     let web = json!({"Name": "web", "Meta": {"k": "v"}, "Check": {"TTL": "60s"}});
     first.register_service(service(web), false).await.unwrap();
-    first.report("service:web", Health::Passing, "all good").unwrap();
+    first
+        .update_ttl("service:web", Health::Passing, "all good")
+        .unwrap();
     let gone = json!({"Name": "gone", "Check": {"TTL": "60s"}});
     first.register_service(service(gone), false).await.unwrap();
     first.deregister_service("gone").await.unwrap();
-    marked(&node, &first, "marker").await;
-    until(&node, |state| {
+    sync_barrier(&node, &first, "marker").await;
+    wait_until(&node, |state| {
         status(state, "service:web").as_deref() == Some("passing")
     })
     .await;
@@ -221,7 +228,7 @@ async fn after_a_restart_checks_are_as_they_were_and_the_catalog_does_not_change
     let before = node.status().applied;
 
     let second = agent(&node, in_dir(dir.path())).await;
-    marked(&node, &second, "second-marker").await;
+    sync_barrier(&node, &second, "second-marker").await;
 
     let check = second.check("service:web").unwrap();
     assert_eq!(
@@ -234,7 +241,7 @@ async fn after_a_restart_checks_are_as_they_were_and_the_catalog_does_not_change
 }
 
 #[tokio::test]
-async fn a_ttl_that_lapsed_while_the_agent_was_away_is_critical() {
+async fn ttl_that_expired_during_downtime_is_critical() {
     let dir = tempfile::tempdir().unwrap();
     let node = node();
     let first = agent(&node, in_dir(dir.path())).await;
@@ -248,7 +255,7 @@ async fn a_ttl_that_lapsed_while_the_agent_was_away_is_critical() {
 
     let _second = agent(&node, in_dir(dir.path())).await;
 
-    until(&node, |state| {
+    wait_until(&node, |state| {
         status(state, "service:web").as_deref() == Some("critical")
     })
     .await;
@@ -263,28 +270,28 @@ async fn maintenance_is_a_critical_check_with_a_reason() {
         .await
         .unwrap();
 
-    agent.maintain(Some("web"), true, "").await.unwrap();
-    agent.maintain(None, true, "upgrade").await.unwrap();
+    agent.set_maintenance(Some("web"), true, "").await.unwrap();
+    agent.set_maintenance(None, true, "upgrade").await.unwrap();
 
-    until(&node, |state| {
+    wait_until(&node, |state| {
         status(state, "_node_maintenance").as_deref() == Some("critical")
     })
     .await;
     assert_eq!(agent.check("_node_maintenance").unwrap().notes, "upgrade");
-    let of_service = agent.check("_service_maintenance:web").unwrap();
+    let service_check = agent.check("_service_maintenance:web").unwrap();
     assert_eq!(
-        (of_service.status.as_str(), of_service.service_id.as_str()),
+        (service_check.status.as_str(), service_check.service_id.as_str()),
         ("critical", "web")
     );
     assert!(
-        of_service
+        service_check
             .notes
             .starts_with("Maintenance mode is enabled for this service, but no reason")
     );
-    agent.maintain(None, false, "").await.unwrap();
-    until(&node, |state| status(state, "_node_maintenance").is_none()).await;
+    agent.set_maintenance(None, false, "").await.unwrap();
+    wait_until(&node, |state| status(state, "_node_maintenance").is_none()).await;
     let unknown = agent
-        .maintain(Some("none"), true, "")
+        .set_maintenance(Some("none"), true, "")
         .await
         .unwrap_err()
         .to_string();
@@ -292,13 +299,13 @@ async fn maintenance_is_a_critical_check_with_a_reason() {
 }
 
 #[tokio::test]
-async fn replacing_checks_removes_those_that_are_not_named_again() {
+async fn replace_checks_removes_omitted_checks() {
     let node = node();
     let agent = agent(&node, Config::default()).await;
     let with = |id: &str| service(json!({"Name": "web", "Check": {"TTL": "60s", "CheckID": id}}));
 
     agent.register_service(with("one"), false).await.unwrap();
-    agent.report("one", Health::Passing, "kept").unwrap();
+    agent.update_ttl("one", Health::Passing, "kept").unwrap();
     agent.register_service(with("two"), false).await.unwrap();
     assert!(agent.check("one").is_some());
     agent.register_service(with("one"), true).await.unwrap();
@@ -308,7 +315,7 @@ async fn replacing_checks_removes_those_that_are_not_named_again() {
 }
 
 #[tokio::test]
-async fn a_reload_takes_over_what_the_files_define() {
+async fn reload_applies_new_definitions() {
     let node = node();
     let defined = |services: &[&str]| Definitions {
         services: services
@@ -329,14 +336,14 @@ async fn a_reload_takes_over_what_the_files_define() {
         .register_service(service(json!({"Name": "by-api"})), false)
         .await
         .unwrap();
-    agent.report("service:b", Health::Passing, "").unwrap();
+    agent.update_ttl("service:b", Health::Passing, "").unwrap();
 
     agent
         .reload(defined(&["b", "c"]), BTreeMap::new(), BTreeMap::new())
         .await
         .unwrap();
 
-    until(&node, |state| {
+    wait_until(&node, |state| {
         state.service("n1", "c").is_some() && state.service("n1", "a").is_none()
     })
     .await;
@@ -356,7 +363,7 @@ async fn a_reload_takes_over_what_the_files_define() {
 }
 
 #[tokio::test]
-async fn checks_from_files_keep_their_health_over_a_restart() {
+async fn config_file_checks_keep_status_across_restart() {
     let dir = tempfile::tempdir().unwrap();
     let node = node();
     let config = || {
@@ -370,7 +377,7 @@ async fn checks_from_files_keep_their_health_over_a_restart() {
         }
     };
     let first = agent(&node, config()).await;
-    first.report("service:web", Health::Passing, "").unwrap();
+    first.update_ttl("service:web", Health::Passing, "").unwrap();
     first.stop().await;
 
     let second = agent(&node, config()).await;
@@ -382,7 +389,7 @@ async fn checks_from_files_keep_their_health_over_a_restart() {
 }
 
 #[test]
-fn definitions_in_files_are_refused_with_their_place() {
+fn config_file_errors_include_definition_position() {
     let services = vec![
         json!({"name": "a", "enable_tag_override": true}),
         json!({"name": "b", "prot": 1}),
@@ -394,7 +401,7 @@ fn definitions_in_files_are_refused_with_their_place() {
 }
 
 #[tokio::test]
-async fn an_alias_follows_a_local_service_and_a_node_of_the_catalog() {
+async fn alias_mirrors_local_service_and_catalog_node() {
     let node = node();
     let agent = agent(&node, Config::default()).await;
     let web = json!({"Name": "web", "Check": {"TTL": "60s", "Name": "web check", "Status": "passing"}});
@@ -409,22 +416,22 @@ async fn an_alias_follows_a_local_service_and_a_node_of_the_catalog() {
     let of_node = json!({"Name": "of-node", "ServiceID": "web2", "AliasNode": "n1", "AliasService": "gone"});
     agent.register_check(check(of_node)).await.unwrap();
 
-    until(&node, |state| {
+    wait_until(&node, |state| {
         status(state, "of-web").as_deref() == Some("passing")
     })
     .await;
     let output = |id: &str| node.view().check("n1", id).map(|check| check.output.clone());
     assert_eq!(output("of-web").as_deref(), Some("All checks passing."));
-    until(&node, |state| {
+    wait_until(&node, |state| {
         state
             .check("n1", "of-node")
             .is_some_and(|check| check.status == "critical")
     })
     .await;
 
-    agent.report("service:web", Health::Critical, "down").unwrap();
+    agent.update_ttl("service:web", Health::Critical, "down").unwrap();
 
-    until(&node, |state| {
+    wait_until(&node, |state| {
         status(state, "of-web").as_deref() == Some("critical")
     })
     .await;
@@ -435,14 +442,14 @@ async fn an_alias_follows_a_local_service_and_a_node_of_the_catalog() {
 }
 
 #[tokio::test]
-async fn a_registration_with_a_program_that_may_not_run_changes_nothing() {
+async fn rejected_script_check_leaves_state_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let node = node();
     let with_script = json!({"Name": "web", "Check": {"Args": ["true"], "Interval": "10s"}});
     let allowed = Config {
-        scripts: lictor_agent::Scripts {
-            from_clients: true,
-            from_files: true,
+        scripts: lictor_agent::ScriptPolicy {
+            allow_remote: true,
+            allow_local: true,
         },
         ..in_dir(dir.path())
     };

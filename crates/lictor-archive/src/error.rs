@@ -14,13 +14,13 @@ pub enum ArchiveError {
     NotGzip(&'static str),
     /// The file is not a tar archive of `meta.json`, `state.bin` and `SHA256SUMS`.
     #[error("failed to read snapshot file: {0}")]
-    Form(String),
+    Format(String),
     /// A SHA-256 checksum is missing or does not match.
     #[error("failed to read snapshot file: failed checking integrity of snapshot: {0}")]
     Integrity(String),
     /// The end of the gzip stream is truncated or corrupt, or unexpected data follows the tar archive.
     #[error("{0}")]
-    End(String),
+    Trailer(String),
     /// The checksums match, but the contents do not form a valid state.
     #[error("Raft error when restoring snapshot: {0}")]
     Content(String),
@@ -30,8 +30,8 @@ pub enum ArchiveError {
 }
 
 impl ArchiveError {
-    pub(crate) fn content(what: impl std::fmt::Display) -> Self {
-        Self::Content(format!("{what}"))
+    pub(crate) fn content(reason: impl std::fmt::Display) -> Self {
+        Self::Content(format!("{reason}"))
     }
 }
 

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, Read};
 
 use lictor_state::Table;
-use lictor_state::snapshot::{Decoder, Piece, Progress, SnapshotError};
+use lictor_state::snapshot::{DecodeStatus, Decoder, SnapshotError, SnapshotRecord};
 
 use crate::consul::{self, KVS};
-use crate::msgpack::{Source, Value};
-use crate::read::{RECORD_MAX_BYTES, last_index};
-use crate::{ArchiveError, LICTOR_RECORD, Meta, UNPACKED_MAX_BYTES};
+use crate::msgpack::{MsgpackReader, Value};
+use crate::read::{RECORD_MAX_BYTES, read_last_index};
+use crate::{ArchiveError, LICTOR_RECORD, SnapshotMetadata, UNCOMPRESSED_MAX_BYTES};
 
 /// The count and total size of the rows of one record type or key prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stat {
+pub struct RecordStats {
     /// Name of the record type, or the key prefix.
     pub name: String,
     /// Total size of the rows in `state.bin`, in bytes.
@@ -24,7 +24,7 @@ pub struct Stat {
 
 /// Options for breaking down KV usage by key prefix.
 #[derive(Debug, Clone)]
-pub struct KvSizes {
+pub struct KvBreakdownOptions {
     /// Number of leading slash-separated segments by which keys are grouped.
     pub depth: usize,
     /// Only keys with this prefix are counted.
@@ -33,13 +33,13 @@ pub struct KvSizes {
 
 /// Statistics about a snapshot file. Both lists are sorted by size, largest first.
 #[derive(Debug)]
-pub struct Inspection {
+pub struct SnapshotStats {
     /// The snapshot's metadata.
-    pub meta: Meta,
+    pub meta: SnapshotMetadata,
     /// Statistics per record type.
-    pub kinds: Vec<Stat>,
+    pub kinds: Vec<RecordStats>,
     /// Statistics per key prefix. Empty unless a KV breakdown was requested.
-    pub keys: Vec<Stat>,
+    pub keys: Vec<RecordStats>,
 }
 
 /// Verifies the checksums of a snapshot file and returns statistics about its contents, without keeping the
@@ -48,22 +48,22 @@ pub struct Inspection {
 /// # Errors
 ///
 /// Returns an [`ArchiveError`] if the file is unreadable or corrupt.
-pub fn inspect(source: impl Read, keys: Option<&KvSizes>) -> Result<Inspection, ArchiveError> {
-    let mut counts = Counts {
-        wanted: keys,
+pub fn inspect(source: impl Read, keys: Option<&KvBreakdownOptions>) -> Result<SnapshotStats, ArchiveError> {
+    let mut counts = StatsCollector {
+        kv_options: keys,
         kinds: BTreeMap::new(),
         keys: BTreeMap::new(),
     };
-    let (meta, ()) = crate::open::open(source, |state_bin| counts.content(state_bin))?;
-    Ok(Inspection {
+    let (meta, ()) = crate::container::read_container(source, |state_bin| counts.count_state_bin(state_bin))?;
+    Ok(SnapshotStats {
         meta,
         kinds: sorted(counts.kinds),
         keys: sorted(counts.keys),
     })
 }
 
-fn sorted(counts: BTreeMap<String, (u64, u64)>) -> Vec<Stat> {
-    let stat = |(name, (count, sum_bytes))| Stat {
+fn sorted(counts: BTreeMap<String, (u64, u64)>) -> Vec<RecordStats> {
+    let stat = |(name, (count, sum_bytes))| RecordStats {
         name,
         sum_bytes,
         count,
@@ -73,67 +73,67 @@ fn sorted(counts: BTreeMap<String, (u64, u64)>) -> Vec<Stat> {
     stats
 }
 
-struct Counts<'a> {
-    wanted: Option<&'a KvSizes>,
+struct StatsCollector<'a> {
+    kv_options: Option<&'a KvBreakdownOptions>,
     kinds: BTreeMap<String, (u64, u64)>,
     keys: BTreeMap<String, (u64, u64)>,
 }
 
-impl Counts<'_> {
-    fn content(&mut self, state_bin: &mut dyn BufRead) -> Result<(), ArchiveError> {
-        let mut source = Source::new(state_bin);
-        last_index(&mut source)?;
+impl StatsCollector<'_> {
+    fn count_state_bin(&mut self, state_bin: &mut dyn BufRead) -> Result<(), ArchiveError> {
+        let mut source = MsgpackReader::new(state_bin);
+        read_last_index(&mut source)?;
         // Like Consul, attribute the size of the header to the first record.
-        let mut before = 0;
+        let mut record_start = 0;
         let mut next = source.byte()?;
         if next == Some(LICTOR_RECORD) {
-            return self.stream(&mut source);
+            return self.count_lictor_records(&mut source);
         }
         while let Some(kind) = next {
             let value = source.value()?;
-            let len = source.read_bytes - before;
-            count(&mut self.kinds, &consul::name(kind), len);
+            let len = source.read_bytes - record_start;
+            count(&mut self.kinds, &consul::record_type_name(kind), len);
             if kind == KVS {
-                self.key(key_of(&value), len);
+                self.count_key(key_of(&value), len);
             }
-            before = source.read_bytes;
+            record_start = source.read_bytes;
             next = source.byte()?;
         }
         Ok(())
     }
 
-    fn stream(&mut self, source: &mut Source<'_>) -> Result<(), ArchiveError> {
-        let mut decoder = Decoder::new(UNPACKED_MAX_BYTES);
+    fn count_lictor_records(&mut self, source: &mut MsgpackReader<'_>) -> Result<(), ArchiveError> {
+        let mut decoder = Decoder::new(UNCOMPRESSED_MAX_BYTES);
         let mut bytes = Vec::new();
         loop {
             source.bytes_into(RECORD_MAX_BYTES, &mut bytes)?;
-            let progress = decoder.push(&bytes, &mut |piece| {
-                if let Piece::Row(table, key, value) = piece {
+            let progress = decoder.push(&bytes, &mut |item| {
+                if let SnapshotRecord::Row(table, key, value) = item {
                     let len = (key.len() + value.len()) as u64;
                     count(&mut self.kinds, table_name(table), len);
                     if table == Table::Kv {
-                        self.key(key, len);
+                        self.count_key(key, len);
                     }
                 }
                 Ok(())
             })?;
             match source.byte()? {
-                Some(LICTOR_RECORD) if progress == Progress::More => {}
-                None if progress != Progress::More => return Ok(()),
-                None => return Err(SnapshotError::CutOff.into()),
-                Some(_) => return Err(consul::damaged("unexpected data after the last record")),
+                Some(LICTOR_RECORD) if progress == DecodeStatus::More => {}
+                None if progress != DecodeStatus::More => return Ok(()),
+                None => return Err(SnapshotError::Truncated.into()),
+                Some(_) => return Err(consul::corrupt("unexpected data after the last record")),
             }
         }
     }
 
-    fn key(&mut self, key: &[u8], len: u64) {
-        let Some(KvSizes { depth, filter }) = self.wanted else {
+    fn count_key(&mut self, key: &[u8], len: u64) {
+        let Some(KvBreakdownOptions { depth, filter }) = self.kv_options else {
             return;
         };
         if key.starts_with(filter.as_bytes()) {
             let key = String::from_utf8_lossy(key);
-            let names: Vec<_> = key.split('/').take(*depth).collect();
-            count(&mut self.keys, &names.join("/"), len);
+            let segments: Vec<_> = key.split('/').take(*depth).collect();
+            count(&mut self.keys, &segments.join("/"), len);
         }
     }
 }

@@ -28,25 +28,25 @@
 //! returned until all checksums have been verified.
 
 mod consul;
+mod container;
 mod error;
 mod inspect;
 pub mod log;
 mod meta;
 mod msgpack;
-mod open;
 mod read;
 mod replay;
 mod write;
 
-pub use consul::ForConsul;
+pub use consul::ConsulExport;
 pub use error::ArchiveError;
-pub use inspect::{Inspection, KvSizes, Stat, inspect};
-pub use meta::{Meta, Server};
-pub use read::{Contents, read};
-pub use replay::{Moment, Point, ReplayError, begin, replay};
-pub use write::Saved;
+pub use inspect::{KvBreakdownOptions, RecordStats, SnapshotStats, inspect};
+pub use meta::{SnapshotMetadata, SnapshotServer};
+pub use read::{SnapshotContents, read};
+pub use replay::{ReplayError, RestorePoint, RestoreTarget, first_restore_point, replay};
+pub use write::SnapshotWriter;
 
 /// Record type byte of Lictor's own records in `state.bin`.
 const LICTOR_RECORD: u8 = 200;
 /// Maximum decompressed size of a snapshot file, in bytes. Protects against decompression bombs.
-pub const UNPACKED_MAX_BYTES: u64 = 16 << 30;
+pub const UNCOMPRESSED_MAX_BYTES: u64 = 16 << 30;

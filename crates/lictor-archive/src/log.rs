@@ -28,16 +28,16 @@ use lictor_proto::limits::ENTRY_MAX_BYTES;
 use lictor_proto::{LogIndex, Term};
 
 /// Magic bytes at the start of every backup log.
-pub const HEAD: &[u8] = b"LICTOR-LOG 1\n";
+pub const MAGIC: &[u8] = b"LICTOR-LOG 1\n";
 /// Timestamp of an entry that was streamed late. The entry's real time lies between the nearest records that
 /// have a timestamp.
-pub const UNTIMED: u64 = 0;
-const RECORD_HEAD: usize = 32;
-const MARK_BYTES: usize = 12;
+pub const UNKNOWN_TIME: u64 = 0;
+const RECORD_HEADER_BYTES: usize = 32;
+const MARKER_DATA_BYTES: usize = 12;
 
 /// A position in the backup log, identified by the last entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct BackupLogPosition {
     /// Raft index of the last entry.
     pub index: LogIndex,
     /// Term of the last entry.
@@ -45,64 +45,68 @@ pub struct Place {
     /// Offset to add to a Raft index to get the client-visible index.
     pub offset: u64,
     /// CRC-32 of the last entry's data, or 0 if unknown.
-    pub sum: u32,
+    pub checksum: u32,
 }
 
-impl Place {
+impl BackupLogPosition {
     /// Returns `true` if `other` can be the same position in the same log. An unknown checksum matches any
     /// checksum.
-    pub fn is_same(&self, other: &Self) -> bool {
-        let sums = [self.sum, other.sum];
-        let same_data = sums[0] == sums[1] || sums.contains(&0);
+    pub fn matches(&self, other: &Self) -> bool {
+        let checksums = [self.checksum, other.checksum];
+        let same_data = checksums[0] == checksums[1] || checksums.contains(&0);
         self.index == other.index && self.term == other.term && same_data
     }
 
     /// Returns this position with the given term and the checksum of the entry's `data`.
     #[must_use]
-    pub fn of(self, term: Term, data: &[u8]) -> Self {
-        let sum = crc32fast::hash(data);
-        Self { term, sum, ..self }
+    pub fn with_entry(self, term: Term, data: &[u8]) -> Self {
+        let checksum = crc32fast::hash(data);
+        Self {
+            term,
+            checksum,
+            ..self
+        }
     }
 
     /// Returns the client-visible index.
-    pub fn visible(&self) -> u64 {
+    pub fn visible_index(&self) -> u64 {
         self.index.0.saturating_add(self.offset)
     }
 
     /// Appends a marker to `out`, stating that no entry followed this position up to `time_ms`.
-    pub fn put_mark(&self, time_ms: u64, out: &mut Vec<u8>) {
+    pub fn write_marker(&self, time_ms: u64, out: &mut Vec<u8>) {
         let mut data = self.offset.to_le_bytes().to_vec();
-        data.extend_from_slice(&self.sum.to_le_bytes());
-        put(self, time_ms, &data, out);
+        data.extend_from_slice(&self.checksum.to_le_bytes());
+        write_record(self, time_ms, &data, out);
     }
 
     /// Advances this position by one entry and appends that entry to `out`.
-    pub fn put_entry(&mut self, term: Term, time_ms: u64, data: &[u8], out: &mut Vec<u8>) {
+    pub fn write_entry(&mut self, term: Term, time_ms: u64, data: &[u8], out: &mut Vec<u8>) {
         self.index.0 += 1;
-        *self = self.of(term, data);
-        put(self, time_ms, data, out);
+        *self = self.with_entry(term, data);
+        write_record(self, time_ms, data, out);
     }
 }
 
-fn put(place: &Place, time_ms: u64, data: &[u8], out: &mut Vec<u8>) {
-    let begin = out.len();
+fn write_record(position: &BackupLogPosition, time_ms: u64, data: &[u8], out: &mut Vec<u8>) {
+    let start = out.len();
     // Entries are limited to far less than 4 GiB.
     let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
     out.extend_from_slice(&len.to_le_bytes());
     out.extend_from_slice(&[0; 4]);
-    for number in [place.index.0, place.term.0, time_ms] {
+    for number in [position.index.0, position.term.0, time_ms] {
         out.extend_from_slice(&number.to_le_bytes());
     }
     out.extend_from_slice(data);
-    let sum = crc32fast::hash(&out[begin + 8..]);
-    out[begin + 4..begin + 8].copy_from_slice(&sum.to_le_bytes());
+    let checksum = crc32fast::hash(&out[start + 8..]);
+    out[start + 4..start + 8].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// A decoded record of the backup log: an entry or a marker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// Position of the log after this record.
-    pub place: Place,
+    pub position: BackupLogPosition,
     /// Unix time of the record, in milliseconds.
     pub time_ms: u64,
     /// Payload of the entry, or `None` for a marker.
@@ -111,10 +115,10 @@ pub struct Record {
 
 impl Record {
     /// Appends the encoded record to `out`.
-    pub fn put(&self, out: &mut Vec<u8>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         match &self.entry {
-            Some(data) => put(&self.place, self.time_ms, data, out),
-            None => self.place.put_mark(self.time_ms, out),
+            Some(data) => write_record(&self.position, self.time_ms, data, out),
+            None => self.position.write_marker(self.time_ms, out),
         }
     }
 }
@@ -122,14 +126,14 @@ impl Record {
 /// The input is not a backup log, or contains a corrupt record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a Lictor backup log, or the log is corrupt")]
-pub struct NoLog;
+pub struct InvalidLogError;
 
 /// Incremental decoder for the backup log.
 #[derive(Debug, Default)]
 pub struct Decoder {
     bytes: BytesMut,
-    has_head: bool,
-    last: Option<Place>,
+    has_magic: bool,
+    last: Option<BackupLogPosition>,
 }
 
 impl Decoder {
@@ -148,61 +152,65 @@ impl Decoder {
         clippy::should_implement_trait,
         reason = "unlike an iterator, the decoder can return more records after `None`"
     )]
-    pub fn next(&mut self) -> Result<Option<Record>, NoLog> {
-        if !self.has_head {
-            let len = self.bytes.len().min(HEAD.len());
-            if self.bytes[..len] != HEAD[..len] {
-                return Err(NoLog);
+    pub fn next(&mut self) -> Result<Option<Record>, InvalidLogError> {
+        if !self.has_magic {
+            let len = self.bytes.len().min(MAGIC.len());
+            if self.bytes[..len] != MAGIC[..len] {
+                return Err(InvalidLogError);
             }
-            if len < HEAD.len() {
+            if len < MAGIC.len() {
                 return Ok(None);
             }
             self.bytes.advance(len);
-            self.has_head = true;
+            self.has_magic = true;
         }
-        let Some(mut head) = self.bytes.get(..RECORD_HEAD) else {
+        let Some(mut header) = self.bytes.get(..RECORD_HEADER_BYTES) else {
             return Ok(None);
         };
-        let (len, sum) = (head.get_u32_le() as usize, head.get_u32_le());
+        let (len, checksum) = (header.get_u32_le() as usize, header.get_u32_le());
         if len > ENTRY_MAX_BYTES {
-            return Err(NoLog);
+            return Err(InvalidLogError);
         }
-        let (index, term, time_ms) = (head.get_u64_le(), head.get_u64_le(), head.get_u64_le());
-        if self.bytes.len() < RECORD_HEAD + len {
+        let (index, term, time_ms) = (header.get_u64_le(), header.get_u64_le(), header.get_u64_le());
+        if self.bytes.len() < RECORD_HEADER_BYTES + len {
             return Ok(None);
         }
-        let record = self.bytes.split_to(RECORD_HEAD + len).freeze();
-        if crc32fast::hash(&record[8..]) != sum {
-            return Err(NoLog);
+        let record = self.bytes.split_to(RECORD_HEADER_BYTES + len).freeze();
+        if crc32fast::hash(&record[8..]) != checksum {
+            return Err(InvalidLogError);
         }
-        let data = record.slice(RECORD_HEAD..);
-        let place = Place {
+        let data = record.slice(RECORD_HEADER_BYTES..);
+        let position = BackupLogPosition {
             index: LogIndex(index),
             term: Term(term),
             offset: 0,
-            sum: 0,
+            checksum: 0,
         };
         let record = match self.last {
             Some(last) if index == last.index.0 + 1 => Record {
-                place: Place {
+                position: BackupLogPosition {
                     offset: last.offset,
-                    ..place.of(place.term, &data)
+                    ..position.with_entry(position.term, &data)
                 },
                 time_ms,
                 entry: Some(data),
             },
-            last if data.len() == MARK_BYTES && last.is_none_or(|last| last.index.0 == index) => {
+            last if data.len() == MARKER_DATA_BYTES && last.is_none_or(|last| last.index.0 == index) => {
                 let mut data = data;
-                let (offset, sum) = (data.get_u64_le(), data.get_u32_le());
+                let (offset, checksum) = (data.get_u64_le(), data.get_u32_le());
                 Record {
-                    place: Place { offset, sum, ..place },
+                    position: BackupLogPosition {
+                        offset,
+                        checksum,
+                        ..position
+                    },
                     time_ms,
                     entry: None,
                 }
             }
-            _ => return Err(NoLog),
+            _ => return Err(InvalidLogError),
         };
-        self.last = Some(record.place);
+        self.last = Some(record.position);
         Ok(Some(record))
     }
 }
@@ -211,26 +219,26 @@ impl Decoder {
 mod tests {
     use super::*;
 
-    const BEGIN: Place = Place {
+    const START: BackupLogPosition = BackupLogPosition {
         index: LogIndex(7),
         term: Term(2),
         offset: 100,
-        sum: 0,
+        checksum: 0,
     };
 
     fn log() -> Vec<u8> {
-        let (mut place, mut log) = (BEGIN, HEAD.to_vec());
-        place.put_mark(1000, &mut log);
-        place.put_entry(Term(2), 1001, b"one", &mut log);
-        place.put_entry(Term(3), 1002, b"", &mut log);
-        place.put_mark(2000, &mut log);
+        let (mut position, mut log) = (START, MAGIC.to_vec());
+        position.write_marker(1000, &mut log);
+        position.write_entry(Term(2), 1001, b"one", &mut log);
+        position.write_entry(Term(3), 1002, b"", &mut log);
+        position.write_marker(2000, &mut log);
         log
     }
 
-    fn read(log: &[u8]) -> Result<Vec<Record>, NoLog> {
+    fn read(log: &[u8]) -> Result<Vec<Record>, InvalidLogError> {
         let (mut decoder, mut records) = (Decoder::default(), Vec::new());
-        for piece in log.chunks(5) {
-            decoder.push(piece);
+        for chunk in log.chunks(5) {
+            decoder.push(chunk);
             while let Some(record) = decoder.next()? {
                 records.push(record);
             }
@@ -239,11 +247,11 @@ mod tests {
     }
 
     #[test]
-    fn a_log_has_the_documented_bytes() {
+    fn encoding_matches_documented_format() {
         let expected = [
             &b"LICTOR-LOG 1\n"[..],
             &[12, 0, 0, 0],
-            &crc32fast::hash(&log()[HEAD.len() + 8..][..36]).to_le_bytes(),
+            &crc32fast::hash(&log()[MAGIC.len() + 8..][..36]).to_le_bytes(),
             &[7, 0, 0, 0, 0, 0, 0, 0],
             &[2, 0, 0, 0, 0, 0, 0, 0],
             &[0xe8, 3, 0, 0, 0, 0, 0, 0],
@@ -256,15 +264,15 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_in_pieces_of_any_length() {
+    fn records_round_trip_in_small_chunks() {
         let records = read(&log()).unwrap();
 
         let seen: Vec<_> = records
             .iter()
             .map(|record| {
                 (
-                    record.place.visible(),
-                    record.place.term.0,
+                    record.position.visible_index(),
+                    record.position.term.0,
                     record.time_ms,
                     record.entry.as_deref(),
                 )
@@ -277,43 +285,43 @@ mod tests {
             (109, 3, 2000, None),
         ];
         assert_eq!(seen, expected);
-        let mut again = HEAD.to_vec();
+        let mut reencoded = MAGIC.to_vec();
         for record in &records {
-            record.put(&mut again);
+            record.encode(&mut reencoded);
         }
-        assert_eq!(again, log());
-        assert!(records[3].place.is_same(&records[2].place));
-        assert!(!records[3].place.is_same(&records[1].place));
+        assert_eq!(reencoded, log());
+        assert!(records[3].position.matches(&records[2].position));
+        assert!(!records[3].position.matches(&records[1].position));
     }
 
     #[test]
-    fn nothing_behind_a_changed_byte_is_read() {
-        let whole = read(&log()).unwrap();
-        for at in 0..log().len() {
-            let mut damaged = log();
-            damaged[at] ^= 1;
+    fn decoding_stops_at_a_corrupt_byte() {
+        let intact = read(&log()).unwrap();
+        for offset in 0..log().len() {
+            let mut corrupt = log();
+            corrupt[offset] ^= 1;
             let (mut decoder, mut records) = (Decoder::default(), Vec::new());
-            decoder.push(&damaged);
+            decoder.push(&corrupt);
             while let Ok(Some(record)) = decoder.next() {
                 records.push(record);
             }
-            assert!(records.len() < whole.len(), "byte {at}");
-            assert_eq!(records[..], whole[..records.len()], "byte {at}");
+            assert!(records.len() < intact.len(), "byte {offset}");
+            assert_eq!(records[..], intact[..records.len()], "byte {offset}");
         }
     }
 
     #[test]
-    fn a_gap_and_a_length_out_of_bounds_are_refused() {
-        let mut log = HEAD.to_vec();
-        BEGIN.put_mark(1, &mut log);
-        let mut far = Place {
+    fn index_gap_and_oversized_length_are_rejected() {
+        let mut log = MAGIC.to_vec();
+        START.write_marker(1, &mut log);
+        let mut after_gap = BackupLogPosition {
             index: LogIndex(8),
-            ..BEGIN
+            ..START
         };
-        far.put_entry(Term(2), 2, b"x", &mut log);
-        assert_eq!(read(&log), Err(NoLog));
+        after_gap.write_entry(Term(2), 2, b"x", &mut log);
+        assert_eq!(read(&log), Err(InvalidLogError));
 
-        let long = [HEAD, &[0xff; RECORD_HEAD]].concat();
-        assert_eq!(read(&long), Err(NoLog));
+        let long = [MAGIC, &[0xff; RECORD_HEADER_BYTES]].concat();
+        assert_eq!(read(&long), Err(InvalidLogError));
     }
 }

@@ -15,7 +15,7 @@ const VALUE_MAX_BYTES: u64 = 64 << 20;
 /// Overhead charged against the memory budget for each element, in addition to its payload.
 const ELEMENT_BYTES: u64 = 64;
 /// 2^53. An `f64` represents every integer below this value exactly.
-const WHOLE_FLOAT_MAX: f64 = 9_007_199_254_740_992.0;
+const EXACT_INTEGER_FLOAT_MAX: f64 = 9_007_199_254_740_992.0;
 
 /// A `MessagePack` value. Strings and binary data share one variant, because older encoders do not
 /// distinguish them.
@@ -30,24 +30,24 @@ pub(crate) enum Value {
     List(Vec<Self>),
     Map(Vec<(Self, Self)>),
     /// An extension type. Its payload is discarded.
-    Other,
+    Extension,
 }
 
 /// Decodes consecutive `MessagePack` values from a reader.
-pub(crate) struct Source<'a> {
+pub(crate) struct MsgpackReader<'a> {
     inner: &'a mut dyn BufRead,
     /// Number of bytes read so far.
     pub(crate) read_bytes: u64,
     /// Remaining memory budget of the value being decoded.
-    left_bytes: u64,
+    budget_bytes: u64,
 }
 
-impl<'a> Source<'a> {
+impl<'a> MsgpackReader<'a> {
     pub(crate) fn new(inner: &'a mut dyn BufRead) -> Self {
         Self {
             inner,
             read_bytes: 0,
-            left_bytes: 0,
+            budget_bytes: 0,
         }
     }
 
@@ -63,18 +63,18 @@ impl<'a> Source<'a> {
 
     /// Decodes the next value.
     pub(crate) fn value(&mut self) -> Result<Value, ArchiveError> {
-        self.left_bytes = VALUE_MAX_BYTES;
+        self.budget_bytes = VALUE_MAX_BYTES;
         self.nested(0)
     }
 
     /// Decodes the next value into `buffer`. The value must be a `bin 32` of at most `max_bytes`.
-    pub(crate) fn bytes_into(&mut self, max_bytes: usize, into: &mut Vec<u8>) -> Result<(), ArchiveError> {
-        self.left_bytes = max_bytes as u64;
-        into.clear();
+    pub(crate) fn bytes_into(&mut self, max_bytes: usize, buffer: &mut Vec<u8>) -> Result<(), ArchiveError> {
+        self.budget_bytes = max_bytes as u64;
+        buffer.clear();
         match self.array()? {
             [0xc6] => {
                 let len = self.number(4)?;
-                self.fill(len, into)
+                self.fill(len, buffer)
             }
             _ => Err(malformed("record is not a binary string")),
         }
@@ -147,22 +147,22 @@ impl<'a> Source<'a> {
         Ok(Value::Bytes(bytes))
     }
 
-    fn fill(&mut self, len: u64, into: &mut Vec<u8>) -> Result<(), ArchiveError> {
+    fn fill(&mut self, len: u64, buffer: &mut Vec<u8>) -> Result<(), ArchiveError> {
         self.charge(len)?;
         let read = Read::take(&mut *self.inner, len)
-            .read_to_end(into)
+            .read_to_end(buffer)
             .map_err(ArchiveError::Io)?;
         self.read_bytes += read as u64;
         if read as u64 == len {
             Ok(())
         } else {
-            Err(cut_off())
+            Err(truncated())
         }
     }
 
     fn skip(&mut self, len: u64) -> Result<Value, ArchiveError> {
         self.fill(len, &mut Vec::new())?;
-        Ok(Value::Other)
+        Ok(Value::Extension)
     }
 
     /// Reads a big-endian unsigned integer of 1, 2, 4 or 8 bytes.
@@ -177,14 +177,14 @@ impl<'a> Source<'a> {
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], ArchiveError> {
         let mut bytes = [0; N];
-        self.inner.read_exact(&mut bytes).map_err(|_| cut_off())?;
+        self.inner.read_exact(&mut bytes).map_err(|_| truncated())?;
         self.read_bytes += N as u64;
         Ok(bytes)
     }
 
     fn charge(&mut self, bytes: u64) -> Result<(), ArchiveError> {
-        let left = self.left_bytes.checked_sub(bytes);
-        self.left_bytes = left.ok_or_else(|| malformed("value is too large"))?;
+        let left = self.budget_bytes.checked_sub(bytes);
+        self.budget_bytes = left.ok_or_else(|| malformed("value is too large"))?;
         Ok(())
     }
 }
@@ -195,10 +195,10 @@ impl Value {
         let Self::Map(entries) = self else {
             return &Self::Nil;
         };
-        let is = |key: &Self| matches!(key, Self::Bytes(bytes) if bytes == name.as_bytes());
+        let has_name = |key: &Self| matches!(key, Self::Bytes(bytes) if bytes == name.as_bytes());
         entries
             .iter()
-            .find(|(key, _)| is(key))
+            .find(|(key, _)| has_name(key))
             .map_or(&Self::Nil, |(_, value)| value)
     }
 
@@ -253,7 +253,7 @@ impl Value {
                 clippy::cast_possible_truncation,
                 reason = "the guard ensures an integral value in range"
             )]
-            Self::Float(number) if number.fract() == 0.0 && number.abs() < WHOLE_FLOAT_MAX => {
+            Self::Float(number) if number.fract() == 0.0 && number.abs() < EXACT_INTEGER_FLOAT_MAX => {
                 json!(*number as i64)
             }
             Self::Float(number) => Number::from_f64(*number)?.into(),
@@ -263,7 +263,7 @@ impl Value {
                 let entry = |(key, value): &(Self, Self)| Some((key.text()?.to_owned(), value.to_json()?));
                 serde_json::Value::Object(entries.iter().map(entry).collect::<Option<_>>()?)
             }
-            Self::Other => return None,
+            Self::Extension => return None,
         })
     }
 
@@ -288,15 +288,15 @@ impl Value {
     }
 
     /// Appends the encoded value to `out`, using only formats that every Consul version can decode.
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Nil | Self::Other => out.push(0xc0),
+            Self::Nil | Self::Extension => out.push(0xc0),
             Self::Bool(flag) => out.push(0xc2 + u8::from(*flag)),
             Self::Int(number) if *number < 0 => {
                 out.push(0xd3);
                 out.extend_from_slice(&number.to_be_bytes());
             }
-            Self::Int(number) => Self::Uint(number.unsigned_abs()).put(out),
+            Self::Int(number) => Self::Uint(number.unsigned_abs()).encode(out),
             Self::Uint(number) => {
                 if let Ok(small @ 0..=0x7f) = u8::try_from(*number) {
                     return out.push(small);
@@ -309,20 +309,20 @@ impl Value {
                 out.extend_from_slice(&number.to_be_bytes());
             }
             Self::Bytes(bytes) => {
-                put_len(out, bytes.len(), (0xa0, 0x1f), 0xda);
+                encode_len(out, bytes.len(), (0xa0, 0x1f), 0xda);
                 out.extend_from_slice(bytes);
             }
             Self::List(items) => {
-                put_len(out, items.len(), (0x90, 0x0f), 0xdc);
+                encode_len(out, items.len(), (0x90, 0x0f), 0xdc);
                 for item in items {
-                    item.put(out);
+                    item.encode(out);
                 }
             }
             Self::Map(entries) => {
-                put_len(out, entries.len(), (0x80, 0x0f), 0xde);
+                encode_len(out, entries.len(), (0x80, 0x0f), 0xde);
                 for (key, value) in entries {
-                    key.put(out);
-                    value.put(out);
+                    key.encode(out);
+                    value.encode(out);
                 }
             }
         }
@@ -337,7 +337,7 @@ impl From<&str> for Value {
 
 /// Appends a length header. A length of at most `small.1` is combined with the tag `small.0` into one byte.
 /// Larger lengths follow the tag `wide` as 16 bits, or the tag `wide + 1` as 32 bits.
-fn put_len(out: &mut Vec<u8>, len: usize, small: (u8, u8), wide: u8) {
+fn encode_len(out: &mut Vec<u8>, len: usize, small: (u8, u8), wide: u8) {
     match (u8::try_from(len), u16::try_from(len)) {
         (Ok(len), _) if len <= small.1 => out.push(small.0 | len),
         (_, Ok(len)) => {
@@ -352,12 +352,12 @@ fn put_len(out: &mut Vec<u8>, len: usize, small: (u8, u8), wide: u8) {
     }
 }
 
-fn cut_off() -> ArchiveError {
+fn truncated() -> ArchiveError {
     malformed("unexpected end of data")
 }
 
-fn malformed(what: &str) -> ArchiveError {
-    ArchiveError::Content(format!("state.bin is corrupt: {what}"))
+fn malformed(reason: &str) -> ArchiveError {
+    ArchiveError::Content(format!("state.bin is corrupt: {reason}"))
 }
 
 #[cfg(test)]
@@ -365,11 +365,11 @@ mod tests {
     use super::*;
 
     fn read(mut bytes: &[u8]) -> Result<Value, ArchiveError> {
-        Source::new(&mut bytes).value()
+        MsgpackReader::new(&mut bytes).value()
     }
 
     #[test]
-    fn values_of_all_sizes_are_read() {
+    fn values_of_all_sizes_are_decoded() {
         for (bytes, value) in [
             (&b"\x05"[..], Value::Uint(5)),
             (b"\xcd\x01\x02", Value::Uint(0x0102)),
@@ -384,14 +384,14 @@ mod tests {
                 Value::Map(vec![(Value::Bytes(b"a".to_vec()), Value::Uint(1))]),
             ),
             (b"\xcb\0\0\0\0\0\0\0\0", Value::Float(0.0)),
-            (b"\xd5\x01ab", Value::Other),
+            (b"\xd5\x01ab", Value::Extension),
         ] {
             assert_eq!(read(bytes).unwrap(), value, "{bytes:x?}");
         }
     }
 
     #[test]
-    fn what_promises_more_than_there_is_is_refused_without_room_for_it() {
+    fn malformed_input_is_rejected_without_large_allocations() {
         for bytes in [
             &b"\xc6\xff\xff\xff\xff"[..],
             b"\xdb\x00\x10\x00\x00abc",
@@ -406,11 +406,11 @@ mod tests {
     }
 
     #[test]
-    fn many_small_elements_are_bounded() {
+    fn many_small_elements_exceed_the_memory_budget() {
         let bytes = [&b"\xdd\x7f\xff\xff\xff"[..], &vec![0xc0; 2 << 20]].concat();
 
-        let refused = read(&bytes).unwrap_err();
+        let error = read(&bytes).unwrap_err();
 
-        assert!(refused.to_string().contains("too large"), "{refused}");
+        assert!(error.to_string().contains("too large"), "{error}");
     }
 }

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use lictor_proto::{Command, DecodeError};
 use lictor_state::{Effects, State};
 
-use crate::log::{Decoder, Place, Record, UNTIMED};
-use crate::{ArchiveError, Contents, Meta, Saved};
+use crate::log::{BackupLogPosition, Decoder, Record, UNKNOWN_TIME};
+use crate::{ArchiveError, SnapshotContents, SnapshotMetadata, SnapshotWriter};
 
-const PIECE_BYTES: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// The point to which the state is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Point {
+pub enum RestoreTarget {
     /// The state after the entry with this client-visible index.
     Index(u64),
     /// The state at this Unix time, in milliseconds.
@@ -24,7 +24,7 @@ pub enum Point {
 
 /// The index and time of a state that a snapshot and its backup log can restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Moment {
+pub struct RestorePoint {
     /// Client-visible index of the last applied entry.
     pub index: u64,
     /// Unix time in milliseconds.
@@ -46,24 +46,24 @@ pub enum ReplayError {
     Entry(#[from] DecodeError),
     /// The backup log does not continue from the snapshot, or has a gap between two segments.
     #[error("the backup log does not continue from the snapshot")]
-    Apart,
+    LogMismatch,
     /// The snapshot is newer than the restore target.
     #[error("the snapshot at index {} is newer than the restore target", .0.index)]
-    Later(Moment),
+    SnapshotTooNew(RestorePoint),
     /// The backup log ends before the restore target.
     #[error("the backup log ends at index {}, before the restore target", .0.index)]
-    Earlier(Moment),
+    LogTooShort(RestorePoint),
     /// The target time lies between these two points, and the entries between them have no timestamps.
     #[error("the backup log has no timestamps for the entries from index {} to {}", .0.index, .1.index)]
-    Untimed(Moment, Moment),
+    UnknownTime(RestorePoint, RestorePoint),
 }
 
-impl Point {
+impl RestoreTarget {
     /// Returns `true` if this target is earlier than `point`.
-    pub fn is_before(self, at: Moment) -> bool {
+    pub fn is_before(self, point: RestorePoint) -> bool {
         match self {
-            Self::Index(index) => at.index > index,
-            Self::Time(time_ms) => at.time_ms > time_ms,
+            Self::Index(index) => point.index > index,
+            Self::Time(time_ms) => point.time_ms > time_ms,
         }
     }
 }
@@ -77,31 +77,31 @@ impl Point {
 pub fn replay<R: Read>(
     archive: impl Read,
     log: impl IntoIterator<Item = io::Result<R>>,
-    point: Point,
-) -> Result<(Saved, Moment), ReplayError> {
-    let Contents { state, meta, .. } = crate::read(archive)?;
-    let mut replay = Replay {
+    target: RestoreTarget,
+) -> Result<(SnapshotWriter, RestorePoint), ReplayError> {
+    let SnapshotContents { state, meta, .. } = crate::read(archive)?;
+    let mut replay = Replayer {
         state,
         effects: Effects::default(),
-        point,
+        target,
         last: None,
-        untimed: None,
+        untimed_since: None,
     };
-    for part in log {
-        if replay.part(part?)?.is_break() {
-            return replay.end(meta);
+    for segment in log {
+        if replay.replay_segment(segment?)?.is_break() {
+            return replay.finish(meta);
         }
     }
     // The log is exhausted, so the target is either its last position or not covered.
-    let last = replay.moment();
-    let is_there = match point {
-        Point::Index(index) => index == last.index,
-        Point::Time(time_ms) => time_ms == last.time_ms && replay.has_passed_the_archive(),
+    let last = replay.current_point();
+    let reached_target = match target {
+        RestoreTarget::Index(index) => index == last.index,
+        RestoreTarget::Time(time_ms) => time_ms == last.time_ms && replay.has_reached_snapshot(),
     };
-    if is_there {
-        replay.end(meta)
+    if reached_target {
+        replay.finish(meta)
     } else {
-        Err(ReplayError::Earlier(last))
+        Err(ReplayError::LogTooShort(last))
     }
 }
 
@@ -111,15 +111,17 @@ pub fn replay<R: Read>(
 ///
 /// Returns [`io::ErrorKind::InvalidData`] if `log` does not start like a backup log, or the error from
 /// reading `log`.
-pub fn begin(mut log: impl Read) -> io::Result<Moment> {
-    let (mut decoder, mut piece) = (Decoder::default(), [0; 64]);
+pub fn first_restore_point(mut log: impl Read) -> io::Result<RestorePoint> {
+    let (mut decoder, mut buffer) = (Decoder::default(), [0; 64]);
     loop {
-        let len = log.read(&mut piece)?;
-        decoder.push(&piece[..len]);
-        match decoder.next().map_err(invalid)? {
-            Some(Record { place, time_ms, .. }) => {
-                let index = place.visible();
-                return Ok(Moment { index, time_ms });
+        let len = log.read(&mut buffer)?;
+        decoder.push(&buffer[..len]);
+        match decoder.next().map_err(invalid_data)? {
+            Some(Record {
+                position, time_ms, ..
+            }) => {
+                let index = position.visible_index();
+                return Ok(RestorePoint { index, time_ms });
             }
             None if len == 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             None => {}
@@ -127,122 +129,124 @@ pub fn begin(mut log: impl Read) -> io::Result<Moment> {
     }
 }
 
-fn invalid(error: crate::log::NoLog) -> io::Error {
+fn invalid_data(error: crate::log::InvalidLogError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-struct Replay {
+struct Replayer {
     state: State,
     effects: Effects,
-    point: Point,
+    target: RestoreTarget,
     /// Position of the last record read, and the latest timestamp seen so far.
-    last: Option<(Place, u64)>,
+    last: Option<(BackupLogPosition, u64)>,
     /// The point before a run of changes that have no timestamp. Cleared when a later timestamp is read.
-    untimed: Option<Moment>,
+    untimed_since: Option<RestorePoint>,
 }
 
-impl Replay {
+impl Replayer {
     /// Replays one log segment. Returns `Break` once the state has reached the target.
-    fn part(&mut self, mut log: impl Read) -> Result<ControlFlow<()>, ReplayError> {
-        let (mut decoder, mut piece) = (Decoder::default(), vec![0; PIECE_BYTES]);
+    fn replay_segment(&mut self, mut log: impl Read) -> Result<ControlFlow<()>, ReplayError> {
+        let (mut decoder, mut buffer) = (Decoder::default(), vec![0; READ_BUFFER_BYTES]);
         let mut is_first = true;
         loop {
-            let len = log.read(&mut piece)?;
+            let len = log.read(&mut buffer)?;
             if len == 0 {
                 return Ok(ControlFlow::Continue(()));
             }
-            decoder.push(&piece[..len]);
+            decoder.push(&buffer[..len]);
             // Stop decoding at an invalid record.
             while let Ok(Some(record)) = decoder.next() {
                 if std::mem::take(&mut is_first)
-                    && self.last.is_some_and(|(last, _)| !last.is_same(&record.place))
+                    && self.last.is_some_and(|(last, _)| !last.matches(&record.position))
                 {
-                    return Err(ReplayError::Apart);
+                    return Err(ReplayError::LogMismatch);
                 }
-                if self.record(record)?.is_break() {
+                if self.apply_record(record)?.is_break() {
                     return Ok(ControlFlow::Break(()));
                 }
             }
         }
     }
 
-    fn record(&mut self, record: Record) -> Result<ControlFlow<()>, ReplayError> {
+    fn apply_record(&mut self, record: Record) -> Result<ControlFlow<()>, ReplayError> {
         let Record {
-            place,
+            position,
             time_ms,
             entry,
         } = record;
         let applied = self.state.applied().0;
-        if time_ms == UNTIMED && entry.as_ref().is_some_and(|data| !data.is_empty()) {
-            self.untimed = self.untimed.or(Some(self.moment()));
-        } else if let Some(before) = self.untimed.take_if(|before| before.time_ms < time_ms)
-            && matches!(self.point, Point::Time(wanted) if wanted < time_ms)
+        if time_ms == UNKNOWN_TIME && entry.as_ref().is_some_and(|data| !data.is_empty()) {
+            self.untimed_since = self.untimed_since.or(Some(self.current_point()));
+        } else if let Some(before) = self.untimed_since.take_if(|before| before.time_ms < time_ms)
+            && matches!(self.target, RestoreTarget::Time(target_ms) if target_ms < time_ms)
         {
-            return Err(ReplayError::Untimed(
+            return Err(ReplayError::UnknownTime(
                 before,
-                Moment {
+                RestorePoint {
                     time_ms,
-                    ..self.moment()
+                    ..self.current_point()
                 },
             ));
         }
         // Keep timestamps monotonic, because the log may have been streamed by several servers with different
         // clocks.
         let time_ms = self.last.map_or(time_ms, |(_, last)| last.max(time_ms));
-        let index = place.visible();
-        if self.point.is_before(Moment { index, time_ms }) {
+        let index = position.visible_index();
+        if self.target.is_before(RestorePoint { index, time_ms }) {
             // This record is past the target, so the current state is the result.
-            return if self.has_passed_the_archive() {
+            return if self.has_reached_snapshot() {
                 Ok(ControlFlow::Break(()))
             } else {
-                Err(ReplayError::Later(self.moment()))
+                Err(ReplayError::SnapshotTooNew(self.current_point()))
             };
         }
-        if self.last.is_none() && place.index > applied {
-            return Err(ReplayError::Apart);
+        if self.last.is_none() && position.index > applied {
+            return Err(ReplayError::LogMismatch);
         }
-        if let Some(data) = entry.filter(|_| place.index > applied) {
+        if let Some(data) = entry.filter(|_| position.index > applied) {
             let command = if data.is_empty() {
                 None
             } else {
                 Command::from_entry_bytes(data)?
             };
             match command {
-                None | Some(Command::CompareStates(_)) => self.state.apply_empty(place.index, place.term),
+                None | Some(Command::ComputeStateHash(_)) => {
+                    self.state.apply_empty(position.index, position.term)
+                }
                 // The server ends the log stream before a restore or an index rebase.
                 Some(Command::Restore(_) | Command::Adopt(_)) => {
-                    return Err(ReplayError::Earlier(self.moment()));
+                    return Err(ReplayError::LogTooShort(self.current_point()));
                 }
                 Some(command) => {
                     self.state
-                        .apply(place.index, place.term, &command, &mut self.effects);
+                        .apply(position.index, position.term, &command, &mut self.effects);
                     self.effects.clear();
                 }
             }
         }
-        self.last = Some((place, time_ms));
+        self.last = Some((position, time_ms));
         Ok(ControlFlow::Continue(()))
     }
 
     /// Returns the index and time of the current state.
-    fn moment(&self) -> Moment {
-        Moment {
-            index: self.state.visible(self.state.applied().0).0,
+    fn current_point(&self) -> RestorePoint {
+        RestorePoint {
+            index: self.state.consul_index(self.state.applied().0).0,
             time_ms: self.last.map_or(0, |(_, time_ms)| time_ms),
         }
     }
 
     /// Returns `true` if the log has been read at least up to the snapshot's index.
-    fn has_passed_the_archive(&self) -> bool {
+    fn has_reached_snapshot(&self) -> bool {
         let applied = self.state.applied().0;
         self.last.is_some_and(|(last, _)| last.index >= applied)
     }
 
-    fn end(self, meta: Meta) -> Result<(Saved, Moment), ReplayError> {
-        let at = self.moment();
+    fn finish(self, meta: SnapshotMetadata) -> Result<(SnapshotWriter, RestorePoint), ReplayError> {
+        let point = self.current_point();
         let (_, term) = self.state.applied();
-        let meta = Meta::new(at.index, term.0, at.time_ms, meta.configuration.servers);
+        let meta = SnapshotMetadata::new(point.index, term.0, point.time_ms, meta.configuration.servers);
         let row = self.state.meta();
-        Ok((Saved::new(Arc::new(self.state), row, meta)?, at))
+        Ok((SnapshotWriter::new(Arc::new(self.state), row, meta)?, point))
     }
 }

@@ -8,14 +8,14 @@ use lictor_proto::Sha256;
 use lictor_proto::v1::MetaRow;
 use lictor_state::{State, snapshot};
 
-use crate::{LICTOR_RECORD, Meta};
+use crate::{LICTOR_RECORD, SnapshotMetadata};
 
 /// Payload size of a full record, in bytes.
 const RECORD_BYTES: usize = 256 * 1024;
 /// Record header: the type byte, the `bin 32` tag, and four bytes reserved for the payload length.
-const HEAD: [u8; 6] = [LICTOR_RECORD, 0xc6, 0, 0, 0, 0];
+const RECORD_HEADER: [u8; 6] = [LICTOR_RECORD, 0xc6, 0, 0, 0, 0];
 /// Maximum number of encoded records buffered between the encoder thread and the writer.
-const AHEAD: usize = 4;
+const RECORD_QUEUE_CAPACITY: usize = 4;
 /// Size of a tar block, in bytes.
 const BLOCK_BYTES: usize = 512;
 
@@ -25,19 +25,19 @@ const BLOCK_BYTES: usize = 512;
 /// encoded twice, first only to measure them. Encoding is deterministic, and this avoids buffering the file
 /// while a client downloads it. The rows are already compressed, so the gzip layer stores them as they are.
 #[derive(Debug)]
-pub struct Saved {
+pub struct SnapshotWriter {
     state: Arc<State>,
     row: MetaRow,
-    meta: Meta,
+    meta: SnapshotMetadata,
 }
 
-impl Saved {
+impl SnapshotWriter {
     /// Prepares a snapshot of `state` and measures its encoded size. `row` is passed to [`snapshot::write`].
     ///
     /// # Errors
     ///
     /// Returns an error if encoding fails or the size does not fit in an `i64`.
-    pub fn new(state: Arc<State>, row: MetaRow, meta: Meta) -> io::Result<Self> {
+    pub fn new(state: Arc<State>, row: MetaRow, meta: SnapshotMetadata) -> io::Result<Self> {
         let stream_bytes = std::thread::scope(|scope| {
             let other = scope.spawn(|| snapshot::measure(&state, &row, 1, 2));
             let own = snapshot::measure(&state, &row, 0, 2)?;
@@ -47,18 +47,18 @@ impl Saved {
                     .map_err(|_| io::Error::other("snapshot encoder thread panicked"))??,
             )
         })?;
-        let heads = stream_bytes.div_ceil(RECORD_BYTES as u64) * HEAD.len() as u64;
-        let bytes = last_index(meta.index).len() as u64 + heads + stream_bytes;
+        let header_bytes = stream_bytes.div_ceil(RECORD_BYTES as u64) * RECORD_HEADER.len() as u64;
+        let bytes = encode_last_index(meta.index).len() as u64 + header_bytes + stream_bytes;
         let size = i64::try_from(bytes).map_err(io::Error::other)?;
         Ok(Self {
-            meta: Meta { size, ..meta },
+            meta: SnapshotMetadata { size, ..meta },
             state,
             row,
         })
     }
 
     /// Returns the snapshot's metadata.
-    pub fn meta(&self) -> &Meta {
+    pub fn meta(&self) -> &SnapshotMetadata {
         &self.meta
     }
 
@@ -67,19 +67,19 @@ impl Saved {
     /// # Errors
     ///
     /// Returns an error if encoding or writing to `out` fails.
-    pub fn send(&self, out: impl Write) -> io::Result<()> {
-        let mut out = Gzip::begin(out)?;
-        files(&mut out, &self.meta, |out| self.send_rows(out))?;
-        out.end()
+    pub fn write_to(&self, out: impl Write) -> io::Result<()> {
+        let mut out = StoredGzipWriter::new(out)?;
+        write_tar(&mut out, &self.meta, |out| self.write_state_bin(out))?;
+        out.finish()
     }
 
     /// Writes `state.bin` and returns its SHA-256 checksum.
-    fn send_rows(&self, out: &mut impl Write) -> io::Result<[u8; 32]> {
+    fn write_state_bin(&self, out: &mut impl Write) -> io::Result<[u8; 32]> {
         let mut digest = Sha256::default();
         std::thread::scope(|scope| {
-            let (sender, records) = sync_channel::<Vec<u8>>(AHEAD);
-            let packing = scope.spawn(move || {
-                let mut records = Records::begin(sender, self.meta.index)?;
+            let (sender, records) = sync_channel::<Vec<u8>>(RECORD_QUEUE_CAPACITY);
+            let encoder = scope.spawn(move || {
+                let mut records = RecordWriter::new(sender, self.meta.index)?;
                 snapshot::write(&self.state, &self.row, &mut records)?;
                 records.flush()
             });
@@ -88,7 +88,7 @@ impl Saved {
                 digest.update(&record);
                 out.write_all(&record)?;
             }
-            packing
+            encoder
                 .join()
                 .unwrap_or_else(|_| Err(io::Error::other("snapshot encoder thread panicked")))
         })?;
@@ -98,113 +98,115 @@ impl Saved {
 
 /// Writes the tar archive of the three files. The `state_bin` callback must write exactly `meta.size` bytes
 /// and return their SHA-256 checksum.
-pub(crate) fn files<W: Write>(
+pub(crate) fn write_tar<W: Write>(
     out: &mut W,
-    meta: &Meta,
+    meta: &SnapshotMetadata,
     state_bin: impl FnOnce(&mut W) -> io::Result<[u8; 32]>,
 ) -> io::Result<()> {
     let mut json = serde_json::to_vec(meta).map_err(io::Error::other)?;
     json.push(b'\n');
-    begin(out, meta, "meta.json", json.len() as u64)?;
+    write_tar_header(out, meta, "meta.json", json.len() as u64)?;
     out.write_all(&json)?;
-    end(out, json.len() as u64)?;
+    write_tar_padding(out, json.len() as u64)?;
     let len = u64::try_from(meta.size).map_err(io::Error::other)?;
-    begin(out, meta, "state.bin", len)?;
+    write_tar_header(out, meta, "state.bin", len)?;
     let rows = state_bin(out)?;
-    end(out, len)?;
+    write_tar_padding(out, len)?;
     let sums = format!(
         "{}  meta.json\n{}  state.bin\n",
         hex::encode(Sha256::digest(&json)),
         hex::encode(rows)
     );
-    begin(out, meta, "SHA256SUMS", sums.len() as u64)?;
+    write_tar_header(out, meta, "SHA256SUMS", sums.len() as u64)?;
     out.write_all(sums.as_bytes())?;
-    end(out, sums.len() as u64)?;
+    write_tar_padding(out, sums.len() as u64)?;
     out.write_all(&[0; 2 * BLOCK_BYTES])
 }
 
 /// Writes the tar header of a file.
-fn begin(out: &mut impl Write, meta: &Meta, name: &str, len: u64) -> io::Result<()> {
-    let at = meta.id.rsplit('-').next();
-    let at = at.and_then(|ms| ms.parse::<u64>().ok());
+fn write_tar_header(out: &mut impl Write, meta: &SnapshotMetadata, name: &str, len: u64) -> io::Result<()> {
+    let saved_at = meta.id.rsplit('-').next();
+    let saved_at = saved_at.and_then(|ms| ms.parse::<u64>().ok());
     let mut header = tar::Header::new_ustar();
     header.set_path(name)?;
     header.set_mode(0o600);
-    header.set_mtime(at.unwrap_or(0) / 1000);
+    header.set_mtime(saved_at.unwrap_or(0) / 1000);
     header.set_size(len);
     header.set_cksum();
     out.write_all(header.as_bytes())
 }
 
 /// Pads a file of `len` bytes to a whole number of tar blocks.
-fn end(out: &mut impl Write, len: u64) -> io::Result<()> {
+fn write_tar_padding(out: &mut impl Write, len: u64) -> io::Result<()> {
     const BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-    let over = usize::try_from(len % BLOCK_BYTES as u64).unwrap_or_default();
-    out.write_all(&BLOCK[..(BLOCK_BYTES - over) % BLOCK_BYTES])
+    let remainder = usize::try_from(len % BLOCK_BYTES as u64).unwrap_or_default();
+    out.write_all(&BLOCK[..(BLOCK_BYTES - remainder) % BLOCK_BYTES])
 }
 
 /// Encodes the header map at the start of `state.bin`.
-pub(crate) fn last_index(index: u64) -> Vec<u8> {
+pub(crate) fn encode_last_index(index: u64) -> Vec<u8> {
     [&b"\x81\xa9LastIndex\xcf"[..], &index.to_be_bytes()].concat()
 }
 
 /// Splits a byte stream into records and sends them over a channel.
-struct Records {
-    taken_by: SyncSender<Vec<u8>>,
+struct RecordWriter {
+    sender: SyncSender<Vec<u8>>,
     /// The record being filled, including its header.
     record: Vec<u8>,
 }
 
-impl Records {
-    fn begin(taken_by: SyncSender<Vec<u8>>, index: u64) -> io::Result<Self> {
+impl RecordWriter {
+    fn new(sender: SyncSender<Vec<u8>>, index: u64) -> io::Result<Self> {
         let mut records = Self {
-            taken_by,
-            record: last_index(index),
+            sender,
+            record: encode_last_index(index),
         };
-        records.hand_over()?;
+        records.send_record()?;
         Ok(records)
     }
 
-    fn hand_over(&mut self) -> io::Result<()> {
-        let mut next = Vec::with_capacity(HEAD.len() + RECORD_BYTES);
-        next.extend_from_slice(&HEAD);
+    fn send_record(&mut self) -> io::Result<()> {
+        let mut next = Vec::with_capacity(RECORD_HEADER.len() + RECORD_BYTES);
+        next.extend_from_slice(&RECORD_HEADER);
         let record = std::mem::replace(&mut self.record, next);
-        let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-        self.taken_by.send(record).map_err(gone)
+        let disconnected = |_| io::Error::from(io::ErrorKind::BrokenPipe);
+        self.sender.send(record).map_err(disconnected)
     }
 }
 
-impl Write for Records {
+impl Write for RecordWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(HEAD.len() + RECORD_BYTES - self.record.len());
-        self.record.extend_from_slice(&bytes[..taken]);
-        if self.record.len() == HEAD.len() + RECORD_BYTES {
+        let copied = bytes
+            .len()
+            .min(RECORD_HEADER.len() + RECORD_BYTES - self.record.len());
+        self.record.extend_from_slice(&bytes[..copied]);
+        if self.record.len() == RECORD_HEADER.len() + RECORD_BYTES {
             self.flush()?;
         }
-        Ok(taken)
+        Ok(copied)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let len = self.record.len() - HEAD.len();
+        let len = self.record.len() - RECORD_HEADER.len();
         if len == 0 {
             return Ok(());
         }
         let len = u32::try_from(len).map_err(io::Error::other)?;
         self.record[2..6].copy_from_slice(&len.to_be_bytes());
-        self.hand_over()
+        self.send_record()
     }
 }
 
 /// A gzip writer that uses stored (uncompressed) blocks, as defined in RFC 1951 section 3.2.4, and so runs at
 /// the speed of a copy.
-struct Gzip<W> {
+struct StoredGzipWriter<W> {
     out: W,
     checksum: crc32fast::Hasher,
     len: u64,
 }
 
-impl<W: Write> Gzip<W> {
-    fn begin(mut out: W) -> io::Result<Self> {
+impl<W: Write> StoredGzipWriter<W> {
+    fn new(mut out: W) -> io::Result<Self> {
         // Gzip header: deflate, no flags, no modification time, unknown operating system.
         out.write_all(&[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff])?;
         Ok(Self {
@@ -221,7 +223,7 @@ impl<W: Write> Gzip<W> {
         self.out.write_all(bytes)
     }
 
-    fn end(mut self) -> io::Result<()> {
+    fn finish(mut self) -> io::Result<()> {
         self.block(&[], true)?;
         self.out.write_all(&self.checksum.finalize().to_le_bytes())?;
         // The trailer holds the input length modulo 2^32.
@@ -230,7 +232,7 @@ impl<W: Write> Gzip<W> {
     }
 }
 
-impl<W: Write> Write for Gzip<W> {
+impl<W: Write> Write for StoredGzipWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.checksum.update(bytes);
         self.len += bytes.len() as u64;

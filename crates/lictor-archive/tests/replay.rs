@@ -4,8 +4,11 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
-use lictor_archive::log::{HEAD, Place, UNTIMED};
-use lictor_archive::{Meta, Moment, Point, ReplayError, Saved, begin, read, replay};
+use lictor_archive::log::{BackupLogPosition, MAGIC, UNKNOWN_TIME};
+use lictor_archive::{
+    ReplayError, RestorePoint, RestoreTarget, SnapshotMetadata, SnapshotWriter, first_restore_point, read,
+    replay,
+};
 use lictor_proto::v1::{KvSet, Restore};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{Effects, State};
@@ -37,39 +40,48 @@ fn state(index: u64) -> State {
 fn archive(index: u64) -> Vec<u8> {
     let state = state(index);
     let row = state.meta();
-    let saved = Saved::new(Arc::new(state), row, Meta::new(index, 1, 1, Vec::new())).unwrap();
+    let saved = SnapshotWriter::new(
+        Arc::new(state),
+        row,
+        SnapshotMetadata::new(index, 1, 1, Vec::new()),
+    )
+    .unwrap();
     let mut archive = Vec::new();
-    saved.send(&mut archive).unwrap();
+    saved.write_to(&mut archive).unwrap();
     archive
 }
 
 /// Builds a backup log of the entries after `from` up to `to`. Each entry's timestamp is ten times its index,
 /// and a marker follows 5 ms after the last entry.
 fn log(from: u64, to: u64) -> Vec<u8> {
-    let mut place = Place {
+    let mut position = BackupLogPosition {
         index: LogIndex(from),
         term: Term(1),
         offset: 0,
-        sum: 0,
+        checksum: 0,
     };
-    let mut log = HEAD.to_vec();
-    place.put_mark(from * 10, &mut log);
+    let mut log = MAGIC.to_vec();
+    position.write_marker(from * 10, &mut log);
     for index in from + 1..=to {
         let data = command(index).map(Command::to_entry_bytes).unwrap_or_default();
-        place.put_entry(Term(1), index * 10, &data, &mut log);
+        position.write_entry(Term(1), index * 10, &data, &mut log);
     }
-    place.put_mark(to * 10 + 5, &mut log);
+    position.write_marker(to * 10 + 5, &mut log);
     log
 }
 
-fn past(archive: &[u8], parts: &[Vec<u8>], point: Point) -> Result<(State, Moment), ReplayError> {
-    let parts = parts.iter().map(|part| Ok(Cursor::new(part)));
-    let (saved, moment) = replay(archive, parts, point)?;
+fn restore(
+    archive: &[u8],
+    segments: &[Vec<u8>],
+    target: RestoreTarget,
+) -> Result<(State, RestorePoint), ReplayError> {
+    let segments = segments.iter().map(|segment| Ok(Cursor::new(segment)));
+    let (saved, restored_at) = replay(archive, segments, target)?;
     let mut archive = Vec::new();
-    saved.send(&mut archive).unwrap();
+    saved.write_to(&mut archive).unwrap();
     let contents = read(&archive[..]).unwrap();
-    assert_eq!(contents.meta.index, moment.index);
-    Ok((contents.state, moment))
+    assert_eq!(contents.meta.index, restored_at.index);
+    Ok((contents.state, restored_at))
 }
 
 fn rows(state: &State) -> Vec<Vec<u8>> {
@@ -77,26 +89,26 @@ fn rows(state: &State) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn every_state_from_the_archive_to_the_end_of_the_log_comes_back() {
+fn restores_every_state_between_snapshot_and_end_of_log() {
     // The log starts before the snapshot and has two segments.
-    let (archive, parts) = (archive(20), [log(15, 30), log(30, 40)]);
+    let (archive, segments) = (archive(20), [log(15, 30), log(30, 40)]);
 
     for index in 20..=40 {
-        for point in [
-            Point::Index(index),
-            Point::Time(index * 10),
-            Point::Time(index * 10 + 4),
+        for target in [
+            RestoreTarget::Index(index),
+            RestoreTarget::Time(index * 10),
+            RestoreTarget::Time(index * 10 + 4),
         ] {
-            let (found, moment) = past(&archive, &parts, point).unwrap();
+            let (restored, restored_at) = restore(&archive, &segments, target).unwrap();
 
-            assert_eq!(found.applied().0, LogIndex(index), "{point:?}");
-            assert_eq!(moment.index, index, "{point:?}");
-            assert_eq!(rows(&found), rows(&state(index)), "{point:?}");
+            assert_eq!(restored.applied().0, LogIndex(index), "{target:?}");
+            assert_eq!(restored_at.index, index, "{target:?}");
+            assert_eq!(rows(&restored), rows(&state(index)), "{target:?}");
         }
     }
     assert_eq!(
-        begin(&parts[0][..]).unwrap(),
-        Moment {
+        first_restore_point(&segments[0][..]).unwrap(),
+        RestorePoint {
             index: 15,
             time_ms: 150
         }
@@ -104,113 +116,126 @@ fn every_state_from_the_archive_to_the_end_of_the_log_comes_back() {
 }
 
 #[test]
-fn what_is_not_held_is_refused_with_what_is() {
-    let (archive, parts) = (archive(20), [log(15, 40)]);
-    let refused = |point| past(&archive, &parts, point).map(|_| ()).unwrap_err();
+fn target_out_of_range_reports_the_nearest_restore_point() {
+    let (archive, segments) = (archive(20), [log(15, 40)]);
+    let restore_error = |target| restore(&archive, &segments, target).map(|_| ()).unwrap_err();
 
-    for point in [Point::Index(19), Point::Time(199), Point::Time(100)] {
-        let error = refused(point);
+    for target in [
+        RestoreTarget::Index(19),
+        RestoreTarget::Time(199),
+        RestoreTarget::Time(100),
+    ] {
+        let error = restore_error(target);
         assert!(
-            matches!(error, ReplayError::Later(Moment { index: 20, .. })),
-            "{point:?} {error}"
+            matches!(error, ReplayError::SnapshotTooNew(RestorePoint { index: 20, .. })),
+            "{target:?} {error}"
         );
     }
-    for point in [Point::Index(41), Point::Time(406)] {
-        let error = refused(point);
+    for target in [RestoreTarget::Index(41), RestoreTarget::Time(406)] {
+        let error = restore_error(target);
         assert!(
             matches!(
                 error,
-                ReplayError::Earlier(Moment {
+                ReplayError::LogTooShort(RestorePoint {
                     index: 40,
                     time_ms: 405
                 })
             ),
-            "{point:?} {error}"
+            "{target:?} {error}"
         );
     }
 }
 
 #[test]
-fn a_log_that_was_cut_off_counts_up_to_there() {
-    let (archive, whole) = (archive(20), log(15, 40));
-    let cut = [whole[..whole.len() - 60].to_vec()];
+fn truncated_log_is_usable_up_to_the_last_complete_record() {
+    let (archive, complete) = (archive(20), log(15, 40));
+    let truncated = [complete[..complete.len() - 60].to_vec()];
 
-    let error = past(&archive, &cut, Point::Index(40)).map(|_| ()).unwrap_err();
+    let error = restore(&archive, &truncated, RestoreTarget::Index(40))
+        .map(|_| ())
+        .unwrap_err();
 
-    let ReplayError::Earlier(last) = error else {
+    let ReplayError::LogTooShort(last) = error else {
         panic!("{error}")
     };
     assert!((21..40).contains(&last.index), "{last:?}");
-    assert!(past(&archive, &cut, Point::Index(last.index)).is_ok());
+    assert!(restore(&archive, &truncated, RestoreTarget::Index(last.index)).is_ok());
 }
 
 #[test]
-fn a_log_of_another_archive_is_refused() {
+fn log_with_a_gap_is_rejected() {
     let archive = archive(20);
-    for parts in [vec![log(25, 40)], vec![log(15, 30), log(31, 40)]] {
-        let error = past(&archive, &parts, Point::Index(39)).map(|_| ()).unwrap_err();
-        assert!(matches!(error, ReplayError::Apart), "{error}");
+    for segments in [vec![log(25, 40)], vec![log(15, 30), log(31, 40)]] {
+        let error = restore(&archive, &segments, RestoreTarget::Index(39))
+            .map(|_| ())
+            .unwrap_err();
+        assert!(matches!(error, ReplayError::LogMismatch), "{error}");
     }
 }
 
 #[test]
-fn a_restore_ends_the_log() {
-    let mut place = Place {
+fn replay_stops_at_a_restore_entry() {
+    let mut position = BackupLogPosition {
         index: LogIndex(20),
         term: Term(1),
         offset: 0,
-        sum: 0,
+        checksum: 0,
     };
-    let mut log = HEAD.to_vec();
-    place.put_mark(200, &mut log);
-    place.put_entry(
+    let mut log = MAGIC.to_vec();
+    position.write_marker(200, &mut log);
+    position.write_entry(
         Term(1),
         210,
         &Command::Restore(Restore::default()).to_entry_bytes(),
         &mut log,
     );
 
-    let error = past(&archive(20), &[log], Point::Index(21))
+    let error = restore(&archive(20), &[log], RestoreTarget::Index(21))
         .map(|_| ())
         .unwrap_err();
 
     assert!(
-        matches!(error, ReplayError::Earlier(Moment { index: 20, .. })),
+        matches!(error, ReplayError::LogTooShort(RestorePoint { index: 20, .. })),
         "{error}"
     );
 }
 
 #[test]
-fn entries_without_a_time_are_found_by_their_index_alone() {
-    let mut place = Place {
+fn entries_without_timestamps_are_reachable_only_by_index() {
+    let mut position = BackupLogPosition {
         index: LogIndex(21),
         term: Term(1),
         offset: 0,
-        sum: 0,
+        checksum: 0,
     };
-    let mut late = HEAD.to_vec();
-    place.put_mark(215, &mut late);
+    let mut late = MAGIC.to_vec();
+    position.write_marker(215, &mut late);
     for index in [22, 23] {
-        place.put_entry(
+        position.write_entry(
             Term(1),
-            UNTIMED,
+            UNKNOWN_TIME,
             &command(index).unwrap().to_entry_bytes(),
             &mut late,
         );
     }
-    place.put_mark(900, &mut late);
-    let parts = [log(20, 21), late];
-    let index = |point| past(&archive(20), &parts, point).map(|(_, moment)| moment.index);
+    position.write_marker(900, &mut late);
+    let segments = [log(20, 21), late];
+    let index = |target| restore(&archive(20), &segments, target).map(|(_, restored_at)| restored_at.index);
 
     assert!(matches!(
-        index(Point::Time(500)),
-        Err(ReplayError::Untimed(
-            Moment { index: 21, .. },
-            Moment { index: 23, .. }
+        index(RestoreTarget::Time(500)),
+        Err(ReplayError::UnknownTime(
+            RestorePoint { index: 21, .. },
+            RestorePoint { index: 23, .. }
         ))
     ));
     assert_eq!(
-        [Point::Time(212), Point::Index(22), Point::Time(900)].map(|point| index(point).unwrap()),
+        [
+            RestoreTarget::Time(212),
+            RestoreTarget::Index(22),
+            RestoreTarget::Time(900)
+        ]
+        .map(|target| index(target).unwrap()),
         [21, 22, 23]
     );
 }

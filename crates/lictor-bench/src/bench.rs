@@ -9,28 +9,28 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use crate::cluster::{Cluster, Fault};
-use crate::drive::{Aim, Pace, drive};
-use crate::figures::{Figure, Sample, float};
 use crate::handoff;
-use crate::rows::{Phase, ROWS, Row};
+use crate::http::{BlockingConnection, request};
+use crate::load::{Endpoints, LoadOptions, run_load};
+use crate::metrics::{Metric, Sample, count_to_f64};
+use crate::scenarios::{Phase, SCENARIOS, Scenario};
 use crate::script::{
-    Dice, Get, Keys, List, LockCycle, Mixed, Put, Register, Script, SessionCycle, TXN_OPS, Txn, session_id,
+    Get, KeyRange, List, LockCycle, Mixed, Put, Register, Rng, Script, SessionCycle, TXN_OPS, Txn, session_id,
 };
-use crate::server::{Binary, Mode, Product, Server};
+use crate::server::{Binary, Product, Server, ServerMode};
 use crate::watchers::Watchers;
-use crate::wire::{Blocking, request};
 
-pub(crate) const SMALL: Keys = Keys::flat("bench/small/", 10_000);
-pub(crate) const LIST: Keys = Keys::flat("bench/list/", 1_000);
-const TREE: Keys = Keys::folders("bench/tree/", 100_000);
-const WATCHED: Keys = Keys::flat("bench/watch/", 10_000);
-const MILLION: Keys = Keys::flat("bench/million/", 1_000_000);
-const LARGE: Keys = Keys::flat("bench/large/", 10_000_000);
+pub(crate) const SMALL: KeyRange = KeyRange::flat("bench/small/", 10_000);
+pub(crate) const LIST: KeyRange = KeyRange::flat("bench/list/", 1_000);
+const TREE: KeyRange = KeyRange::nested("bench/tree/", 100_000);
+const WATCHED: KeyRange = KeyRange::flat("bench/watch/", 10_000);
+const MILLION: KeyRange = KeyRange::flat("bench/million/", 1_000_000);
+const LARGE: KeyRange = KeyRange::flat("bench/large/", 10_000_000);
 const GZIP: &str = "Accept-Encoding: gzip\r\n";
 /// Default number of concurrent clients, also used for loading data.
 pub(crate) const CLIENTS: usize = 64;
 /// Time for which a server is left idle before its memory usage is read.
-pub(crate) const SETTLE: Duration = Duration::from_secs(5);
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Pause between measurements, so that background work from one does not affect the next.
 pub(crate) const PAUSE: Duration = Duration::from_millis(300);
 /// Number of service instances. Each service name has [`INSTANCES`] instances, and each instance has
@@ -39,7 +39,7 @@ const SERVICES: usize = 10_000;
 const INSTANCES: usize = 100;
 const CHECKS: usize = 2;
 /// Time over which the CPU usage of an idle server is measured.
-const ALONE: Duration = Duration::from_secs(10);
+const IDLE_WINDOW: Duration = Duration::from_secs(10);
 const WAKE_ONE_TIMES: usize = 300;
 const WAKE_ALL_TIMES: usize = 5;
 /// Number of leader failures injected for each kind of fault.
@@ -53,7 +53,7 @@ pub(crate) struct Bench {
     /// Parent of the servers' data directories. It determines which disk is measured.
     pub(crate) dir: PathBuf,
     pub(crate) rounds: usize,
-    pub(crate) pace: Pace,
+    pub(crate) load_options: LoadOptions,
     /// ID prefixes of the scenarios to measure. If empty, all scenarios are measured.
     pub(crate) only: Vec<String>,
     pub(crate) results: BTreeMap<(&'static str, Product), Vec<Sample>>,
@@ -63,24 +63,30 @@ impl Bench {
     /// Measures all selected scenarios.
     pub(crate) fn run(&mut self) -> Result<()> {
         ensure!(
-            ROWS.iter().any(|row| self.wants(row)),
+            SCENARIOS.iter().any(|scenario| self.is_selected(scenario)),
             "--only matches no scenario; use --list to print the scenario IDs"
         );
         for phase in [Phase::Small, Phase::Tree] {
-            self.take_turns(phase)?;
+            self.run_alternating(phase)?;
         }
         for (phase, measure) in [
-            (Phase::Watch, Self::watch as fn(&mut Self, &Binary) -> Result<()>),
-            (Phase::Million, Self::million),
-            (Phase::Start, Self::start),
-            (Phase::Services, Self::services),
-            (Phase::Access, Self::access),
-            (Phase::Cluster, Self::cluster),
-            (Phase::ClusterMillion, Self::cluster_million),
-            (Phase::Large, Self::large),
-            (Phase::ClusterLarge, Self::cluster_large),
+            (
+                Phase::Watch,
+                Self::run_watch_phase as fn(&mut Self, &Binary) -> Result<()>,
+            ),
+            (Phase::Million, Self::run_million_phase),
+            (Phase::Startup, Self::run_startup_phase),
+            (Phase::Services, Self::run_services_phase),
+            (Phase::Acl, Self::run_acl_phase),
+            (Phase::Cluster, Self::run_cluster_phase),
+            (Phase::ClusterMillion, Self::run_cluster_million_phase),
+            (Phase::Large, Self::run_large_phase),
+            (Phase::ClusterLarge, Self::run_cluster_large_phase),
         ] {
-            if ROWS.iter().any(|row| row.phase == phase && self.wants(row)) {
+            if SCENARIOS
+                .iter()
+                .any(|scenario| scenario.phase == phase && self.is_selected(scenario))
+            {
                 for round in 0..self.rounds {
                     for binary in self.order(round) {
                         measure(self, &binary)?;
@@ -91,8 +97,12 @@ impl Bench {
         Ok(())
     }
 
-    pub(crate) fn wants(&self, row: &Row) -> bool {
-        self.only.is_empty() || self.only.iter().any(|start| row.id.starts_with(start.as_str()))
+    pub(crate) fn is_selected(&self, scenario: &Scenario) -> bool {
+        self.only.is_empty()
+            || self
+                .only
+                .iter()
+                .any(|prefix| scenario.id.starts_with(prefix.as_str()))
     }
 
     /// Returns the binaries in the order for this round. The order is reversed in odd rounds to avoid bias.
@@ -104,33 +114,33 @@ impl Bench {
         order
     }
 
-    pub(crate) fn note(&mut self, id: &'static str, product: Product, sample: Sample) {
-        let figures: Vec<String> = sample
-            .figures()
-            .map(|(figure, value)| format!("{} {}", figure.name(), figure.show(value)))
+    pub(crate) fn record(&mut self, id: &'static str, product: Product, sample: Sample) {
+        let metrics: Vec<String> = sample
+            .metrics()
+            .map(|(metric, value)| format!("{} {}", metric.name(), metric.format(value)))
             .collect();
         // This is only progress output, so a closed stderr must not abort the run.
         let _ = writeln!(
             std::io::stderr(),
             "{id:16} {:6} {}",
             product.name(),
-            figures.join(", ")
+            metrics.join(", ")
         );
         self.results.entry((id, product)).or_default().push(sample);
     }
 
     /// Starts one server per binary and measures each scenario of `phase` on the servers alternately.
-    fn take_turns(&mut self, phase: Phase) -> Result<()> {
-        let rows: Vec<&Row> = ROWS
+    fn run_alternating(&mut self, phase: Phase) -> Result<()> {
+        let scenarios: Vec<&Scenario> = SCENARIOS
             .iter()
-            .filter(|row| row.phase == phase && self.wants(row))
+            .filter(|scenario| scenario.phase == phase && self.is_selected(scenario))
             .collect();
-        if rows.is_empty() {
+        if scenarios.is_empty() {
             return Ok(());
         }
         let mut servers = BTreeMap::new();
         for binary in &self.binaries {
-            let server = Server::start(binary, Mode::Durable, &self.dir)?;
+            let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
             for keys in if phase == Phase::Small {
                 &[SMALL, LIST][..]
             } else {
@@ -141,14 +151,14 @@ impl Bench {
             servers.insert(binary.product, server);
         }
         for round in 0..self.rounds {
-            for row in &rows {
+            for scenario in &scenarios {
                 for binary in self.order(round) {
                     std::thread::sleep(PAUSE);
                     let server = &servers[&binary.product];
                     let sample = self
-                        .measure(row.id, server)
-                        .with_context(|| format!("{} on {}", row.id, binary.product.name()))?;
-                    self.note(row.id, binary.product, sample);
+                        .measure(scenario.id, server)
+                        .with_context(|| format!("{} on {}", scenario.id, binary.product.name()))?;
+                    self.record(scenario.id, binary.product, sample);
                 }
             }
         }
@@ -159,215 +169,230 @@ impl Bench {
         let contenders = match id {
             "handoff-2" => 2,
             "handoff-100" => 100,
-            "renew-beside-plain" => return self.renew_beside(server, 6, ""),
-            "renew-beside-6" => return self.renew_beside(server, 6, GZIP),
-            "renew-beside-30" => return self.renew_beside(server, 30, GZIP),
+            "renew-beside-plain" => return self.renew_during_lists(server, 6, ""),
+            "renew-beside-6" => return self.renew_during_lists(server, 6, GZIP),
+            "renew-beside-30" => return self.renew_during_lists(server, 30, GZIP),
             _ => {
-                let units = if id == "txn-64" { float(TXN_OPS) } else { 1.0 };
-                return drive(server, scripts(id, server)?, self.pace, units);
+                let units = if id == "txn-64" {
+                    count_to_f64(TXN_OPS)
+                } else {
+                    1.0
+                };
+                return run_load(server, scripts(id, server)?, self.load_options, units);
             }
         };
         let sessions = create_sessions(server, contenders)?;
         Ok(percentiles(handoff::measure(
             server.http(),
             sessions,
-            self.pace.window.unwrap_or_default(),
+            self.load_options.window.unwrap_or_default(),
         )?))
     }
 
     /// Renews a session repeatedly while `readers` clients list all keys. In the sample, `Time` is the
     /// latency of the slowest renewal and `Rate` is the number of lists per second.
-    fn renew_beside(&self, server: &Server, readers: usize, headers: &str) -> Result<Sample> {
+    fn renew_during_lists(&self, server: &Server, readers: usize, headers: &str) -> Result<Sample> {
         let all = format!("GET /v1/kv/bench/tree/?recurse HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
         let session = create_sessions(server, 1)?.remove(0);
         let renew = request("PUT", &format!("/v1/session/renew/{session}"), b"");
-        let window = self.pace.window.unwrap_or(ALONE);
-        let is_over = AtomicBool::new(false);
+        let window = self.load_options.window.unwrap_or(IDLE_WINDOW);
+        let stop = AtomicBool::new(false);
         let lists = AtomicU32::new(0);
         let read = || -> Result<()> {
-            let mut connection = Blocking::open(server.http())?;
-            while !is_over.load(Ordering::Relaxed) {
-                connection.call(all.as_bytes())?;
+            let mut connection = BlockingConnection::open(server.http())?;
+            while !stop.load(Ordering::Relaxed) {
+                connection.round_trip(all.as_bytes())?;
                 lists.fetch_add(1, Ordering::Relaxed);
             }
             Ok(())
         };
-        let began = Instant::now();
-        let took = std::thread::scope(|scope| {
+        let started = Instant::now();
+        let latencies = std::thread::scope(|scope| {
             let readers: Vec<_> = (0..readers).map(|_| scope.spawn(read)).collect();
-            let took = renewals(server, &renew, window);
-            is_over.store(true, Ordering::Relaxed);
+            let latencies = renewals(server, &renew, window);
+            stop.store(true, Ordering::Relaxed);
             for reader in readers {
                 reader.join().map_err(|_| anyhow!("reader thread panicked"))??;
             }
-            took
+            latencies
         })?;
-        let longest = took.iter().max().copied().unwrap_or_default();
-        let mut sample = percentiles(took);
-        sample.set(Figure::Time, longest.as_secs_f64());
+        let longest = latencies.iter().max().copied().unwrap_or_default();
+        let mut sample = percentiles(latencies);
+        sample.set(Metric::Time, longest.as_secs_f64());
         sample.set(
-            Figure::Rate,
-            f64::from(lists.into_inner()) / began.elapsed().as_secs_f64(),
+            Metric::Rate,
+            f64::from(lists.into_inner()) / started.elapsed().as_secs_f64(),
         );
         Ok(sample)
     }
 
     /// Writes each key once, using transactions. The sample's rate is in keys per second.
-    pub(crate) fn load<'a>(&self, aim: impl Into<Aim<'a>>, keys: Keys) -> Result<Sample> {
+    pub(crate) fn load<'a>(&self, endpoints: impl Into<Endpoints<'a>>, keys: KeyRange) -> Result<Sample> {
         let scripts = clients(CLIENTS, |n| Txn::load(keys, n, CLIENTS));
-        let mut sample = drive(
-            aim,
+        let mut sample = run_load(
+            endpoints,
             scripts,
-            Pace {
+            LoadOptions {
                 window: None,
-                ..self.pace
+                ..self.load_options
             },
-            float(TXN_OPS),
+            count_to_f64(TXN_OPS),
         )?;
-        if let Some(rate) = sample.get(Figure::Rate) {
-            sample.set(Figure::Rate, rate * float(TXN_OPS));
+        if let Some(rate) = sample.get(Metric::Rate) {
+            sample.set(Metric::Rate, rate * count_to_f64(TXN_OPS));
         }
         Ok(sample)
     }
 
     /// Measures PUT requests. Waits first, because opening or closing 10,000 connections leaves the server
     /// with background work.
-    fn puts(&self, server: &Server) -> Result<Sample> {
-        std::thread::sleep(SETTLE);
-        drive(server, clients(CLIENTS, |_| Put::new(SMALL)), self.pace, 1.0)
+    fn measure_puts(&self, server: &Server) -> Result<Sample> {
+        std::thread::sleep(SETTLE_TIME);
+        run_load(
+            server,
+            clients(CLIENTS, |_| Put::new(SMALL)),
+            self.load_options,
+            1.0,
+        )
     }
 
-    fn watch(&mut self, binary: &Binary) -> Result<()> {
-        let server = Server::start(binary, Mode::Durable, &self.dir)?;
+    fn run_watch_phase(&mut self, binary: &Binary) -> Result<()> {
+        let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
         self.load(&server, SMALL)?;
         self.load(&server, WATCHED)?;
-        std::thread::sleep(SETTLE);
+        std::thread::sleep(SETTLE_TIME);
         let resident = server.resident_bytes()?;
 
         let mut watchers = Watchers::open(&[server.http()], WATCHED, false)?;
-        std::thread::sleep(SETTLE);
-        let each = (server.resident_bytes()? - resident) / float(watchers.count());
-        self.note("watch-memory", binary.product, Sample::of(Figure::Memory, each));
-        let mut with = self.puts(&server)?;
-        let mut took = Vec::with_capacity(WAKE_ONE_TIMES);
-        let mut dice = Dice::new(7);
+        std::thread::sleep(SETTLE_TIME);
+        let bytes_per_watcher = (server.resident_bytes()? - resident) / count_to_f64(watchers.count());
+        self.record(
+            "watch-memory",
+            binary.product,
+            Sample::of(Metric::Memory, bytes_per_watcher),
+        );
+        let mut with = self.measure_puts(&server)?;
+        let mut latencies = Vec::with_capacity(WAKE_ONE_TIMES);
+        let mut rng = Rng::new(7);
         for _ in 0..WAKE_ONE_TIMES {
-            took.push(watchers.wake_one(dice.below(WATCHED.count))?);
+            latencies.push(watchers.wake_one(rng.below(WATCHED.count))?);
         }
-        self.note("watch-wake-one", binary.product, percentiles(took));
+        self.record("watch-wake-one", binary.product, percentiles(latencies));
         // Consul keeps an abandoned blocking query until it times out, so wake all queries before closing
         // their connections.
         self.load(&server, WATCHED)?;
         drop(watchers);
-        server.await_descriptors_below(WATCHED.count / 2)?;
-        let without = self.puts(&server)?;
+        server.wait_for_descriptors_below(WATCHED.count / 2)?;
+        let without = self.measure_puts(&server)?;
         let mut watchers = Watchers::open(&[server.http()], WATCHED, true)?;
-        let again = self.puts(&server)?;
+        let again = self.measure_puts(&server)?;
         if let (Some(first), Some(without), Some(again)) = (
-            with.get(Figure::Rate),
-            without.get(Figure::Rate),
-            again.get(Figure::Rate),
+            with.get(Metric::Rate),
+            without.get(Metric::Rate),
+            again.get(Metric::Rate),
         ) {
-            with.set(Figure::Kept, f64::midpoint(first, again) / without);
+            with.set(Metric::BaselineRatio, f64::midpoint(first, again) / without);
         }
-        self.note("watch-put", binary.product, with);
+        self.record("watch-put", binary.product, with);
         for _ in 0..WAKE_ALL_TIMES {
             std::thread::sleep(Duration::from_secs(1));
-            let took = watchers.wake_all()?;
-            self.note(
+            let elapsed = watchers.wake_all()?;
+            self.record(
                 "watch-wake-all",
                 binary.product,
-                Sample::of(Figure::Time, took.as_secs_f64()),
+                Sample::of(Metric::Time, elapsed.as_secs_f64()),
             );
         }
         Ok(())
     }
 
-    fn million(&mut self, binary: &Binary) -> Result<()> {
-        let mut server = Server::start(binary, Mode::Durable, &self.dir)?;
+    fn run_million_phase(&mut self, binary: &Binary) -> Result<()> {
+        let mut server = Server::start(binary, ServerMode::Durable, &self.dir)?;
         let sample = self.load(&server, MILLION)?;
-        self.note("million-load", binary.product, sample);
-        std::thread::sleep(SETTLE);
+        self.record("million-load", binary.product, sample);
+        std::thread::sleep(SETTLE_TIME);
         let resident = server.resident_bytes()?;
-        self.note(
+        self.record(
             "million-memory",
             binary.product,
-            Sample::of(Figure::Memory, resident),
+            Sample::of(Metric::Memory, resident),
         );
-        let sample = drive(
+        let sample = run_load(
             &server,
             clients(CLIENTS, |n| Get::new(MILLION, "", n)),
-            self.pace,
+            self.load_options,
             1.0,
         )?;
-        self.note("million-get", binary.product, sample);
-        self.note("million-restart", binary.product, restart(&mut server, MILLION)?);
+        self.record("million-get", binary.product, sample);
+        self.record("million-restart", binary.product, restart(&mut server, MILLION)?);
         Ok(())
     }
 
     /// Runs the phase with ten million keys. Skips Consul, which needs about 20 GB of memory for them.
-    fn large(&mut self, binary: &Binary) -> Result<()> {
+    fn run_large_phase(&mut self, binary: &Binary) -> Result<()> {
         if binary.product == Product::Consul {
             return Ok(());
         }
-        let mut server = Server::start(binary, Mode::Durable, &self.dir)?;
+        let mut server = Server::start(binary, ServerMode::Durable, &self.dir)?;
         self.load(&server, LARGE)?;
-        std::thread::sleep(SETTLE);
-        self.note("large-restart", binary.product, restart(&mut server, LARGE)?);
-        std::thread::sleep(SETTLE);
-        self.note(
+        std::thread::sleep(SETTLE_TIME);
+        self.record("large-restart", binary.product, restart(&mut server, LARGE)?);
+        std::thread::sleep(SETTLE_TIME);
+        self.record(
             "large-memory",
             binary.product,
-            Sample::of(Figure::Memory, server.resident_bytes()?),
+            Sample::of(Metric::Memory, server.resident_bytes()?),
         );
-        self.note("large-save", binary.product, snapshot(&server, "save")?);
+        self.record("large-save", binary.product, snapshot(&server, "save")?);
         Ok(())
     }
 
-    fn services(&mut self, binary: &Binary) -> Result<()> {
+    fn run_services_phase(&mut self, binary: &Binary) -> Result<()> {
         let all = |register: fn(usize) -> Vec<u8>| {
             clients(CLIENTS, |n| Register::new(register, n, CLIENTS, SERVICES))
         };
-        let once = Pace {
+        let once = LoadOptions {
             window: None,
-            ..self.pace
+            ..self.load_options
         };
-        let server = Server::start(binary, Mode::Durable, &self.dir)?;
-        drive(&server, all(in_catalog), once, 1.0)?;
+        let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
+        run_load(&server, all(catalog_register_request), once, 1.0)?;
         std::thread::sleep(PAUSE);
         let name = service_name(0);
         let lists = clients(8, |_| {
             List::new(&format!("/v1/health/service/{name}"), INSTANCES * CHECKS)
         });
-        let sample = drive(&server, lists, self.pace, 1.0)?;
-        self.note("services-health", binary.product, sample);
+        let sample = run_load(&server, lists, self.load_options, 1.0)?;
+        self.record("services-health", binary.product, sample);
         // Consul's agent takes minutes to register this many services, because each registration scans all
         // existing ones.
         if binary.product == Product::Consul {
             return Ok(());
         }
-        let server = Server::start(binary, Mode::Durable, &self.dir)?;
-        drive(&server, all(at_agent), once, 1.0)?;
-        std::thread::sleep(SETTLE);
+        let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
+        run_load(&server, all(agent_register_request), once, 1.0)?;
+        std::thread::sleep(SETTLE_TIME);
         let before = server.usage()?.cpu_seconds;
-        std::thread::sleep(ALONE);
-        let idle = (server.usage()?.cpu_seconds - before) / ALONE.as_secs_f64();
-        self.note("services-idle", binary.product, Sample::of(Figure::Idle, idle));
+        std::thread::sleep(IDLE_WINDOW);
+        let idle = (server.usage()?.cpu_seconds - before) / IDLE_WINDOW.as_secs_f64();
+        self.record("services-idle", binary.product, Sample::of(Metric::IdleCpu, idle));
         Ok(())
     }
 
-    fn cluster(&mut self, binary: &Binary) -> Result<()> {
+    fn run_cluster_phase(&mut self, binary: &Binary) -> Result<()> {
         let mut cluster = Cluster::start(binary, &self.dir)?;
         let leader = cluster.leader()?;
-        self.load(cluster.aim_at(&[&cluster.servers()[leader]]), SMALL)?;
-        let rows = ROWS.iter().filter(|row| row.phase == Phase::Cluster);
-        let rows: Vec<&Row> = rows.filter(|row| self.wants(row)).collect();
-        for row in rows {
+        self.load(cluster.endpoints(&[&cluster.servers()[leader]]), SMALL)?;
+        let scenarios = SCENARIOS
+            .iter()
+            .filter(|scenario| scenario.phase == Phase::Cluster);
+        let scenarios: Vec<&Scenario> = scenarios.filter(|scenario| self.is_selected(scenario)).collect();
+        for scenario in scenarios {
             std::thread::sleep(PAUSE);
             let sample = self
-                .measure_cluster(row.id, &mut cluster)
-                .with_context(|| format!("{} on {}", row.id, binary.product.name()))?;
-            self.note(row.id, binary.product, sample);
+                .measure_cluster(scenario.id, &mut cluster)
+                .with_context(|| format!("{} on {}", scenario.id, binary.product.name()))?;
+            self.record(scenario.id, binary.product, sample);
         }
         Ok(())
     }
@@ -379,13 +404,13 @@ impl Bench {
             _ => None,
         };
         if let Some(fault) = fault {
-            let took = (0..FAULTS).map(|_| cluster.lose_leader(fault));
-            return Ok(percentiles(took.collect::<Result<_>>()?));
+            let elapsed = (0..FAULTS).map(|_| cluster.fail_leader(fault));
+            return Ok(percentiles(elapsed.collect::<Result<_>>()?));
         }
         if id == "cluster-transfer" {
-            let (longest, failed) = cluster.hand_over()?;
-            let mut sample = Sample::of(Figure::Time, longest.as_secs_f64());
-            sample.set(Figure::Failed, float(failed));
+            let (longest, failed) = cluster.measure_leadership_transfer()?;
+            let mut sample = Sample::of(Metric::Time, longest.as_secs_f64());
+            sample.set(Metric::Failed, count_to_f64(failed));
             return Ok(sample);
         }
         if id == "cluster-watch-memory" {
@@ -404,140 +429,145 @@ impl Bench {
             ),
             other => bail!("no client scripts defined for scenario {other}"),
         };
-        drive(cluster.aim_at(&servers), scripts, self.pace, 1.0)
+        run_load(cluster.endpoints(&servers), scripts, self.load_options, 1.0)
     }
 
     fn watch_cluster(&self, cluster: &Cluster) -> Result<Sample> {
         let leader = cluster.leader()?;
-        self.load(cluster.aim_at(&[&cluster.servers()[leader]]), WATCHED)?;
-        std::thread::sleep(SETTLE);
+        self.load(cluster.endpoints(&[&cluster.servers()[leader]]), WATCHED)?;
+        std::thread::sleep(SETTLE_TIME);
         let resident = || -> Result<f64> { cluster.servers().iter().map(Server::resident_bytes).sum() };
         let before = resident()?;
         let addrs: Vec<_> = cluster.servers().iter().map(Server::http).collect();
         let watchers = Watchers::open(&addrs, WATCHED, false)?;
-        std::thread::sleep(SETTLE);
-        let each = (resident()? - before) / float(watchers.count());
+        std::thread::sleep(SETTLE_TIME);
+        let bytes_per_watcher = (resident()? - before) / count_to_f64(watchers.count());
         // Consul keeps an abandoned blocking query until it times out, so wake all queries before closing
         // their connections.
-        self.load(cluster.aim_at(&[&cluster.servers()[leader]]), WATCHED)?;
-        Ok(Sample::of(Figure::Memory, each))
+        self.load(cluster.endpoints(&[&cluster.servers()[leader]]), WATCHED)?;
+        Ok(Sample::of(Metric::Memory, bytes_per_watcher))
     }
 
-    fn cluster_with(&self, binary: &Binary, keys: Keys) -> Result<Cluster> {
+    fn cluster_with(&self, binary: &Binary, keys: KeyRange) -> Result<Cluster> {
         let cluster = Cluster::start(binary, &self.dir)?;
-        self.load(cluster.aim_at(&[&cluster.servers()[cluster.leader()?]]), keys)?;
-        std::thread::sleep(SETTLE);
+        self.load(cluster.endpoints(&[&cluster.servers()[cluster.leader()?]]), keys)?;
+        std::thread::sleep(SETTLE_TIME);
         Ok(cluster)
     }
 
-    fn cluster_million(&mut self, binary: &Binary) -> Result<()> {
+    fn run_cluster_million_phase(&mut self, binary: &Binary) -> Result<()> {
         let mut cluster = self.cluster_with(binary, MILLION)?;
         let leader = cluster.leader()?;
         let saved = snapshot(&cluster.servers()[leader], "save")?;
-        self.note("cluster-snapshot-save", binary.product, saved);
+        self.record("cluster-snapshot-save", binary.product, saved);
         let caught_up = self.catch_up(binary, &mut cluster, MILLION)?;
-        self.note("cluster-catch-up", binary.product, caught_up);
+        self.record("cluster-catch-up", binary.product, caught_up);
         let restored = snapshot(&cluster.servers()[leader], "restore")?;
-        self.note("cluster-snapshot-restore", binary.product, restored);
+        self.record("cluster-snapshot-restore", binary.product, restored);
         Ok(())
     }
 
-    fn cluster_large(&mut self, binary: &Binary) -> Result<()> {
+    fn run_cluster_large_phase(&mut self, binary: &Binary) -> Result<()> {
         if binary.product == Product::Lictor {
             let caught_up = self.catch_up(binary, &mut self.cluster_with(binary, LARGE)?, LARGE)?;
-            self.note("large-catch-up", binary.product, caught_up);
+            self.record("large-catch-up", binary.product, caught_up);
         }
         Ok(())
     }
 
     /// Measures how long a new, empty server takes to catch up while clients write.
-    fn catch_up(&self, binary: &Binary, cluster: &mut Cluster, keys: Keys) -> Result<Sample> {
+    fn catch_up(&self, binary: &Binary, cluster: &mut Cluster, keys: KeyRange) -> Result<Sample> {
         let leader = cluster.leader()?;
-        let alone = drive(
-            cluster.aim_at(&[&cluster.servers()[leader]]),
+        let baseline = run_load(
+            cluster.endpoints(&[&cluster.servers()[leader]]),
             clients(CLIENTS, |_| Put::new(SMALL)),
-            self.pace,
+            self.load_options,
             1.0,
         )?;
         let last = format!("/v1/kv/{}?stale", keys.name(keys.count - 1));
         let addrs = vec![cluster.servers()[leader].http()];
-        let (pace, dir) = (self.pace, self.dir.clone());
+        let (load_options, dir) = (self.load_options, self.dir.clone());
         let caught_up = AtomicBool::new(false);
-        let (took, during) = std::thread::scope(|scope| {
+        let (elapsed, during) = std::thread::scope(|scope| {
             // Write until the new server has caught up. The sample is the measurement window with the median
             // p99 latency.
             let writing = scope.spawn(|| {
                 let write = || {
-                    let aim = Aim {
+                    let endpoints = Endpoints {
                         addrs: addrs.clone(),
                         servers: Vec::new(),
                     };
-                    drive(aim, clients(CLIENTS, |_| Put::new(SMALL)), pace, 1.0)
+                    run_load(
+                        endpoints,
+                        clients(CLIENTS, |_| Put::new(SMALL)),
+                        load_options,
+                        1.0,
+                    )
                 };
                 let mut windows = vec![write()?];
                 while !caught_up.load(Ordering::Relaxed) {
                     windows.push(write()?);
                 }
-                let p99 = |window: &Sample| window.get(Figure::P99).unwrap_or_default();
+                let p99 = |window: &Sample| window.get(Metric::P99).unwrap_or_default();
                 windows.sort_by(|one, other| p99(one).total_cmp(&p99(other)));
                 Ok(windows.swap_remove(windows.len() / 2))
             });
-            let took = cluster.add_server(binary, &dir, &last);
+            let elapsed = cluster.add_server(binary, &dir, &last);
             caught_up.store(true, Ordering::Relaxed);
-            (took, writing.join())
+            (elapsed, writing.join())
         });
         let during: Result<Sample> = during.map_err(|_| anyhow!("load generator thread panicked"))?;
-        let mut sample = Sample::of(Figure::Time, took?.as_secs_f64());
-        if let (Some(alone), Some(during)) = (alone.get(Figure::P99), during?.get(Figure::P99)) {
-            sample.set(Figure::P99, during);
-            sample.set(Figure::Kept, alone / during);
+        let mut sample = Sample::of(Metric::Time, elapsed?.as_secs_f64());
+        if let (Some(baseline), Some(during)) = (baseline.get(Metric::P99), during?.get(Metric::P99)) {
+            sample.set(Metric::P99, during);
+            sample.set(Metric::BaselineRatio, baseline / during);
         }
         Ok(sample)
     }
 
-    fn start(&mut self, binary: &Binary) -> Result<()> {
-        let took = Server::launch(binary, Mode::Dev, &self.dir)?.await_first_write()?;
-        self.note(
+    fn run_startup_phase(&mut self, binary: &Binary) -> Result<()> {
+        let elapsed = Server::launch(binary, ServerMode::Dev, &self.dir)?.wait_for_first_write()?;
+        self.record(
             "start-dev",
             binary.product,
-            Sample::of(Figure::Time, took.as_secs_f64()),
+            Sample::of(Metric::Time, elapsed.as_secs_f64()),
         );
-        let mut server = Server::launch(binary, Mode::Durable, &self.dir)?;
-        let took = server.await_first_write()?;
-        self.note(
+        let mut server = Server::launch(binary, ServerMode::Durable, &self.dir)?;
+        let elapsed = server.wait_for_first_write()?;
+        self.record(
             "start-durable",
             binary.product,
-            Sample::of(Figure::Time, took.as_secs_f64()),
+            Sample::of(Metric::Time, elapsed.as_secs_f64()),
         );
-        std::thread::sleep(SETTLE);
+        std::thread::sleep(SETTLE_TIME);
         let resident = server.resident_bytes()?;
-        self.note(
+        self.record(
             "empty-memory",
             binary.product,
-            Sample::of(Figure::Memory, resident),
+            Sample::of(Metric::Memory, resident),
         );
         Ok(())
     }
 }
 
 /// Measures the time from `kill -9` to the first consistent read of the last key.
-fn restart(server: &mut Server, keys: Keys) -> Result<Sample> {
+fn restart(server: &mut Server, keys: KeyRange) -> Result<Sample> {
     server.kill_and_relaunch()?;
     let last = format!("/v1/kv/{}?consistent", keys.name(keys.count - 1));
-    let took = server.await_first("GET", &last, b"")?;
-    Ok(Sample::of(Figure::Time, took.as_secs_f64()))
+    let elapsed = server.wait_for_success("GET", &last, b"")?;
+    Ok(Sample::of(Metric::Time, elapsed.as_secs_f64()))
 }
 
 /// Measures the duration of `snapshot save` or `snapshot restore`.
 fn snapshot(server: &Server, verb: &str) -> Result<Sample> {
     let file = server.dir().join("snapshot");
-    let begun = Instant::now();
+    let started = Instant::now();
     server.command(&[
         "snapshot",
         verb,
         file.to_str().context("snapshot path is not valid UTF-8")?,
     ])?;
-    Ok(Sample::of(Figure::Time, begun.elapsed().as_secs_f64()))
+    Ok(Sample::of(Metric::Time, started.elapsed().as_secs_f64()))
 }
 
 fn service_name(n: usize) -> String {
@@ -545,7 +575,7 @@ fn service_name(n: usize) -> String {
 }
 
 /// Returns a request that registers service `n` and its checks in the catalog, on one of 100 nodes.
-fn in_catalog(n: usize) -> Vec<u8> {
+fn catalog_register_request(n: usize) -> Vec<u8> {
     let (name, node) = (service_name(n), n % INSTANCES);
     let check = |check: usize| {
         format!(
@@ -562,7 +592,7 @@ fn in_catalog(n: usize) -> Vec<u8> {
 
 /// Returns a request that registers service `n` with the server's local agent, with two passing checks whose
 /// TTL is one hour.
-fn at_agent(n: usize) -> Vec<u8> {
+fn agent_register_request(n: usize) -> Vec<u8> {
     let name = service_name(n);
     let body = format!(
         r#"{{"ID":"{n}","Name":"{name}","Port":80,"Checks":[{{"TTL":"1h","Status":"passing"}},{{"TTL":"1h","Status":"passing"}}]}}"#
@@ -572,24 +602,24 @@ fn at_agent(n: usize) -> Vec<u8> {
 
 /// Renews a session every 5 ms for the duration of `window` and returns the latency of each renewal.
 fn renewals(server: &Server, renew: &[u8], window: Duration) -> Result<Vec<Duration>> {
-    let mut connection = Blocking::open(server.http())?;
+    let mut connection = BlockingConnection::open(server.http())?;
     let end = Instant::now() + window;
-    let mut took = Vec::new();
-    while took.is_empty() || Instant::now() < end {
+    let mut latencies = Vec::new();
+    while latencies.is_empty() || Instant::now() < end {
         std::thread::sleep(Duration::from_millis(5));
-        let begun = Instant::now();
-        let status = connection.call(renew)?.status;
+        let started = Instant::now();
+        let status = connection.round_trip(renew)?.status;
         ensure!(status == 200, "session renewal failed with HTTP status {status}");
-        took.push(begun.elapsed());
+        latencies.push(started.elapsed());
     }
-    Ok(took)
+    Ok(latencies)
 }
 
-pub(crate) fn percentiles(mut took: Vec<Duration>) -> Sample {
-    took.sort_unstable();
-    let at = |part: usize| took[took.len() * part / 100].as_secs_f64();
-    let mut sample = Sample::of(Figure::P50, at(50));
-    sample.set(Figure::P99, at(99));
+pub(crate) fn percentiles(mut latencies: Vec<Duration>) -> Sample {
+    latencies.sort_unstable();
+    let at = |percent: usize| latencies[latencies.len() * percent / 100].as_secs_f64();
+    let mut sample = Sample::of(Metric::P50, at(50));
+    sample.set(Metric::P99, at(99));
     sample
 }
 
@@ -625,9 +655,9 @@ fn scripts(id: &str, server: &Server) -> Result<Scripts> {
 }
 
 fn create_sessions(server: &Server, count: usize) -> Result<Vec<String>> {
-    let mut connection = Blocking::open(server.http())?;
+    let mut connection = BlockingConnection::open(server.http())?;
     let create = request("PUT", "/v1/session/create", b"{\"LockDelay\":\"0s\"}");
     (0..count)
-        .map(|_| session_id(connection.call(&create)?.body))
+        .map(|_| session_id(connection.round_trip(&create)?.body))
         .collect()
 }

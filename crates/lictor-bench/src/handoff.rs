@@ -13,19 +13,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::wire::{Answer, Connection, request};
+use crate::http::{Connection, Response, request};
 
 /// Interval at which the holder checks that all other contenders are watching. The holder then waits this
 /// long again for their queries to reach the server.
-const SETTLE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Bookkeeping shared by the contenders. It has no influence on which contender acquires the lock.
-struct Ring {
+struct Contention {
     key: String,
     contenders: usize,
     watching: Cell<usize>,
     released: Cell<Option<Instant>>,
-    took: RefCell<Vec<Duration>>,
+    latencies: RefCell<Vec<Duration>>,
 }
 
 /// Lets the sessions contend for one lock for the duration of `window`. Returns the latency of each handoff.
@@ -35,12 +35,12 @@ pub(crate) fn measure(addr: SocketAddr, sessions: Vec<String>, window: Duration)
         "bench/handoff/{}",
         sessions.first().context("no sessions to contend for the lock")?
     );
-    let ring = Rc::new(Ring {
+    let contention = Rc::new(Contention {
         key,
         contenders: sessions.len(),
         watching: Cell::new(0),
         released: Cell::new(None),
-        took: RefCell::default(),
+        latencies: RefCell::default(),
     });
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -48,61 +48,61 @@ pub(crate) fn measure(addr: SocketAddr, sessions: Vec<String>, window: Duration)
     LocalSet::new().block_on(&runtime, async {
         let mut contenders = JoinSet::new();
         for session in sessions {
-            contenders.spawn_local(contend(addr, session, Rc::clone(&ring)));
+            contenders.spawn_local(contend(addr, session, Rc::clone(&contention)));
         }
         tokio::select! {
             Some(ended) = contenders.join_next() => ended?.and_then(|()| bail!("lock contender exited unexpectedly")),
             () = tokio::time::sleep(window) => Ok(()),
         }
     })?;
-    let took = ring.took.take();
+    let latencies = contention.latencies.take();
     ensure!(
-        !took.is_empty(),
+        !latencies.is_empty(),
         "no lock handoff completed within the measurement window"
     );
-    Ok(took)
+    Ok(latencies)
 }
 
-async fn contend(addr: SocketAddr, session: String, ring: Rc<Ring>) -> Result<()> {
+async fn contend(addr: SocketAddr, session: String, contention: Rc<Contention>) -> Result<()> {
     let mut connection = Connection::open(addr).await?;
     let verb = |verb: &str| {
         request(
             "PUT",
-            &format!("/v1/kv/{}?{verb}={session}", ring.key),
+            &format!("/v1/kv/{}?{verb}={session}", contention.key),
             session.as_bytes(),
         )
     };
     let (acquire, release) = (verb("acquire"), verb("release"));
     loop {
-        if is_true(&connection.call(&acquire).await?)? {
-            if let Some(released) = ring.released.take() {
-                ring.took.borrow_mut().push(released.elapsed());
+        if is_true(&connection.round_trip(&acquire).await?)? {
+            if let Some(released) = contention.released.take() {
+                contention.latencies.borrow_mut().push(released.elapsed());
             }
-            ring.all_others_watch().await;
-            ring.released.set(Some(Instant::now()));
+            contention.wait_for_watchers().await;
+            contention.released.set(Some(Instant::now()));
             ensure!(
-                is_true(&connection.call(&release).await?)?,
+                is_true(&connection.round_trip(&release).await?)?,
                 "server rejected the lock release"
             );
             // Read the current index first, so that this contender's own release does not wake its blocking
             // query.
-            let index = look(&mut connection, &ring, 0).await?.0;
-            watch(&mut connection, &ring, index).await?;
+            let index = read_key(&mut connection, &contention, 0).await?.0;
+            watch(&mut connection, &contention, index).await?;
         } else {
-            let (index, free) = look(&mut connection, &ring, 0).await?;
+            let (index, free) = read_key(&mut connection, &contention, 0).await?;
             if !free {
-                watch(&mut connection, &ring, index).await?;
+                watch(&mut connection, &contention, index).await?;
             }
         }
     }
 }
 
 /// Waits until the key changes after `index` and is unlocked.
-async fn watch(connection: &mut Connection, ring: &Ring, mut index: u64) -> Result<()> {
+async fn watch(connection: &mut Connection, contention: &Contention, mut index: u64) -> Result<()> {
     loop {
-        ring.watching.set(ring.watching.get() + 1);
-        let seen = look(connection, ring, index).await;
-        ring.watching.set(ring.watching.get() - 1);
+        contention.watching.set(contention.watching.get() + 1);
+        let seen = read_key(connection, contention, index).await;
+        contention.watching.set(contention.watching.get() - 1);
         let free;
         (index, free) = seen?;
         if free {
@@ -113,28 +113,38 @@ async fn watch(connection: &mut Connection, ring: &Ring, mut index: u64) -> Resu
 
 /// Reads the key, as a blocking query if `index` is above 0. Returns the key's index and whether it is
 /// unlocked.
-async fn look(connection: &mut Connection, ring: &Ring, index: u64) -> Result<(u64, bool)> {
-    let target = format!("/v1/kv/{}?index={index}&wait=60s", ring.key);
-    let answer = connection.call(&request("GET", &target, b"")).await?;
-    ensure!(answer.status == 200, "{}: {}", answer.status, answer.excerpt());
-    let free = memchr::memmem::find(answer.body, b"\"Session\"").is_none();
+async fn read_key(connection: &mut Connection, contention: &Contention, index: u64) -> Result<(u64, bool)> {
+    let target = format!("/v1/kv/{}?index={index}&wait=60s", contention.key);
+    let response = connection.round_trip(&request("GET", &target, b"")).await?;
+    ensure!(
+        response.status == 200,
+        "{}: {}",
+        response.status,
+        response.excerpt()
+    );
+    let free = memchr::memmem::find(response.body, b"\"Session\"").is_none();
     Ok((
-        answer.index.context("response has no X-Consul-Index header")?,
+        response.index.context("response has no X-Consul-Index header")?,
         free,
     ))
 }
 
-fn is_true(answer: &Answer<'_>) -> Result<bool> {
-    ensure!(answer.status == 200, "{}: {}", answer.status, answer.excerpt());
-    Ok(answer.body.trim_ascii() == b"true")
+fn is_true(response: &Response<'_>) -> Result<bool> {
+    ensure!(
+        response.status == 200,
+        "{}: {}",
+        response.status,
+        response.excerpt()
+    );
+    Ok(response.body.trim_ascii() == b"true")
 }
 
-impl Ring {
-    async fn all_others_watch(&self) {
+impl Contention {
+    async fn wait_for_watchers(&self) {
         loop {
-            tokio::time::sleep(SETTLE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             if self.watching.get() == self.contenders - 1 {
-                tokio::time::sleep(SETTLE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 if self.watching.get() == self.contenders - 1 {
                     return;
                 }

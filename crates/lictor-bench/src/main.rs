@@ -13,18 +13,18 @@
 //! watchers, handoff, cluster ── workloads that are not closed loops ────────────┘
 //! ```
 
-mod access;
+mod acl;
 mod bench;
 mod cluster;
-mod drive;
-mod figures;
 mod handoff;
+mod http;
+mod load;
+mod metrics;
 mod report;
-mod rows;
+mod scenarios;
 mod script;
 mod server;
 mod watchers;
-mod wire;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -39,11 +39,11 @@ use clap::Parser;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::bench::Bench;
-use crate::drive::Pace;
+use crate::load::LoadOptions;
 use crate::server::{Binary, Product};
 
 /// Number of file descriptors that the load generator and each server need for 10,000 watchers.
-const DESCRIPTORS: u64 = 16_000;
+const REQUIRED_DESCRIPTORS: u64 = 16_000;
 
 /// Benchmark a Lictor binary and optionally compare it with Consul.
 #[derive(Debug, Parser)]
@@ -88,8 +88,8 @@ fn main() -> ExitCode {
 fn run(options: Options) -> Result<()> {
     let mut out = std::io::stdout().lock();
     if options.list {
-        for row in rows::ROWS {
-            writeln!(out, "{:16} {}", row.id, row.title)?;
+        for scenario in scenarios::SCENARIOS {
+            writeln!(out, "{:16} {}", scenario.id, scenario.title)?;
         }
         return Ok(());
     }
@@ -99,11 +99,11 @@ fn run(options: Options) -> Result<()> {
         "--seconds and --rounds must be greater than 0"
     );
     raise_descriptor_limit();
-    let given = [
+    let paths = [
         (Product::Lictor, options.lictor),
         (Product::Consul, options.consul),
     ];
-    let binaries: Vec<Binary> = given
+    let binaries: Vec<Binary> = paths
         .into_iter()
         .filter_map(|(product, path)| Some((product, path?)))
         .map(|(product, path)| Binary::copy(product, &path, &options.dir))
@@ -116,7 +116,7 @@ fn run(options: Options) -> Result<()> {
         binaries,
         dir: options.dir,
         rounds: options.rounds,
-        pace: Pace {
+        load_options: LoadOptions {
             threads: options.threads,
             window: Some(window),
         },
@@ -125,7 +125,7 @@ fn run(options: Options) -> Result<()> {
     };
     let outcome = bench.run();
     // Print the partial results even if the run failed.
-    writeln!(out, "{}", machine(&bench))?;
+    writeln!(out, "{}", describe_environment(&bench))?;
     writeln!(out, "{}", bench.report())?;
     for binary in &bench.binaries {
         // Best effort: a leftover copy is in the directory that the user chose with `--dir`.
@@ -138,7 +138,10 @@ fn run(options: Options) -> Result<()> {
 /// error later.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
-    if limit.current.is_some_and(|current| current < DESCRIPTORS) {
+    if limit
+        .current
+        .is_some_and(|current| current < REQUIRED_DESCRIPTORS)
+    {
         let _ = setrlimit(
             Resource::Nofile,
             Rlimit {
@@ -150,7 +153,7 @@ fn raise_descriptor_limit() {
 }
 
 /// Describes the machine, the binary versions and the benchmark settings.
-fn machine(bench: &Bench) -> String {
+fn describe_environment(bench: &Bench) -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let (cpus, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
     let field = |text: &str, name: &str| -> String {
@@ -173,11 +176,11 @@ fn machine(bench: &Bench) -> String {
         // Writing to a String cannot fail.
         let _ = writeln!(lines, "{}: {}", binary.product.name(), version(&binary.path));
     }
-    let seconds = bench.pace.window.unwrap_or_default().as_secs_f64();
+    let seconds = bench.load_options.window.unwrap_or_default().as_secs_f64();
     lines
         + &format!(
             "{} rounds of {seconds} s, {} load thread(s)\n",
-            bench.rounds, bench.pace.threads
+            bench.rounds, bench.load_options.threads
         )
 }
 

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use crate::bench::Bench;
-use crate::figures::{Figure, Sample, Verdict};
-use crate::rows::ROWS;
+use crate::metrics::{Metric, Sample, Verdict};
+use crate::scenarios::SCENARIOS;
 use crate::server::Product;
 
 impl Bench {
@@ -19,7 +19,7 @@ impl Bench {
         let mut out = String::new();
         // Writing to a String cannot fail.
         let _ = self.write_goals(&mut out);
-        let _ = self.write_figures(&mut out);
+        let _ = self.write_metrics(&mut out);
         out
     }
 
@@ -29,62 +29,62 @@ impl Bench {
             "| scenario | metric | Lictor | Consul | ratio | goal | floor | result |"
         )?;
         writeln!(out, "|---|---|---|---|---|---|---|---|")?;
-        for row in ROWS {
-            let Some(own) = self.sample(row.id, Product::Lictor) else {
+        for scenario in SCENARIOS {
+            let Some(lictor) = self.sample(scenario.id, Product::Lictor) else {
                 continue;
             };
-            let peer = self.sample(row.id, Product::Consul);
-            for &(figure, target) in row.targets {
-                let Some(value) = own.get(figure) else { continue };
-                let peer = peer.as_ref().and_then(|sample| sample.get(figure));
-                let (goal, floor) = target.show(figure);
+            let consul = self.sample(scenario.id, Product::Consul);
+            for &(metric, target) in scenario.targets {
+                let Some(value) = lictor.get(metric) else { continue };
+                let consul = consul.as_ref().and_then(|sample| sample.get(metric));
+                let (goal, floor) = target.format(metric);
                 writeln!(
                     out,
                     "| {} | {} | {} | {} | {} | {goal} | {floor} | {} |",
-                    row.title,
-                    figure.name(),
-                    figure.show(value),
-                    peer.map_or_else(|| "-".to_owned(), |value| figure.show(value)),
-                    target.relation(value, peer),
-                    target.judge(value, peer).map_or("-", Verdict::name),
+                    scenario.title,
+                    metric.name(),
+                    metric.format(value),
+                    consul.map_or_else(|| "-".to_owned(), |value| metric.format(value)),
+                    target.format_ratio(value, consul),
+                    target.evaluate(value, consul).map_or("-", Verdict::name),
                 )?;
             }
         }
         Ok(())
     }
 
-    fn write_figures(&self, out: &mut String) -> std::fmt::Result {
+    fn write_metrics(&self, out: &mut String) -> std::fmt::Result {
         writeln!(
             out,
             "\n| scenario | server | runs | metrics (medians) |\n|---|---|---|---|"
         )?;
-        for row in ROWS {
+        for scenario in SCENARIOS {
             for product in [Product::Lictor, Product::Consul] {
-                let Some(sample) = self.sample(row.id, product) else {
+                let Some(sample) = self.sample(scenario.id, product) else {
                     continue;
                 };
                 let samples = self
                     .results
-                    .get(&(row.id, product))
+                    .get(&(scenario.id, product))
                     .map_or(&[][..], Vec::as_slice);
                 let runs = samples.len();
-                let figures: Vec<String> = sample
-                    .figures()
-                    .map(|(figure, value)| {
+                let metrics: Vec<String> = sample
+                    .metrics()
+                    .map(|(metric, value)| {
                         format!(
                             "{} {}{}",
-                            figure.name(),
-                            figure.show(value),
-                            spread(figure, samples)
+                            metric.name(),
+                            metric.format(value),
+                            spread(metric, samples)
                         )
                     })
                     .collect();
                 writeln!(
                     out,
                     "| {} | {} | {runs} | {} |",
-                    row.title,
+                    scenario.title,
                     product.name(),
-                    figures.join(", ")
+                    metrics.join(", ")
                 )?;
             }
         }
@@ -93,11 +93,11 @@ impl Bench {
 }
 
 /// Formats the range of the `BaselineRatio` values across runs. Returns an empty string for other metrics.
-fn spread(figure: Figure, samples: &[Sample]) -> String {
-    let all = || samples.iter().filter_map(|sample| sample.get(figure));
+fn spread(metric: Metric, samples: &[Sample]) -> String {
+    let all = || samples.iter().filter_map(|sample| sample.get(metric));
     match (all().min_by(f64::total_cmp), all().max_by(f64::total_cmp)) {
-        (Some(least), Some(most)) if figure == Figure::Kept && least < most => {
-            format!(" ({} to {})", figure.show(least), figure.show(most))
+        (Some(min), Some(max)) if metric == Metric::BaselineRatio && min < max => {
+            format!(" ({} to {})", metric.format(min), metric.format(max))
         }
         _ => String::new(),
     }

@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::wire::{Answer, request};
+use crate::http::{Response, request};
 
 /// The state of the current operation after a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum OperationStatus {
     /// The operation needs another request.
     More,
     /// The operation is complete.
@@ -25,26 +25,26 @@ pub(crate) trait Script: Send {
     fn next(&mut self) -> Option<&[u8]>;
 
     /// Validates the response to the last request. An error aborts the measurement.
-    fn judge(&mut self, answer: &Answer<'_>) -> Result<Step>;
+    fn check_response(&mut self, response: &Response<'_>) -> Result<OperationStatus>;
 }
 
 /// A xorshift64* random number generator. It is cheap enough not to affect the measurement.
 #[derive(Debug, Clone)]
-pub(crate) struct Dice(u64);
+pub(crate) struct Rng(u64);
 
-impl Dice {
+impl Rng {
     pub(crate) fn new(client: usize) -> Self {
         Self((client as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15))
     }
 
     /// Returns a generator with a unique seed. Values must not repeat, because rewriting an identical value
     /// would be a no-op.
-    fn fresh() -> Self {
+    fn unique() -> Self {
         static NEXT: AtomicUsize = AtomicUsize::new(1 << 24);
         Self::new(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn throw(&mut self) -> u64 {
+    fn next_u64(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
@@ -54,7 +54,7 @@ impl Dice {
     /// Fills `bytes` with random data, which the server cannot compress.
     fn fill(&mut self, bytes: &mut [u8]) {
         for part in bytes.chunks_mut(8) {
-            part.copy_from_slice(&self.throw().to_le_bytes()[..part.len()]);
+            part.copy_from_slice(&self.next_u64().to_le_bytes()[..part.len()]);
         }
     }
 
@@ -69,7 +69,7 @@ impl Dice {
 
     /// Returns a random number in `0..bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        let wide = u128::from(self.throw()) * bound as u128;
+        let wide = u128::from(self.next_u64()) * bound as u128;
         // The high half of the product is less than `bound`, so it fits in a `usize`.
         #[expect(
             clippy::cast_possible_truncation,
@@ -88,8 +88,8 @@ pub(crate) const TXN_OPS: usize = 64;
 const VALUE_BASE64_BYTES: usize = VALUE_BYTES.div_ceil(3) * 4;
 
 /// Writes `number` in decimal over the digits in `buf`, leaving slashes in place.
-fn write_number(place: &mut [u8], mut number: usize) {
-    for digit in place.iter_mut().rev().filter(|byte| **byte != b'/') {
+fn write_number(buf: &mut [u8], mut number: usize) {
+    for digit in buf.iter_mut().rev().filter(|byte| **byte != b'/') {
         // The remainder is less than 10.
         #[expect(clippy::cast_possible_truncation, reason = "a decimal digit fits in a u8")]
         let value = (number % 10) as u8;
@@ -98,31 +98,36 @@ fn write_number(place: &mut [u8], mut number: usize) {
     }
 }
 
-fn expect_true(answer: &Answer<'_>) -> Result<()> {
+fn expect_true(response: &Response<'_>) -> Result<()> {
     ensure!(
-        answer.status == 200 && answer.body.trim_ascii() == b"true",
+        response.status == 200 && response.body.trim_ascii() == b"true",
         "{}: {}",
-        answer.status,
-        answer.excerpt()
+        response.status,
+        response.excerpt()
     );
     Ok(())
 }
 
-fn expect_ok(answer: &Answer<'_>) -> Result<()> {
-    ensure!(answer.status == 200, "{}: {}", answer.status, answer.excerpt());
+fn expect_ok(response: &Response<'_>) -> Result<()> {
+    ensure!(
+        response.status == 200,
+        "{}: {}",
+        response.status,
+        response.excerpt()
+    );
     Ok(())
 }
 
 /// A range of numbered keys under a common prefix.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Keys {
+pub(crate) struct KeyRange {
     pub(crate) prefix: &'static str,
     /// Template of the key's number: zeros for digits, and slashes as path separators.
     pub(crate) digits: &'static str,
     pub(crate) count: usize,
 }
 
-impl Keys {
+impl KeyRange {
     pub(crate) const fn flat(prefix: &'static str, count: usize) -> Self {
         Self {
             prefix,
@@ -132,7 +137,7 @@ impl Keys {
     }
 
     /// Returns keys that are grouped under sub-prefixes of 100 keys each.
-    pub(crate) const fn folders(prefix: &'static str, count: usize) -> Self {
+    pub(crate) const fn nested(prefix: &'static str, count: usize) -> Self {
         Self {
             prefix,
             digits: "00000/00",
@@ -150,7 +155,7 @@ impl Keys {
     }
 
     /// Returns the byte range of the number in a key name that ends at offset `end`.
-    fn place(&self, end: usize) -> Range<usize> {
+    fn number_range(&self, end: usize) -> Range<usize> {
         end - self.digits.len()..end
     }
 }
@@ -159,37 +164,34 @@ impl Keys {
 pub(crate) struct Put {
     pub(crate) bytes: Vec<u8>,
     key: Range<usize>,
-    keys: Keys,
-    dice: Dice,
+    keys: KeyRange,
+    rng: Rng,
 }
 
 impl Put {
-    pub(crate) fn new(keys: Keys) -> Self {
+    pub(crate) fn new(keys: KeyRange) -> Self {
         let target = format!("/v1/kv/{}", keys.name(0));
-        let key = keys.place("PUT ".len() + target.len());
+        let key = keys.number_range("PUT ".len() + target.len());
         Self {
             bytes: request("PUT", &target, &[0; VALUE_BYTES]),
             key,
             keys,
-            dice: Dice::fresh(),
+            rng: Rng::unique(),
         }
     }
 }
 
 impl Script for Put {
     fn next(&mut self) -> Option<&[u8]> {
-        write_number(
-            &mut self.bytes[self.key.clone()],
-            self.dice.below(self.keys.count),
-        );
+        write_number(&mut self.bytes[self.key.clone()], self.rng.below(self.keys.count));
         let value_at = self.bytes.len() - VALUE_BYTES;
-        self.dice.fill(&mut self.bytes[value_at..]);
+        self.rng.fill(&mut self.bytes[value_at..]);
         Some(&self.bytes)
     }
 
-    fn judge(&mut self, answer: &Answer<'_>) -> Result<Step> {
-        expect_true(answer)?;
-        Ok(Step::Done)
+    fn check_response(&mut self, response: &Response<'_>) -> Result<OperationStatus> {
+        expect_true(response)?;
+        Ok(OperationStatus::Done)
     }
 }
 
@@ -197,36 +199,33 @@ impl Script for Put {
 pub(crate) struct Get {
     pub(crate) bytes: Vec<u8>,
     key: Range<usize>,
-    keys: Keys,
-    dice: Dice,
+    keys: KeyRange,
+    rng: Rng,
 }
 
 impl Get {
     /// Creates the script. `query` must be empty or start with `?`.
-    pub(crate) fn new(keys: Keys, query: &str, client: usize) -> Self {
+    pub(crate) fn new(keys: KeyRange, query: &str, client: usize) -> Self {
         let path = format!("/v1/kv/{}", keys.name(0));
-        let key = keys.place("GET ".len() + path.len());
+        let key = keys.number_range("GET ".len() + path.len());
         Self {
             bytes: request("GET", &(path + query), b""),
             key,
             keys,
-            dice: Dice::new(client),
+            rng: Rng::new(client),
         }
     }
 }
 
 impl Script for Get {
     fn next(&mut self) -> Option<&[u8]> {
-        write_number(
-            &mut self.bytes[self.key.clone()],
-            self.dice.below(self.keys.count),
-        );
+        write_number(&mut self.bytes[self.key.clone()], self.rng.below(self.keys.count));
         Some(&self.bytes)
     }
 
-    fn judge(&mut self, answer: &Answer<'_>) -> Result<Step> {
-        expect_ok(answer)?;
-        Ok(Step::Done)
+    fn check_response(&mut self, response: &Response<'_>) -> Result<OperationStatus> {
+        expect_ok(response)?;
+        Ok(OperationStatus::Done)
     }
 }
 
@@ -234,17 +233,17 @@ impl Script for Get {
 pub(crate) struct Mixed {
     get: Get,
     put: Put,
-    dice: Dice,
+    rng: Rng,
     putting: bool,
 }
 
 impl Mixed {
-    pub(crate) fn new(keys: Keys, client: usize) -> Self {
+    pub(crate) fn new(keys: KeyRange, client: usize) -> Self {
         let (get, put) = (Get::new(keys, "", client), Put::new(keys));
         Self {
             get,
             put,
-            dice: Dice::new(client + 1000),
+            rng: Rng::new(client + 1000),
             putting: false,
         }
     }
@@ -252,7 +251,7 @@ impl Mixed {
 
 impl Script for Mixed {
     fn next(&mut self) -> Option<&[u8]> {
-        self.putting = self.dice.below(10) == 0;
+        self.putting = self.rng.below(10) == 0;
         if self.putting {
             self.put.next()
         } else {
@@ -260,11 +259,11 @@ impl Script for Mixed {
         }
     }
 
-    fn judge(&mut self, answer: &Answer<'_>) -> Result<Step> {
+    fn check_response(&mut self, response: &Response<'_>) -> Result<OperationStatus> {
         if self.putting {
-            self.put.judge(answer)
+            self.put.check_response(response)
         } else {
-            self.get.judge(answer)
+            self.get.check_response(response)
         }
     }
 }
@@ -291,12 +290,12 @@ impl Script for List {
         Some(&self.bytes)
     }
 
-    fn judge(&mut self, answer: &Answer<'_>) -> Result<Step> {
-        expect_ok(answer)?;
+    fn check_response(&mut self, response: &Response<'_>) -> Result<OperationStatus> {
+        expect_ok(response)?;
         // Keys and base64 values contain no commas, so every item except the last ends in `",` or `},`.
-        let separators = memchr::memmem::find_iter(answer.body, b"\",\"").count();
-        let objects = memchr::memmem::find_iter(answer.body, b"},{").count();
-        let found = if answer.body.starts_with(b"[{") {
+        let separators = memchr::memmem::find_iter(response.body, b"\",\"").count();
+        let objects = memchr::memmem::find_iter(response.body, b"},{").count();
+        let found = if response.body.starts_with(b"[{") {
             objects
         } else {
             separators
@@ -306,7 +305,7 @@ impl Script for List {
             "list response has {found} items, expected {}",
             self.expected
         );
-        Ok(Step::Done)
+        Ok(OperationStatus::Done)
     }
 }
 
@@ -314,45 +313,45 @@ impl Script for List {
 /// or in an endless loop.
 pub(crate) struct Txn {
     bytes: Vec<u8>,
-    keys: Keys,
+    keys: KeyRange,
     /// For each operation, the offsets in `bytes` of the end of its key and the start of its value.
-    places: Vec<(usize, usize)>,
+    offsets: Vec<(usize, usize)>,
     /// Number of the first key in the next transaction. It advances by `stride`.
     next_key: usize,
     stride: usize,
     endless: bool,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl Txn {
     /// Creates a script that writes every `clients`-th block of keys once, starting with block `client`.
-    pub(crate) fn load(keys: Keys, client: usize, clients: usize) -> Self {
+    pub(crate) fn load(keys: KeyRange, client: usize, clients: usize) -> Self {
         Self::new(keys, client, clients, false)
     }
 
     /// Creates a script like [`Self::load`] that starts over after the last key.
-    pub(crate) fn endless(keys: Keys, client: usize, clients: usize) -> Self {
+    pub(crate) fn endless(keys: KeyRange, client: usize, clients: usize) -> Self {
         Self::new(keys, client, clients, true)
     }
 
-    fn new(keys: Keys, client: usize, clients: usize, endless: bool) -> Self {
+    fn new(keys: KeyRange, client: usize, clients: usize, endless: bool) -> Self {
         let value = "A".repeat(VALUE_BASE64_BYTES - 2) + "==";
         let mut body = String::from("[");
-        let mut places = Vec::with_capacity(TXN_OPS);
+        let mut offsets = Vec::with_capacity(TXN_OPS);
         for op in 0..TXN_OPS {
             body.push_str(if op == 0 { "" } else { "," });
             body.push_str("{\"KV\":{\"Verb\":\"set\",\"Key\":\"");
             body.push_str(&keys.name(0));
             let key_end = body.len();
             body.push_str("\",\"Value\":\"");
-            places.push((key_end, body.len()));
+            offsets.push((key_end, body.len()));
             body.push_str(&value);
             body.push_str("\"}}");
         }
         body.push(']');
         let bytes = request("PUT", "/v1/txn", body.as_bytes());
         let body_at = bytes.len() - body.len();
-        for (key_end, value_at) in &mut places {
+        for (key_end, value_at) in &mut offsets {
             *key_end += body_at;
             *value_at += body_at;
         }
@@ -360,11 +359,11 @@ impl Txn {
         Self {
             bytes,
             keys,
-            places,
+            offsets,
             next_key,
             stride,
             endless,
-            dice: Dice::fresh(),
+            rng: Rng::unique(),
         }
     }
 }
@@ -377,20 +376,20 @@ impl Script for Txn {
             }
             self.next_key %= self.stride;
         }
-        for (op, &(key_end, value_at)) in self.places.iter().enumerate() {
+        for (op, &(key_end, value_at)) in self.offsets.iter().enumerate() {
             // If the last block extends past the key range, it writes the last key several times.
             let key = (self.next_key + op).min(self.keys.count - 1);
-            write_number(&mut self.bytes[self.keys.place(key_end)], key);
+            write_number(&mut self.bytes[self.keys.number_range(key_end)], key);
             let value_end = value_at + VALUE_BASE64_BYTES - "A==".len();
-            self.dice.fill_base64(&mut self.bytes[value_at..value_end]);
+            self.rng.fill_base64(&mut self.bytes[value_at..value_end]);
         }
         self.next_key += self.stride;
         Some(&self.bytes)
     }
 
-    fn judge(&mut self, answer: &Answer<'_>) -> Result<Step> {
-        expect_ok(answer)?;
-        Ok(Step::Done)
+    fn check_response(&mut self, response: &Response<'_>) -> Result<OperationStatus> {
+        expect_ok(response)?;
+        Ok(OperationStatus::Done)
     }
 }
 
@@ -425,9 +424,9 @@ impl Script for Register {
         Some(&self.bytes)
     }
 
-    fn judge(&mut self, answer: &Answer<'_>) -> Result<Step> {
-        expect_ok(answer)?;
-        Ok(Step::Done)
+    fn check_response(&mut self, response: &Response<'_>) -> Result<OperationStatus> {
+        expect_ok(response)?;
+        Ok(OperationStatus::Done)
     }
 }
 
@@ -458,13 +457,17 @@ impl Script for SessionCycle {
         Some(&self.bytes)
     }
 
-    fn judge(&mut self, answer: &Answer<'_>) -> Result<Step> {
-        expect_ok(answer)?;
+    fn check_response(&mut self, response: &Response<'_>) -> Result<OperationStatus> {
+        expect_ok(response)?;
         if self.step == 0 {
-            self.id = session_id(answer.body)?;
+            self.id = session_id(response.body)?;
         }
         self.step = (self.step + 1) % 3;
-        Ok(if self.step == 0 { Step::Done } else { Step::More })
+        Ok(if self.step == 0 {
+            OperationStatus::Done
+        } else {
+            OperationStatus::More
+        })
     }
 }
 
@@ -494,10 +497,14 @@ impl Script for LockCycle {
         Some(if self.held { &self.release } else { &self.acquire })
     }
 
-    fn judge(&mut self, answer: &Answer<'_>) -> Result<Step> {
-        expect_true(answer)?;
+    fn check_response(&mut self, response: &Response<'_>) -> Result<OperationStatus> {
+        expect_true(response)?;
         self.held = !self.held;
-        Ok(if self.held { Step::More } else { Step::Done })
+        Ok(if self.held {
+            OperationStatus::More
+        } else {
+            OperationStatus::Done
+        })
     }
 }
 
@@ -505,11 +512,11 @@ impl Script for LockCycle {
 mod tests {
     use super::*;
 
-    const KEYS: Keys = Keys::flat("t/", 1000);
+    const KEYS: KeyRange = KeyRange::flat("t/", 1000);
     const KEY_DIGITS: usize = 7;
 
-    fn answer(body: &str) -> Answer<'_> {
-        Answer {
+    fn response(body: &str) -> Response<'_> {
+        Response {
             status: 200,
             index: Some(7),
             body: body.as_bytes(),
@@ -521,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn each_put_names_a_key_of_the_range_and_a_value_not_seen_before() {
+    fn put_writes_unique_values_to_keys_in_range() {
         let mut put = Put::new(KEYS);
         let mut values = std::collections::HashSet::new();
 
@@ -541,13 +548,13 @@ mod tests {
     }
 
     #[test]
-    fn folders_hold_a_hundred_keys() {
-        assert_eq!(Keys::folders("t/", 100_000).name(12_345), "t/00123/45");
+    fn nested_keys_have_100_keys_per_prefix() {
+        assert_eq!(KeyRange::nested("t/", 100_000).name(12_345), "t/00123/45");
         assert_eq!(KEYS.name(12), "t/0000012");
     }
 
     #[test]
-    fn loading_sets_every_key_once_over_all_clients() {
+    fn load_writes_every_key_once_across_clients() {
         let mut seen = vec![0; 1000];
         for client in 0..3 {
             let mut txn = Txn::load(KEYS, client, 3);
@@ -565,54 +572,62 @@ mod tests {
     }
 
     #[test]
-    fn every_service_is_registered_once_over_all_clients() {
-        let mut made = Vec::new();
+    fn register_sends_every_request_once_across_clients() {
+        let mut produced = Vec::new();
         for client in 0..3 {
             let mut register = Register::new(|n| n.to_string().into_bytes(), client, 3, 100);
             while let Some(bytes) = register.next() {
-                made.push(std::str::from_utf8(bytes).unwrap().parse::<usize>().unwrap());
+                produced.push(std::str::from_utf8(bytes).unwrap().parse::<usize>().unwrap());
             }
         }
 
-        made.sort_unstable();
-        assert_eq!(made, (0..100).collect::<Vec<_>>());
+        produced.sort_unstable();
+        assert_eq!(produced, (0..100).collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_session_cycle_is_three_requests_on_the_created_id() {
+    fn session_cycle_creates_renews_and_destroys() {
         let id = "4ca8e74b-6350-7587-addf-a18084928f3c";
         let mut cycle = SessionCycle::default();
 
         assert!(text(&mut cycle).starts_with("PUT /v1/session/create "));
         assert_eq!(
-            cycle.judge(&answer(&format!("{{\"ID\":\"{id}\"}}"))).unwrap(),
-            Step::More
+            cycle
+                .check_response(&response(&format!("{{\"ID\":\"{id}\"}}")))
+                .unwrap(),
+            OperationStatus::More
         );
         assert!(text(&mut cycle).starts_with(&format!("PUT /v1/session/renew/{id} ")));
-        assert_eq!(cycle.judge(&answer("[]")).unwrap(), Step::More);
+        assert_eq!(
+            cycle.check_response(&response("[]")).unwrap(),
+            OperationStatus::More
+        );
         assert!(text(&mut cycle).starts_with(&format!("PUT /v1/session/destroy/{id} ")));
-        assert_eq!(cycle.judge(&answer("true")).unwrap(), Step::Done);
+        assert_eq!(
+            cycle.check_response(&response("true")).unwrap(),
+            OperationStatus::Done
+        );
     }
 
     #[test]
-    fn a_list_of_another_length_is_an_error() {
+    fn list_with_wrong_length_is_an_error() {
         let mut list = List::new("/v1/kv/?keys", 3);
 
-        assert!(list.judge(&answer("[\"a\",\"b\",\"c\"]")).is_ok());
-        assert!(list.judge(&answer("[\"a\",\"b\"]")).is_err());
+        assert!(list.check_response(&response("[\"a\",\"b\",\"c\"]")).is_ok());
+        assert!(list.check_response(&response("[\"a\",\"b\"]")).is_err());
         assert!(
             List::new("/", 2)
-                .judge(&answer("[{\"Key\":\"a\",\"Value\":\"dg==\"},{\"Key\":\"b\"}]"))
+                .check_response(&response("[{\"Key\":\"a\",\"Value\":\"dg==\"},{\"Key\":\"b\"}]"))
                 .is_ok()
         );
     }
 
     #[test]
-    fn dice_stay_below_their_bound_and_reach_it() {
-        let mut dice = Dice::new(1);
+    fn rng_covers_range_below_bound() {
+        let mut rng = Rng::new(1);
         let mut seen = [0; 10];
         for _ in 0..10_000 {
-            seen[dice.below(10)] += 1;
+            seen[rng.below(10)] += 1;
         }
         assert!(seen.iter().all(|&times| times > 800));
     }

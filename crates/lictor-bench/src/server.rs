@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::wire::{Blocking, request};
+use crate::http::{BlockingConnection, request};
 
 /// Maximum startup time, including the time to load a large data directory.
 const START_DEADLINE: Duration = Duration::from_secs(300);
@@ -20,11 +20,11 @@ const START_DEADLINE: Duration = Duration::from_secs(300);
 const CLOSE_DEADLINE: Duration = Duration::from_secs(30);
 /// Interval between attempts to reach a starting server. It bounds the error of the startup time
 /// measurements.
-const POLL_PAUSE: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Connection limit, higher than any scenario needs. Consul refuses to start if its file descriptor limit is
 /// below this value.
 const CONNECTIONS_MAX: u32 = 15_000;
-const GUARDED: &str = r#"acl {
+const ACL_CONFIG: &str = r#"acl {
  enabled = true
  default_policy = "deny"
  tokens {
@@ -63,12 +63,11 @@ pub(crate) struct Binary {
 impl Binary {
     /// Copies the binary into `dir`. The way a file was written affects the chunk size in which the kernel
     /// maps its code. That made two identical binaries differ by 8 % in read latency until both were copied.
-    pub(crate) fn copy(product: Product, from: &Path, folder: &Path) -> Result<Self> {
-        let folder = std::path::absolute(folder)?;
-        fs::create_dir_all(&folder)
-            .with_context(|| format!("failed to create directory {}", folder.display()))?;
+    pub(crate) fn copy(product: Product, from: &Path, dir: &Path) -> Result<Self> {
+        let dir = std::path::absolute(dir)?;
+        fs::create_dir_all(&dir).with_context(|| format!("failed to create directory {}", dir.display()))?;
         let name = product.name().to_lowercase();
-        let path = folder.join(format!("{name}-{}", std::process::id()));
+        let path = dir.join(format!("{name}-{}", std::process::id()));
         fs::copy(from, &path).with_context(|| format!("failed to copy binary {}", from.display()))?;
         Ok(Self { product, path })
     }
@@ -76,23 +75,23 @@ impl Binary {
 
 /// The configuration with which a server is started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum ServerMode {
     /// Development mode (`-dev`), with no persistence.
     Dev,
     /// One durable server with its own data directory.
     Durable,
     /// One durable server with ACLs enabled. Requests without a token have full access.
-    Guarded,
+    WithAcls,
     /// One of the three initial members of a cluster.
-    Founder,
+    InitialMember,
     /// A durable server that joins an existing cluster.
-    Newcomer,
+    Joining,
 }
 
 /// A running server. Dropping it kills the process and removes its data.
 pub(crate) struct Server {
     binary: Binary,
-    mode: Mode,
+    mode: ServerMode,
     child: Child,
     ports: Ports,
     config: String,
@@ -102,7 +101,7 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts a server in a new directory under `parent`, without waiting for it to be ready.
-    pub(crate) fn launch(binary: &Binary, mode: Mode, parent: &Path) -> Result<Self> {
+    pub(crate) fn launch(binary: &Binary, mode: ServerMode, parent: &Path) -> Result<Self> {
         Self::launch_at(binary, mode, parent, Ports::free()?, &[])
     }
 
@@ -110,12 +109,12 @@ impl Server {
     /// `others`.
     pub(crate) fn launch_at(
         binary: &Binary,
-        mode: Mode,
+        mode: ServerMode,
         parent: &Path,
         ports: Ports,
         others: &[Ports],
     ) -> Result<Self> {
-        let dir = fresh_dir(parent, binary.product)?;
+        let dir = create_server_dir(parent, binary.product)?;
         let config = config(ports, others);
         let (child, launched) = spawn(binary, mode, &dir, &config)?;
         Ok(Self {
@@ -130,10 +129,10 @@ impl Server {
     }
 
     /// Starts a server and waits until it accepts writes and creates sessions.
-    pub(crate) fn start(binary: &Binary, mode: Mode, parent: &Path) -> Result<Self> {
+    pub(crate) fn start(binary: &Binary, mode: ServerMode, parent: &Path) -> Result<Self> {
         let mut server = Self::launch(binary, mode, parent)?;
-        server.await_first_write()?;
-        server.await_first("PUT", "/v1/session/create", b"{\"TTL\":\"10s\"}")?;
+        server.wait_for_first_write()?;
+        server.wait_for_success("PUT", "/v1/session/create", b"{\"TTL\":\"10s\"}")?;
         Ok(server)
     }
 
@@ -170,18 +169,18 @@ impl Server {
     }
 
     /// Waits for the first successful write and returns the time since the process was launched.
-    pub(crate) fn await_first_write(&mut self) -> Result<Duration> {
-        self.await_first("PUT", "/v1/kv/bench-ready", b"x")
+    pub(crate) fn wait_for_first_write(&mut self) -> Result<Duration> {
+        self.wait_for_success("PUT", "/v1/kv/bench-ready", b"x")
     }
 
     /// Retries a request until it succeeds with status 200, and returns the time since the process was
     /// launched.
-    pub(crate) fn await_first(&mut self, method: &str, target: &str, body: &[u8]) -> Result<Duration> {
+    pub(crate) fn wait_for_success(&mut self, method: &str, target: &str, body: &[u8]) -> Result<Duration> {
         let bytes = request(method, target, body);
         loop {
-            if let Ok(mut connection) = Blocking::open(self.http())
-                && let Ok(answer) = connection.call(&bytes)
-                && answer.status == 200
+            if let Ok(mut connection) = BlockingConnection::open(self.http())
+                && let Ok(response) = connection.round_trip(&bytes)
+                && response.status == 200
             {
                 return Ok(self.launched.elapsed());
             }
@@ -189,7 +188,7 @@ impl Server {
                 bail!(
                     "{} exited during startup with {status}: {}",
                     self.product().name(),
-                    self.last_words()
+                    self.log_tail()
                 );
             }
             ensure!(
@@ -197,7 +196,7 @@ impl Server {
                 "timed out waiting for {} to start",
                 self.product().name()
             );
-            std::thread::sleep(POLL_PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -232,7 +231,7 @@ impl Server {
 
     /// Returns the last lines of the log for an error message, because the log file is removed when the
     /// server is dropped.
-    fn last_words(&self) -> String {
+    fn log_tail(&self) -> String {
         let log = fs::read_to_string(self.dir.join("log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(5)..].join("\n")
@@ -250,21 +249,21 @@ impl Server {
     }
 
     /// Waits until the process has fewer than `count` open file descriptors.
-    pub(crate) fn await_descriptors_below(&self, count: usize) -> Result<()> {
-        let begun = Instant::now();
+    pub(crate) fn wait_for_descriptors_below(&self, count: usize) -> Result<()> {
+        let started = Instant::now();
         while fs::read_dir(self.proc_file("fd"))?.count() >= count {
             ensure!(
-                begun.elapsed() < CLOSE_DEADLINE,
+                started.elapsed() < CLOSE_DEADLINE,
                 "timed out waiting for {} to release closed connections",
                 self.product().name()
             );
-            std::thread::sleep(POLL_PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// Returns the cumulative resource usage of the process.
-    pub(crate) fn usage(&self) -> Result<Usage> {
+    pub(crate) fn usage(&self) -> Result<ResourceUsage> {
         let cpu_seconds = self::cpu_seconds(&self.proc_file("stat"))?;
         let load_cpu_seconds = self::cpu_seconds(Path::new("/proc/self/stat"))?;
         // Reading the I/O counters of another user's process may be denied. The metric is then omitted.
@@ -275,7 +274,7 @@ impl Server {
                 .parse()
                 .ok()
         });
-        Ok(Usage {
+        Ok(ResourceUsage {
             cpu_seconds,
             load_cpu_seconds,
             written_bytes,
@@ -299,7 +298,7 @@ impl Drop for Server {
 
 /// Cumulative resource usage of a server since it started.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Usage {
+pub(crate) struct ResourceUsage {
     /// User and system CPU time of all threads of the server.
     pub(crate) cpu_seconds: f64,
     /// User and system CPU time of the load generator.
@@ -307,12 +306,12 @@ pub(crate) struct Usage {
     /// Bytes that the server wrote to disk, if the kernel reports them.
     pub(crate) written_bytes: Option<f64>,
     /// Counters of the block device that holds the data directory, if the kernel reports them.
-    pub(crate) device: Option<Device>,
+    pub(crate) device: Option<DeviceStats>,
 }
 
-impl Usage {
+impl ResourceUsage {
     /// Combines the usage of two servers on the same machine.
-    pub(crate) fn with(self, other: Self) -> Self {
+    pub(crate) fn combine(self, other: Self) -> Self {
         Self {
             cpu_seconds: self.cpu_seconds + other.cpu_seconds,
             load_cpu_seconds: other.load_cpu_seconds,
@@ -327,7 +326,7 @@ impl Usage {
 
 /// Cumulative counters of a block device since boot.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Device {
+pub(crate) struct DeviceStats {
     pub(crate) written_bytes: f64,
     /// Number of cache flushes. Each fsync of dirty data causes at least one.
     pub(crate) flushes: f64,
@@ -353,7 +352,7 @@ fn cpu_seconds(stat: &Path) -> Result<f64> {
     Ok((ticks(11)? + ticks(12)?) / CLOCK_TICKS_PER_SECOND)
 }
 
-fn device(dir: &Path) -> Option<Device> {
+fn device(dir: &Path) -> Option<DeviceStats> {
     let id = fs::metadata(dir).ok()?.dev();
     let stat = format!(
         "/sys/dev/block/{}:{}/stat",
@@ -363,13 +362,13 @@ fn device(dir: &Path) -> Option<Device> {
     let stat = fs::read_to_string(stat).ok()?;
     // The 7th field counts written 512-byte sectors, and the 16th counts flush requests.
     let field = |n: usize| stat.split_whitespace().nth(n)?.parse::<f64>().ok();
-    Some(Device {
+    Some(DeviceStats {
         written_bytes: field(6)? * 512.0,
         flushes: field(15)?,
     })
 }
 
-fn fresh_dir(parent: &Path, product: Product) -> Result<PathBuf> {
+fn create_server_dir(parent: &Path, product: Product) -> Result<PathBuf> {
     let parent = std::path::absolute(parent)?;
     fs::create_dir_all(&parent)
         .with_context(|| format!("failed to create directory {}", parent.display()))?;
@@ -452,7 +451,7 @@ fn config(own: Ports, others: &[Ports]) -> String {
     )
 }
 
-fn spawn(binary: &Binary, mode: Mode, dir: &Path, config: &str) -> Result<(Child, Instant)> {
+fn spawn(binary: &Binary, mode: ServerMode, dir: &Path, config: &str) -> Result<(Child, Instant)> {
     let log = File::options().create(true).append(true).open(dir.join("log"))?;
     let mut command = Command::new(&binary.path);
     command.args([
@@ -465,13 +464,13 @@ fn spawn(binary: &Binary, mode: Mode, dir: &Path, config: &str) -> Result<(Child
         config,
     ]);
     match mode {
-        Mode::Dev => command.arg("-dev"),
-        Mode::Durable => command.args(["-server", "-bootstrap-expect=1"]),
-        Mode::Guarded => command.args(["-server", "-bootstrap-expect=1", "-hcl", GUARDED]),
-        Mode::Founder => command.args(["-server", "-bootstrap-expect=3"]),
-        Mode::Newcomer => command.arg("-server"),
+        ServerMode::Dev => command.arg("-dev"),
+        ServerMode::Durable => command.args(["-server", "-bootstrap-expect=1"]),
+        ServerMode::WithAcls => command.args(["-server", "-bootstrap-expect=1", "-hcl", ACL_CONFIG]),
+        ServerMode::InitialMember => command.args(["-server", "-bootstrap-expect=3"]),
+        ServerMode::Joining => command.arg("-server"),
     };
-    if mode != Mode::Dev {
+    if mode != ServerMode::Dev {
         command.arg("-data-dir").arg(dir.join("data"));
     }
     command

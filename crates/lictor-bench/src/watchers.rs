@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::script::Keys;
-use crate::wire::{Blocking, Buffer, request};
+use crate::http::{BlockingConnection, Buffer, request};
+use crate::script::KeyRange;
 
 /// The `wait` parameter of the blocking queries, longer than any measurement.
 const WAIT: &str = "10m";
 /// Polling interval when waiting for the responses of all watchers. With blocking reads, the server would
 /// have to wake this thread 10,000 times.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Watchers numbered `0..n`, each with a blocking query on an existing key.
 pub(crate) struct Watchers {
-    connections: Vec<Blocking>,
-    keys: Keys,
+    connections: Vec<BlockingConnection>,
+    keys: KeyRange,
     /// Whether all watchers watch key 0. Otherwise watcher `n` watches key `n`.
     same_key: bool,
-    writer: Blocking,
+    writer: BlockingConnection,
     /// Receive buffer shared by all watchers, whose responses are read one at a time.
     buffer: Buffer,
     writes: u64,
@@ -29,20 +29,20 @@ pub(crate) struct Watchers {
 
 impl Watchers {
     /// Connects the watchers to `addrs` round-robin and sends their blocking queries.
-    pub(crate) fn open(addrs: &[SocketAddr], keys: Keys, same_key: bool) -> Result<Self> {
+    pub(crate) fn open(addrs: &[SocketAddr], keys: KeyRange, same_key: bool) -> Result<Self> {
         let first = addrs.first().context("no server addresses to connect to")?;
         let mut watchers = Self {
             connections: Vec::new(),
             keys,
             same_key,
-            writer: Blocking::open(*first)?,
+            writer: BlockingConnection::open(*first)?,
             buffer: Buffer::default(),
             writes: 0,
         };
         let index = watchers.newest_index()?;
         for (n, addr) in (0..keys.count).zip(addrs.iter().cycle()) {
             let mut connection =
-                Blocking::open(*addr).with_context(|| format!("failed to connect watcher {n}"))?;
+                BlockingConnection::open(*addr).with_context(|| format!("failed to connect watcher {n}"))?;
             connection.send(&watchers.query(n, index))?;
             watchers.connections.push(connection);
         }
@@ -59,9 +59,9 @@ impl Watchers {
         let target = format!("/v1/kv/{}-newest", self.keys.prefix);
         self.writes += 1;
         self.writer
-            .call(&request("PUT", &target, self.writes.to_string().as_bytes()))?;
-        let answer = self.writer.call(&request("GET", &target, b""))?;
-        answer.index.context("response has no X-Consul-Index header")
+            .round_trip(&request("PUT", &target, self.writes.to_string().as_bytes()))?;
+        let response = self.writer.round_trip(&request("GET", &target, b""))?;
+        response.index.context("response has no X-Consul-Index header")
     }
 
     fn query(&self, n: usize, index: u64) -> Vec<u8> {
@@ -71,17 +71,17 @@ impl Watchers {
 
     /// Receives the response of watcher `n`, by polling if `poll_interval` is set and with a blocking read
     /// otherwise.
-    fn take_answer(&mut self, n: usize, look_every: Option<Duration>) -> Result<()> {
+    fn receive_response(&mut self, n: usize, poll_interval: Option<Duration>) -> Result<()> {
         let connection = &mut self.connections[n];
-        let answer = match look_every {
+        let response = match poll_interval {
             None => connection.receive_with(&mut self.buffer)?,
-            Some(every) => connection.look_with(&mut self.buffer, every)?,
+            Some(interval) => connection.poll_with(&mut self.buffer, interval)?,
         };
         ensure!(
-            answer.status == 200,
+            response.status == 200,
             "blocking query of watcher {n} failed with HTTP status {}: {}",
-            answer.status,
-            answer.excerpt()
+            response.status,
+            response.excerpt()
         );
         Ok(())
     }
@@ -94,36 +94,36 @@ impl Watchers {
     /// Writes the key of watcher `n`. Returns the time from sending the write to receiving the watcher's
     /// response.
     pub(crate) fn wake_one(&mut self, n: usize) -> Result<Duration> {
-        let bytes = self.change(n);
+        let bytes = self.write_request(n);
         let sent = Instant::now();
         self.writer.send(&bytes)?;
-        self.take_answer(n, None)?;
-        let took = sent.elapsed();
-        self.take_written()?;
+        self.receive_response(n, None)?;
+        let elapsed = sent.elapsed();
+        self.receive_write_response()?;
         let index = self.newest_index()?;
         self.wait_again(n, index)?;
-        Ok(took)
+        Ok(elapsed)
     }
 
     /// Writes the key that all watchers watch. Returns the time from sending the write to receiving the last
     /// watcher's response.
     pub(crate) fn wake_all(&mut self) -> Result<Duration> {
-        let bytes = self.change(0);
+        let bytes = self.write_request(0);
         let sent = Instant::now();
         self.writer.send(&bytes)?;
         for n in 0..self.count() {
-            self.take_answer(n, Some(LOOK_EVERY))?;
+            self.receive_response(n, Some(POLL_INTERVAL))?;
         }
-        let took = sent.elapsed();
-        self.take_written()?;
+        let elapsed = sent.elapsed();
+        self.receive_write_response()?;
         let index = self.newest_index()?;
         for n in 0..self.count() {
             self.wait_again(n, index)?;
         }
-        Ok(took)
+        Ok(elapsed)
     }
 
-    fn change(&mut self, n: usize) -> Vec<u8> {
+    fn write_request(&mut self, n: usize) -> Vec<u8> {
         self.writes += 1;
         request(
             "PUT",
@@ -132,13 +132,13 @@ impl Watchers {
         )
     }
 
-    fn take_written(&mut self) -> Result<()> {
-        let answer = self.writer.receive()?;
+    fn receive_write_response(&mut self) -> Result<()> {
+        let response = self.writer.receive()?;
         ensure!(
-            answer.status == 200,
+            response.status == 200,
             "write failed with HTTP status {}: {}",
-            answer.status,
-            answer.excerpt()
+            response.status,
+            response.excerpt()
         );
         Ok(())
     }

@@ -10,21 +10,23 @@ use serde_json::{Map, Value};
 use tempfile::TempDir;
 
 use crate::args::agent::AgentArgs;
-use crate::args::raft_kv_demo::DemoArgs;
+use crate::args::raft_kv_demo::RaftKvDemoArgs;
 use crate::commands::version::VERSION;
-use crate::config::{ConfigError, DataDir, Definitions, Listen, RuntimeConfig, Sources, within_reach};
-use crate::life::{self, Control, LevelHandle, Monitors, PidFile, Watches};
-use crate::out::started_as;
+use crate::config::{
+    ConfigError, ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, connectable_addr,
+};
+use crate::lifecycle::{self, Control, LogLevelHandle, Monitors, PidFile, Watches};
+use crate::stdout::program_name;
 
 /// Time that remaining runtime tasks get to finish after the server has stopped.
-const STRAGGLERS_TIMEOUT: Duration = Duration::from_secs(1);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The HTTP address that CLI commands connect to by default.
 const DEFAULT_HTTP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8500);
 
 /// The configuration and process-level handles that a server is started with.
 #[derive(Debug)]
-pub struct Start {
+pub struct StartContext {
     /// The resolved agent configuration.
     pub config: RuntimeConfig,
     /// The data directory. It exists, and is empty on the first start.
@@ -32,18 +34,18 @@ pub struct Start {
     /// Delivers shutdown and reload requests.
     pub control: Control,
     /// Changes the log level at runtime.
-    pub log_level: LevelHandle,
+    pub log_level: LogLevelHandle,
     /// Streams log lines to clients of `/v1/agent/monitor`.
     pub monitors: Monitors,
     /// Runs the watches defined in the configuration.
     pub watches: Watches,
 }
 
-impl Start {
+impl StartContext {
     /// Starts the configured watches and announces readiness in the log, to systemd and, in development mode,
     /// on stdout. Call it once the HTTP listeners are serving.
-    pub fn ready(&self) {
-        self.watches.follow(&self.config, &self.control);
+    pub fn announce_ready(&self) {
+        self.watches.apply(&self.config, &self.control);
         for listen in &self.config.http {
             tracing::info!(address = %listen, "serving HTTP");
         }
@@ -51,13 +53,13 @@ impl Start {
             tracing::info!(address = %listen, "serving HTTPS");
         }
         if let Some(socket) = std::env::var_os("NOTIFY_SOCKET")
-            && let Err(error) = life::notify::ready(&socket)
+            && let Err(error) = lifecycle::notify::ready(&socket)
         {
             tracing::warn!(%error, "failed to notify systemd that the agent is ready");
         }
         if self.config.dev && !self.config.http.is_empty() {
             // Ignore the error: stdout may be closed.
-            let _ = io::stdout().write_all(banner(&self.config, &started_as()).as_bytes());
+            let _ = io::stdout().write_all(banner(&self.config, &program_name()).as_bytes());
         }
     }
 }
@@ -66,28 +68,28 @@ impl Start {
 /// be run as printed.
 fn banner(config: &RuntimeConfig, program: &str) -> String {
     let tcp = config.http.iter().find_map(|listen| match listen {
-        Listen::Tcp(address) => Some(within_reach(*address)),
-        Listen::Unix(_) => None,
+        ListenAddr::Tcp(address) => Some(connectable_addr(*address)),
+        ListenAddr::Unix(_) => None,
     });
-    let (base, at) = match (tcp, config.http.first()) {
+    let (base, addr_flag) = match (tcp, config.http.first()) {
         (Some(address), _) if address == DEFAULT_HTTP => (format!("http://{address}"), String::new()),
         (Some(address), _) => (format!("http://{address}"), format!(" -http-addr={address}")),
-        (None, Some(Listen::Unix(path))) => (
+        (None, Some(ListenAddr::Unix(path))) => (
             format!("--unix-socket {} http://localhost", path.display()),
             format!(" -http-addr=unix://{}", path.display()),
         ),
         (None, _) => return String::new(),
     };
-    let page = if config.ui && tcp.is_some() {
+    let ui_line = if config.ui && tcp.is_some() {
         format!("    Web UI:    {base}/ui/\n")
     } else {
         String::new()
     };
     format!(
-        "==> Lictor v{VERSION} is ready; node {:?}, development mode: nothing is kept\n{page}    \
+        "==> Lictor v{VERSION} is ready; node {:?}, development mode: data is not persisted\n{ui_line}    \
          Try:       curl -X PUT -d world {base}/v1/kv/demo/hello\n               \
          curl '{base}/v1/kv/demo/hello?raw'\n               \
-         {program} demo{at}\n",
+         {program} demo{addr_flag}\n",
         config.node_name
     )
 }
@@ -99,43 +101,43 @@ pub trait Server {
     /// # Errors
     ///
     /// Returns a one-line error for the operator that names the failure and its remedy.
-    fn run(self, start: Start) -> impl Future<Output = anyhow::Result<()>>;
+    fn run(self, context: StartContext) -> impl Future<Output = anyhow::Result<()>>;
 }
 
 impl<F, R> Server for F
 where
-    F: FnOnce(Start) -> R,
+    F: FnOnce(StartContext) -> R,
     R: Future<Output = anyhow::Result<()>>,
 {
-    fn run(self, start: Start) -> impl Future<Output = anyhow::Result<()>> {
-        self(start)
+    fn run(self, context: StartContext) -> impl Future<Output = anyhow::Result<()>> {
+        self(context)
     }
 }
 
 /// Runs the agent. Returns exit code 0 after a graceful shutdown and 1 on error.
-pub(crate) fn run<S: Server>(args: AgentArgs, definitions: Definitions, server: S) -> ExitCode {
+pub(crate) fn run<S: Server>(args: AgentArgs, definitions: DefinitionValidators, server: S) -> ExitCode {
     let mut sources = args.into_sources();
     sources.environment = environment();
-    sources.definitions = Some(definitions);
+    sources.validators = Some(definitions);
     let config = sources.load().map_err(Into::into);
-    code(config.and_then(|config| try_run(sources, config, server)))
+    exit_code(config.and_then(|config| try_run(sources, config, server)))
 }
 
 /// Runs the agent as a Raft-KV-Demo node. Returns the same exit codes as [`run`].
-pub(crate) fn run_demo<S: Server>(args: DemoArgs, server: S) -> ExitCode {
-    code(
+pub(crate) fn run_demo<S: Server>(args: RaftKvDemoArgs, server: S) -> ExitCode {
+    exit_code(
         args.into_sources()
             .map_err(Into::into)
             .and_then(|(sources, demo)| {
                 let mut config = sources.load()?;
-                config.demo = Some(demo);
+                config.raft_kv_demo = Some(demo);
                 try_run(sources, config, server)
             }),
     )
 }
 
-fn code(stopped: anyhow::Result<()>) -> ExitCode {
-    match stopped {
+fn exit_code(result: anyhow::Result<()>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("==> {error:#}");
@@ -144,26 +146,26 @@ fn code(stopped: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-fn try_run<S: Server>(sources: Sources, config: RuntimeConfig, server: S) -> anyhow::Result<()> {
+fn try_run<S: Server>(sources: ConfigSources, config: RuntimeConfig, server: S) -> anyhow::Result<()> {
     let monitors = Monitors::default();
-    let log_level = life::start_logging(&config.log, &monitors)?;
-    life::abort_on_panic();
+    let log_level = lifecycle::start_logging(&config.log, &monitors)?;
+    lifecycle::abort_on_panic();
     tracing::info!(
         version = VERSION,
         node = config.node_name,
         datacenter = config.datacenter,
         "starting agent"
     );
-    warn_of_gaps(&config);
+    log_config_warnings(&config);
     let (data_dir, temporary) = open_data_dir(&config)?;
     let pid_file = config.pid_file.as_deref().map(PidFile::create).transpose()?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let stopped = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let control = Control::new(sources);
-        life::watch_signals(control.handle(), &config)?;
+        lifecycle::watch_signals(control.handle(), &config)?;
         server
-            .run(Start {
+            .run(StartContext {
                 config,
                 data_dir,
                 control,
@@ -173,10 +175,10 @@ fn try_run<S: Server>(sources: Sources, config: RuntimeConfig, server: S) -> any
             })
             .await
     });
-    runtime.shutdown_timeout(STRAGGLERS_TIMEOUT);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     drop((pid_file, temporary));
     tracing::info!("agent stopped");
-    stopped
+    result
 }
 
 /// Returns the settings from environment variables, keyed by configuration key.
@@ -189,9 +191,9 @@ fn environment() -> Map<String, Value> {
 }
 
 /// Logs the configuration keys that are ignored, and other configuration warnings.
-fn warn_of_gaps(config: &RuntimeConfig) {
-    if !config.absent_keys.is_empty() {
-        let keys = config.absent_keys.join(", ");
+fn log_config_warnings(config: &RuntimeConfig) {
+    if !config.unsupported_keys.is_empty() {
+        let keys = config.unsupported_keys.join(", ");
         tracing::warn!(
             keys,
             "ignoring configuration keys for Consul features that Lictor does not implement"
@@ -204,7 +206,7 @@ fn warn_of_gaps(config: &RuntimeConfig) {
 
 fn open_data_dir(config: &RuntimeConfig) -> Result<(PathBuf, Option<TempDir>), ConfigError> {
     match &config.data_dir {
-        DataDir::Kept(path) => match std::fs::create_dir_all(path) {
+        DataDir::Persistent(path) => match std::fs::create_dir_all(path) {
             Ok(()) => Ok((path.clone(), None)),
             Err(error) => Err(ConfigError::Invalid(format!(
                 "data_dir: failed to create directory {}: {error}",
@@ -212,7 +214,7 @@ fn open_data_dir(config: &RuntimeConfig) -> Result<(PathBuf, Option<TempDir>), C
             ))),
         },
         DataDir::Temporary => match tempfile::Builder::new().prefix("lictor-dev-").tempdir() {
-            Ok(folder) => Ok((folder.path().to_owned(), Some(folder))),
+            Ok(dir) => Ok((dir.path().to_owned(), Some(dir))),
             Err(error) => Err(ConfigError::Invalid(format!(
                 "-dev: failed to create a temporary directory: {error}"
             ))),

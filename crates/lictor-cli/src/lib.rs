@@ -16,8 +16,8 @@ mod args;
 mod client;
 mod commands;
 pub mod config;
-mod life;
-mod out;
+mod lifecycle;
+mod stdout;
 #[cfg(test)]
 mod testing;
 
@@ -29,58 +29,60 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _};
 
-pub use agent::{Server, Start};
+pub use agent::{Server, StartContext};
 pub use args::recover::RecoverArgs;
-pub use client::membership::ask_to_join;
+pub use client::join::request_join;
 pub use commands::version::{CONSUL_VERSION, VERSION};
-pub use life::{Control, Handle, Leave, LevelHandle, LogFile, Monitors, Reload, Watches};
+pub use lifecycle::{
+    Control, ControlHandle, Leave, LogFile, LogLevelHandle, Monitors, ReloadRequest, Watches,
+};
 
 use args::{Cli, Command};
-use commands::{Exit, Failure, Ui};
-use config::Definitions;
-use out::Out;
+use commands::{CommandError, ExitCodeResult, Ui};
+use config::DefinitionValidators;
+use stdout::PipeWriter;
 
 /// Consul's exit code for an unknown command.
-const NO_SUCH_COMMAND: u8 = 127;
+const EXIT_UNKNOWN_COMMAND: u8 = 127;
 /// The subcommand that runs if the binary is invoked under this name.
 const RAFT_KV_DEMO: &str = "raft-kv-demo";
 
 /// The getting-started text, printed if the binary is run without arguments.
-const FIRST_STEPS: &str = "\
-A key-value, lock and session server that speaks Consul's HTTP API.
+const GETTING_STARTED: &str = "\
+A key-value, lock and session server compatible with Consul's HTTP API.
 
-To try it:
-  lictor agent -dev                 run a server that keeps nothing, with a page at http://127.0.0.1:8500/ui/
-  lictor demo                       give it something to look at
+Try it out:
+  lictor agent -dev                 run an in-memory server with a web UI at http://127.0.0.1:8500/ui/
+  lictor demo                       fill the server with sample data
   lictor kv put app/color blue      write a key
-  lictor kv get app/color           read it
+  lictor kv get app/color           read the key
   lictor lock jobs/nightly ./job    run a command while holding a lock
   lictor watch -type=key -key=app/color cat
 
-To run it:
-  lictor init                       write a configuration that is closed to strangers
+Run it in production:
+  lictor init                       generate a secure cluster configuration
   lictor agent -config-dir=/etc/lictor
-  lictor members                    list the servers and agents
-  lictor snapshot save all.snap     save everything
+  lictor members                    list the servers and client agents
+  lictor snapshot save all.snap     save a snapshot of the cluster state
 
-`lictor -h` lists all commands, `lictor COMMAND -h` the flags of one.
+Run `lictor -h` to list all commands, or `lictor COMMAND -h` for the flags of a command.
 ";
 
 /// The function that implements `recover`. It writes its report to the given writer.
-pub type Recover = fn(&RecoverArgs, &mut dyn Write) -> anyhow::Result<()>;
+pub type RecoverFn = fn(&RecoverArgs, &mut dyn Write) -> anyhow::Result<()>;
 
 /// Runs the CLI. `agent` runs `server`, `recover` operates on data directories, and the other commands are
 /// clients of an agent. `validators` checks the service and check definitions in configuration files.
 pub fn main<S: Server>(
     arguments: impl IntoIterator<Item = OsString>,
-    definitions: Definitions,
+    validators: DefinitionValidators,
     server: S,
-    recover: Recover,
+    recover: RecoverFn,
 ) -> ExitCode {
     match parse(arguments) {
         Ok(Cli {
             command: Command::Agent(args),
-        }) => agent::run(*args, definitions, server),
+        }) => agent::run(*args, validators, server),
         Ok(Cli {
             command: Command::RaftKvDemo(args),
         }) => agent::run_demo(*args, server),
@@ -94,23 +96,23 @@ pub fn main<S: Server>(
                 ExitCode::FAILURE
             }
         },
-        Ok(cli) => client_command(cli.command, definitions),
+        Ok(cli) => client_command(cli.command, validators),
         Err(usage) => usage.print(),
     }
 }
 
-fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, Usage> {
-    let mut command = args::argv::with_go_switches(Cli::command());
+fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, UsageError> {
+    let mut command = args::argv::with_go_flag_syntax(Cli::command());
     command.build();
-    let arguments = args::argv::normalise(&command, under_own_name(arguments));
+    let arguments = args::argv::normalize(&command, insert_multicall_command(arguments));
     let known = arguments
         .iter()
         .skip(1)
-        .any(|word| command.find_subcommand(word).is_some());
+        .any(|arg| command.find_subcommand(arg).is_some());
     command
         .try_get_matches_from(arguments)
         .and_then(|matches| Cli::from_arg_matches(&matches))
-        .map_err(|error| Usage {
+        .map_err(|error| UsageError {
             error,
             known_command: known,
         })
@@ -118,7 +120,7 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, Usage> {
 
 /// Inserts the `raft-kv-demo` subcommand if the binary was invoked under that name, for example through a
 /// symlink.
-fn under_own_name(arguments: impl IntoIterator<Item = OsString>) -> impl Iterator<Item = OsString> {
+fn insert_multicall_command(arguments: impl IntoIterator<Item = OsString>) -> impl Iterator<Item = OsString> {
     let mut arguments = arguments.into_iter();
     let program = arguments.next();
     let name = program.as_deref().map(Path::new).and_then(Path::file_name);
@@ -128,19 +130,19 @@ fn under_own_name(arguments: impl IntoIterator<Item = OsString>) -> impl Iterato
 
 /// A command line that does not run a command, because it is invalid or requests help.
 #[derive(Debug)]
-struct Usage {
+struct UsageError {
     error: clap::Error,
     /// Whether the command line names an existing command.
     known_command: bool,
 }
 
-impl Usage {
+impl UsageError {
     /// Prints the help or usage error and returns the exit code. Requested help goes to stdout and is a
     /// success.
     fn print(&self) -> ExitCode {
         // Ignore the error: the output may be closed.
-        let _ = if self.nothing_asked() {
-            io::stderr().write_all(FIRST_STEPS.as_bytes())
+        let _ = if self.has_no_command() {
+            io::stderr().write_all(GETTING_STARTED.as_bytes())
         } else {
             self.error.print()
         };
@@ -148,7 +150,7 @@ impl Usage {
     }
 
     /// Returns whether the binary was run without a command.
-    fn nothing_asked(&self) -> bool {
+    fn has_no_command(&self) -> bool {
         let missing = clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
         self.error.kind() == missing && !self.known_command
     }
@@ -157,14 +159,14 @@ impl Usage {
         match self.error.kind() {
             clap::error::ErrorKind::DisplayHelp => 0,
             _ if self.known_command => 1,
-            _ => NO_SUCH_COMMAND,
+            _ => EXIT_UNKNOWN_COMMAND,
         }
     }
 }
 
-fn client_command(command: Command, definitions: Definitions) -> ExitCode {
-    let reader_gone = Cell::new(false);
-    let mut stdout = Out::new(io::stdout().lock(), &reader_gone);
+fn client_command(command: Command, validators: DefinitionValidators) -> ExitCode {
+    let broken_pipe = Cell::new(false);
+    let mut stdout = PipeWriter::new(io::stdout().lock(), &broken_pipe);
     let (mut stderr, mut stdin) = (io::stderr().lock(), io::stdin().lock());
     let mut ui = Ui {
         out: BufWriter::new(&mut stdout),
@@ -172,13 +174,13 @@ fn client_command(command: Command, definitions: Definitions) -> ExitCode {
         input: &mut stdin,
         env: &|name| std::env::var_os(name),
         interactive: io::stderr().is_terminal(),
-        definitions: Some(definitions),
+        definitions: Some(validators),
     };
     let exit = run_client_command(command, &mut ui);
     // Flush even after a failure, because the partial output is still valid.
-    let exit = ui.out.flush().map_err(Failure::from).and(exit);
+    let exit = ui.out.flush().map_err(CommandError::from).and(exit);
     match exit {
-        _ if reader_gone.get() => ExitCode::from(out::READER_GONE),
+        _ if broken_pipe.get() => ExitCode::from(stdout::EXIT_BROKEN_PIPE),
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             // The error cannot be reported if stderr is closed.
@@ -190,7 +192,7 @@ fn client_command(command: Command, definitions: Definitions) -> ExitCode {
 
 /// Runs a client command on the calling thread. Connections and session renewals run on a worker thread, so
 /// that a stalled disk or a slow reader of stdout cannot cause a lock to be lost.
-fn run_client_command(command: Command, ui: &mut Ui<'_>) -> Exit {
+fn run_client_command(command: Command, ui: &mut Ui<'_>) -> ExitCodeResult {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -201,7 +203,7 @@ fn run_client_command(command: Command, ui: &mut Ui<'_>) -> Exit {
     exit
 }
 
-async fn dispatch(command: Command, ui: &mut Ui<'_>) -> Exit {
+async fn dispatch(command: Command, ui: &mut Ui<'_>) -> ExitCodeResult {
     match command {
         Command::Acl(command) => commands::acl::run(command, ui).await,
         Command::Catalog(command) => commands::catalog::run(command, ui).await,
@@ -210,15 +212,15 @@ async fn dispatch(command: Command, ui: &mut Ui<'_>) -> Exit {
         Command::Demo(args) => commands::demo::run(&args, ui).await,
         Command::Doctor(args) => return Box::pin(commands::doctor::run(*args, ui)).await,
         Command::Event(args) => commands::event::run(args, ui).await,
-        Command::Exec(_) => commands::node::exec(),
-        Command::ForceLeave(args) => commands::cluster::force_leave(&args, ui).await,
-        Command::Info(args) => commands::node::info(&args, ui).await,
+        Command::Exec(_) => commands::agent_admin::exec(),
+        Command::ForceLeave(args) => commands::membership::force_leave(&args, ui).await,
+        Command::Info(args) => commands::agent_admin::info(&args, ui).await,
         Command::Init(args) => commands::init::run(&args, ui),
-        Command::Join(args) => commands::cluster::join(&args, ui).await,
+        Command::Join(args) => commands::membership::join(&args, ui).await,
         Command::Keygen => commands::keygen::run(ui),
         Command::Keyring(args) => commands::keyring::run(&args, ui).await,
         Command::Kv(command) => commands::kv::run(command, ui).await,
-        Command::Leave(args) => commands::cluster::leave(&args, ui).await,
+        Command::Leave(args) => commands::membership::leave(&args, ui).await,
         Command::Lock(args) => return commands::lock::run(*args, ui).await,
         Command::Login(args) => commands::login::login(&args, ui).await,
         Command::Logout(args) => commands::login::logout(&args, ui).await,
@@ -228,7 +230,7 @@ async fn dispatch(command: Command, ui: &mut Ui<'_>) -> Exit {
         Command::Mirror(args) => return commands::mirror::run(*args, ui).await,
         Command::Monitor(args) => commands::monitor::run(&args, ui).await,
         Command::Operator(command) => commands::operator::run(command, ui).await,
-        Command::Reload(args) => commands::node::reload(&args, ui).await,
+        Command::Reload(args) => commands::agent_admin::reload(&args, ui).await,
         Command::Rtt(args) => commands::rtt::run(&args, ui).await,
         Command::Services(command) => commands::services::run(command, ui).await,
         Command::Session(command) => commands::session::run(command, ui).await,
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_codes_of_usage_errors_are_consuls() {
+    fn usage_error_exit_codes_match_consul() {
         for (line, expected) in [
             ("lictor", 127),
             ("lictor nope", 127),
@@ -273,17 +275,17 @@ mod tests {
     }
 
     #[test]
-    fn without_a_word_the_first_steps_are_shown_and_each_can_be_taken() {
+    fn no_arguments_prints_getting_started_and_each_example_parses() {
         let usage = parse(["lictor".into()]).expect_err("a missing command should be a usage error");
-        assert!(usage.nothing_asked());
+        assert!(usage.has_no_command());
         let usage =
             parse(["lictor".into(), "kv".into()]).expect_err("a missing subcommand should be a usage error");
         assert!(
-            !usage.nothing_asked(),
+            !usage.has_no_command(),
             "`lictor kv` should print the help of kv, not the getting-started text"
         );
 
-        let steps = FIRST_STEPS.lines().filter_map(|line| line.strip_prefix("  "));
+        let steps = GETTING_STARTED.lines().filter_map(|line| line.strip_prefix("  "));
         for step in steps {
             // Two spaces separate the command from its explanation.
             let line = step
@@ -297,18 +299,18 @@ mod tests {
 
     /// Returns the full names of all runnable commands, such as `operator raft list-peers`.
     fn commands() -> Vec<String> {
-        fn below(command: &clap::Command, path: &str, found: &mut Vec<String>) {
+        fn collect_commands(command: &clap::Command, path: &str, found: &mut Vec<String>) {
             for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
                 let path = format!("{path}{}", sub.get_name());
                 if sub.has_subcommands() {
-                    below(sub, &format!("{path} "), found);
+                    collect_commands(sub, &format!("{path} "), found);
                 } else {
                     found.push(path);
                 }
             }
         }
         let mut found = Vec::new();
-        below(&Cli::command(), "", &mut found);
+        collect_commands(&Cli::command(), "", &mut found);
         found
     }
 
@@ -319,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_on_compatibility_lists_every_command_and_no_other() {
+    fn compatibility_docs_list_exactly_the_existing_commands() {
         let page = page("compatibility.md");
         let table = page
             .split("| command | state |\n")
@@ -333,25 +335,26 @@ mod tests {
             .collect();
         listed.sort();
 
-        let mut there = commands();
-        there.sort();
-        assert_eq!(listed, there);
+        let mut actual = commands();
+        actual.sort();
+        assert_eq!(listed, actual);
     }
 
     #[test]
-    fn the_page_on_the_command_line_shows_every_command() {
+    fn cli_docs_mention_every_command() {
         let page = page("cli.md");
         for command in commands().iter().filter(|command| *command != "exec") {
-            let shown = page.contains(&format!("lictor {command}")) || page.contains(&format!("`{command}"));
+            let is_mentioned =
+                page.contains(&format!("lictor {command}")) || page.contains(&format!("`{command}"));
             // A command such as `set-config` may be mentioned by its last word only, next to a related
             // command.
             let last = command.rsplit(' ').next().unwrap_or_default();
-            assert!(shown || page.contains(&format!("`{last}`")), "{command}");
+            assert!(is_mentioned || page.contains(&format!("`{last}`")), "{command}");
         }
     }
 
     #[test]
-    fn every_command_line_that_harnesses_use_is_understood() {
+    fn command_lines_used_by_test_harnesses_parse() {
         for line in [
             "consul version -format=json",
             "consul agent -config-file a.json -config-file=b.json",

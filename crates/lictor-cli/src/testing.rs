@@ -9,42 +9,42 @@ use crate::commands::Ui;
 
 /// The observed behaviour of one command.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Ran {
+pub(crate) struct CommandRun {
     /// The requests that the command sent, each as `METHOD target body`.
-    pub(crate) asked: Vec<String>,
+    pub(crate) requests: Vec<String>,
     pub(crate) out: String,
     /// Output on stderr, excluding the failure message.
     pub(crate) err: String,
     /// The exit code, which is 1 if the command failed.
     pub(crate) code: u8,
     /// The failure message, or `None` if the command did not fail.
-    pub(crate) failed: Option<String>,
+    pub(crate) failure: Option<String>,
 }
 
 /// Runs `line` against a server that returns `responses`, one (status, body) pair per request. Arguments are
 /// separated by spaces, and `_` stands for an empty argument.
-pub(crate) fn run(line: &str, stdin: &str, answers: &[(u16, &str)]) -> Ran {
+pub(crate) fn run(line: &str, stdin: &str, responses: &[(u16, &str)]) -> CommandRun {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a port");
     let address = listener
         .local_addr()
         .expect("failed to get the listener's address")
         .to_string();
-    let answers: Vec<_> = answers
+    let responses: Vec<_> = responses
         .iter()
         .map(|(status, body)| (*status, (*body).to_owned()))
         .collect();
-    let (asked, requests) = mpsc::channel();
+    let (requests_tx, requests) = mpsc::channel();
     let server = std::thread::spawn(move || {
-        if !answers.is_empty() {
+        if !responses.is_empty() {
             let (stream, _) = listener.accept().expect("failed to accept a connection");
-            serve(stream, &answers, &asked);
+            serve(stream, &responses, &requests_tx);
         }
     });
 
-    let words = line
+    let argv = line
         .split(' ')
-        .map(|word| OsString::from(if word == "_" { "" } else { word }));
-    let command = crate::parse(words).expect("command line should parse").command;
+        .map(|arg| OsString::from(if arg == "_" { "" } else { arg }));
+    let command = crate::parse(argv).expect("command line should parse").command;
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let mut input = Cursor::new(stdin.as_bytes().to_vec());
     let env = |name: &str| (name == "CONSUL_HTTP_ADDR").then(|| OsString::from(&address));
@@ -63,19 +63,19 @@ pub(crate) fn run(line: &str, stdin: &str, answers: &[(u16, &str)]) -> Ran {
     // Unblock the server's `accept` if the command sent no request.
     let _ = TcpStream::connect(&address);
     server.join().expect("mock server thread panicked");
-    Ran {
-        asked: requests.into_iter().collect(),
+    CommandRun {
+        requests: requests.into_iter().collect(),
         out: String::from_utf8_lossy(&out).into_owned(),
         err: String::from_utf8_lossy(&err).into_owned(),
         code: *exit.as_ref().unwrap_or(&1),
-        failed: exit.err().map(|failure| failure.0),
+        failure: exit.err().map(|failure| failure.0),
     }
 }
 
-fn serve(stream: TcpStream, answers: &[(u16, String)], asked: &mpsc::Sender<String>) {
+fn serve(stream: TcpStream, responses: &[(u16, String)], requests_tx: &mpsc::Sender<String>) {
     let mut reader = BufReader::new(stream.try_clone().expect("failed to clone the stream"));
     let mut writer = stream;
-    for (status, answer) in answers {
+    for (status, response_body) in responses {
         let mut first = String::new();
         if reader
             .read_line(&mut first)
@@ -102,20 +102,20 @@ fn serve(stream: TcpStream, answers: &[(u16, String)], asked: &mpsc::Sender<Stri
             .expect("failed to read the request body");
         let target = first.trim().trim_end_matches(" HTTP/1.1");
         let request = format!("{target} {}", String::from_utf8_lossy(&body));
-        asked
+        requests_tx
             .send(request.trim_end().to_owned())
             .expect("the test should be receiving requests");
         let location = if *status == 307 {
-            format!("Location: {answer}\r\n")
+            format!("Location: {response_body}\r\n")
         } else {
             String::new()
         };
         let head = format!(
             "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n{location}\r\n",
-            answer.len()
+            response_body.len()
         );
         writer
-            .write_all(format!("{head}{answer}").as_bytes())
+            .write_all(format!("{head}{response_body}").as_bytes())
             .expect("failed to write the response");
     }
 }

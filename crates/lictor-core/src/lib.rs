@@ -17,22 +17,25 @@
 //! Only the [`Timers`] are shared with other threads. A session renewal or a lock-delay check is a single
 //! lookup there, which is much cheaper than waking the Raft thread.
 
-mod convoy;
-mod gate;
-mod io;
-mod keeper;
-mod pins;
-mod roster;
+mod autopilot;
+mod event;
+mod health;
+mod membership;
+mod proposal_batcher;
+mod read_index;
 mod server;
-mod signs;
+mod snapshot_pins;
 mod timers;
 
-pub use gate::Proof;
-pub use io::{Action, Asker, Event, Moment, ProposeError, Reign, Role};
-pub use keeper::{Autopilot, Joiner, TAKEN_OUT, deregistration, renewed};
-pub use roster::{Roster, address};
-pub use server::Server;
-pub use signs::{
-    ALIVE_WITHIN, DEAD_AFTER, HEALTH_CHECK, Heard, Nodes, Signs, Survey, client_agents, former_servers,
+pub use autopilot::{
+    AddMemberRequest, AutopilotConfig, REMOVED_BY_OPERATOR, deregister_command, updated_member,
 };
+pub use event::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
+pub use health::{
+    ALIVE_WITHIN, AutopilotInput, ClusterHealth, DEAD_AFTER, HEALTH_CHECK, LastContacts, MonitoredNodes,
+    client_agents, former_servers,
+};
+pub use membership::{ClusterMembership, address};
+pub use read_index::ReadPolicy;
+pub use server::Server;
 pub use timers::Timers;

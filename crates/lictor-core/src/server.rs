@@ -11,85 +11,88 @@ use std::time::Duration;
 
 use lictor_proto::v1::SnapshotDescriptor;
 use lictor_proto::{Command, LogIndex, MonoTime, RaftId};
-use lictor_raft::{Core, Input, LogReader, Output, Proposal, ProposalId, ReadId, RoleChange, Why};
+use lictor_raft::{Core, Input, LogReader, Output, Proposal, ProposalId, ReadId, RejectReason, RoleChange};
 use prost::Message as _;
 
-use crate::convoy::{Ahead, Convoy};
-use crate::gate::Gate;
-use crate::keeper::{self, Keeper, Plan};
-use crate::pins::Pins;
-use crate::{Action, Event, Joiner, Moment, Proof, ProposeError, Reign, Role, Roster, Signs, Survey, Timers};
+use crate::autopilot::{self, Autopilot, AutopilotPlan};
+use crate::proposal_batcher::{InflightStatus, ProposalBatcher};
+use crate::read_index::ReadIndexQueue;
+use crate::snapshot_pins::SnapshotPins;
+use crate::{
+    Action, AddMemberRequest, AutopilotInput, ClusterHealth, ClusterMembership, Event, LeadershipEpoch,
+    ProposeError, ReadPolicy, Role, StepContext, Timers,
+};
 
 /// Delay before the leader sends followers a new commit index in a message of its own. It is longer than a
 /// client typically takes to send its next write, which carries the commit index for free.
-const LULL: Duration = Duration::from_micros(500);
+const COMMIT_NOTIFY_DELAY: Duration = Duration::from_micros(500);
 /// Size at which a batch of client proposals is full. A larger fsync could take long enough for the disk to
 /// appear stalled.
 const BATCH_BYTES: usize = 4 << 20;
 /// Maximum time that a shutdown waits for in-flight proposals.
-const STOP_WAIT: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time that a leader waits for a leadership transfer during shutdown.
-const HAND_OVER_WAIT: Duration = Duration::from_secs(3);
+const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between autopilot runs.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const AUTOPILOT_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before retrying work that is due but blocked, unless an event arrives first.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time after which a leader with a full disk transfers leadership, since another server may have free space.
 /// If all disks are full, leadership rotates at this interval.
-const FULL_LEADS_FOR: Duration = Duration::from_secs(5);
+const DISK_FULL_TRANSFER_AFTER: Duration = Duration::from_secs(5);
 /// Maximum size of the leader's own unapplied proposals, such as expiries. At the limit, further expiries
 /// wait. This budget is separate from that of clients, so that heavy write load cannot delay the release of
 /// locks.
-const OWN_BYTES: usize = 4 << 20;
+const INTERNAL_BYTES_MAX: usize = 4 << 20;
 /// Minimum size that each internal proposal counts against `INTERNAL_BYTES_MAX`.
-const OWN_ENTRY_BYTES: usize = 4 << 10;
+const INTERNAL_ENTRY_BYTES_MIN: usize = 4 << 10;
 /// ID shared by all internal proposals. No caller waits for their results.
-const UNHEARD: ProposalId = ProposalId(u64::MAX);
+const INTERNAL_PROPOSAL_ID: ProposalId = ProposalId(u64::MAX);
 
 /// The I/O-free state machine of one server in a cluster.
 pub struct Server<R: LogReader> {
     raft: Core<R>,
     timers: Arc<Timers>,
     /// Membership as of the last applied membership change.
-    roster: Arc<Roster>,
+    membership: Arc<ClusterMembership>,
     now: Duration,
     is_disk_full: bool,
     tick: Duration,
     next_tick: Duration,
     /// Time at which to send followers the latest commit index, unless another message carries it first.
-    lull: Option<Duration>,
+    commit_notify_at: Option<Duration>,
     /// End of the leader lease, before which no other server can become leader.
     lease: Option<MonoTime>,
     role: Role,
     /// Index of the first entry of this server's term, while it is the leader.
     no_op: Option<LogIndex>,
-    reign: Reign,
-    duties: Duties,
+    epoch: LeadershipEpoch,
+    leader_state: LeaderState,
     /// Whether the local state failed the consistency check and is being fetched from another server.
-    is_wrong: bool,
-    stops_since: Option<Duration>,
-    convoy: Convoy,
-    gate: Gate,
-    pins: Pins,
+    is_resyncing: bool,
+    stopping_since: Option<Duration>,
+    batcher: ProposalBatcher,
+    read_index: ReadIndexQueue,
+    pins: SnapshotPins,
     outputs: Vec<Output>,
     actions: Vec<Action>,
 }
 
 /// Leader-only state, reset at each new leadership epoch.
 #[derive(Debug, Default)]
-struct Duties {
+struct LeaderState {
     /// Whether [`Action::ArmTimers`] has been emitted.
-    has_begun: bool,
+    is_arm_requested: bool,
     /// The in-flight ReadIndex request that verifies leadership. `is_confirmed` is set when it succeeds.
-    round: Option<ReadId>,
+    verify_request: Option<ReadId>,
     is_confirmed: bool,
     /// Last index and size in bytes of each unapplied batch of internal proposals.
-    own: VecDeque<(LogIndex, usize)>,
-    keeper: Keeper,
+    internal_batches: VecDeque<(LogIndex, usize)>,
+    autopilot: Autopilot,
     /// Time of the next autopilot run, and the index that must be applied before it. `None` while a run is in
     /// progress.
-    look: Option<(Duration, LogIndex)>,
-    wakes_at: Option<Duration>,
+    next_autopilot_run: Option<(Duration, LogIndex)>,
+    next_deadline: Option<Duration>,
 }
 
 impl<R: LogReader> Server<R> {
@@ -98,29 +101,29 @@ impl<R: LogReader> Server<R> {
     pub fn new(
         raft: Core<R>,
         tick: Duration,
-        roster: Arc<Roster>,
+        membership: Arc<ClusterMembership>,
         timers: Arc<Timers>,
         now: Duration,
     ) -> Self {
         Self {
             raft,
             timers,
-            roster,
+            membership,
             now,
             is_disk_full: false,
             tick,
             next_tick: now + tick,
-            lull: None,
+            commit_notify_at: None,
             lease: None,
             role: Role::NoLeader,
             no_op: None,
-            reign: Reign::default(),
-            duties: Duties::default(),
-            is_wrong: false,
-            stops_since: None,
-            convoy: Convoy::default(),
-            gate: Gate::default(),
-            pins: Pins::default(),
+            epoch: LeadershipEpoch::default(),
+            leader_state: LeaderState::default(),
+            is_resyncing: false,
+            stopping_since: None,
+            batcher: ProposalBatcher::default(),
+            read_index: ReadIndexQueue::default(),
+            pins: SnapshotPins::default(),
             outputs: Vec::new(),
             actions: Vec::new(),
         }
@@ -139,144 +142,156 @@ impl<R: LogReader> Server<R> {
     /// # Panics
     ///
     /// Panics if the Raft [`Core`] panics while handling an input.
-    pub fn turn(
+    pub fn step(
         &mut self,
         events: impl IntoIterator<Item = Event>,
-        moment: Moment<'_>,
+        context: StepContext<'_>,
         actions: &mut Vec<Action>,
     ) {
         std::mem::swap(&mut self.actions, actions);
-        (self.now, self.is_disk_full) = (moment.now, moment.is_disk_full);
-        self.raft.set_no_room(moment.is_disk_full);
+        (self.now, self.is_disk_full) = (context.now, context.is_disk_full);
+        self.raft.set_disk_full(context.is_disk_full);
         if self.now >= self.next_tick {
             self.tick();
         }
         for event in events {
-            self.take(event);
+            self.handle_event(event);
         }
-        self.lead(moment);
-        for proof in [Proof::Lease, Proof::Quorum] {
-            if let Some(id) = self.gate.begin(proof) {
-                self.actions.push(Action::Round(id, proof));
-                let leased = proof == Proof::Lease;
-                self.step(Input::ReadIndex { id, leased });
+        self.run_leader_tasks(context);
+        for policy in [ReadPolicy::LeaseRead, ReadPolicy::ReadIndex] {
+            if let Some(id) = self.read_index.start(policy) {
+                self.actions.push(Action::ReadIndexStarted(id, policy));
+                let leased = policy == ReadPolicy::LeaseRead;
+                self.step_raft(Input::ReadIndex {
+                    id,
+                    allow_lease: leased,
+                });
             }
         }
-        self.propose();
+        self.flush_proposals();
         // Send the commit index separately only if no proposal has carried it.
-        if self.lull.is_some_and(|lull| self.now >= lull) && self.raft.owes_commit() {
-            self.step(Input::Lull);
+        if self
+            .commit_notify_at
+            .is_some_and(|commit_notify_at| self.now >= commit_notify_at)
+            && self.raft.has_unsent_commit()
+        {
+            self.step_raft(Input::Idle);
         }
-        self.lull = self
+        self.commit_notify_at = self
             .raft
-            .owes_commit()
-            .then(|| self.lull.unwrap_or(self.now + LULL));
+            .has_unsent_commit()
+            .then(|| self.commit_notify_at.unwrap_or(self.now + COMMIT_NOTIFY_DELAY));
         std::mem::swap(&mut self.actions, actions);
     }
 
     /// Returns the time, on the clock of [`StepContext::now`], at which to call [`Self::step`] again if no
     /// event arrives first.
-    pub fn wakes_at(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Duration> {
         // A server without peers needs no ticks.
-        let tick = (!self.raft.is_alone()).then_some(self.next_tick);
-        let stop = self.stops_since.map(|since| since + STOP_WAIT);
+        let tick = (!self.raft.is_only_member()).then_some(self.next_tick);
+        let stop = self.stopping_since.map(|since| since + SHUTDOWN_TIMEOUT);
         let all = [
             tick,
             stop,
-            self.lull,
-            self.convoy.leaves_at(),
-            self.duties.wakes_at,
+            self.commit_notify_at,
+            self.batcher.flush_deadline(),
+            self.leader_state.next_deadline,
         ];
         all.into_iter().flatten().min()
     }
 
     /// Returns whether shutdown is complete: leadership has been transferred and every local proposal has a
     /// result, or the shutdown has timed out.
-    pub fn is_over(&self) -> bool {
-        let Some(since) = self.stops_since else {
+    pub fn is_stopped(&self) -> bool {
+        let Some(since) = self.stopping_since else {
             return false;
         };
         let status = self.raft.status();
-        let hands_over = status.is_leader && !self.raft.is_sole_voter() && self.now < since + HAND_OVER_WAIT;
+        let should_transfer =
+            status.is_leader && !self.raft.is_sole_voter() && self.now < since + SHUTDOWN_TRANSFER_TIMEOUT;
         // Unapplied entries are applied after the restart, so stopping early affects only clients that are
         // waiting for a result.
-        let has_pending = self.raft.pending() > 0 || self.convoy.leaves_at().is_some();
+        let has_pending = self.raft.pending_proposals() > 0 || self.batcher.flush_deadline().is_some();
         let is_done = !has_pending && (status.applied >= status.last || !status.is_leader);
-        self.now >= since + STOP_WAIT || !hands_over && is_done
+        self.now >= since + SHUTDOWN_TIMEOUT || !should_transfer && is_done
     }
 
     fn millis(&self) -> MonoTime {
-        MonoTime::of(self.now)
+        MonoTime::from_elapsed(self.now)
     }
 
     fn tick(&mut self) {
-        self.step(Input::Tick);
+        self.step_raft(Input::Tick);
         // Missed ticks are not replayed: a stalled leader must not mistake its own stall for unresponsive
         // followers.
         self.next_tick = self.now + self.tick;
-        if let Some(view) = self.pins.late(self.now) {
-            self.take(Event::Fetched(view, false));
+        if let Some(snapshot_id) = self.pins.find_expired(self.now) {
+            self.handle_event(Event::SnapshotFetchFinished(snapshot_id, false));
         }
         // Retry the leadership transfer in case the previous attempt failed.
-        let hands_over = self
-            .stops_since
-            .is_some_and(|since| self.now < since + HAND_OVER_WAIT);
-        if hands_over && !self.raft.is_handing_over() {
+        let should_transfer = self
+            .stopping_since
+            .is_some_and(|since| self.now < since + SHUTDOWN_TRANSFER_TIMEOUT);
+        if should_transfer && !self.raft.is_transferring_leadership() {
             self.transfer(None);
         }
     }
 
-    fn take(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Raft(input) => self.step(input),
-            Event::Propose(proposal) | Event::ProposeIn(_, proposal) if self.role == Role::Stopping => {
-                self.refuse(proposal.id, ProposeError::Stopping);
+            Event::Raft(input) => self.step_raft(input),
+            Event::Propose(proposal) | Event::ProposeInTerm(_, proposal) if self.role == Role::Stopping => {
+                self.reject(proposal.id, ProposeError::Stopping);
             }
-            Event::Propose(proposal) => self.convoy.join((None, proposal), self.now),
-            Event::ProposeIn(term, proposal) => self.convoy.join((Some(term), proposal), self.now),
-            Event::TakeIn(id, joiner) => self.take_in(id, *joiner),
-            Event::Read(proof) => self.gate.want(proof),
-            Event::Roster(roster) => self.roster = roster,
-            Event::Armed(reign) if reign == self.reign => {
-                self.duties.look = Some((self.now, LogIndex(0)));
-                self.serve(Role::Leads);
+            Event::Propose(proposal) => self.batcher.push((None, proposal), self.now),
+            Event::ProposeInTerm(term, proposal) => self.batcher.push((Some(term), proposal), self.now),
+            Event::AddMember(id, request) => self.add_member(id, *request),
+            Event::Read(policy) => self.read_index.request(policy),
+            Event::MembershipChanged(membership) => self.membership = membership,
+            Event::TimersArmed(epoch) if epoch == self.epoch => {
+                self.leader_state.next_autopilot_run = Some((self.now, LogIndex(0)));
+                self.set_role(Role::Leader);
             }
-            Event::Seen(reign, signs) if reign == self.reign => self.keep(&signs),
+            Event::HealthCollected(epoch, autopilot_input) if epoch == self.epoch => {
+                self.run_autopilot(&autopilot_input)
+            }
             // Nothing to do: every step checks the timers, and results from an earlier epoch are ignored.
-            Event::Due | Event::Armed(_) | Event::Seen(..) => {}
-            Event::Pinned(id, position, members) => match self.pins.follower(id) {
+            Event::TimerDue | Event::TimersArmed(_) | Event::HealthCollected(..) => {}
+            Event::SnapshotPinned(id, position, members) => match self.pins.follower(id) {
                 Some(to) => {
                     let descriptor = SnapshotDescriptor { id }.encode_to_vec();
-                    self.step(Input::SnapshotReady {
+                    self.step_raft(Input::SnapshotReady {
                         to,
                         position,
                         members,
                         descriptor,
                     });
                 }
-                None => self.actions.push(Action::Unpin(id)),
+                None => self.actions.push(Action::UnpinSnapshot(id)),
             },
-            Event::Fetching(view) => self.pins.fetching(view),
-            Event::Fetched(view, ok) => {
-                if let Some(to) = self.pins.unpin(view, &mut self.actions) {
-                    self.step(Input::SnapshotSent { to, ok });
+            Event::SnapshotFetchStarted(snapshot_id) => self.pins.mark_fetching(snapshot_id),
+            Event::SnapshotFetchFinished(snapshot_id, ok) => {
+                if let Some(to) = self.pins.unpin(snapshot_id, &mut self.actions) {
+                    self.step_raft(Input::SnapshotSent { to, ok });
                 }
             }
-            Event::Wrong => {
-                self.is_wrong = true;
+            Event::StateMismatch => {
+                self.is_resyncing = true;
                 if self.no_op.is_some() {
-                    self.resign(Role::NoLeader);
+                    self.start_new_epoch(Role::NoLeader);
                 }
-                self.actions.push(Action::Rebuild);
+                self.actions.push(Action::Resync);
                 self.transfer(None);
             }
-            Event::Mended => self.is_wrong = false,
-            Event::Transfer(to) => self.transfer(to),
-            Event::Survey(asker) => self.actions.push(Action::Tell(asker, Box::new(self.survey()))),
+            Event::Resynced => self.is_resyncing = false,
+            Event::TransferLeadership(to) => self.transfer(to),
+            Event::QueryHealth(callback) => self
+                .actions
+                .push(Action::ReportHealth(callback, Box::new(self.cluster_health()))),
             Event::Stop => {
-                self.stops_since = Some(self.now);
-                self.resign(Role::Stopping);
-                if !self.raft.is_handing_over() {
+                self.stopping_since = Some(self.now);
+                self.start_new_epoch(Role::Stopping);
+                if !self.raft.is_transferring_leadership() {
                     self.transfer(None);
                 }
             }
@@ -284,19 +299,19 @@ impl<R: LogReader> Server<R> {
     }
 
     /// Passes an input to Raft and handles the resulting outputs.
-    fn step(&mut self, input: Input) {
+    fn step_raft(&mut self, input: Input) {
         let mut outputs = std::mem::take(&mut self.outputs);
         self.raft.handle(input, self.millis(), &mut outputs);
         for output in outputs.drain(..) {
             match output {
-                Output::Role(role) => self.take_role(role),
+                Output::Role(role) => self.handle_role_change(role),
                 Output::Lease { until } => {
                     self.lease = until;
                     self.actions.push(Action::Raft(output));
                 }
-                Output::ReadReady { id, index } => self.end_round(id, Some(index)),
-                Output::ReadFailed(id) => self.end_round(id, None),
-                Output::Rejected(id, why) => self.refuse(id, refusal(why)),
+                Output::ReadReady { id, index } => self.finish_read_index(id, Some(index)),
+                Output::ReadFailed(id) => self.finish_read_index(id, None),
+                Output::Rejected(id, reason) => self.reject(id, to_propose_error(reason)),
                 Output::WantSnapshot { to } => self.pins.pin(to, self.now, &mut self.actions),
                 other => self.actions.push(Action::Raft(other)),
             }
@@ -304,201 +319,238 @@ impl<R: LogReader> Server<R> {
         self.outputs = outputs;
     }
 
-    fn take_role(&mut self, role: RoleChange) {
+    fn handle_role_change(&mut self, role: RoleChange) {
         let leader = role.leader.map(|leader| leader.0);
         tracing::info!(
             term = role.term.0,
-            leads = role.is_leader,
+            is_leader = role.is_leader,
             leader,
-            "the raft role changed"
+            "Raft role changed"
         );
         self.actions.push(Action::Raft(Output::Role(role)));
         self.no_op = role.is_leader.then_some(role.no_op);
         let other = role.leader.filter(|_| !role.is_leader);
-        self.resign(other.map_or(Role::NoLeader, Role::Follows));
+        self.start_new_epoch(other.map_or(Role::NoLeader, Role::Follower));
         self.pins.clear(&mut self.actions);
     }
 
     /// Starts a new leadership epoch, which clears the timers and all leader state, and publishes `role`.
-    fn resign(&mut self, role: Role) {
-        self.reign.0 += 1;
-        let timers = self.timers.clear_for(self.reign);
-        self.actions.extend(timers.map(Arc::new).map(Action::Free));
-        self.duties = Duties::default();
-        self.serve(role);
+    fn start_new_epoch(&mut self, role: Role) {
+        self.epoch.0 += 1;
+        let timers = self.timers.clear_for(self.epoch);
+        self.actions.extend(timers.map(Arc::new).map(Action::DropTimers));
+        self.leader_state = LeaderState::default();
+        self.set_role(role);
     }
 
-    fn serve(&mut self, role: Role) {
+    fn set_role(&mut self, role: Role) {
         if self.role != role && self.role != Role::Stopping {
             self.role = role;
-            self.actions.push(Action::Serve(role));
+            self.actions.push(Action::SetRole(role));
         }
     }
 
     fn transfer(&mut self, to: Option<RaftId>) {
         if let Some(to) = to.or_else(|| self.raft.best_successor()) {
-            self.step(Input::Transfer(to));
+            self.step_raft(Input::TransferLeadership(to));
         }
     }
 
-    fn end_round(&mut self, id: ReadId, index: Option<LogIndex>) {
-        if self.duties.round.take_if(|round| *round == id).is_some() {
-            self.duties.is_confirmed = index.is_some();
+    fn finish_read_index(&mut self, id: ReadId, index: Option<LogIndex>) {
+        if self
+            .leader_state
+            .verify_request
+            .take_if(|verify_request| *verify_request == id)
+            .is_some()
+        {
+            self.leader_state.is_confirmed = index.is_some();
         } else {
-            self.gate.end(id);
-            self.actions.push(Action::RoundOver(id, index));
+            self.read_index.finish(id);
+            self.actions.push(Action::ReadIndexFinished(id, index));
         }
     }
 
-    fn refuse(&mut self, id: ProposalId, why: ProposeError) {
-        if id != UNHEARD {
-            self.actions.push(Action::Answer(id, Err(why)));
+    fn reject(&mut self, id: ProposalId, reason: ProposeError) {
+        if id != INTERNAL_PROPOSAL_ID {
+            self.actions.push(Action::CompleteProposal(id, Err(reason)));
         }
     }
 
     /// Performs the leader's background work: arming timers, scheduling autopilot and proposing expiries.
-    fn lead(&mut self, moment: Moment<'_>) {
+    fn run_leader_tasks(&mut self, context: StepContext<'_>) {
         let Some(no_op) = self.no_op else { return };
         let (applied, millis) = (self.raft.status().applied, self.millis());
-        let duties = &mut self.duties;
-        if self.role == Role::NoLeader && applied >= no_op && !self.is_wrong && !duties.has_begun {
-            duties.has_begun = true;
-            self.actions.push(Action::Arm(self.reign));
+        let leader_state = &mut self.leader_state;
+        if self.role == Role::NoLeader
+            && applied >= no_op
+            && !self.is_resyncing
+            && !leader_state.is_arm_requested
+        {
+            leader_state.is_arm_requested = true;
+            self.actions.push(Action::ArmTimers(self.epoch));
         }
-        if self.role != Role::Leads {
+        if self.role != Role::Leader {
             return;
         }
         // A leader that was paused may have been deposed and would consider all peers and sessions dead. So
         // it acts only under a valid lease or after a ReadIndex request has confirmed its leadership.
-        let is_sure =
-            std::mem::take(&mut duties.is_confirmed) || self.lease.is_some_and(|until| millis < until);
-        let is_to_look = duties
-            .look
+        let is_verified =
+            std::mem::take(&mut leader_state.is_confirmed) || self.lease.is_some_and(|until| millis < until);
+        let is_autopilot_due = leader_state
+            .next_autopilot_run
             .is_some_and(|(at, after)| at <= self.now && after <= applied);
-        if is_to_look && is_sure {
-            duties.look = None;
-            duties.keeper.awake(self.now);
-            self.actions.push(Action::Look(self.reign));
+        if is_autopilot_due && is_verified {
+            leader_state.next_autopilot_run = None;
+            leader_state.autopilot.record_run(self.now);
+            self.actions.push(Action::CollectHealth(self.epoch));
         }
-        duties.own.retain(|(last, _)| *last > applied);
-        let has_room = duties.own.iter().map(|(_, bytes)| bytes).sum::<usize>() < OWN_BYTES;
-        let (due, next) = self.timers.due(millis, is_sure && has_room, moment);
+        leader_state.internal_batches.retain(|(last, _)| *last > applied);
+        let has_capacity = leader_state
+            .internal_batches
+            .iter()
+            .map(|(_, bytes)| bytes)
+            .sum::<usize>()
+            < INTERNAL_BYTES_MAX;
+        let (due, next) = self.timers.due(millis, is_verified && has_capacity, context);
         let next = next.map(|next| Duration::from_millis(next.0));
         let is_due = next.is_some_and(|next| next <= self.now);
         // Work that is blocked on ReadIndex or on the apply stage resumes when their events arrive, so do not
         // spin.
-        let later = |at: Duration| if at <= self.now { self.now + PAUSE } else { at };
-        let next = if is_sure && has_room {
+        let later = |at: Duration| {
+            if at <= self.now {
+                self.now + RETRY_DELAY
+            } else {
+                at
+            }
+        };
+        let next = if is_verified && has_capacity {
             next
         } else {
             next.map(later)
         };
-        duties.wakes_at = next.into_iter().chain(duties.look.map(|(at, _)| later(at))).min();
-        if !is_sure && duties.round.is_none() && (is_to_look || is_due && has_room) {
-            let id = *duties.round.insert(self.gate.next_id());
-            self.step(Input::ReadIndex { id, leased: false });
+        leader_state.next_deadline = next
+            .into_iter()
+            .chain(leader_state.next_autopilot_run.map(|(at, _)| later(at)))
+            .min();
+        if !is_verified
+            && leader_state.verify_request.is_none()
+            && (is_autopilot_due || is_due && has_capacity)
+        {
+            let id = *leader_state.verify_request.insert(self.read_index.next_id());
+            self.step_raft(Input::ReadIndex {
+                id,
+                allow_lease: false,
+            });
         }
-        self.propose_own(due);
+        self.propose_internal(due);
     }
 
-    fn survey(&self) -> Survey {
-        Survey {
+    fn cluster_health(&self) -> ClusterHealth {
+        ClusterHealth {
             status: self.raft.status(),
             now: self.millis(),
             peers: self.raft.peers(),
-            stable: self.duties.keeper.stable(self.now),
+            healthy_for: self.leader_state.autopilot.healthy_for(self.now),
         }
     }
 
     /// Runs autopilot and proposes its changes. Transfers leadership instead if the disk is full.
-    fn keep(&mut self, signs: &Signs) {
-        let survey = self.survey();
-        if self.is_disk_full && self.duties.keeper.listened > FULL_LEADS_FOR {
+    fn run_autopilot(&mut self, input: &AutopilotInput) {
+        let health = self.cluster_health();
+        if self.is_disk_full && self.leader_state.autopilot.observed_for > DISK_FULL_TRANSFER_AFTER {
             tracing::warn!("disk is nearly full; transferring leadership");
             self.transfer(None);
-        } else if Arc::ptr_eq(&signs.roster, &self.roster) {
-            let plan = self.duties.keeper.look(&survey, signs, self.now);
-            self.follow(plan, UNHEARD);
+        } else if Arc::ptr_eq(&input.membership, &self.membership) {
+            let plan = self.leader_state.autopilot.run(&health, input, self.now);
+            self.propose_plan(plan, INTERNAL_PROPOSAL_ID);
         }
         // The next run must see the effect of this run's proposals.
-        let proposed = Some(self.raft.status().last).filter(|last| *last > survey.status.last);
-        self.duties.look = Some((self.now + LOOK_EVERY, proposed.unwrap_or_default()));
+        let proposed = Some(self.raft.status().last).filter(|last| *last > health.status.last);
+        self.leader_state.next_autopilot_run =
+            Some((self.now + AUTOPILOT_INTERVAL, proposed.unwrap_or_default()));
     }
 
-    fn take_in(&mut self, id: ProposalId, joiner: Joiner) {
-        if self.role != Role::Leads {
-            return self.refuse(id, ProposeError::NoLeader);
+    fn add_member(&mut self, id: ProposalId, request: AddMemberRequest) {
+        if self.role != Role::Leader {
+            return self.reject(id, ProposeError::NoLeader);
         }
-        match keeper::take_in(joiner, &self.roster, &self.survey()) {
-            Err(why) => self.refuse(id, ProposeError::Refused(why)),
-            Ok(plan) if plan.changes.is_empty() => self.actions.push(Action::Answer(id, Ok(()))),
-            Ok(plan) => self.follow(plan, id),
+        match autopilot::plan_add_member(request, &self.membership, &self.cluster_health()) {
+            Err(reason) => self.reject(id, ProposeError::Refused(reason)),
+            Ok(plan) if plan.changes.is_empty() => self.actions.push(Action::CompleteProposal(id, Ok(()))),
+            Ok(plan) => self.propose_plan(plan, id),
         }
     }
 
     /// Proposes an autopilot plan. The membership change is skipped if the commands that precede it cannot be
     /// proposed.
-    fn follow(&mut self, plan: Plan, id: ProposalId) {
+    fn propose_plan(&mut self, plan: AutopilotPlan, id: ProposalId) {
         if self.is_disk_full && !plan.commands.is_empty() {
-            return self.refuse(id, ProposeError::disk_full());
+            return self.reject(id, ProposeError::disk_full());
         }
         let checks = plan.commands.iter().filter_map(|command| match command {
             Command::Register(register) => register.checks.first(),
             _ => None,
         });
-        let judged: Vec<_> = checks
+        let health_changes: Vec<_> = checks
             .map(|check| (check.node.clone(), check.status.clone()))
             .collect();
-        if !judged.is_empty() {
-            self.actions.push(Action::Judged(judged));
+        if !health_changes.is_empty() {
+            self.actions.push(Action::LogHealthChanges(health_changes));
         }
-        self.propose_own(plan.commands);
+        self.propose_internal(plan.commands);
         if !plan.changes.is_empty() {
             let (changes, context) = (plan.changes, plan.context.encode_to_vec());
-            self.step(Input::ChangeMembers { id, changes, context });
+            self.step_raft(Input::ChangeMembers { id, changes, context });
         }
     }
 
-    fn propose_own(&mut self, commands: Vec<Command>) {
+    fn propose_internal(&mut self, commands: Vec<Command>) {
         if commands.is_empty() || self.is_disk_full {
             return;
         }
-        let ends = commands
+        let expiries = commands
             .iter()
             .filter(|command| matches!(command, Command::SessionDestroy(_)));
-        self.actions.push(Action::Expired(ends.count()));
+        self.actions.push(Action::SessionsExpired(expiries.count()));
         let entries = commands.into_iter().map(Command::to_entry_bytes);
-        let proposals: Vec<_> = entries.map(|data| Proposal { id: UNHEARD, data }).collect();
+        let proposals: Vec<_> = entries
+            .map(|data| Proposal {
+                id: INTERNAL_PROPOSAL_ID,
+                data,
+            })
+            .collect();
         let bytes = proposals
             .iter()
-            .map(|own| own.data.len().max(OWN_ENTRY_BYTES))
+            .map(|internal| internal.data.len().max(INTERNAL_ENTRY_BYTES_MIN))
             .sum();
-        self.hand_in(proposals, Input::ProposeOwn);
-        self.duties.own.push_back((self.raft.status().last, bytes));
+        self.submit(proposals, Input::ProposeInternal);
+        self.leader_state
+            .internal_batches
+            .push_back((self.raft.status().last, bytes));
     }
 
     /// Passes the batched proposals to Raft if the batch is due.
-    fn propose(&mut self) {
-        if self.convoy.leaves_at().is_none() {
+    fn flush_proposals(&mut self) {
+        if self.batcher.flush_deadline().is_none() {
             return;
         }
         let status = self.raft.status();
-        let ahead = Ahead {
-            under_way: self.raft.pending(),
+        let inflight = InflightStatus {
+            in_flight: self.raft.pending_proposals(),
             // A server without peers waits only for its own disk, and its fsyncs already batch all queued
             // entries.
-            is_committed: status.commit >= status.last || self.raft.is_alone(),
+            is_committed: status.commit >= status.last || self.raft.is_only_member(),
         };
-        let leaving = self.convoy.leave(ahead, self.now);
-        let (mut clients, mut own) = (Vec::with_capacity(leaving.len()), Vec::new());
-        for (term, proposal) in leaving {
+        let batch = self.batcher.take_due(inflight, self.now);
+        let (mut clients, mut internal) = (Vec::with_capacity(batch.len()), Vec::new());
+        for (term, proposal) in batch {
             match term {
                 None => clients.push(proposal),
-                Some(term) if term == status.term => own.push(proposal),
-                Some(_) => self.refuse(proposal.id, ProposeError::NoLeader),
+                Some(term) if term == status.term => internal.push(proposal),
+                Some(_) => self.reject(proposal.id, ProposeError::NoLeader),
             }
         }
-        self.hand_in(own, Input::ProposeOwn);
+        self.submit(internal, Input::ProposeInternal);
         while !clients.is_empty() {
             let mut bytes = 0;
             let fit = clients.iter().take_while(|proposal| {
@@ -507,24 +559,26 @@ impl<R: LogReader> Server<R> {
                 fits
             });
             let rest = clients.split_off(fit.count());
-            self.hand_in(std::mem::replace(&mut clients, rest), Input::Propose);
+            self.submit(std::mem::replace(&mut clients, rest), Input::Propose);
         }
     }
 
     /// Passes `proposals` to Raft as a single message.
-    fn hand_in(&mut self, proposals: Vec<Proposal>, input: fn(Vec<Proposal>) -> Input) {
+    fn submit(&mut self, proposals: Vec<Proposal>, input: fn(Vec<Proposal>) -> Input) {
         if !proposals.is_empty() {
             self.actions.push(Action::Proposed(proposals.len()));
-            self.step(input(proposals));
+            self.step_raft(input(proposals));
         }
     }
 }
 
-fn refusal(why: Why) -> ProposeError {
-    match why {
-        Why::Overloaded => ProposeError::Overloaded,
-        Why::NotLeader { .. } | Why::Transferring | Why::Replaced => ProposeError::NoLeader,
-        Why::ChangePending => ProposeError::ChangePending,
+fn to_propose_error(reason: RejectReason) -> ProposeError {
+    match reason {
+        RejectReason::Overloaded => ProposeError::Overloaded,
+        RejectReason::NotLeader { .. } | RejectReason::Transferring | RejectReason::Replaced => {
+            ProposeError::NoLeader
+        }
+        RejectReason::ChangePending => ProposeError::ChangePending,
         _ => ProposeError::OutcomeUnknown,
     }
 }

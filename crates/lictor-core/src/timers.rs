@@ -1,12 +1,14 @@
 //! The leader's expiry timers for sessions, lock-delays, keys with a TTL, tombstones and lock queue entries.
 
-use lictor_proto::v1::{KvTtlOver, LockDelayOver, QueueDrop, QueueForget, ReapTombstones, SessionDestroy};
+use lictor_proto::v1::{
+    EvictQueueEntries, KvExpire, LockDelayExpire, ReapFairLocks, ReapTombstones, SessionDestroy,
+};
 use lictor_proto::{Command, MonoTime};
-use lictor_session::{Armed, SessionManager};
+use lictor_session::{InitialTimers, SessionManager};
 use lictor_state::State;
 use parking_lot::Mutex;
 
-use crate::{Moment, Reign};
+use crate::{LeadershipEpoch, StepContext};
 
 /// Maximum number of expiries proposed in one step, so that a mass expiry does not starve client writes.
 const EXPIRIES_MAX: usize = 256;
@@ -20,22 +22,22 @@ const QUEUE_DROPS_MAX: usize = 4096;
 /// The server core sets its lifetime and polls it for expiries. The apply stage updates it, and request
 /// handlers use it to renew sessions and check lock-delays.
 #[derive(Debug, Default)]
-pub struct Timers(Mutex<Guarded>);
+pub struct Timers(Mutex<TimersInner>);
 
 #[derive(Debug, Default)]
-struct Guarded {
-    reign: Reign,
+struct TimersInner {
+    epoch: LeadershipEpoch,
     manager: Option<SessionManager>,
 }
 
 impl Timers {
     /// Executes [`crate::Action::ArmTimers`] with the apply stage's current state. Does nothing if `epoch`
     /// has ended.
-    pub fn arm(&self, reign: Reign, state: &State, now: MonoTime) {
-        let manager = SessionManager::new(now, Armed::of(state));
-        let mut guarded = self.0.lock();
-        if guarded.reign == reign {
-            guarded.manager = Some(manager);
+    pub fn arm(&self, epoch: LeadershipEpoch, state: &State, now: MonoTime) {
+        let manager = SessionManager::new(now, InitialTimers::from_state(state));
+        let mut inner = self.0.lock();
+        if inner.epoch == epoch {
+            inner.manager = Some(manager);
         }
     }
 
@@ -48,8 +50,8 @@ impl Timers {
     }
 
     /// Removes and returns the session manager. Afterwards, the timers can be armed only for `epoch`.
-    pub(crate) fn clear_for(&self, reign: Reign) -> Option<SessionManager> {
-        std::mem::replace(&mut *self.0.lock(), Guarded { reign, manager: None }).manager
+    pub(crate) fn clear_for(&self, epoch: LeadershipEpoch) -> Option<SessionManager> {
+        std::mem::replace(&mut *self.0.lock(), TimersInner { epoch, manager: None }).manager
     }
 
     /// Returns the expiry commands that are due, if `may_propose` is set, and the next deadline. Never
@@ -57,56 +59,56 @@ impl Timers {
     pub(crate) fn due(
         &self,
         now: MonoTime,
-        may: bool,
-        moment: Moment<'_>,
+        may_propose: bool,
+        context: StepContext<'_>,
     ) -> (Vec<Command>, Option<MonoTime>) {
-        let mut guarded = self.0.try_lock();
-        let Some(manager) = guarded.as_mut().and_then(|guarded| guarded.manager.as_mut()) else {
+        let mut inner = self.0.try_lock();
+        let Some(manager) = inner.as_mut().and_then(|inner| inner.manager.as_mut()) else {
             return (Vec::new(), Some(now.plus_ms(1)));
         };
         let next = manager.next_deadline();
         if next.is_none_or(|next| next > now) {
             return (Vec::new(), next);
         }
-        if !may {
+        if !may_propose {
             // Waiting for a quorum is not a stall of this server, so it must not extend the clients'
             // deadlines.
-            manager.awake(now);
+            manager.record_activity(now);
             return (Vec::new(), next);
         }
-        (take_due(manager, now, moment), manager.next_deadline())
+        (take_due(manager, now, context), manager.next_deadline())
     }
 }
 
 /// Returns the commands for all due timers. A timer whose command is lost becomes due again after a delay.
-fn take_due(manager: &mut SessionManager, now: MonoTime, moment: Moment<'_>) -> Vec<Command> {
+fn take_due(manager: &mut SessionManager, now: MonoTime, context: StepContext<'_>) -> Vec<Command> {
     let expired = manager
-        .expired(now, EXPIRIES_MAX)
+        .expired_sessions(now, EXPIRIES_MAX)
         .into_iter()
         .map(|id| id.0.to_vec().into());
     let mut due: Vec<_> = expired
         .map(|id| Command::SessionDestroy(SessionDestroy { id, author: None }))
         .collect();
-    let delays = manager.delays_over(now, DELAYS_MAX);
+    let delays = manager.expired_lock_delays(now, DELAYS_MAX);
     if !delays.is_empty() {
-        due.push(Command::LockDelayOver(LockDelayOver { delays }));
+        due.push(Command::LockDelayExpire(LockDelayExpire { delays }));
     }
-    let ttls = manager.kv_ttls_over(now, EXPIRIES_MAX);
+    let ttls = manager.expired_keys(now, EXPIRIES_MAX);
     if !ttls.is_empty() {
-        due.push(Command::KvTtlOver(KvTtlOver { ttls }));
+        due.push(Command::KvExpire(KvExpire { ttls }));
     }
-    let entries = manager.queues_expired(now, QUEUE_DROPS_MAX, moment.is_waited_for);
+    let entries = manager.expired_queue_entries(now, QUEUE_DROPS_MAX, context.has_local_waiter);
     if !entries.is_empty() {
-        due.push(Command::QueueDrop(QueueDrop { entries }));
+        due.push(Command::EvictQueueEntries(EvictQueueEntries { entries }));
     }
-    match manager.reap_due(now) {
-        Some(index) if moment.is_disk_full => manager.tombstone(index, now),
+    match manager.expired_tombstones(now) {
+        Some(index) if context.is_disk_full => manager.schedule_tombstone(index, now),
         Some(index) => due.push(Command::ReapTombstones(ReapTombstones { index: index.0 })),
         None => {}
     }
-    match manager.free_queues_due(now) {
-        Some(index) if moment.is_disk_full => manager.queue_free(index, now),
-        Some(index) => due.push(Command::QueueForget(QueueForget { index: index.0 })),
+    match manager.expired_empty_queues(now) {
+        Some(index) if context.is_disk_full => manager.schedule_empty_queue(index, now),
+        Some(index) => due.push(Command::ReapFairLocks(ReapFairLocks { index: index.0 })),
         None => {}
     }
     due

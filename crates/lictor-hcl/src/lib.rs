@@ -26,9 +26,9 @@
 //! `<<-`, is not indented. It rejects input that the Go library silently drops or alters: names without a
 //! value at the end of the input or of a block, and escapes that produce invalid UTF-8.
 
-mod read;
+mod parser;
 
-pub use read::parse;
+pub use parser::parse;
 
 /// Maximum nesting depth, counting braces, brackets and block labels.
 pub const DEPTH_MAX: usize = 100;

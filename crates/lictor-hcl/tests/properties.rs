@@ -15,7 +15,7 @@ use proptest::prelude::*;
 /// Maximum size of the parsed tree, in bytes per byte of input.
 const TREE_BYTES_MAX: usize = 32;
 
-const PIECES: &[&str] = &[
+const FRAGMENTS: &[&str] = &[
     "a",
     "b.c",
     "é",
@@ -86,7 +86,7 @@ fn value_bytes(value: &Value) -> usize {
     }
 }
 
-fn holds(text: &str) {
+fn assert_bounded(text: &str) {
     match parse(text) {
         Ok(settings) => {
             let bytes = tree_bytes(&settings);
@@ -109,8 +109,8 @@ fn holds(text: &str) {
 #[derive(Debug, Clone, Copy)]
 struct Style {
     quotes_names: bool,
-    sets_objects: bool,
-    between: &'static str,
+    assigns_objects: bool,
+    separator: &'static str,
 }
 
 fn quoted(text: &str) -> String {
@@ -129,11 +129,11 @@ fn write_settings(settings: &[Setting], style: Style, out: &mut String) {
         } else {
             out.push_str(&quoted(&setting.name));
         }
-        if style.sets_objects || setting.value.settings().is_none() {
+        if style.assigns_objects || setting.value.settings().is_none() {
             out.push_str(" = ");
         }
         write_value(&setting.value, style, out);
-        out.push_str(style.between);
+        out.push_str(style.separator);
     }
 }
 
@@ -161,7 +161,7 @@ fn write_value(value: &Value, style: Style, out: &mut String) {
     written.expect("writing to a String cannot fail");
 }
 
-const HERE: Position = Position { line: 0, column: 0 };
+const DUMMY_POSITION: Position = Position { line: 0, column: 0 };
 
 fn values() -> impl Strategy<Value = Value> {
     let single = prop_oneof![
@@ -171,11 +171,17 @@ fn values() -> impl Strategy<Value = Value> {
         (-1e20..1e20).prop_map(Kind::Float),
         any::<String>().prop_map(Kind::Text),
     ];
-    let single = single.prop_map(|kind| Value { at: HERE, kind });
+    let single = single.prop_map(|kind| Value {
+        at: DUMMY_POSITION,
+        kind,
+    });
     single.prop_recursive(5, 40, 6, |inner| {
         let list = prop::collection::vec(inner.clone(), 0..6).prop_map(Kind::List);
         let object = settings(inner).prop_map(Kind::Object);
-        prop_oneof![list, object].prop_map(|kind| Value { at: HERE, kind })
+        prop_oneof![list, object].prop_map(|kind| Value {
+            at: DUMMY_POSITION,
+            kind,
+        })
     })
 }
 
@@ -183,7 +189,7 @@ fn settings(values: impl Strategy<Value = Value>) -> impl Strategy<Value = Vec<S
     let name = prop_oneof!["[a-z]{1,3}", any::<String>()];
     let setting = (name, values).prop_map(|(name, value)| Setting {
         name,
-        at: HERE,
+        at: DUMMY_POSITION,
         value,
     });
     prop::collection::vec(setting, 0..6)
@@ -193,37 +199,37 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn any_text_is_read_or_refused_within_bounds(pieces in prop::collection::vec(prop::sample::select(PIECES), 0..40)) {
-        holds(&pieces.concat());
+    fn token_sequences_parse_or_fail_within_bounds(fragments in prop::collection::vec(prop::sample::select(FRAGMENTS), 0..40)) {
+        assert_bounded(&fragments.concat());
     }
 
     #[test]
-    fn any_characters_are_read_or_refused_within_bounds(text in any::<String>()) {
-        holds(&text);
+    fn arbitrary_strings_parse_or_fail_within_bounds(text in any::<String>()) {
+        assert_bounded(&text);
     }
 
     #[test]
-    fn what_was_written_is_read(
+    fn formatted_settings_round_trip(
         settings in settings(values()),
         quotes_names in any::<bool>(),
-        sets_objects in any::<bool>(),
-        between in prop::sample::select(vec![" ", ",", "\n", "\r\n", " # x\n", "/* } */,"]),
+        assigns_objects in any::<bool>(),
+        separator in prop::sample::select(vec![" ", ",", "\n", "\r\n", " # x\n", "/* } */,"]),
     ) {
         let (mut text, mut plain) = (String::new(), String::new());
-        write_settings(&settings, Style { quotes_names, sets_objects, between }, &mut text);
+        write_settings(&settings, Style { quotes_names, assigns_objects, separator }, &mut text);
 
         let read = parse(&text).expect("generated input should parse");
 
-        let style = Style { quotes_names: true, sets_objects: true, between: "\n" };
+        let style = Style { quotes_names: true, assigns_objects: true, separator: "\n" };
         write_settings(&read, style, &mut plain);
-        let mut wanted = String::new();
-        write_settings(&settings, style, &mut wanted);
-        prop_assert_eq!(plain, wanted);
+        let mut expected = String::new();
+        write_settings(&settings, style, &mut expected);
+        prop_assert_eq!(plain, expected);
     }
 }
 
 #[test]
-fn nesting_has_a_bound() {
+fn nesting_depth_is_limited() {
     let nested =
         |open: &str, close: &str, depth: usize| format!("a={}{}", open.repeat(depth), close.repeat(depth));
     assert!(parse(&nested("[", "]", DEPTH_MAX)).is_ok());
@@ -241,7 +247,7 @@ fn nesting_has_a_bound() {
 }
 
 #[test]
-fn errors_do_not_give_away_what_a_file_keeps_secret() {
+fn errors_do_not_leak_secrets() {
     for text in [
         "agent = \"c0ffee00-1111-4222-8333-444444444444",
         "agent = c0ffee00-1111-4222-8333-444444444444",

@@ -16,8 +16,8 @@
 //! The modules form layers, from lowest to highest: `wire`, `response`, `request`, `routes`, `server`. A
 //! layer never depends on a higher one.
 
-mod answer;
 mod request;
+mod response;
 mod routes;
 mod server;
 #[cfg(test)]
@@ -25,10 +25,10 @@ mod tests;
 mod wire;
 
 pub use ipnet::IpNet;
-pub use request::acl::{AccessControl, WhenDown};
-pub use request::audit::{Audit, AuditSettings, WriteLines};
+pub use request::acl::{AclSettings, DownPolicy};
+pub use request::audit::{Audit, AuditSettings, AuditSink};
 pub use request::cors::Cors;
-pub use request::rate::{RequestLimits, RequestMode};
+pub use request::origin_check::AllowedHosts;
+pub use request::rate_limit::{RequestLimits, RequestMode};
 pub use request::shared::{Limits, Monitor, Options};
-pub use request::strangers::Hosts;
 pub use server::{Api, Handle, Listener, serve};

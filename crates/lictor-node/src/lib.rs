@@ -14,41 +14,42 @@
 //! ```
 //! Reads need no thread switch: they access the published [`lictor_state::State`] on the caller's thread.
 
+mod busy_poll;
 mod cluster;
-mod follow;
-mod lines;
-mod linger;
+mod entry_timings;
+mod in_memory;
+mod leader_forwarding;
+mod lock_attempt;
+mod lock_waiters;
+mod log_tail;
 mod mailbox;
-mod memory;
 mod metrics;
 mod node;
-mod passage;
-mod pending;
+mod pending_proposals;
 mod pipeline;
-mod played;
-mod progress;
-mod queues;
+mod raft_status;
+mod read_watermark;
 mod reads;
 mod restore;
-mod seeking;
 mod session_ttl;
-mod shown;
+mod sim_node;
 mod types;
 
+pub use busy_poll::BusyPoll;
 pub use cluster::{
-    AgentGuard, Comparison, EnlistError, Foreigner, FormError, Formed, Forming, JoinPace, KeyringChange,
-    Keys, Link, Newcomer, PeerHandler, ServerKeys, Strangers, TIMES_MAX, Tunnel, VowStore,
+    AddMemberError, AgentAuthorizer, BootstrapError, BootstrapOutcome, BootstrapStore, Bootstrapper,
+    ConsistencyReport, DiscoveryTransport, JoinRetry, KeyringChange, KeyringResponse, KeyringStatus,
+    NewMember, PeerHandler, PeerTransport, TTL_QUERY_MAX, Tunnel, WanMember,
 };
-pub use follow::{LogFollower, LogGone};
-pub use lictor_core::{Autopilot, ProposeError, Roster, Survey};
+pub use entry_timings::EntryTimings;
+pub use in_memory::MemCheckpoint;
+pub use lictor_core::{AutopilotConfig, ClusterHealth, ClusterMembership, ProposeError};
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
-pub use lines::{Ask, Attempt};
-pub use linger::Linger;
-pub use memory::MemCheckpoint;
-pub use metrics::Queue;
-pub use node::{Begin, Node, Options, StartError};
-pub use passage::Passage;
-pub use played::Played;
-pub use restore::{RestoreError, Upload};
-pub use shown::Shown;
+pub use lock_attempt::{LockAttempt, LockRequest};
+pub use log_tail::{LogTail, LogUnavailable};
+pub use metrics::QueueStats;
+pub use node::{InitialState, Node, NodeOptions, StartError};
+pub use read_watermark::ReadWatermark;
+pub use restore::{RestoreError, SnapshotUpload};
+pub use sim_node::SimNode;
 pub use types::{Checkpoint, CheckpointError, Consistency, Identity, ReadError, ReadMeta, Status, WriteSet};

@@ -30,7 +30,7 @@ struct Queue<T> {
 
 /// The result of [`Mailbox::drain`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Drained {
+pub(crate) enum DrainResult {
     /// At least one item was received.
     Items,
     /// The deadline passed while the mailbox was empty.
@@ -57,7 +57,7 @@ impl<T> Mailbox<T> {
 
     /// Queues an item without blocking. Returns the item as the error if the mailbox is closed.
     pub(crate) fn push(&self, item: T) -> Result<(), T> {
-        self.push_weighing(item, 0)
+        self.push_weighted(item, 0)
     }
 
     /// Queues an item without blocking. Returns the item as the error if `max` items are already queued or
@@ -71,7 +71,7 @@ impl<T> Mailbox<T> {
 
     /// Queues an item with the given weight. If the weight is nonzero, blocks while the mailbox is over its
     /// limit.
-    pub(crate) fn push_weighing(&self, item: T, weight: usize) -> Result<(), T> {
+    pub(crate) fn push_weighted(&self, item: T, weight: usize) -> Result<(), T> {
         let mut queue = self.queue.lock();
         while weight > 0 && queue.weight > self.weight_limit && !queue.closed {
             self.drained.wait(&mut queue);
@@ -97,14 +97,14 @@ impl<T> Mailbox<T> {
     }
 
     /// Returns whether [`Self::push_weighted`] would proceed without blocking.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         let queue = self.queue.lock();
         queue.weight <= self.weight_limit
     }
 
     /// Moves all queued items to `into`. Blocks until there is an item, the mailbox is closed, or `until` has
     /// passed.
-    pub(crate) fn drain(&self, into: &mut Vec<T>, until: Option<Instant>) -> Drained {
+    pub(crate) fn drain(&self, into: &mut Vec<T>, until: Option<Instant>) -> DrainResult {
         debug_assert!(
             into.is_empty(),
             "drain requires an empty vector: the previous batch was not fully processed"
@@ -112,13 +112,13 @@ impl<T> Mailbox<T> {
         let mut queue = self.queue.lock();
         while queue.items.is_empty() {
             if queue.closed {
-                return Drained::Closed;
+                return DrainResult::Closed;
             }
             match until {
                 None => self.filled.wait(&mut queue),
                 Some(until) => {
                     if self.filled.wait_until(&mut queue, until).timed_out() && queue.items.is_empty() {
-                        return Drained::TimedOut;
+                        return DrainResult::TimedOut;
                     }
                 }
             }
@@ -128,7 +128,7 @@ impl<T> Mailbox<T> {
         if std::mem::take(&mut queue.weight) > 0 {
             self.drained.notify_all();
         }
-        Drained::Items
+        DrainResult::Items
     }
 
     /// Spins until [`Self::drain`] would not block, yielding the CPU on each iteration. Returns `false` if
@@ -160,43 +160,43 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn a_drain_takes_everything_in_order() {
+    fn drain_returns_all_items_in_order() {
         let mailbox = Mailbox::new(0);
         for item in 0..3 {
             mailbox.push(item).unwrap();
         }
         let mut taken = Vec::new();
 
-        assert_eq!(mailbox.drain(&mut taken, None), Drained::Items);
+        assert_eq!(mailbox.drain(&mut taken, None), DrainResult::Items);
 
         assert_eq!(taken, [0, 1, 2]);
     }
 
     #[test]
-    fn a_closed_mailbox_gives_out_what_it_holds_and_then_ends() {
+    fn closed_mailbox_returns_remaining_items_then_closed() {
         let mailbox = Mailbox::new(0);
         mailbox.push(1).unwrap();
         mailbox.close();
         let mut taken = Vec::new();
 
         assert_eq!(mailbox.push(2), Err(2));
-        assert_eq!(mailbox.drain(&mut taken, None), Drained::Items);
+        assert_eq!(mailbox.drain(&mut taken, None), DrainResult::Items);
         taken.clear();
-        assert_eq!(mailbox.drain(&mut taken, None), Drained::Closed);
+        assert_eq!(mailbox.drain(&mut taken, None), DrainResult::Closed);
     }
 
     #[test]
-    fn a_deadline_ends_the_wait_for_an_item() {
+    fn drain_times_out_at_deadline() {
         let mailbox = Mailbox::<u8>::new(0);
 
         assert_eq!(
             mailbox.drain(&mut Vec::new(), Some(Instant::now())),
-            Drained::TimedOut
+            DrainResult::TimedOut
         );
     }
 
     #[test]
-    fn polling_sees_an_item_and_the_close() {
+    fn polling_detects_item_and_close() {
         let mailbox = Mailbox::new(0);
         let long = Instant::now() + std::time::Duration::from_secs(60);
         assert!(!mailbox.poll_until(Instant::now()));
@@ -210,12 +210,12 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_over_the_limit_waits_for_the_receiver() {
+    fn sender_blocks_while_over_weight_limit() {
         let mailbox = Arc::new(Mailbox::new(10));
-        mailbox.push_weighing(1, 11).unwrap();
+        mailbox.push_weighted(1, 11).unwrap();
         let sender = std::thread::spawn({
             let mailbox = Arc::clone(&mailbox);
-            move || mailbox.push_weighing(2, 1).unwrap()
+            move || mailbox.push_weighted(2, 1).unwrap()
         });
         let mut taken = Vec::new();
 

@@ -8,49 +8,53 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use lictor_core::{Asker, Autopilot, Event, Role, Roster, Server, Survey, Timers};
-use lictor_peer::{Dropped, Peers};
+use lictor_core::{
+    AutopilotConfig, ClusterHealth, ClusterMembership, Event, HealthCallback, Role, Server, Timers,
+};
+use lictor_peer::{Peers, RaftSendError};
 use lictor_proto::limits::SESSION_TTL_MIN;
 use lictor_proto::v1::{KvLock, MembersContext, ServerRow, SessionCreate, SessionRow, SessionTtlMinSet};
 use lictor_proto::{Command, LogIndex, RaftId, SessionId, Term};
-use lictor_raft::{Input, LogPosition, LogStore, MemberChange, PeerMessage, Proposal, ProposalId, StateMark};
-use lictor_session::Renewal;
-use lictor_state::{Area, Explained, KvRow, Outcome, Refused, State};
-use lictor_telemetry::journey;
+use lictor_raft::{
+    Input, LogPosition, LogStore, MemberChange, PeerMessage, Proposal, ProposalId, StateMetadata,
+};
+use lictor_session::RenewOutcome;
+use lictor_state::{KvRow, KvWriteDetails, Outcome, RefusalReason, State, WatchScope};
+use lictor_telemetry::request_trace;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::runtime;
 use tokio::sync::{broadcast, oneshot};
 
-use crate::cluster::snapshots::Pinned;
+use crate::cluster::raft_snapshot::PinnedSnapshots;
 use crate::cluster::{
-    Agents, Digests, Forming, Gate, Link, Net, PeerHandler, Upstream, Wan, kind, look_abroad, report,
-    watch_over,
+    Bootstrapper, ClientAgents, Network, PeerHandler, PeerTransport, ReadIndexWaiters, StateHasher, Upstream,
+    WanMembers, rpc_kind, run_consistency_checks, run_waiter_reporter, run_wan_probes,
 };
-use crate::follow::Followed;
+use crate::lock_waiters::LocalWaiters;
+use crate::log_tail::LogTailSource;
 use crate::mailbox::Mailbox;
-use crate::metrics::{Metrics, Stages};
-use crate::pending::{Answer, Pending, Room, Telling};
+use crate::metrics::{Metrics, StageBacklogs};
+use crate::pending_proposals::{PendingProposals, ProposalClass, ProposalResult, ResultDetail};
 use crate::pipeline::{
-    ApplyWork, ApplyWorker, BACKLOG_BYTES, CheckpointThread, Clock, LogWork, LogWorker, RaftThread, Relief,
-    Stage, now,
+    ApplyWork, ApplyWorker, BACKLOG_BYTES, CheckpointThread, Clock, LogWork, LogWorker, RaftThread, Stage,
+    Standby, now,
 };
-use crate::progress::Progress;
-use crate::queues::Callers;
-use crate::restore::Staging;
+use crate::raft_status::RaftStatus;
+use crate::read_watermark::ReadWatermark;
+use crate::restore::StagingDir;
 use crate::session_ttl;
-use crate::shown::Shown;
 use crate::{Checkpoint, Consistency, Identity, ProposeError, Registry, Status, Topic};
 
 /// How long a proposal waits for capacity in the proposal queue before it is rejected.
-pub(crate) const OVERLOAD_WAIT: Duration = Duration::from_millis(50);
+pub(crate) const BACKPRESSURE_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long reads and writes wait for a leader (Consul: `rpc_hold_timeout`).
-pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(7);
+pub(crate) const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay before retrying a request that did not reach the leader, unless the leader changes first.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(25);
+pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Number of broadcasts by which a slow subscriber may lag before it loses some.
-const HEARD_MAX: usize = 256;
+const BROADCAST_BUFFER: usize = 256;
 
 /// A handle to a running server or client agent. Clones refer to the same node.
 #[derive(Clone, Debug)]
@@ -63,55 +67,55 @@ pub(crate) struct Shared {
     /// The published state, as of the last applied batch. On a server, only the apply stage writes it.
     pub(crate) view: ArcSwap<State>,
     pub(crate) watches: Registry,
-    pub(crate) pending: Pending,
+    pub(crate) pending: PendingProposals,
     /// Mailbox of the Raft thread.
     pub(crate) raft: Mailbox<Event>,
     /// Wakes the standby Raft thread when the active one stalls on a disk write.
-    pub(crate) relief: Relief,
-    pub(crate) progress: Progress,
+    pub(crate) standby: Standby,
+    pub(crate) raft_status: RaftStatus,
     /// The highest log position served to readers. Set when the pipeline starts.
-    pub(crate) shown: OnceLock<Shown>,
+    pub(crate) read_watermark: OnceLock<ReadWatermark>,
     pub(crate) metrics: Metrics,
     /// Backlogs of the pipeline stages. Set when the pipeline starts.
-    pub(crate) stages: OnceLock<Stages>,
+    pub(crate) stages: OnceLock<StageBacklogs>,
     pub(crate) timers: Arc<Timers>,
-    pub(crate) callers: Callers,
+    pub(crate) lock_waiters: LocalWaiters,
     /// Access to the Raft log for backup streams.
-    pub(crate) followed: Followed,
-    pub(crate) staging: Staging,
+    pub(crate) log_tail: LogTailSource,
+    pub(crate) staging: StagingDir,
     pub(crate) clock: Clock,
     /// Raft ID of this server.
     pub(crate) me: RaftId,
     /// Membership as of the last applied membership change.
-    pub(crate) roster: ArcSwap<Roster>,
-    pub(crate) gate: Gate,
+    pub(crate) membership: ArcSwap<ClusterMembership>,
+    pub(crate) read_index: ReadIndexWaiters,
     /// Raft snapshots that followers may fetch.
-    pub(crate) pinned: Pinned,
-    pub(crate) digests: Digests,
+    pub(crate) pinned: PinnedSnapshots,
+    pub(crate) state_hasher: StateHasher,
     /// Transport to other servers. Unset if the node has no server RPC port.
-    pub(crate) link: OnceLock<Arc<dyn Link>>,
+    pub(crate) transport: OnceLock<Arc<dyn PeerTransport>>,
     /// The concrete network behind `transport`, for code that needs more than the trait offers. Unset in the
     /// simulator.
-    pub(crate) net: OnceLock<Arc<Net>>,
+    pub(crate) net: OnceLock<Arc<Network>>,
     /// Server-side state about client agents.
-    pub(crate) agents: Agents,
+    pub(crate) agents: ClientAgents,
     /// Known servers of other datacenters.
-    pub(crate) wan: Wan,
+    pub(crate) wan: WanMembers,
     /// Connection to the servers. Set only on a client agent.
     pub(crate) upstream: OnceLock<Arc<Upstream>>,
     /// Locally configured autopilot settings. Replicated settings take precedence.
-    pub(crate) autopilot: ArcSwap<Autopilot>,
+    pub(crate) autopilot: ArcSwap<AutopilotConfig>,
     /// Locally configured minimum session TTL. The effective value is the leader's, which is replicated in
     /// the state.
     session_ttl_min: Mutex<Duration>,
     /// Delivers broadcasts from other servers to local subscribers.
-    pub(crate) heard: broadcast::Sender<Bytes>,
+    pub(crate) broadcasts: broadcast::Sender<Bytes>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Shared {
     /// Sends an event to the Raft thread. The event is dropped if that thread has stopped.
-    pub(crate) fn tell(&self, event: impl Into<Event>) {
+    pub(crate) fn notify(&self, event: impl Into<Event>) {
         let _ = self.raft.push(event.into());
     }
 
@@ -119,51 +123,55 @@ impl Shared {
     pub(crate) fn send(&self, message: PeerMessage) {
         let to = message.to;
         let sent = self
-            .link
+            .transport
             .get()
-            .map(|link| link.send_raft(to, message.urgent, message.bytes.into()));
-        if let Some(Err(Dropped::TooLarge)) = sent {
+            .map(|transport| transport.send_raft(to, message.urgent, message.bytes.into()));
+        if let Some(Err(RaftSendError::TooLarge)) = sent {
             // Log an error, because Raft will retry this message forever.
             tracing::error!(
-                to = to.0,
-                "a raft message is larger than any may be, and was not sent"
+                peer = self.membership.load().get(to).map(|row| row.name.as_str()),
+                peer_id = to.0,
+                "failed to send Raft message: it exceeds the transport's size limit"
             );
         }
         if !matches!(sent, Some(Ok(()))) {
-            self.tell(Input::Unreachable(to));
+            self.notify(Input::Unreachable(to));
         }
     }
 
     /// Spawns a background task on the transport's runtime. Without a transport, only request handlers spawn
     /// tasks, so the current runtime is used.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        match self.link.get() {
-            Some(link) => link.spawn(Box::pin(task)),
+        match self.transport.get() {
+            Some(transport) => transport.spawn(Box::pin(task)),
             None => drop(tokio::spawn(task)),
         }
     }
 
     /// Advances the read watermark before the state at this position is published. Does nothing while stale
     /// reads are not yet allowed.
-    pub(crate) fn note_shown(&self, (index, term): (LogIndex, Term)) {
-        let shows = self.progress.shows_from().is_some_and(|from| from <= index);
-        if let (true, Some(shown)) = (shows, self.shown.get()) {
-            shown.note(LogPosition { index, term });
+    pub(crate) fn advance_read_watermark(&self, (index, term): (LogIndex, Term)) {
+        let is_readable = self
+            .raft_status
+            .stale_reads_from()
+            .is_some_and(|from| from <= index);
+        if let (true, Some(read_watermark)) = (is_readable, self.read_watermark.get()) {
+            read_watermark.advance(LogPosition { index, term });
         }
     }
 
     /// Publishes a new membership and updates the peer connections to match it.
-    pub(crate) fn set_roster(&self, roster: Arc<Roster>) {
+    pub(crate) fn set_membership(&self, membership: Arc<ClusterMembership>) {
         if let Some(net) = self.net.get() {
-            net.follow(self, &roster);
+            net.sync_peers(self, &membership);
         }
-        self.roster.store(Arc::clone(&roster));
-        self.tell(Event::Roster(roster));
+        self.membership.store(Arc::clone(&membership));
+        self.notify(Event::MembershipChanged(membership));
     }
 
     /// Returns whether the cluster has any other server.
-    pub(crate) fn has_others(&self) -> bool {
-        self.roster
+    pub(crate) fn has_peers(&self) -> bool {
+        self.membership
             .load()
             .servers()
             .any(|server| server.raft_id != self.me.0)
@@ -175,12 +183,12 @@ pub(crate) struct Pipeline<S: LogStore, C> {
     pub(crate) raft: RaftThread<S::Reader, S::Writer>,
     pub(crate) log: Arc<Stage<LogWork, LogWorker<S::Writer>>>,
     pub(crate) apply: Arc<Stage<ApplyWork, ApplyWorker>>,
-    pub(crate) copy: CheckpointThread<C>,
+    pub(crate) checkpoint_thread: CheckpointThread<C>,
 }
 
 /// Settings for creating a [`Node`].
 #[derive(Debug)]
-pub struct Options {
+pub struct NodeOptions {
     /// Name, node ID and addresses of this server.
     pub identity: Identity,
     /// Raft ID of this server. Must not be 0.
@@ -188,36 +196,36 @@ pub struct Options {
     /// Maximum number of concurrent blocking queries.
     pub limit_watches: usize,
     /// Directory in which snapshot files are staged for a restore.
-    pub staging: PathBuf,
+    pub staging_dir: PathBuf,
 }
 
 /// The state from which a node starts.
 #[derive(Debug)]
-pub struct Begin {
+pub struct InitialState {
     /// Raft settings.
     pub raft: lictor_raft::Config,
     /// The state machine, as loaded from the checkpoint.
     pub state: State,
     /// Membership as of the last entry applied to `state`.
-    pub roster: Roster,
+    pub membership: ClusterMembership,
     /// Whether `state` was installed as a whole, as from a snapshot, instead of being built from this
     /// server's log.
     pub installed: bool,
     /// The highest log position served to readers before the restart.
-    pub shown: Shown,
+    pub read_watermark: ReadWatermark,
 }
 
-impl Begin {
+impl InitialState {
     /// Returns the initial state of a new cluster with `servers` as its voters.
-    pub fn founding(raft: lictor_raft::Config, servers: impl IntoIterator<Item = ServerRow>) -> Self {
+    pub fn bootstrap(raft: lictor_raft::Config, servers: impl IntoIterator<Item = ServerRow>) -> Self {
         let mut state = State::default();
-        state.apply_empty(LogPosition::FOUNDING.index, LogPosition::FOUNDING.term);
+        state.apply_empty(LogPosition::BOOTSTRAP.index, LogPosition::BOOTSTRAP.term);
         Self {
             raft,
             state,
-            roster: Roster::founding(servers),
+            membership: ClusterMembership::initial(servers),
             installed: true,
-            shown: Shown::default(),
+            read_watermark: ReadWatermark::default(),
         }
     }
 }
@@ -241,80 +249,84 @@ impl Node {
     /// # Errors
     ///
     /// Returns [`StartError::Thread`] if the watch thread cannot be spawned.
-    pub fn new(options: Options) -> Result<Self, StartError> {
+    pub fn new(options: NodeOptions) -> Result<Self, StartError> {
         Self::with_clock(options, Clock::start())
     }
 
-    pub(crate) fn with_clock(options: Options, clock: Clock) -> Result<Self, StartError> {
+    pub(crate) fn with_clock(options: NodeOptions, clock: Clock) -> Result<Self, StartError> {
         Ok(Self(Arc::new(Shared {
             identity: options.identity,
             view: ArcSwap::default(),
             watches: Registry::new(options.limit_watches).map_err(StartError::Thread)?,
-            pending: Pending::new(),
+            pending: PendingProposals::new(),
             raft: Mailbox::new(usize::MAX),
-            relief: Relief::default(),
-            progress: Progress::new(),
-            shown: OnceLock::new(),
+            standby: Standby::default(),
+            raft_status: RaftStatus::new(),
+            read_watermark: OnceLock::new(),
             metrics: Metrics::new(Instant::now()),
             stages: OnceLock::new(),
             timers: Arc::default(),
-            callers: Callers::default(),
-            followed: Followed::default(),
-            staging: Staging::new(options.staging),
+            lock_waiters: LocalWaiters::default(),
+            log_tail: LogTailSource::default(),
+            staging: StagingDir::new(options.staging_dir),
             clock,
             me: options.raft_id,
-            roster: ArcSwap::default(),
-            gate: Gate::default(),
-            pinned: Pinned::default(),
-            digests: Digests::default(),
-            link: OnceLock::new(),
+            membership: ArcSwap::default(),
+            read_index: ReadIndexWaiters::default(),
+            pinned: PinnedSnapshots::default(),
+            state_hasher: StateHasher::default(),
+            transport: OnceLock::new(),
             net: OnceLock::new(),
-            agents: Agents::default(),
-            wan: Wan::default(),
+            agents: ClientAgents::default(),
+            wan: WanMembers::default(),
             upstream: OnceLock::new(),
             autopilot: ArcSwap::default(),
             session_ttl_min: Mutex::new(SESSION_TTL_MIN),
-            heard: broadcast::Sender::new(HEARD_MAX),
+            broadcasts: broadcast::Sender::new(BROADCAST_BUFFER),
             threads: Mutex::default(),
         })))
     }
 
     /// Sets the minimum session TTL. While this server is the leader, it replicates the value to all servers
     /// before it creates the next session.
-    pub fn set_session_ttl_min(&self, least: Duration) {
-        *self.0.session_ttl_min.lock() = least;
+    pub fn set_session_ttl_min(&self, min_ttl: Duration) {
+        *self.0.session_ttl_min.lock() = min_ttl;
     }
 
     /// Attaches the peer transport, which `peers` builds from the handler for incoming messages. Call it
     /// before [`Self::start`]. Also enables autopilot, consistency checks, lock waiter reports and WAN
     /// probes.
-    pub fn connect(&self, forming: Arc<Forming>, peers: impl FnOnce(Arc<PeerHandler>) -> Peers) -> Peers {
+    pub fn connect(
+        &self,
+        bootstrapper: Arc<Bootstrapper>,
+        peers: impl FnOnce(Arc<PeerHandler>) -> Peers,
+    ) -> Peers {
         let handler = PeerHandler {
             shared: Arc::downgrade(&self.0),
-            forming,
+            bootstrapper,
         };
         let peers = peers(Arc::new(handler));
-        let net = Arc::new(Net::new(peers.clone(), runtime::Handle::current()));
+        let net = Arc::new(Network::new(peers.clone(), runtime::Handle::current()));
         // Only the first transport is stored; a second call has no effect on it.
-        let _ = self.0.link.set(Arc::<Net>::clone(&net));
+        let _ = self.0.transport.set(Arc::<Network>::clone(&net));
         let _ = self.0.net.set(net);
-        tokio::spawn(watch_over(Arc::downgrade(&self.0)));
-        tokio::spawn(report(Arc::downgrade(&self.0)));
-        tokio::spawn(look_abroad(Arc::downgrade(&self.0)));
+        tokio::spawn(run_consistency_checks(Arc::downgrade(&self.0)));
+        tokio::spawn(run_waiter_reporter(Arc::downgrade(&self.0)));
+        tokio::spawn(run_wan_probes(Arc::downgrade(&self.0)));
         peers
     }
 
     /// Sends `body` to all other servers and client agents, which receive it through
     /// [`Self::subscribe_broadcasts`]. Delivery is best effort, and the call does not wait.
     pub fn broadcast(&self, body: &Bytes) {
-        self.0.agents.note_event(body.clone());
-        self.tell_all(kind::BROADCAST, body);
+        self.0.agents.record_event(body.clone());
+        self.send_to_all_servers(rpc_kind::BROADCAST, body);
     }
 
     /// Subscribes to future broadcasts from other servers. A client agent receives the broadcasts of all
     /// servers.
-    pub fn heard(&self) -> broadcast::Receiver<Bytes> {
-        self.0.heard.subscribe()
+    pub fn subscribe_broadcasts(&self) -> broadcast::Receiver<Bytes> {
+        self.0.broadcasts.subscribe()
     }
 
     /// Starts the pipeline threads on an open log and checkpoint. A sole voter becomes leader immediately,
@@ -324,9 +336,9 @@ impl Node {
     ///
     /// Returns [`StartError::Log`] if the log is unusable or inconsistent with the state, and
     /// [`StartError::Thread`] if a thread cannot be spawned.
-    pub fn begin<S: LogStore, C: Checkpoint>(
+    pub fn start<S: LogStore, C: Checkpoint>(
         &self,
-        begin: Begin,
+        initial: InitialState,
         log: S,
         checkpoint: C,
     ) -> Result<(), StartError> {
@@ -334,65 +346,66 @@ impl Node {
             raft,
             log,
             apply,
-            copy,
-        } = self.pipeline(begin, log, checkpoint)?;
-        let [raft, relief] = raft.begin();
-        let inbox = copy.inbox();
+            checkpoint_thread,
+        } = self.build_pipeline(initial, log, checkpoint)?;
+        let [raft, standby] = raft.into_threads();
+        let inbox = checkpoint_thread.inbox();
         let threads = [
-            spawn("checkpoint", move || copy.run())?,
+            spawn("checkpoint", move || checkpoint_thread.run())?,
             spawn("apply", move || {
                 apply.run();
                 inbox.close();
             })?,
             spawn("log", move || log.run())?,
             spawn("raft", raft)?,
-            spawn("raft", relief)?,
+            spawn("raft", standby)?,
         ];
         self.0.threads.lock().extend(threads);
         Ok(())
     }
 
     /// Builds the pipeline stages without spawning their threads.
-    pub(crate) fn pipeline<S: LogStore, C: Checkpoint>(
+    pub(crate) fn build_pipeline<S: LogStore, C: Checkpoint>(
         &self,
-        begin: Begin,
+        initial: InitialState,
         log: S,
         checkpoint: C,
     ) -> Result<Pipeline<S, C>, StartError> {
-        let Begin {
+        let InitialState {
             mut raft,
             state,
-            roster,
+            membership,
             installed,
-            shown,
-        } = begin;
+            read_watermark,
+        } = initial;
         let (index, term) = state.applied();
-        let mark = StateMark {
+        let mark = StateMetadata {
             applied: LogPosition { index, term },
             installed,
-            members: roster.members().clone(),
+            members: membership.members().clone(),
         };
         let (tick, shared) = (Duration::from_millis(raft.tick_ms), &self.0);
-        raft.acknowledged = shown.acknowledged();
-        if let Some(was_applied) = shown.before() {
-            shared.progress.show_from(was_applied.index);
-            raft.was_applied = was_applied;
+        raft.acked_positions = read_watermark.acknowledged();
+        if let Some(was_applied) = read_watermark.at_startup() {
+            shared.raft_status.allow_stale_reads_from(was_applied.index);
+            raft.known_applied = was_applied;
         }
         let (core, writer) = lictor_raft::open(log, raft, &mark)?;
-        shared.followed.set(core.log_reader());
+        shared.log_tail.set_reader(core.log_reader());
         // The pipeline starts only once, so this cannot fail.
-        let _ = shared.shown.set(shown);
-        let roster = Arc::new(roster);
-        shared.set_roster(Arc::clone(&roster));
+        let _ = shared.read_watermark.set(read_watermark);
+        let membership = Arc::new(membership);
+        shared.set_membership(Arc::clone(&membership));
         shared.view.store(Arc::new(state.clone()));
-        shared.progress.set_applied(index);
+        shared.raft_status.set_applied(index);
         let checkpoint_inbox = Arc::new(Mailbox::new(BACKLOG_BYTES));
-        let copy = CheckpointThread::new(Arc::clone(shared), Arc::clone(&checkpoint_inbox), checkpoint);
+        let checkpoint_thread =
+            CheckpointThread::new(Arc::clone(shared), Arc::clone(&checkpoint_inbox), checkpoint);
         let apply = ApplyWorker::new(
             Arc::clone(shared),
             Arc::clone(&checkpoint_inbox),
             state,
-            Arc::clone(&roster),
+            Arc::clone(&membership),
         );
         let apply = Arc::new(Stage::new(apply));
         let log = Arc::new(Stage::new(LogWorker {
@@ -404,19 +417,19 @@ impl Node {
             server: Server::new(
                 core,
                 tick,
-                roster,
+                membership,
                 Arc::clone(&shared.timers),
                 shared.clock.elapsed(),
             ),
             log: Arc::clone(&log),
             apply: Arc::clone(&apply),
             checkpoint: Arc::clone(&checkpoint_inbox),
-            sync_here_from: now(),
-            note_at: now(),
+            inline_sync_from: now(),
+            record_acks_at: now(),
             actions: Vec::new(),
         };
         // The pipeline starts only once, so this cannot fail.
-        let _ = shared.stages.set(Stages {
+        let _ = shared.stages.set(StageBacklogs {
             log: log.backlog(),
             apply: apply.backlog(),
             checkpoint: checkpoint_inbox,
@@ -425,11 +438,11 @@ impl Node {
             raft,
             log,
             apply,
-            copy,
+            checkpoint_thread,
         })
     }
 
-    pub(crate) fn of(shared: Arc<Shared>) -> Self {
+    pub(crate) fn from_shared(shared: Arc<Shared>) -> Self {
         Self(shared)
     }
 
@@ -450,7 +463,7 @@ impl Node {
     ///
     /// Returns a [`ProposeError`] if the command was rejected or its outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.propose_telling(command, Telling::Whether).await
+        self.propose_with_detail(command, ResultDetail::Plain).await
     }
 
     /// Proposes a command like [`Self::propose`], authorized by the ACL token with this secret. The token is
@@ -459,7 +472,7 @@ impl Node {
     /// # Errors
     ///
     /// Returns the same errors as [`Self::propose`].
-    pub async fn propose_as(&self, token: &str, command: Command) -> Result<Outcome, ProposeError> {
+    pub async fn propose_with_token(&self, token: &str, command: Command) -> Result<Outcome, ProposeError> {
         match self.0.upstream.get() {
             Some(upstream) => upstream.propose(self, &command, token).await,
             None => self.propose(command).await,
@@ -473,18 +486,22 @@ impl Node {
     ///
     /// Returns the same errors as [`Self::propose`].
     pub async fn propose_explained(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.propose_telling(command, Telling::Why).await
+        self.propose_with_detail(command, ResultDetail::Explained).await
     }
 
-    async fn propose_telling(&self, command: Command, telling: Telling) -> Result<Outcome, ProposeError> {
-        let progress = &self.0.progress;
-        if progress.is_serving() && progress.votes_alone() {
-            return self.propose_here(command, telling).await;
+    async fn propose_with_detail(
+        &self,
+        command: Command,
+        detail: ResultDetail,
+    ) -> Result<Outcome, ProposeError> {
+        let raft_status = &self.0.raft_status;
+        if raft_status.is_serving() && raft_status.is_sole_voter() {
+            return self.propose_local(command, detail).await;
         }
         if let Some(upstream) = self.0.upstream.get() {
             return upstream.propose(self, &command, "").await;
         }
-        self.at_leader(|leader, deadline| self.propose_at(leader, &command, telling, deadline))
+        self.retry_on_leader(|leader, deadline| self.propose_at(leader, &command, detail, deadline))
             .await
     }
 
@@ -493,66 +510,68 @@ impl Node {
         &self,
         leader: Option<RaftId>,
         command: &Command,
-        telling: Telling,
+        detail: ResultDetail,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
         let Some(leader) = leader else {
-            return self.propose_here(command.clone(), telling).await;
+            return self.propose_local(command.clone(), detail).await;
         };
-        self.check_level(command.level())?;
+        self.check_cluster_version(command.min_cluster_version())?;
         let entry = command.clone().to_entry_bytes();
-        if !Command::fits(entry.len()) {
+        if !Command::fits_in_entry(entry.len()) {
             return Err(ProposeError::TooLarge(entry.len()));
         }
-        self.forward(leader, entry.into(), telling, deadline).await
+        self.forward(leader, entry.into(), detail, deadline).await
     }
 
     /// Returns whether this server has applied its own removal from the cluster. A removed server receives no
     /// more messages from the leader.
     pub fn was_removed(&self) -> bool {
-        let roster = self.0.roster.load();
-        let members = roster.members();
+        let membership = self.0.membership.load();
+        let members = membership.members();
         // A joining server that has not received the state yet has no voters, and does not count as removed.
-        members.voters().next().is_some() && !members.names(self.0.me)
+        members.voters().next().is_some() && !members.contains(self.0.me)
     }
 
     /// Proposes a command if this server is the leader. Never forwards.
-    pub(crate) async fn propose_here(
+    pub(crate) async fn propose_local(
         &self,
         mut command: Command,
-        telling: Telling,
+        detail: ResultDetail,
     ) -> Result<Outcome, ProposeError> {
         let shared = &self.0;
-        if !shared.progress.is_serving() {
+        if !shared.raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
         }
-        self.check_level(command.level())?;
+        self.check_cluster_version(command.min_cluster_version())?;
         if let Command::KvLock(lock) = &command
-            && self.is_fresh()
+            && self.can_serve_lease_read()
             && self.is_held_by_another(lock)
         {
-            return Ok(match telling {
-                Telling::Whether => Outcome::Bool(false),
-                Telling::Why => Outcome::Explained(Explained::refused(self.view().why_refused(&command))),
+            return Ok(match detail {
+                ResultDetail::Plain => Outcome::Bool(false),
+                ResultDetail::Explained => {
+                    Outcome::Explained(KvWriteDetails::refused(self.view().refusal_reason(&command)))
+                }
             });
         }
         if let Command::SessionCreate(SessionCreate { session: Some(row) }) = &command {
-            self.share_session_ttl_min().await?;
+            self.replicate_session_ttl_min().await?;
             session_ttl::check(row, self.view().session_ttl_min())?;
         }
-        shared.progress.check_disk()?;
+        shared.raft_status.check_disk()?;
         if matches!(
             command,
-            Command::KvLock(_) | Command::KvLockEnter(_) | Command::Txn(_)
-        ) && let Some(refused) = self.check_delays(&mut command, telling)
+            Command::KvLock(_) | Command::KvLockEnqueue(_) | Command::Txn(_)
+        ) && let Some(rejection) = self.check_lock_delays(&mut command, detail)
         {
-            return refused;
+            return rejection;
         }
         let data = command.to_entry_bytes();
-        if !Command::fits(data.len()) {
+        if !Command::fits_in_entry(data.len()) {
             return Err(ProposeError::TooLarge(data.len()));
         }
-        self.ask(Room::Clients, data.len(), telling, |id| {
+        self.submit(ProposalClass::Client, data.len(), detail, |id| {
             Event::Propose(Proposal { id, data })
         })
         .await
@@ -561,23 +580,23 @@ impl Node {
     /// Checks a command against the active lock-delays, and returns the rejection if one applies. Otherwise
     /// stamps the command with the index up to which lock-delays were checked, so that apply can detect newer
     /// ones.
-    fn check_delays(&self, command: &mut Command, telling: Telling) -> Option<Answer> {
+    fn check_lock_delays(&self, command: &mut Command, detail: ResultDetail) -> Option<ProposalResult> {
         let checked = self.0.timers.with(|timers| {
             let now = self.0.clock.now();
-            let refused = timers.check_command(command, now).err()?;
-            let (Command::KvLock(lock), Telling::Why) = (command, telling) else {
-                return Some(Err(ProposeError::LockDelay(refused)));
+            let rejection = timers.check_command(command, now).err()?;
+            let (Command::KvLock(lock), ResultDetail::Explained) = (command, detail) else {
+                return Some(Err(ProposeError::LockDelay(rejection)));
             };
-            let remaining_ms = timers.lock_delay_left_ms(&lock.key, now);
-            let why = Some(Refused::LockDelay { remaining_ms });
-            Some(Ok(Outcome::Explained(Explained::refused(why))))
+            let remaining_ms = timers.lock_delay_remaining_ms(&lock.key, now);
+            let reason = Some(RefusalReason::LockDelay { remaining_ms });
+            Some(Ok(Outcome::Explained(KvWriteDetails::refused(reason))))
         });
         checked.unwrap_or(Some(Err(ProposeError::NoLeader)))
     }
 
     /// Rejects an operation that needs a cluster version which some members do not support.
-    pub(crate) fn check_level(&self, needed: u32) -> Result<(), ProposeError> {
-        if needed == 0 || needed <= self.0.roster.load().level() {
+    pub(crate) fn check_cluster_version(&self, needed: u32) -> Result<(), ProposeError> {
+        if needed == 0 || needed <= self.0.membership.load().cluster_version() {
             return Ok(());
         }
         Err(ProposeError::Refused(format!(
@@ -587,45 +606,51 @@ impl Node {
     }
 
     /// Replicates this leader's configured minimum session TTL if the state has a different one.
-    async fn share_session_ttl_min(&self) -> Result<(), ProposeError> {
-        let mine = *self.0.session_ttl_min.lock();
-        if self.view().session_ttl_min() == mine {
+    async fn replicate_session_ttl_min(&self) -> Result<(), ProposeError> {
+        let configured = *self.0.session_ttl_min.lock();
+        if self.view().session_ttl_min() == configured {
             return Ok(());
         }
-        let ms = u64::try_from(mine.as_millis()).unwrap_or(u64::MAX);
+        let ms = u64::try_from(configured.as_millis()).unwrap_or(u64::MAX);
         let set = Command::SessionTtlMinSet(SessionTtlMinSet { ms });
-        self.propose_in(self.0.progress.term(), set).await.map(|_| ())
+        self.propose_in_term(self.0.raft_status.term(), set)
+            .await
+            .map(|_| ())
     }
 
     /// Proposes a command that this server derived as the leader of `term`. The command is rejected in any
     /// other term.
-    pub(crate) async fn propose_in(&self, term: Term, command: Command) -> Result<Outcome, ProposeError> {
+    pub(crate) async fn propose_in_term(
+        &self,
+        term: Term,
+        command: Command,
+    ) -> Result<Outcome, ProposeError> {
         let shared = &self.0;
-        shared.progress.check_disk()?;
+        shared.raft_status.check_disk()?;
         let data = command.to_entry_bytes();
-        self.ask(Room::Leader, data.len(), Telling::Whether, |id| {
-            Event::ProposeIn(term, Proposal { id, data })
+        self.submit(ProposalClass::Internal, data.len(), ResultDetail::Plain, |id| {
+            Event::ProposeInTerm(term, Proposal { id, data })
         })
         .await
     }
 
     /// Reserves queue capacity for `bytes`, sends the event to the Raft thread and waits for the result.
-    pub(crate) async fn ask(
+    pub(crate) async fn submit(
         &self,
-        room: Room,
+        class: ProposalClass,
         bytes: usize,
-        telling: Telling,
+        detail: ResultDetail,
         event: impl FnOnce(ProposalId) -> Event,
-    ) -> Answer {
+    ) -> ProposalResult {
         let shared = &self.0;
-        let permit = shared.pending.reserve(room, bytes).await?;
-        let (id, answer) = shared.pending.enter(permit, telling);
+        let permit = shared.pending.reserve(class, bytes).await?;
+        let (id, receiver) = shared.pending.register(permit, detail);
         if shared.raft.push(event(id)).is_err() {
-            shared.pending.answer(id, Err(ProposeError::Stopping));
+            shared.pending.complete(id, Err(ProposeError::Stopping));
         }
-        let (index, answer) = answer.await.map_err(|_| ProposeError::OutcomeUnknown)?;
-        journey::wrote(index.0);
-        answer
+        let (index, result) = receiver.await.map_err(|_| ProposeError::OutcomeUnknown)?;
+        request_trace::record_write(index.0);
+        result
     }
 
     /// Returns whether a different session holds the lock, so that applying `lock` would fail. Call it only
@@ -634,10 +659,10 @@ impl Node {
     fn is_held_by_another(&self, lock: &KvLock) -> bool {
         let view = self.view();
         let holder = view.kv_get(&lock.key).and_then(KvRow::session);
-        let lives = || SessionId::parse(&lock.session).is_some_and(|id| view.session(id).is_some());
+        let session_exists = || SessionId::parse(&lock.session).is_some_and(|id| view.session(id).is_some());
         // An unknown session must produce an error instead of a plain failure, so leave that case to the
         // apply stage.
-        holder.is_some_and(|holder| holder != lock.session) && lives()
+        holder.is_some_and(|holder| holder != lock.session) && session_exists()
     }
 
     /// Returns the registry in which blocking queries wait.
@@ -654,9 +679,9 @@ impl Node {
     /// expiring, returns [`ProposeError::Storage`] if the disk is full, and [`ProposeError::OutcomeUnknown`]
     /// if the expiry is not applied before the timeout.
     pub async fn renew_session(&self, id: SessionId) -> Result<Option<Arc<SessionRow>>, ProposeError> {
-        let renewed = self.at_leader(|leader, deadline| async move {
+        let renewed = self.retry_on_leader(|leader, deadline| async move {
             match leader {
-                None => self.renew_here(id).await,
+                None => self.renew_local(id).await,
                 Some(leader) => self.forward_renewal(leader, id, deadline).await,
             }
         });
@@ -668,8 +693,8 @@ impl Node {
     ///
     /// Leadership is first verified by lease or ReadIndex, because a deposed leader must not acknowledge a
     /// renewal that the new leader never sees.
-    pub(crate) async fn renew_here(&self, id: SessionId) -> Result<bool, ProposeError> {
-        if !self.0.progress.is_serving() {
+    pub(crate) async fn renew_local(&self, id: SessionId) -> Result<bool, ProposeError> {
+        if !self.0.raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
         }
         self.read(Consistency::Default)
@@ -680,15 +705,15 @@ impl Node {
         }
         let renewal = self.0.timers.with(|timers| timers.renew(id, self.0.clock.now()));
         match renewal.ok_or(ProposeError::NoLeader)? {
-            Renewal::Renewed | Renewal::Untimed => {
-                self.0.metrics.sessions_renewed.one();
+            RenewOutcome::Renewed | RenewOutcome::NoTimer => {
+                self.0.metrics.sessions_renewed.inc();
                 Ok(true)
             }
-            Renewal::Ending => {
+            RenewOutcome::Expiring => {
                 // The expiry cannot be logged while the disk is full, which may last indefinitely, so fail
                 // now.
-                self.0.progress.check_disk()?;
-                match tokio::time::timeout(LEADER_WAIT, self.wait_for_end(id)).await {
+                self.0.raft_status.check_disk()?;
+                match tokio::time::timeout(RPC_HOLD_TIMEOUT, self.wait_for_expiry(id)).await {
                     Ok(ended) => ended.map(|()| false),
                     Err(_) => Err(ProposeError::OutcomeUnknown),
                 }
@@ -697,8 +722,8 @@ impl Node {
     }
 
     /// Waits until an expiring session has been removed from the state.
-    async fn wait_for_end(&self, id: SessionId) -> Result<(), ProposeError> {
-        let topics = [Topic::Row(Area::Session, &id.0)];
+    async fn wait_for_expiry(&self, id: SessionId) -> Result<(), ProposeError> {
+        let topics = [Topic::Row(WatchScope::Session, &id.0)];
         let registered = self.watches().register(&topics);
         let mut waiter = registered.map_err(|_| ProposeError::Overloaded)?;
         while self.view().session(id).is_some() {
@@ -733,50 +758,55 @@ impl Node {
         changes: Vec<MemberChange>,
         context: &MembersContext,
     ) -> Result<Outcome, ProposeError> {
-        if !self.0.progress.is_serving() {
+        if !self.0.raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
         }
         let context = context.encode_to_vec();
-        self.ask(Room::Leader, context.len(), Telling::Whether, |id| {
-            Input::ChangeMembers { id, changes, context }.into()
-        })
+        self.submit(
+            ProposalClass::Internal,
+            context.len(),
+            ResultDetail::Plain,
+            |id| Input::ChangeMembers { id, changes, context }.into(),
+        )
         .await
     }
 
     /// Starts a leadership transfer to `to`, or to the most up-to-date voter if `None`, without waiting for
     /// it. Does nothing if this server is not the leader.
     pub fn transfer_leadership(&self, to: Option<RaftId>) {
-        self.0.tell(Event::Transfer(to));
+        self.0.notify(Event::TransferLeadership(to));
     }
 
     /// Returns this server's current view of the other members, or `None` if the pipeline is not running.
-    pub async fn survey(&self) -> Option<Survey> {
+    pub async fn cluster_health(&self) -> Option<ClusterHealth> {
         self.0.stages.get()?;
-        let (asked, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         // Sending fails only if the caller was cancelled.
         self.0
-            .tell(Event::Survey(Asker(Box::new(|survey| drop(asked.send(survey))))));
-        answer.await.ok()
+            .notify(Event::QueryHealth(HealthCallback(Box::new(|health| {
+                drop(sender.send(health))
+            }))));
+        receiver.await.ok()
     }
 
     /// Returns the membership as of the last applied change. It is empty until this server is part of a
     /// cluster.
-    pub fn roster(&self) -> Arc<Roster> {
-        self.0.roster.load_full()
+    pub fn membership(&self) -> Arc<ClusterMembership> {
+        self.0.membership.load_full()
     }
 
     /// Returns the current leader, if this server knows one.
     pub fn leader(&self) -> Option<RaftId> {
-        match self.0.progress.role() {
-            Role::Leads => Some(self.0.me),
-            Role::Follows(leader) => Some(leader),
+        match self.0.raft_status.role() {
+            Role::Leader => Some(self.0.me),
+            Role::Follower(leader) => Some(leader),
             Role::NoLeader | Role::Stopping => None,
         }
     }
 
     /// Waits until [`Self::leader`] differs from `known`.
     pub async fn leader_changed(&self, known: Option<RaftId>) {
-        let mut roles = self.0.progress.roles();
+        let mut roles = self.0.raft_status.subscribe_role();
         // Fails only if the node has been dropped.
         let _ = roles.wait_for(|_| self.leader() != known).await;
     }
@@ -799,16 +829,16 @@ impl Node {
     /// Returns the current Raft status of this server.
     pub fn status(&self) -> Status {
         let shared = &self.0;
-        let roster = shared.roster.load();
-        let address = |id: RaftId| roster.address(id);
+        let membership = shared.membership.load();
+        let address = |id: RaftId| membership.address(id);
         Status {
             leader: self.leader().and_then(address).unwrap_or_default(),
-            is_leader: shared.progress.is_serving(),
-            peers: roster.members().voters().filter_map(address).collect(),
-            term: shared.progress.term(),
-            commit: shared.progress.commit_index(),
-            applied: shared.progress.applied_index(),
-            last: shared.progress.last_index(),
+            is_leader: shared.raft_status.is_serving(),
+            peers: membership.members().voters().filter_map(address).collect(),
+            term: shared.raft_status.term(),
+            commit: shared.raft_status.commit_index(),
+            applied: shared.raft_status.applied_index(),
+            last: shared.raft_status.last_index(),
         }
     }
 
@@ -816,16 +846,16 @@ impl Node {
     /// checkpoint and joins all pipeline threads. Blocks until done. New proposals are rejected.
     pub fn stop(&self) {
         let shared = &self.0;
-        shared.progress.set_role(Role::Stopping);
-        shared.tell(Event::Stop);
+        shared.raft_status.set_role(Role::Stopping);
+        shared.notify(Event::Stop);
         let threads = std::mem::take(&mut *shared.threads.lock());
         for thread in threads {
             if thread.join().is_err() {
                 tracing::error!("a pipeline thread panicked; this is a bug");
             }
         }
-        shared.progress.end_waits();
-        shared.pending.answer_rest(&ProposeError::OutcomeUnknown);
+        shared.raft_status.fail_waiters();
+        shared.pending.fail_remaining(&ProposeError::OutcomeUnknown);
     }
 }
 

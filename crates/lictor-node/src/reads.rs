@@ -2,17 +2,17 @@
 
 use std::time::Instant;
 
-use lictor_core::{Event, Proof, Role};
+use lictor_core::{Event, ReadPolicy, Role};
 use lictor_proto::LogIndex;
 use lictor_raft::{Input, LogPosition};
-use lictor_telemetry::journey;
+use lictor_telemetry::request_trace;
 
-use crate::node::{LEADER_WAIT, Node, RETRY_PAUSE};
+use crate::node::{LEADER_RETRY_DELAY, Node, RPC_HOLD_TIMEOUT};
 use crate::pipeline::now;
 use crate::{Consistency, ReadError, ReadMeta};
 
 /// Metadata of a linearizable read.
-const FRESH: ReadMeta = ReadMeta {
+const LINEARIZABLE: ReadMeta = ReadMeta {
     known_leader: true,
     last_contact_ms: 0,
 };
@@ -24,39 +24,41 @@ impl Node {
     /// learners, may have served. They learn of a commit only after the leader has published its commit
     /// index. A server without peers need not wait for apply, because it acknowledges a write only after
     /// publishing it.
-    pub(crate) fn is_fresh(&self) -> bool {
-        let progress = &self.shared().progress;
-        progress.is_serving()
-            && !progress.is_barred()
-            && progress.has_lease(|| self.shared().clock.now())
-            && progress.shows_all()
+    pub(crate) fn can_serve_lease_read(&self) -> bool {
+        let raft_status = &self.shared().raft_status;
+        raft_status.is_serving()
+            && !raft_status.is_quarantined()
+            && raft_status.has_lease(|| self.shared().clock.now())
+            && raft_status.has_applied_exposed()
     }
 
     /// Returns the read metadata if the published state already satisfies `consistency`, which is the usual
     /// case on a leader. Returns `None` if the caller must use [`Self::read`].
     pub fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
-        let progress = &self.shared().progress;
-        if progress.is_barred() {
+        let raft_status = &self.shared().raft_status;
+        if raft_status.is_quarantined() {
             return None;
         }
-        let is_enough = match consistency {
+        let is_ready = match consistency {
             Consistency::Stale => {
-                let from = progress.shows_from()?;
-                return (progress.applied_index() >= from).then(|| self.contact());
+                let from = raft_status.stale_reads_from()?;
+                return (raft_status.applied_index() >= from).then(|| self.leader_contact());
             }
-            Consistency::Default => self.is_fresh(),
-            Consistency::Consistent => progress.votes_alone() && self.is_fresh(),
+            Consistency::Default => self.can_serve_lease_read(),
+            Consistency::Consistent => raft_status.is_sole_voter() && self.can_serve_lease_read(),
         };
-        is_enough.then_some(FRESH)
+        is_ready.then_some(LINEARIZABLE)
     }
 
     /// Returns whether a leader is known and the time since the last contact with it, without waiting.
-    pub fn contact(&self) -> ReadMeta {
-        let progress = &self.shared().progress;
-        let (known_leader, last_contact_ms) = match progress.role() {
-            Role::Leads => (true, 0),
-            Role::Follows(_) => (true, progress.silence_ms(self.shared().clock.now())),
-            Role::NoLeader | Role::Stopping => (false, progress.silence_ms(self.shared().clock.now())),
+    pub fn leader_contact(&self) -> ReadMeta {
+        let raft_status = &self.shared().raft_status;
+        let (known_leader, last_contact_ms) = match raft_status.role() {
+            Role::Leader => (true, 0),
+            Role::Follower(_) => (true, raft_status.last_contact_ms(self.shared().clock.now())),
+            Role::NoLeader | Role::Stopping => {
+                (false, raft_status.last_contact_ms(self.shared().clock.now()))
+            }
         };
         ReadMeta {
             known_leader,
@@ -76,65 +78,67 @@ impl Node {
             return Ok(meta);
         }
         let from = now();
-        let deadline = from + LEADER_WAIT;
-        let progress = &self.shared().progress;
-        let fresh = async {
-            progress.unbarred().await;
+        let deadline = from + RPC_HOLD_TIMEOUT;
+        let raft_status = &self.shared().raft_status;
+        let ready = async {
+            raft_status.wait_until_unquarantined().await;
             if consistency == Consistency::Stale {
                 // Box this rarely used, large future to keep the future of other reads small.
-                Box::pin(self.come_to_show()).await?;
-                return Ok(self.contact());
+                Box::pin(self.wait_for_stale_reads()).await?;
+                return Ok(self.leader_contact());
             }
-            self.become_fresh(consistency).await.map(|()| FRESH)
+            self.wait_for_linearizable(consistency)
+                .await
+                .map(|()| LINEARIZABLE)
         };
-        let fresh = tokio::time::timeout_at(deadline.into(), fresh).await;
-        journey::add(journey::Stage::Gate, from.elapsed());
-        match fresh {
+        let ready = tokio::time::timeout_at(deadline.into(), ready).await;
+        request_trace::add(request_trace::Stage::ReadIndex, from.elapsed());
+        match ready {
             Ok(done) => done,
-            Err(_) if progress.is_barred() => Err(ReadError::Rebuilding),
+            Err(_) if raft_status.is_quarantined() => Err(ReadError::Resyncing),
             Err(_) => Err(ReadError::NoLeader),
         }
     }
 
     /// Waits until this server has applied its read watermark from before the restart or, without one, has
     /// caught up with the leader. Otherwise stale reads would make existing data appear deleted.
-    async fn come_to_show(&self) -> Result<(), ReadError> {
+    async fn wait_for_stale_reads(&self) -> Result<(), ReadError> {
         let shared = self.shared();
-        if let Some(index) = shared.progress.shows_from() {
-            return shared.progress.applied(index).await;
+        if let Some(index) = shared.raft_status.stale_reads_from() {
+            return shared.raft_status.wait_applied(index).await;
         }
-        self.become_fresh(Consistency::Default).await
+        self.wait_for_linearizable(Consistency::Default).await
     }
 
     /// Waits until this server has applied the leader's read index. After the first success, stale reads are
     /// served even without a leader.
-    async fn become_fresh(&self, consistency: Consistency) -> Result<(), ReadError> {
-        let progress = &self.shared().progress;
-        let mut roles = progress.roles();
-        let proof = match consistency {
-            Consistency::Consistent => Proof::Quorum,
-            Consistency::Default | Consistency::Stale => Proof::Lease,
+    async fn wait_for_linearizable(&self, consistency: Consistency) -> Result<(), ReadError> {
+        let raft_status = &self.shared().raft_status;
+        let mut roles = raft_status.subscribe_role();
+        let policy = match consistency {
+            Consistency::Consistent => ReadPolicy::ReadIndex,
+            Consistency::Default | Consistency::Stale => ReadPolicy::LeaseRead,
         };
         let index = loop {
             let role = *roles.borrow_and_update();
             match role {
                 Role::Stopping => return Err(ReadError::Stopping),
                 Role::NoLeader => {}
-                Role::Leads | Role::Follows(_) => {
+                Role::Leader | Role::Follower(_) => {
                     // Read the commit index before checking the lease. Entries committed later are concurrent
                     // with this read.
-                    let commit = progress.commit_index();
+                    let commit = raft_status.commit_index();
                     let has_lease = consistency == Consistency::Default
-                        && progress.is_serving()
-                        && progress.has_lease(|| self.shared().clock.now());
+                        && raft_status.is_serving()
+                        && raft_status.has_lease(|| self.shared().clock.now());
                     if has_lease {
                         break commit;
                     }
-                    if let Some(index) = self.read_index(proof).await {
+                    if let Some(index) = self.read_index(policy).await {
                         break index;
                     }
                     // There is no leader or no quorum. Retry until the caller's timeout.
-                    let _ = tokio::time::timeout(RETRY_PAUSE, roles.changed()).await;
+                    let _ = tokio::time::timeout(LEADER_RETRY_DELAY, roles.changed()).await;
                     continue;
                 }
             }
@@ -142,29 +146,29 @@ impl Node {
                 return Err(ReadError::Stopping);
             }
         };
-        progress.applied(index).await?;
-        if progress.shows_from().is_none() {
-            progress.show_from(LogIndex(0));
-            self.shared().note_shown(self.view().applied());
+        raft_status.wait_applied(index).await?;
+        if raft_status.stale_reads_from().is_none() {
+            raft_status.allow_stale_reads_from(LogIndex(0));
+            self.shared().advance_read_watermark(self.view().applied());
         }
         Ok(())
     }
 
     /// Joins the next ReadIndex request. Returns the index that must be applied before a linearizable read,
     /// or `None` if the request failed.
-    async fn read_index(&self, proof: Proof) -> Option<LogIndex> {
-        self.shared().metrics.reads_joined.one();
-        let (answer, begins) = self.shared().gate.join(proof);
-        if begins {
-            self.shared().tell(Event::Read(proof));
+    async fn read_index(&self, policy: ReadPolicy) -> Option<LogIndex> {
+        self.shared().metrics.read_index_reads.inc();
+        let (receiver, is_first) = self.shared().read_index.join(policy);
+        if is_first {
+            self.shared().notify(Event::Read(policy));
         }
-        answer.await.ok()?
+        receiver.await.ok()?
     }
 
     /// Waits until this server has applied `index`. Returns `false` at the deadline, which is needed because
     /// a removed server would wait forever.
-    pub(crate) async fn caught_up(&self, with: LogIndex, deadline: Instant) -> bool {
-        let applied = self.shared().progress.applied(with);
+    pub(crate) async fn catch_up(&self, index: LogIndex, deadline: Instant) -> bool {
+        let applied = self.shared().raft_status.wait_applied(index);
         matches!(
             tokio::time::timeout_at(deadline.into(), applied).await,
             Ok(Ok(()))
@@ -173,11 +177,11 @@ impl Node {
 
     /// Waits like [`Self::catch_up`] for an entry that the leader has applied. The entry is known to be
     /// committed, so this reports the commit to Raft instead of waiting for the leader's next message.
-    pub(crate) async fn caught_up_with(&self, entry: LogPosition, deadline: Instant) -> bool {
-        if self.shared().progress.commit_index() < entry.index {
-            self.shared().tell(Input::Committed(entry));
+    pub(crate) async fn catch_up_to_committed(&self, entry: LogPosition, deadline: Instant) -> bool {
+        if self.shared().raft_status.commit_index() < entry.index {
+            self.shared().notify(Input::Committed(entry));
         }
-        self.caught_up(entry.index, deadline).await
+        self.catch_up(entry.index, deadline).await
     }
 }
 
@@ -189,11 +193,11 @@ mod tests {
     use crate::pipeline::SUSPENDED;
 
     #[test]
-    fn a_lease_does_not_outlive_a_time_in_which_the_machine_was_suspended() {
-        let node = Node::of_a_test();
-        let (progress, now) = (&node.shared().progress, node.shared().clock.now());
-        progress.set_role(Role::Leads);
-        progress.set_lease(Some(now.plus_ms(100_000)));
+    fn lease_expires_while_machine_is_suspended() {
+        let node = Node::for_test();
+        let (raft_status, now) = (&node.shared().raft_status, node.shared().clock.now());
+        raft_status.set_role(Role::Leader);
+        raft_status.set_lease(Some(now.plus_ms(100_000)));
         assert!(node.try_read(Consistency::Default).is_some());
 
         SUSPENDED.set(Duration::from_secs(101));

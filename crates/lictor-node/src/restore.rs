@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use lictor_archive::{ArchiveError, Contents, Meta, Saved, Server};
+use lictor_archive::{ArchiveError, SnapshotContents, SnapshotMetadata, SnapshotServer, SnapshotWriter};
 use lictor_proto::Command;
 use lictor_proto::Sha256;
 use lictor_proto::v1::Restore;
@@ -29,21 +29,21 @@ use lictor_state::{Outcome, State};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::cluster::archives;
+use crate::cluster::restore_transfer;
 use crate::pipeline::SPACE_MIN_BYTES;
 use crate::{Node, ProposeError};
 
 /// SHA-256 checksum of a snapshot file.
-pub(crate) type Digest = [u8; 32];
+pub(crate) type SnapshotChecksum = [u8; 32];
 
 /// Maximum size of an uploaded snapshot file.
-const ARCHIVE_MAX_BYTES: u64 = 16 << 30;
+const UPLOAD_MAX_BYTES: u64 = 16 << 30;
 /// Number of bytes written between checks of the free disk space.
-const LOOK_EVERY_BYTES: u64 = 16 << 20;
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
 /// Maximum number of concurrent snapshot uploads. Each can be as large as the state.
-const SLOTS: usize = 8;
+const UPLOADS_MAX: usize = 8;
 /// File extension of incomplete uploads.
-const HALF: &str = "new";
+const PARTIAL_EXTENSION: &str = "new";
 
 /// The reason why a snapshot restore failed. The state is unchanged, except after [`RestoreError::Propose`]
 /// with an unknown outcome.
@@ -52,7 +52,7 @@ const HALF: &str = "new";
 pub enum RestoreError {
     /// The file is not a snapshot or is corrupt.
     #[error(transparent)]
-    Refused(#[from] ArchiveError),
+    Invalid(#[from] ArchiveError),
     /// The file could not be stored in the staging directory.
     #[error("failed to stage snapshot file: {0}")]
     Staging(#[from] io::Error),
@@ -66,49 +66,52 @@ pub enum RestoreError {
 
 /// A snapshot file that is durably stored in the staging directory.
 #[derive(Debug)]
-pub(crate) struct Staged {
-    pub(crate) digest: Digest,
+pub(crate) struct StagedSnapshot {
+    pub(crate) digest: SnapshotChecksum,
     pub(crate) path: PathBuf,
 }
 
 /// The staging directory for snapshot files that are waiting to be applied.
 #[derive(Debug)]
-pub(crate) struct Staging {
-    folder: PathBuf,
+pub(crate) struct StagingDir {
+    dir: PathBuf,
     /// Limits the number of concurrent uploads.
     slots: Arc<Semaphore>,
     /// Serializes restores.
-    turn: tokio::sync::Mutex<()>,
+    restore_lock: tokio::sync::Mutex<()>,
     /// Held while files are renamed into or pruned from the directory.
-    keeping: Mutex<()>,
+    dir_lock: Mutex<()>,
     /// The decoded contents of the snapshot being restored, so that the apply stage need not read the file
     /// again.
-    loaded: Mutex<Option<(Digest, State)>>,
+    loaded: Mutex<Option<(SnapshotChecksum, State)>>,
 }
 
-impl Staging {
+impl StagingDir {
     /// Opens the staging directory `dir`, which is created on the first upload. Removes incomplete files left
     /// by a crash.
-    pub(crate) fn new(folder: PathBuf) -> Self {
-        let is_half = |path: &PathBuf| path.extension().is_some_and(|end| end == HALF);
-        let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
-        for path in entries.map(|entry| entry.path()).filter(is_half) {
+    pub(crate) fn new(dir: PathBuf) -> Self {
+        let is_partial = |path: &PathBuf| {
+            path.extension()
+                .is_some_and(|extension| extension == PARTIAL_EXTENSION)
+        };
+        let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
+        for path in entries.map(|entry| entry.path()).filter(is_partial) {
             if let Err(error) = fs::remove_file(&path) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove incomplete snapshot file");
             }
         }
         Self {
-            folder,
-            slots: Arc::new(Semaphore::new(SLOTS)),
-            turn: tokio::sync::Mutex::new(()),
-            keeping: Mutex::default(),
+            dir,
+            slots: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            restore_lock: tokio::sync::Mutex::new(()),
+            dir_lock: Mutex::default(),
             loaded: Mutex::new(None),
         }
     }
 
     /// Returns the contents of a staged snapshot. Reads the file if they are not cached, as on a follower or
     /// after a restart.
-    pub(crate) fn take(&self, digest: &Digest) -> Result<State, RestoreError> {
+    pub(crate) fn take(&self, digest: &SnapshotChecksum) -> Result<State, RestoreError> {
         if let Some((_, state)) = self.loaded.lock().take_if(|(loaded, _)| loaded == digest) {
             return Ok(state);
         }
@@ -117,7 +120,7 @@ impl Staging {
     }
 
     /// Deletes a staged snapshot file that is no longer needed.
-    pub(crate) fn forget(&self, digest: &Digest) {
+    pub(crate) fn remove(&self, digest: &SnapshotChecksum) {
         let path = self.path(digest);
         if let Err(error) = fs::remove_file(&path)
             && error.kind() != ErrorKind::NotFound
@@ -127,15 +130,15 @@ impl Staging {
     }
 
     /// Returns the path of the staged file with this checksum. The file may not exist.
-    pub(crate) fn path(&self, digest: &Digest) -> PathBuf {
-        self.folder.join(hex::encode(digest))
+    pub(crate) fn path(&self, digest: &SnapshotChecksum) -> PathBuf {
+        self.dir.join(hex::encode(digest))
     }
 
     /// Deletes all staged files except the newest, whose restore may not be durable on all servers yet.
-    fn clear(&self) -> io::Result<()> {
-        fs::create_dir_all(&self.folder)?;
+    fn prune(&self) -> io::Result<()> {
+        fs::create_dir_all(&self.dir)?;
         let mut staged = Vec::new();
-        for entry in fs::read_dir(&self.folder)? {
+        for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
             if entry.path().extension().is_none() {
                 staged.push((entry.metadata()?.modified()?, entry.path()));
@@ -151,13 +154,13 @@ impl Staging {
 
     /// Verifies an upload, persists it and caches its contents. Also returns the cluster version that the
     /// contents require. The caller must hold `restore_lock`.
-    fn stage(&self, mut upload: Upload) -> Result<(Staged, u32), RestoreError> {
-        upload.scratch.seek(io::SeekFrom::Start(0))?;
-        let contents = lictor_archive::read(&mut upload.scratch)?;
-        let level = contents.level();
-        let Contents { state, left_out, .. } = contents;
-        if !left_out.is_empty() {
-            let kinds: Vec<_> = left_out
+    fn stage(&self, mut upload: SnapshotUpload) -> Result<(StagedSnapshot, u32), RestoreError> {
+        upload.temp_file.seek(io::SeekFrom::Start(0))?;
+        let contents = lictor_archive::read(&mut upload.temp_file)?;
+        let version = contents.min_cluster_version();
+        let SnapshotContents { state, skipped, .. } = contents;
+        if !skipped.is_empty() {
+            let kinds: Vec<_> = skipped
                 .iter()
                 .map(|(kind, count)| format!("{kind} ({count})"))
                 .collect();
@@ -166,28 +169,28 @@ impl Staging {
                 "snapshot contains unsupported record types, which will not be restored"
             );
         }
-        let staged = self.keep(&upload)?;
+        let staged = self.persist(&upload)?;
         *self.loaded.lock() = Some((staged.digest, state));
-        Ok((staged, level))
+        Ok((staged, version))
     }
 
     /// Persists an upload under its checksum.
-    pub(crate) fn keep(&self, upload: &Upload) -> io::Result<Staged> {
+    pub(crate) fn persist(&self, upload: &SnapshotUpload) -> io::Result<StagedSnapshot> {
         let digest = upload.digest();
         let path = self.path(&digest);
         // Serialize with uploads that arrive from other servers.
-        let _keeping = self.keeping.lock();
+        let _dir_guard = self.dir_lock.lock();
         if !path.exists() {
-            self.clear()?;
+            self.prune()?;
         }
-        upload.scratch.file.sync_all()?;
-        fs::rename(&upload.scratch.path, &path)?;
-        File::open(&self.folder)?.sync_all()?;
-        Ok(Staged { digest, path })
+        upload.temp_file.file.sync_all()?;
+        fs::rename(&upload.temp_file.path, &path)?;
+        File::open(&self.dir)?.sync_all()?;
+        Ok(StagedSnapshot { digest, path })
     }
 
     /// Creates a temporary file for an upload.
-    fn scratch(&self) -> io::Result<Scratch> {
+    fn create_temp_file(&self) -> io::Result<TempFile> {
         let slot = Arc::clone(&self.slots).try_acquire_owned();
         let slot = slot.map_err(|_| {
             io::Error::new(
@@ -195,17 +198,19 @@ impl Staging {
                 "too many concurrent snapshot uploads; try again later",
             )
         })?;
-        fs::create_dir_all(&self.folder)?;
-        let path = self.folder.join(format!("{}.{HALF}", uuid::Uuid::new_v4()));
+        fs::create_dir_all(&self.dir)?;
+        let path = self
+            .dir
+            .join(format!("{}.{PARTIAL_EXTENSION}", uuid::Uuid::new_v4()));
         let file = File::options()
             .read(true)
             .write(true)
             .create_new(true)
             .open(&path)?;
-        Ok(Scratch {
+        Ok(TempFile {
             file,
             path,
-            until_look_bytes: 0,
+            bytes_until_space_check: 0,
             _slot: slot,
         })
     }
@@ -216,30 +221,30 @@ impl Staging {
     }
 }
 
-impl Drop for Staging {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         // This removes the directory only if it exists and is empty.
-        let _ = fs::remove_dir(&self.folder);
+        let _ = fs::remove_dir(&self.dir);
     }
 }
 
 /// A snapshot file that is being uploaded. Dropping it deletes the file.
 #[derive(Debug)]
-pub struct Upload {
-    scratch: Scratch,
+pub struct SnapshotUpload {
+    temp_file: TempFile,
     digest: Sha256,
     len_bytes: u64,
 }
 
-impl Upload {
+impl SnapshotUpload {
     /// Returns the SHA-256 checksum of the bytes received so far.
-    pub(crate) fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> SnapshotChecksum {
         self.digest.clone().finalize()
     }
 
     /// Returns the path of the temporary file.
     pub(crate) fn path(&self) -> &Path {
-        &self.scratch.path
+        &self.temp_file.path
     }
 
     /// Appends bytes to the upload. Blocks on disk I/O.
@@ -250,11 +255,11 @@ impl Upload {
     /// upload exceeds 16 GiB, or any other I/O error.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let len_bytes = self.len_bytes + bytes.len() as u64;
-        if len_bytes > ARCHIVE_MAX_BYTES {
+        if len_bytes > UPLOAD_MAX_BYTES {
             return Err(ErrorKind::FileTooLarge.into());
         }
         self.digest.update(bytes);
-        self.scratch.write_all(bytes)?;
+        self.temp_file.write_all(bytes)?;
         self.len_bytes = len_bytes;
         Ok(())
     }
@@ -267,9 +272,9 @@ impl Node {
     ///
     /// Returns [`ErrorKind::ResourceBusy`] if too many uploads are in progress, or any I/O error from
     /// creating the file.
-    pub fn upload(&self) -> io::Result<Upload> {
-        Ok(Upload {
-            scratch: self.shared().staging.scratch()?,
+    pub fn upload(&self) -> io::Result<SnapshotUpload> {
+        Ok(SnapshotUpload {
+            temp_file: self.shared().staging.create_temp_file()?,
             digest: Sha256::default(),
             len_bytes: 0,
         })
@@ -282,54 +287,55 @@ impl Node {
     ///
     /// Returns a [`RestoreError`] if the snapshot is invalid, cannot be staged on a quorum, or cannot be
     /// committed.
-    pub async fn restore(&self, upload: Upload) -> Result<(), RestoreError> {
+    pub async fn restore(&self, upload: SnapshotUpload) -> Result<(), RestoreError> {
         let node = self.clone();
-        let task = tokio::spawn(async move { node.restore_wherever(upload).await });
+        let task = tokio::spawn(async move { node.restore_via_leader(upload).await });
         task.await
             .unwrap_or_else(|error| Err(io::Error::other(error).into()))
     }
 
-    async fn restore_wherever(&self, upload: Upload) -> Result<(), RestoreError> {
-        let done = self.at_leader(|leader, _| {
+    async fn restore_via_leader(&self, upload: SnapshotUpload) -> Result<(), RestoreError> {
+        let done = self.retry_on_leader(|leader, _| {
             let upload = &upload;
             async move {
                 match leader {
                     None => Ok(None),
-                    Some(leader) => self.restore_at(leader, upload).await.map(Some),
+                    Some(leader) => self.forward_restore(leader, upload).await.map(Some),
                 }
             }
         });
         match done.await? {
             Some(done) => done,
-            None => self.restore_here(upload).await,
+            None => self.restore_on_leader(upload).await,
         }
     }
 
     /// Restores a snapshot. Must be called on the leader.
-    pub(crate) async fn restore_here(&self, upload: Upload) -> Result<(), RestoreError> {
+    pub(crate) async fn restore_on_leader(&self, upload: SnapshotUpload) -> Result<(), RestoreError> {
         let shared = self.shared();
-        let _turn = shared.staging.turn.lock().await;
+        let _restore_guard = shared.staging.restore_lock.lock().await;
         let staging = Arc::clone(shared);
         let staged = tokio::task::spawn_blocking(move || staging.staging.stage(upload)).await;
-        let (staged, level) = staged.map_err(io::Error::other)??;
-        let restored = match self.check_level(level) {
-            Ok(()) => self.spread_and_propose(&staged).await,
+        let (staged, version) = staged.map_err(io::Error::other)??;
+        let restored = match self.check_cluster_version(version) {
+            Ok(()) => self.distribute_and_propose(&staged).await,
             Err(refused) => Err(refused.into()),
         };
         shared.staging.unload();
         let is_unknown = matches!(restored, Err(RestoreError::Propose(ProposeError::OutcomeUnknown)));
         if restored.is_err() && !is_unknown {
-            shared.staging.forget(&staged.digest);
+            shared.staging.remove(&staged.digest);
         }
         restored
     }
 
-    async fn spread_and_propose(&self, staged: &Staged) -> Result<(), RestoreError> {
-        let voters = self.roster().members().voters().count();
-        let have_it = archives::spread(self, staged).await;
-        if have_it <= voters / 2 {
+    async fn distribute_and_propose(&self, staged: &StagedSnapshot) -> Result<(), RestoreError> {
+        let voters = self.membership().members().voters().count();
+        let staged_count = restore_transfer::distribute(self, staged).await;
+        if staged_count <= voters / 2 {
             return Err(RestoreError::Leader(format!(
-                "failed to stage the snapshot on a quorum: only {have_it} of {voters} voters accepted it"
+                "failed to stage the snapshot on a quorum: only {staged_count} of {voters} voters \
+                 accepted it"
             )));
         }
         let sha256 = staged.digest.to_vec().into();
@@ -347,10 +353,10 @@ impl Node {
     /// # Errors
     ///
     /// Returns an error if the state is too large for the snapshot format.
-    pub fn save(&self) -> io::Result<Saved> {
+    pub fn save(&self) -> io::Result<SnapshotWriter> {
         let state = Arc::clone(&self.view());
         let identity = self.identity();
-        let server = Server {
+        let server = SnapshotServer {
             suffrage: 0,
             id: identity.node_id.clone(),
             address: format!("{}:{}", identity.address, identity.server_port),
@@ -358,34 +364,34 @@ impl Node {
         let (index, term) = state.applied();
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now_ms = u64::try_from(since.as_millis()).unwrap_or_default();
-        let meta = Meta::new(state.visible(index).0, term.0, now_ms, vec![server]);
+        let meta = SnapshotMetadata::new(state.consul_index(index).0, term.0, now_ms, vec![server]);
         let row = state.meta();
-        Saved::new(state, row, meta)
+        SnapshotWriter::new(state, row, meta)
     }
 }
 
 /// A temporary file in the staging directory that is deleted when dropped.
 #[derive(Debug)]
-pub(crate) struct Scratch {
+pub(crate) struct TempFile {
     file: File,
     path: PathBuf,
     /// Number of bytes that may be written before the next check of the free disk space.
-    until_look_bytes: u64,
+    bytes_until_space_check: u64,
     _slot: OwnedSemaphorePermit,
 }
 
-impl Scratch {
-    fn check_room(&self) -> io::Result<()> {
-        let found = rustix::fs::fstatvfs(&self.file)?;
-        let least = SPACE_MIN_BYTES.min(found.f_blocks * found.f_frsize / 8);
-        if found.f_bavail * found.f_frsize < least + LOOK_EVERY_BYTES {
+impl TempFile {
+    fn check_free_space(&self) -> io::Result<()> {
+        let stats = rustix::fs::fstatvfs(&self.file)?;
+        let min_free = SPACE_MIN_BYTES.min(stats.f_blocks * stats.f_frsize / 8);
+        if stats.f_bavail * stats.f_frsize < min_free + SPACE_CHECK_BYTES {
             return Err(ErrorKind::StorageFull.into());
         }
         Ok(())
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TempFile {
     fn drop(&mut self) {
         // The path no longer exists if the file was persisted. If the removal fails, the next start cleans
         // up.
@@ -393,22 +399,22 @@ impl Drop for Scratch {
     }
 }
 
-impl io::Read for Scratch {
+impl io::Read for TempFile {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.file.read(buffer)
     }
 }
 
-impl io::Write for Scratch {
+impl io::Write for TempFile {
     /// Fails with [`ErrorKind::StorageFull`] before the disk is actually full, to leave space for the Raft
     /// log.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.until_look_bytes == 0 {
-            self.check_room()?;
-            self.until_look_bytes = LOOK_EVERY_BYTES;
+        if self.bytes_until_space_check == 0 {
+            self.check_free_space()?;
+            self.bytes_until_space_check = SPACE_CHECK_BYTES;
         }
         let written = self.file.write(bytes)?;
-        self.until_look_bytes = self.until_look_bytes.saturating_sub(written as u64);
+        self.bytes_until_space_check = self.bytes_until_space_check.saturating_sub(written as u64);
         Ok(written)
     }
     fn flush(&mut self) -> io::Result<()> {
@@ -416,7 +422,7 @@ impl io::Write for Scratch {
     }
 }
 
-impl io::Seek for Scratch {
+impl io::Seek for TempFile {
     fn seek(&mut self, to: io::SeekFrom) -> io::Result<u64> {
         self.file.seek(to)
     }

@@ -1,8 +1,8 @@
 //! Public types of the node API, and the [`Checkpoint`] trait for state storage.
 
 use lictor_proto::v1::{MetaRow, ServerRow};
-use lictor_proto::{LEVEL_MAX, LogIndex, RaftId, Term};
-use lictor_state::{State, Write};
+use lictor_proto::{CLUSTER_VERSION_MAX, LogIndex, RaftId, Term};
+use lictor_state::{RowWrite, State};
 
 /// The consistency mode of a read, as in Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -36,7 +36,7 @@ pub enum ReadError {
     NoLeader,
     /// The local state failed the consistency check, and the resync has not finished.
     #[error("this server is resyncing its state after a failed consistency check; retry on another server")]
-    Rebuilding,
+    Resyncing,
     /// The server is shutting down.
     #[error("the server is shutting down")]
     Stopping,
@@ -61,7 +61,7 @@ pub struct Identity {
 
 #[cfg(test)]
 impl Identity {
-    pub(crate) fn of_a_test() -> Self {
+    pub(crate) fn for_test() -> Self {
         Self {
             node: "n".to_owned(),
             node_id: "11111111-2222-3333-4444-555555555555".to_owned(),
@@ -75,7 +75,7 @@ impl Identity {
 
 impl Identity {
     /// Returns this server's membership record.
-    pub fn server(&self, raft_id: RaftId) -> ServerRow {
+    pub fn to_member(&self, raft_id: RaftId) -> ServerRow {
         ServerRow {
             raft_id: raft_id.0,
             node_id: self.node_id.clone(),
@@ -84,8 +84,8 @@ impl Identity {
             port: self.server_port.into(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             http_address: self.http_address.clone(),
-            http_address_given: false,
-            level: LEVEL_MAX,
+            http_address_pinned: false,
+            max_cluster_version: CLUSTER_VERSION_MAX,
         }
     }
 }
@@ -117,7 +117,7 @@ pub struct WriteSet {
     /// The encoded [`crate::ClusterMembership`], if it changed.
     pub members: Option<Vec<u8>>,
     /// Row changes, in the order in which they were applied.
-    pub writes: Vec<Write>,
+    pub writes: Vec<RowWrite>,
 }
 
 /// The reason why a checkpoint operation failed.
@@ -164,5 +164,5 @@ pub trait Checkpoint: Send + 'static {
     /// # Errors
     ///
     /// Returns the operating system's error message.
-    fn space(&self) -> Result<(u64, u64), String>;
+    fn disk_space(&self) -> Result<(u64, u64), String>;
 }

@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use lictor_node::{
-    Begin, Checkpoint, CheckpointError, Consistency, Identity, Node, Options, ProposeError, Topic, WriteSet,
+    Checkpoint, CheckpointError, Consistency, Identity, InitialState, Node, NodeOptions, ProposeError, Topic,
+    WriteSet,
 };
 use lictor_proto::v1::{KvLock, KvSet, NodeRow, Register, SessionCreate, SessionRow};
 use lictor_proto::{Command, LogIndex, RaftId, SessionId};
@@ -33,12 +34,12 @@ fn node() -> Node {
 /// A checkpoint on a full disk.
 struct FullDisk {
     /// Whether writes still succeed, as on a disk that is only nearly full.
-    takes: bool,
+    accepts_writes: bool,
 }
 
 impl Checkpoint for FullDisk {
     fn write(&mut self, _: &WriteSet) -> Result<(), CheckpointError> {
-        if self.takes {
+        if self.accepts_writes {
             return Ok(());
         }
         Err(CheckpointError::Full("No space left on device".to_owned()))
@@ -52,22 +53,23 @@ impl Checkpoint for FullDisk {
         Err(CheckpointError::Full("No space left on device".to_owned()))
     }
 
-    fn space(&self) -> Result<(u64, u64), String> {
+    fn disk_space(&self) -> Result<(u64, u64), String> {
         Ok((0, 1 << 30))
     }
 }
 
-fn node_on_full_disk(takes: bool) -> Node {
+fn node_on_full_disk(accepts_writes: bool) -> Node {
     let me = RaftId(1);
-    let options = Options {
+    let options = NodeOptions {
         identity: identity(),
         raft_id: me,
         limit_watches: 10,
-        staging: std::env::temp_dir().join("lictor-unused"),
+        staging_dir: std::env::temp_dir().join("lictor-unused"),
     };
-    let begin = Begin::founding(Config::new(me, 1), [options.identity.server(me)]);
+    let initial = InitialState::bootstrap(Config::new(me, 1), [options.identity.to_member(me)]);
     let node = Node::new(options).unwrap();
-    node.begin(begin, MemLog::default(), FullDisk { takes }).unwrap();
+    node.start(initial, MemLog::default(), FullDisk { accepts_writes })
+        .unwrap();
     node
 }
 
@@ -82,7 +84,7 @@ fn set(key: &str, value: &str, cas: Option<u64>) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_is_seen_by_whoever_reads_after_its_answer() {
+async fn write_is_visible_once_acknowledged() {
     let node = node();
     node.read(Consistency::Consistent).await.unwrap();
 
@@ -99,7 +101,7 @@ async fn a_write_is_seen_by_whoever_reads_after_its_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_write_of_a_batch_has_a_modify_index_of_its_own() {
+async fn each_write_in_batch_has_unique_modify_index() {
     let node = node();
     let writers = (0..200).map(|at| {
         let node = node.clone();
@@ -121,7 +123,7 @@ async fn each_write_of_a_batch_has_a_modify_index_of_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_writers_with_one_index_one_wins() {
+async fn exactly_one_concurrent_cas_write_succeeds() {
     let node = node();
     let writers: Vec<_> = (0..50)
         .map(|at| {
@@ -142,7 +144,7 @@ async fn of_many_writers_with_one_index_one_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_wakes_after_the_view_that_shows_the_change() {
+async fn watcher_wakes_after_change_is_published() {
     let node = node();
     node.read(Consistency::Default).await.unwrap();
     let mut waiter = node.watches().register(&[Topic::Prefix(b"a/")]).unwrap();
@@ -162,7 +164,7 @@ async fn a_watcher_wakes_after_the_view_that_shows_the_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_node_refuses_and_still_shows_its_last_state() {
+async fn stopped_node_rejects_writes_and_keeps_last_state() {
     let node = node();
     node.propose(set("k", "1", None)).await.unwrap();
     let stopping = node.clone();
@@ -170,20 +172,20 @@ async fn a_stopped_node_refuses_and_still_shows_its_last_state() {
         .await
         .unwrap();
 
-    let refused = node.propose(set("k", "2", None)).await;
+    let rejected = node.propose(set("k", "2", None)).await;
 
-    assert!(matches!(refused, Err(ProposeError::Stopping)), "{refused:?}");
+    assert!(matches!(rejected, Err(ProposeError::Stopping)), "{rejected:?}");
     assert_eq!(node.view().kv_get(b"k").unwrap().value(), b"1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_over_the_entry_limit_is_refused_before_it_is_logged() {
+async fn oversized_command_is_rejected_before_logging() {
     let node = node();
     let huge = "x".repeat(lictor_proto::limits::ENTRY_MAX_BYTES);
 
-    let refused = node.propose(set("k", &huge, None)).await;
+    let rejected = node.propose(set("k", &huge, None)).await;
 
-    assert!(matches!(refused, Err(ProposeError::TooLarge(_))), "{refused:?}");
+    assert!(matches!(rejected, Err(ProposeError::TooLarge(_))), "{rejected:?}");
     node.stop();
 }
 
@@ -219,15 +221,15 @@ fn lock(id: u8) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_that_is_held_is_refused_without_a_log_entry() {
+async fn held_lock_is_rejected_without_log_entry() {
     let node = node();
     for command in [register(), session(1), session(2), lock(1)] {
         node.propose(command).await.unwrap();
     }
     let last = node.view().applied();
 
-    let refused = node.propose(lock(2)).await.unwrap();
-    assert!(matches!(refused, Outcome::Bool(false)));
+    let rejected = node.propose(lock(2)).await.unwrap();
+    assert!(matches!(rejected, Outcome::Bool(false)));
     assert_eq!(node.view().applied(), last);
 
     let again = node.propose(lock(1)).await.unwrap();
@@ -244,7 +246,7 @@ async fn a_lock_that_is_held_is_refused_without_a_log_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_does_not_hold_up_the_stop() {
+async fn full_disk_does_not_block_shutdown() {
     let node = node_on_full_disk(false);
     node.propose(set("a", "1", None)).await.unwrap();
     let (done, stopped) = std::sync::mpsc::channel();
@@ -257,7 +259,7 @@ async fn a_full_disk_does_not_hold_up_the_stop() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_whose_end_a_full_disk_holds_up_is_not_waited_for() {
+async fn renewal_of_expiring_session_fails_fast_on_full_disk() {
     let node = node_on_full_disk(true);
     node.propose(register()).await.unwrap();
     let mut timed = session(1);
@@ -273,7 +275,7 @@ async fn a_session_whose_end_a_full_disk_holds_up_is_not_waited_for() {
 
     // A renewal postpones the expiry, so renew only after the TTL has passed. If the machine stalls, the
     // renewal may still succeed, so retry.
-    let refused = loop {
+    let rejected = loop {
         tokio::time::sleep(Duration::from_millis(2100)).await;
         match node.renew_session(id).await {
             Ok(Some(_)) => {}
@@ -281,7 +283,7 @@ async fn a_session_whose_end_a_full_disk_holds_up_is_not_waited_for() {
         }
     };
 
-    assert!(matches!(refused, Err(ProposeError::Storage(_))), "{refused:?}");
+    assert!(matches!(rejected, Err(ProposeError::Storage(_))), "{rejected:?}");
     assert!(node.view().session(id).is_some());
     node.stop();
 }

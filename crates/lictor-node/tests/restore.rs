@@ -10,26 +10,26 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use lictor_node::{
-    Begin, Checkpoint, CheckpointError, Consistency, Identity, MemCheckpoint, Node, Options, RestoreError,
-    Topic, Upload, WriteSet,
+    Checkpoint, CheckpointError, Consistency, Identity, InitialState, MemCheckpoint, Node, NodeOptions,
+    RestoreError, SnapshotUpload, Topic, WriteSet,
 };
 use lictor_proto::v1::{
     KvLock, KvSet, NodeRow, Register, ServerRow, SessionCreate, SessionDestroy, SessionRow,
 };
-use lictor_proto::{Command, LEVEL_MAX, LogIndex, RaftId, SessionId};
+use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId, SessionId};
 use lictor_raft::{Config, MemLog, SimDisk};
 use lictor_state::{Outcome, State};
 
 const SESSION: &str = "aaaaaaaa-bbbb-cccc-dddd-eeeeeeeeeeee";
 
-fn start(folder: &Path, disk: &SimDisk, checkpoint: impl Checkpoint) -> Node {
-    start_at(LEVEL_MAX, folder, disk, checkpoint)
+fn start(dir: &Path, disk: &SimDisk, checkpoint: impl Checkpoint) -> Node {
+    start_at(CLUSTER_VERSION_MAX, dir, disk, checkpoint)
 }
 
 /// Starts a single-server cluster at the given cluster version.
-fn start_at(level: u32, folder: &Path, disk: &SimDisk, checkpoint: impl Checkpoint) -> Node {
+fn start_at(version: u32, dir: &Path, disk: &SimDisk, checkpoint: impl Checkpoint) -> Node {
     let me = RaftId(1);
-    let options = Options {
+    let options = NodeOptions {
         identity: Identity {
             node: "n".to_owned(),
             node_id: "11111111-2222-3333-4444-555555555555".to_owned(),
@@ -40,21 +40,21 @@ fn start_at(level: u32, folder: &Path, disk: &SimDisk, checkpoint: impl Checkpoi
         },
         raft_id: me,
         limit_watches: 100,
-        staging: folder.to_owned(),
+        staging_dir: dir.to_owned(),
     };
     let server = ServerRow {
-        level,
-        ..options.identity.server(me)
+        max_cluster_version: version,
+        ..options.identity.to_member(me)
     };
-    let begin = Begin::founding(Config::new(me, 1), [server]);
+    let initial = InitialState::bootstrap(Config::new(me, 1), [server]);
     let node = Node::new(options).unwrap();
-    node.begin(begin, MemLog::open(disk).unwrap(), checkpoint)
+    node.start(initial, MemLog::open(disk).unwrap(), checkpoint)
         .unwrap();
     node
 }
 
-fn node(folder: &Path) -> Node {
-    start(folder, &SimDisk::default(), MemCheckpoint::default())
+fn node(dir: &Path) -> Node {
+    start(dir, &SimDisk::default(), MemCheckpoint::default())
 }
 
 async fn set(node: &Node, key: &str, value: &str) -> u64 {
@@ -75,40 +75,42 @@ fn value(node: &Node, key: &str) -> Option<String> {
     Some(String::from_utf8_lossy(row.value()).into_owned())
 }
 
-fn archive(node: &Node) -> Vec<u8> {
-    let mut archive = Vec::new();
-    node.save().unwrap().send(&mut archive).unwrap();
-    archive
+fn save_snapshot(node: &Node) -> Vec<u8> {
+    let mut snapshot = Vec::new();
+    node.save().unwrap().write_to(&mut snapshot).unwrap();
+    snapshot
 }
 
-fn upload(node: &Node, archive: &[u8]) -> Upload {
+fn upload(node: &Node, snapshot: &[u8]) -> SnapshotUpload {
     let mut upload = node.upload().unwrap();
-    archive.chunks(100).for_each(|piece| upload.write(piece).unwrap());
+    snapshot
+        .chunks(100)
+        .for_each(|chunk| upload.write(chunk).unwrap());
     upload
 }
 
-async fn restore(node: &Node, archive: &[u8]) -> Result<(), RestoreError> {
-    node.restore(upload(node, archive)).await
+async fn restore(node: &Node, snapshot: &[u8]) -> Result<(), RestoreError> {
+    node.restore(upload(node, snapshot)).await
 }
 
 async fn stop(node: Node) {
     tokio::task::spawn_blocking(move || node.stop()).await.unwrap();
 }
 
-fn files(folder: &Path) -> usize {
-    std::fs::read_dir(folder).map_or(0, Iterator::count)
+fn files(dir: &Path) -> usize {
+    std::fs::read_dir(dir).map_or(0, Iterator::count)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_brings_the_rows_of_then_back_and_indexes_go_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = node(folder.path());
+async fn restore_reverts_rows_and_indexes_keep_increasing() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node(dir.path());
     let then = set(&node, "k", "then").await;
-    let archive = archive(&node);
+    let snapshot = save_snapshot(&node);
     set(&node, "k", "now").await;
     let now = set(&node, "other", "now").await;
 
-    restore(&node, &archive).await.unwrap();
+    restore(&node, &snapshot).await.unwrap();
 
     assert_eq!(
         (value(&node, "k").as_deref(), value(&node, "other")),
@@ -118,20 +120,20 @@ async fn a_restore_brings_the_rows_of_then_back_and_indexes_go_on() {
     assert_eq!(node.view().kv_table_index().0, then);
     assert!(set(&node, "k", "later").await > now);
     stop(node).await;
-    assert_eq!(files(folder.path()), 0);
+    assert_eq!(files(dir.path()), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_some_servers_would_leave_out_of_an_archive_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = start_at(1, folder.path(), &SimDisk::default(), MemCheckpoint::default());
+async fn snapshot_requiring_newer_cluster_version_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start_at(1, dir.path(), &SimDisk::default(), MemCheckpoint::default());
     set(&node, "k", "now").await;
     let with_tokens = include_bytes!("../../lictor-archive/tests/data/consul-acl.tgz");
     let without = include_bytes!("../../lictor-archive/tests/data/consul.tgz");
 
-    let refused = restore(&node, with_tokens).await.unwrap_err().to_string();
+    let rejected = restore(&node, with_tokens).await.unwrap_err().to_string();
 
-    assert!(refused.contains("cluster version 2"), "{refused}");
+    assert!(rejected.contains("cluster version 2"), "{rejected}");
     assert_eq!(value(&node, "k").as_deref(), Some("now"));
     restore(&node, without).await.unwrap();
     assert_eq!(value(&node, "k"), None);
@@ -139,16 +141,16 @@ async fn what_some_servers_would_leave_out_of_an_archive_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_watcher_wakes() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = node(folder.path());
+async fn restore_wakes_every_watcher() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node(dir.path());
     set(&node, "k", "1").await;
-    let archive = archive(&node);
+    let snapshot = save_snapshot(&node);
     let topics = [Topic::Key(b"elsewhere"), Topic::Prefix(b"no/such/")];
     let mut waiters = topics.map(|topic| node.watches().register(&[topic]).unwrap());
     let before = node.view().replaced_at();
 
-    restore(&node, &archive).await.unwrap();
+    restore(&node, &snapshot).await.unwrap();
 
     for waiter in &mut waiters {
         tokio::time::timeout(Duration::from_secs(30), waiter.changed())
@@ -160,30 +162,30 @@ async fn every_watcher_wakes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_archive_changes_nothing_and_leaves_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = node(folder.path());
+async fn invalid_snapshot_changes_nothing_and_leaves_no_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node(dir.path());
     set(&node, "k", "1").await;
-    let mut archive = archive(&node);
-    let middle = archive.len() / 2;
-    archive[middle] ^= 1;
+    let mut snapshot = save_snapshot(&node);
+    let middle = snapshot.len() / 2;
+    snapshot[middle] ^= 1;
 
-    for bad in [&b""[..], b"junk", &archive, &archive[..middle]] {
-        let refused = restore(&node, bad).await;
-        assert!(matches!(refused, Err(RestoreError::Refused(_))), "{refused:?}");
+    for bad in [&b""[..], b"junk", &snapshot, &snapshot[..middle]] {
+        let rejected = restore(&node, bad).await;
+        assert!(matches!(rejected, Err(RestoreError::Invalid(_))), "{rejected:?}");
     }
     drop(upload(&node, b"never finished"));
 
     assert_eq!(value(&node, "k").as_deref(), Some("1"));
     assert_eq!(node.view().replaced_at(), LogIndex(0));
-    assert_eq!(files(folder.path()), 0);
+    assert_eq!(files(dir.path()), 0);
     stop(node).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restored_sessions_can_be_renewed_and_restored_lock_delays_hold() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = node(folder.path());
+async fn restore_rearms_session_ttls_and_lock_delays() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node(dir.path());
     node.propose(Command::Register(Register {
         node: Some(NodeRow {
             node: "n".to_owned(),
@@ -218,11 +220,11 @@ async fn restored_sessions_can_be_renewed_and_restored_lock_delays_hold() {
         })
     };
     node.propose(destroy(held)).await.unwrap();
-    let archive = archive(&node);
+    let snapshot = save_snapshot(&node);
     node.propose(destroy(id)).await.unwrap();
     assert!(node.renew_session(id).await.unwrap().is_none());
 
-    restore(&node, &archive).await.unwrap();
+    restore(&node, &snapshot).await.unwrap();
 
     assert!(node.renew_session(id).await.unwrap().is_some());
     assert!(!lock(&node, id).await);
@@ -240,20 +242,20 @@ async fn lock(node: &Node, id: SessionId) -> bool {
 }
 
 /// A checkpoint whose `install` blocks until the test releases it.
-struct Stuck {
+struct BlockingCheckpoint {
     inner: MemCheckpoint,
     reached: mpsc::Sender<()>,
-    go_on: mpsc::Receiver<()>,
+    resume: mpsc::Receiver<()>,
 }
 
-impl Checkpoint for Stuck {
+impl Checkpoint for BlockingCheckpoint {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
         self.inner.write(set)
     }
 
     fn install(&mut self, state: &State, members: Option<&[u8]>) -> Result<LogIndex, CheckpointError> {
         self.reached.send(()).unwrap();
-        self.go_on.recv().unwrap();
+        self.resume.recv().unwrap();
         self.inner.install(state, members)
     }
 
@@ -261,33 +263,33 @@ impl Checkpoint for Stuck {
         self.inner.flush()
     }
 
-    fn space(&self) -> Result<(u64, u64), String> {
-        self.inner.space()
+    fn disk_space(&self) -> Result<(u64, u64), String> {
+        self.inner.disk_space()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_that_was_cut_short_is_done_after_the_restart() {
-    let (folder, after_crash) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let ((reached, has_reached), (let_go, go_on)) = (mpsc::channel(), mpsc::channel());
-    let stuck = Stuck {
+async fn interrupted_restore_completes_after_restart() {
+    let (dir, after_crash) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let ((reached, has_reached), (release, resume)) = (mpsc::channel(), mpsc::channel());
+    let checkpoint = BlockingCheckpoint {
         inner: MemCheckpoint::default(),
         reached,
-        go_on,
+        resume,
     };
     let disk = SimDisk::default();
-    let node = start(folder.path(), &disk, stuck);
+    let node = start(dir.path(), &disk, checkpoint);
     set(&node, "k", "then").await;
-    let archive = archive(&node);
+    let snapshot = save_snapshot(&node);
     set(&node, "k", "now").await;
 
-    restore(&node, &archive).await.unwrap();
+    restore(&node, &snapshot).await.unwrap();
     let after = set(&node, "after", "1").await;
     let reached = tokio::task::spawn_blocking(move || has_reached.recv());
     reached.await.unwrap().unwrap();
     // Copy the disk as a crash would leave it now: the log has the restore entry, the snapshot file is
     // staged, and no checkpoint exists.
-    for entry in std::fs::read_dir(folder.path()).unwrap() {
+    for entry in std::fs::read_dir(dir.path()).unwrap() {
         let path = entry.unwrap().path();
         std::fs::copy(&path, after_crash.path().join(path.file_name().unwrap())).unwrap();
     }
@@ -298,17 +300,17 @@ async fn a_restore_that_was_cut_short_is_done_after_the_restart() {
     assert_eq!(restarted.view().kv_get(b"after").unwrap().modify_index(), after);
     stop(restarted).await;
     assert_eq!(files(after_crash.path()), 0);
-    let_go.send(()).unwrap();
+    release.send(()).unwrap();
     stop(node).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consuls_archive_is_taken_over_with_its_indexes() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = node(folder.path());
-    let archive = include_bytes!("../../lictor-archive/tests/data/consul.tgz");
+async fn consul_snapshot_is_restored_with_its_indexes() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node(dir.path());
+    let snapshot = include_bytes!("../../lictor-archive/tests/data/consul.tgz");
 
-    restore(&node, archive).await.unwrap();
+    restore(&node, snapshot).await.unwrap();
 
     let view = node.view();
     assert_eq!(view.kv_get(b"app/a").unwrap().modify_index(), 7);
@@ -319,24 +321,24 @@ async fn a_consuls_archive_is_taken_over_with_its_indexes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn archives_on_their_way_are_bounded() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = node(folder.path());
+async fn concurrent_uploads_are_limited() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node(dir.path());
     node.read(Consistency::Default).await.unwrap();
     let mut uploads = Vec::new();
 
-    let refused = loop {
+    let rejected = loop {
         match node.upload() {
             Ok(upload) => uploads.push(upload),
             Err(error) => break error,
         }
         assert!(uploads.len() < 100);
     };
-    assert_eq!(refused.kind(), std::io::ErrorKind::ResourceBusy);
+    assert_eq!(rejected.kind(), std::io::ErrorKind::ResourceBusy);
     uploads.pop();
 
     assert!(node.upload().is_ok());
     drop(uploads);
     stop(node).await;
-    assert_eq!(files(folder.path()), 0);
+    assert_eq!(files(dir.path()), 0);
 }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use lictor_peer::{
-    BulkStream, CallError, ClusterId, Config, Handler, Identity, Limits, Peers, Remote, Security,
+    BulkStream, ClusterId, Config, Handler, Identity, Limits, Peers, RemotePeer, RpcError, Security,
 };
 use lictor_proto::RaftId;
 use tokio::net::TcpListener;
@@ -28,38 +28,38 @@ use uuid::Uuid;
 
 const MESSAGES: usize = 500_000;
 const CALLERS: usize = 64;
-const CALLS_EACH: usize = 2_000;
+const CALLS_PER_CALLER: usize = 2_000;
 const BODY: &[u8] = &[7; 128];
 
 /// Counts Raft messages and echoes RPCs.
 #[derive(Default)]
-struct Counter {
+struct CountingHandler {
     messages: AtomicUsize,
 }
 
-impl Handler for Counter {
-    fn admit(&self, _: &Remote) -> Result<(), String> {
+impl Handler for CountingHandler {
+    fn admit(&self, _: &RemotePeer) -> Result<(), String> {
         Ok(())
     }
 
-    fn raft(&self, _: RaftId, _: Bytes) {
+    fn on_raft_message(&self, _: RaftId, _: Bytes) {
         self.messages.fetch_add(1, Relaxed);
     }
 
-    fn call(&self, _: &Arc<Remote>, _: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
+    fn on_rpc(&self, _: &Arc<RemotePeer>, _: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
         std::future::ready(body).boxed()
     }
 
-    fn bulk(&self, _: &Arc<Remote>, _: u16, _: Bytes, _: BulkStream) -> BoxFuture<'static, ()> {
+    fn on_bulk_stream(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes, _: BulkStream) -> BoxFuture<'static, ()> {
         std::future::ready(()).boxed()
     }
 
-    fn connected(&self, _: RaftId) {}
+    fn on_connected(&self, _: RaftId) {}
 
-    fn unreachable(&self, _: RaftId) {}
+    fn on_unreachable(&self, _: RaftId) {}
 }
 
-async fn start(id: u64, security: Security) -> Result<(Peers, Arc<Counter>, String), Box<dyn Error>> {
+async fn start(id: u64, security: Security) -> Result<(Peers, Arc<CountingHandler>, String), Box<dyn Error>> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     let config = Config {
@@ -75,13 +75,13 @@ async fn start(id: u64, security: Security) -> Result<(Peers, Arc<Counter>, Stri
         security,
         limits: Limits::default(),
     };
-    let counter = Arc::new(Counter::default());
+    let counter = Arc::new(CountingHandler::default());
     let peers = Peers::new(config, Arc::clone(&counter) as Arc<dyn Handler>);
     peers.serve(listener);
     Ok((peers, counter, address))
 }
 
-async fn call(peers: &Peers) -> Result<Bytes, CallError> {
+async fn call(peers: &Peers) -> Result<Bytes, RpcError> {
     let deadline = Instant::now() + Duration::from_secs(10);
     peers.call(RaftId(2), 1, Bytes::from_static(BODY), deadline).await
 }
@@ -92,7 +92,7 @@ async fn measure(name: &str, security: Security) -> Result<(), Box<dyn Error>> {
     a.set_address(RaftId(2), &address);
     call(&a).await?;
 
-    let began = Instant::now();
+    let started = Instant::now();
     for _ in 0..MESSAGES {
         while a.send_raft(RaftId(2), true, Bytes::from_static(BODY)).is_err() {
             tokio::task::yield_now().await;
@@ -101,24 +101,24 @@ async fn measure(name: &str, security: Security) -> Result<(), Box<dyn Error>> {
     while counter.messages.load(Relaxed) < MESSAGES {
         tokio::task::yield_now().await;
     }
-    let raft = MESSAGES as f64 / began.elapsed().as_secs_f64();
+    let raft = MESSAGES as f64 / started.elapsed().as_secs_f64();
 
-    let began = Instant::now();
+    let started = Instant::now();
     let callers: Vec<_> = (0..CALLERS)
         .map(|_| {
             let peers = a.clone();
             tokio::spawn(async move {
-                for _ in 0..CALLS_EACH {
+                for _ in 0..CALLS_PER_CALLER {
                     call(&peers).await?;
                 }
-                Ok::<_, CallError>(())
+                Ok::<_, RpcError>(())
             })
         })
         .collect();
     for caller in callers {
         caller.await??;
     }
-    let calls = (CALLERS * CALLS_EACH) as f64 / began.elapsed().as_secs_f64();
+    let calls = (CALLERS * CALLS_PER_CALLER) as f64 / started.elapsed().as_secs_f64();
     println!("{name}: {raft:.0} Raft messages/s, {calls:.0} RPCs/s");
     a.stop().await;
     b.stop().await;
@@ -127,6 +127,6 @@ async fn measure(name: &str, security: Security) -> Result<(), Box<dyn Error>> {
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> Result<(), Box<dyn Error>> {
-    measure("plaintext", Security::open()).await?;
+    measure("plaintext", Security::plaintext()).await?;
     measure("cluster key", Security::cluster_key(&[1; 32])?).await
 }

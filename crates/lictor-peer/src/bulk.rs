@@ -15,7 +15,7 @@ use crate::wire::{WriteBuf, length_prefix, read_frame};
 /// Maximum size of a chunk. Larger writes are split into several chunks.
 pub const BULK_CHUNK_MAX_BYTES: usize = 1024 * 1024;
 /// Maximum size of the header that opens a bulk stream.
-pub const BULK_HEAD_MAX_BYTES: usize = 64 * 1024;
+pub const BULK_HEADER_MAX_BYTES: usize = 64 * 1024;
 
 /// The read and write halves of a bulk stream. Dropping both closes the connection.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl BulkStream {
     pub fn into_raw(self) -> RawStream {
         RawStream {
             stream: self.reader.stream.unsplit(self.writer.stream),
-            read: self.reader.buf,
+            buffered: self.reader.buf,
         }
     }
 }
@@ -71,7 +71,7 @@ impl BulkStream {
 pub struct RawStream {
     stream: Stream,
     /// Bytes read from the connection but not yet returned to the caller.
-    read: BytesMut,
+    buffered: BytesMut,
 }
 
 impl RawStream {
@@ -81,8 +81,8 @@ impl RawStream {
     /// # Errors
     ///
     /// Returns the connection's I/O error, or `UnexpectedEof` if the peer closed the connection.
-    pub async fn heard(&mut self) -> io::Result<()> {
-        if self.read.is_empty() && self.stream.read_buf(&mut self.read).await? == 0 {
+    pub async fn wait_for_data(&mut self) -> io::Result<()> {
+        if self.buffered.is_empty() && self.stream.read_buf(&mut self.buffered).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         Ok(())
@@ -95,11 +95,11 @@ impl AsyncRead for RawStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.read.is_empty() {
+        if self.buffered.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, buf);
         }
-        let count = self.read.len().min(buf.remaining());
-        buf.put_slice(&self.read.split_to(count));
+        let count = self.buffered.len().min(buf.remaining());
+        buf.put_slice(&self.buffered.split_to(count));
         Poll::Ready(Ok(()))
     }
 }
@@ -179,9 +179,9 @@ impl BulkWriter {
 }
 
 /// Starts a bulk stream on the dialing side by sending its kind and header.
-pub(crate) async fn open(mut stream: Stream, kind: u16, head: &[u8]) -> io::Result<BulkStream> {
+pub(crate) async fn open(mut stream: Stream, kind: u16, header: &[u8]) -> io::Result<BulkStream> {
     let mut out = WriteBuf::default();
-    out.put_frame(&kind.to_le_bytes(), Bytes::copy_from_slice(head));
+    out.put_frame(&kind.to_le_bytes(), Bytes::copy_from_slice(header));
     stream.write_all_buf(&mut out).await?;
     stream.flush().await?;
     Ok(BulkStream::new(stream, BytesMut::new()))
@@ -190,12 +190,12 @@ pub(crate) async fn open(mut stream: Stream, kind: u16, head: &[u8]) -> io::Resu
 /// Reads the kind and header of an inbound bulk stream.
 pub(crate) async fn accept(mut stream: Stream) -> io::Result<(u16, Bytes, BulkStream)> {
     let mut buf = BytesMut::new();
-    let mut head = read_frame(&mut stream, &mut buf, size_of::<u16>() + BULK_HEAD_MAX_BYTES).await?;
-    let kind = head.try_get_u16_le().map_err(|_| {
+    let mut header = read_frame(&mut stream, &mut buf, size_of::<u16>() + BULK_HEADER_MAX_BYTES).await?;
+    let kind = header.try_get_u16_le().map_err(|_| {
         io::Error::new(
             io::ErrorKind::InvalidData,
             "peer sent a malformed bulk stream header",
         )
     })?;
-    Ok((kind, head, BulkStream::new(stream, buf)))
+    Ok((kind, header, BulkStream::new(stream, buf)))
 }

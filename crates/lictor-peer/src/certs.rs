@@ -16,7 +16,7 @@ pub struct CertificateError(#[from] rcgen::Error);
 
 /// A certificate and its private key.
 #[derive(Debug, Clone)]
-pub struct Pair {
+pub struct CertKeyPair {
     /// The certificate as PEM.
     pub certificate: String,
     /// The private key as PEM.
@@ -25,7 +25,7 @@ pub struct Pair {
 
 /// Parameters for [`create_ca`].
 #[derive(Debug, Clone)]
-pub struct Authority<'a> {
+pub struct CaParams<'a> {
     /// The common name. The random serial number is appended, so that every CA has a unique name.
     pub common_name: &'a str,
     /// Validity period, in days.
@@ -36,7 +36,7 @@ pub struct Authority<'a> {
 
 /// The intended use of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Use {
+pub enum CertUsage {
     /// For a server, which both accepts and opens connections.
     Server,
     /// For a client, which opens connections to servers and may accept connections from other clients.
@@ -45,9 +45,9 @@ pub enum Use {
 
 /// Parameters for [`issue`].
 #[derive(Debug, Clone)]
-pub struct Request<'a> {
+pub struct CertRequest<'a> {
     /// The intended use of the certificate.
-    pub purpose: Use,
+    pub usage: CertUsage,
     /// DNS subject alternative names. The first is also the common name.
     pub names: &'a [String],
     /// IP subject alternative names.
@@ -61,12 +61,12 @@ pub struct Request<'a> {
 /// # Errors
 ///
 /// Returns an error if a permitted domain is invalid, or if key generation or signing fails.
-pub fn create_authority(authority: &Authority<'_>) -> Result<Pair, CertificateError> {
+pub fn create_ca(ca: &CaParams<'_>) -> Result<CertKeyPair, CertificateError> {
     let key = KeyPair::generate()?;
-    let (serial, mut params) = params(authority.days);
+    let (serial, mut params) = base_params(ca.days);
     params.distinguished_name.push(
         DnType::CommonName,
-        format!("{} {}", authority.common_name, serial.simple()),
+        format!("{} {}", ca.common_name, serial.simple()),
     );
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![
@@ -74,17 +74,17 @@ pub fn create_authority(authority: &Authority<'_>) -> Result<Pair, CertificateEr
         KeyUsagePurpose::CrlSign,
         KeyUsagePurpose::DigitalSignature,
     ];
-    if !authority.permitted_domains.is_empty() {
-        let permitted = authority.permitted_domains.iter().cloned();
+    if !ca.permitted_domains.is_empty() {
+        let permitted = ca.permitted_domains.iter().cloned();
         params.name_constraints = Some(rcgen::NameConstraints {
             permitted_subtrees: permitted.map(rcgen::GeneralSubtree::DnsName).collect(),
             excluded_subtrees: Vec::new(),
         });
     }
-    let made = CertifiedIssuer::self_signed(params, key)?;
-    Ok(Pair {
-        certificate: made.pem(),
-        key: made.key().serialize_pem(),
+    let signed = CertifiedIssuer::self_signed(params, key)?;
+    Ok(CertKeyPair {
+        certificate: signed.pem(),
+        key: signed.key().serialize_pem(),
     })
 }
 
@@ -93,11 +93,11 @@ pub fn create_authority(authority: &Authority<'_>) -> Result<Pair, CertificateEr
 /// # Errors
 ///
 /// Returns an error if the CA's certificate or key cannot be parsed, or if a requested DNS name is invalid.
-pub fn issue(authority: &Pair, request: &Request<'_>) -> Result<Pair, CertificateError> {
-    let authority_key = KeyPair::from_pem(&authority.key)?;
-    let issuer = Issuer::from_ca_cert_pem(&authority.certificate, authority_key)?;
+pub fn issue(ca: &CertKeyPair, request: &CertRequest<'_>) -> Result<CertKeyPair, CertificateError> {
+    let ca_key = KeyPair::from_pem(&ca.key)?;
+    let issuer = Issuer::from_ca_cert_pem(&ca.certificate, ca_key)?;
     let key = KeyPair::generate()?;
-    let (_, mut params) = params(request.days);
+    let (_, mut params) = base_params(request.days);
     if let Some(name) = request.names.first() {
         params.distinguished_name.push(DnType::CommonName, name.as_str());
     }
@@ -105,12 +105,12 @@ pub fn issue(authority: &Pair, request: &Request<'_>) -> Result<Pair, Certificat
         KeyUsagePurpose::DigitalSignature,
         KeyUsagePurpose::KeyEncipherment,
     ];
-    params.extended_key_usages = match request.purpose {
-        Use::Server => vec![
+    params.extended_key_usages = match request.usage {
+        CertUsage::Server => vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ],
-        Use::Client => vec![
+        CertUsage::Client => vec![
             ExtendedKeyUsagePurpose::ClientAuth,
             ExtendedKeyUsagePurpose::ServerAuth,
         ],
@@ -124,9 +124,9 @@ pub fn issue(authority: &Pair, request: &Request<'_>) -> Result<Pair, Certificat
     params
         .subject_alt_names
         .extend(request.addresses.iter().copied().map(SanType::IpAddress));
-    let made = params.signed_by(&key, &issuer)?;
-    Ok(Pair {
-        certificate: made.pem(),
+    let signed = params.signed_by(&key, &issuer)?;
+    Ok(CertKeyPair {
+        certificate: signed.pem(),
         key: key.serialize_pem(),
     })
 }
@@ -139,7 +139,7 @@ pub fn expires_at(certificate: &[u8]) -> Option<i64> {
 
 /// Returns a random serial number and the parameters common to all certificates. Validity starts one minute
 /// in the past, to tolerate clock skew.
-fn params(days: u32) -> (Uuid, CertificateParams) {
+fn base_params(days: u32) -> (Uuid, CertificateParams) {
     let serial = Uuid::new_v4();
     let now = OffsetDateTime::now_utc();
     let mut params = CertificateParams::default();

@@ -42,7 +42,7 @@ pub struct Identity {
 ///
 /// With certificates or a cluster key, only an authenticated peer gets far enough to send this description.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Remote {
+pub struct RemotePeer {
     /// The identity that the peer presented.
     pub identity: Identity,
     /// The peer's cluster, or `None` if it has not joined one.
@@ -50,7 +50,7 @@ pub struct Remote {
     /// The peer's authenticated role. Without certificates, every peer has the server role.
     pub role: Role,
     /// The highest cluster version that the peer supports.
-    pub level: u32,
+    pub max_cluster_version: u32,
     /// The remote socket address of the connection.
     pub socket: SocketAddr,
 }
@@ -64,7 +64,7 @@ pub enum Role {
     Agent,
 }
 
-impl fmt::Display for Remote {
+impl fmt::Display for RemotePeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.identity.name, self.socket)
     }
@@ -94,19 +94,19 @@ pub struct Limits {
     /// Maximum total size of queued Raft messages per peer, for each of the two Raft streams.
     pub raft_queue_max_bytes: usize,
     /// Maximum body size of an RPC request or response.
-    pub call_max_bytes: usize,
+    pub rpc_max_bytes: usize,
     /// Maximum number of in-flight RPCs to one peer. The same number may be queued in addition. Also limits
     /// how many RPCs from one peer are handled concurrently.
-    pub calls_max: usize,
+    pub inflight_rpcs_max: usize,
     /// Maximum total size of the RPC requests queued for one peer.
-    pub call_queue_max_bytes: usize,
+    pub rpc_queue_max_bytes: usize,
     /// Maximum number of concurrent bulk streams from one peer. A client agent uses one per few thousand
     /// in-flight requests.
     pub bulk_streams_max: usize,
     /// Maximum number of inbound connections that have not completed the handshake.
-    pub strangers_max: usize,
+    pub pending_handshakes_max: usize,
     /// Maximum number of inbound connections from one IP address that have not completed the handshake.
-    pub strangers_max_per_address: usize,
+    pub pending_handshakes_max_per_ip: usize,
     /// Maximum total number of inbound connections.
     pub connections_max: usize,
     /// Timeout for establishing a TCP connection, including name resolution.
@@ -117,9 +117,9 @@ pub struct Limits {
     pub ping_interval: Duration,
     /// How long a connected peer may leave pings unacknowledged before its connections are closed and
     /// redialed.
-    pub silence_max: Duration,
+    pub ping_timeout: Duration,
     /// How long a graceful shutdown waits for inbound RPCs to complete.
-    pub drain_max: Duration,
+    pub drain_timeout: Duration,
     /// Initial and maximum delay between connection attempts. The delay doubles after each attempt, and
     /// jitter shortens it by up to half.
     pub backoff: (Duration, Duration),
@@ -132,18 +132,18 @@ impl Default for Limits {
             raft_message_max_bytes: 8 * MIB,
             raft_queue_max_len: 4096,
             raft_queue_max_bytes: 32 * MIB,
-            call_max_bytes: 16 * MIB,
-            calls_max: 4096,
-            call_queue_max_bytes: 32 * MIB,
+            rpc_max_bytes: 16 * MIB,
+            inflight_rpcs_max: 4096,
+            rpc_queue_max_bytes: 32 * MIB,
             bulk_streams_max: 48,
-            strangers_max: 128,
-            strangers_max_per_address: 32,
+            pending_handshakes_max: 128,
+            pending_handshakes_max_per_ip: 32,
             connections_max: 4096,
             connect_timeout: Duration::from_secs(1),
             handshake_timeout: Duration::from_secs(5),
             ping_interval: Duration::from_millis(500),
-            silence_max: Duration::from_secs(3),
-            drain_max: Duration::from_secs(2),
+            ping_timeout: Duration::from_secs(3),
+            drain_timeout: Duration::from_secs(2),
             backoff: (Duration::from_millis(10), Duration::from_secs(1)),
         }
     }

@@ -5,7 +5,7 @@ use std::io;
 /// The reason why a Raft message was dropped instead of queued. The caller reports the peer as unreachable,
 /// and Raft retransmits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Dropped {
+pub enum RaftSendError {
     /// No address is registered for the peer.
     #[error("no address is known for the peer")]
     UnknownPeer,
@@ -14,7 +14,7 @@ pub enum Dropped {
     Unreachable,
     /// The send queue has reached its limit.
     #[error("the send queue for the peer is full")]
-    Full,
+    QueueFull,
     /// The message exceeds [`Limits::raft_message_max_bytes`](crate::Limits::raft_message_max_bytes).
     #[error("the Raft message exceeds the size limit")]
     TooLarge,
@@ -22,19 +22,19 @@ pub enum Dropped {
 
 /// The reason why an RPC returned no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CallError {
+pub enum RpcError {
     /// The peer did not process the request and never will. It is safe to retry, on the same peer or another.
     #[error("RPC not sent: {0}")]
-    NotSent(#[from] NotSent),
+    NotSent(#[from] NotSentReason),
     /// The peer may have processed the request. Retry only if the request is idempotent.
     #[error("RPC outcome unknown: {0}")]
-    OutcomeUnknown(#[from] Lost),
+    OutcomeUnknown(#[from] ResponseLost),
 }
 
 /// The reason why an RPC or a bulk stream could not be started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum NotSent {
+pub enum NotSentReason {
     /// No address is registered for the peer, or the peer was removed before the request was sent.
     #[error("no address is known for the peer")]
     UnknownPeer,
@@ -43,10 +43,10 @@ pub enum NotSent {
     Unreachable(String),
     /// One side rejected the handshake. Contains the reason.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The address belongs to this server.
     #[error("the address belongs to this server")]
-    Itself,
+    SelfConnection,
     /// The local queue is full, or the peer has reached its limit of concurrent RPCs.
     #[error("too many pending RPCs")]
     Busy,
@@ -60,22 +60,22 @@ pub enum NotSent {
     },
     /// The deadline expired before the request was sent.
     #[error("timeout before the request could be sent")]
-    Deadline,
+    Timeout,
 }
 
 /// The reason why a request that was sent got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Lost {
+pub enum ResponseLost {
     /// The connection closed. Contains the reason.
     #[error("connection lost: {0}")]
     Connection(String),
     /// The deadline expired while waiting for the response.
     #[error("timeout while waiting for the response")]
-    Deadline,
+    Timeout,
     /// The peer processed the request, but its response exceeds the size limit.
     #[error("the RPC response exceeds the size limit")]
-    AnswerTooLarge,
+    ResponseTooLarge,
 }
 
 /// An invalid cluster key, keyring or certificate.
@@ -98,14 +98,14 @@ pub enum SecurityError {
     },
     /// The modified keyring could not be persisted. The keys in use are unchanged.
     #[error("failed to persist the keyring: {0}")]
-    NotKept(#[source] io::Error),
+    PersistFailed(#[source] io::Error),
     /// A PEM input lacks a required item.
-    #[error("no PEM {wanted} found in {place}")]
+    #[error("no PEM {expected} found in {input}")]
     Pem {
         /// The missing item, such as "certificate".
-        wanted: &'static str,
+        expected: &'static str,
         /// A description of the input, such as "the key file".
-        place: &'static str,
+        input: &'static str,
     },
     /// The certificate is not valid for this node's role, datacenter or domain.
     #[error("the certificate is not valid for a server of this cluster: {0}")]
@@ -123,26 +123,26 @@ pub(crate) enum HandshakeError {
     #[error("timeout during the peer handshake")]
     Timeout,
     #[error("the remote endpoint does not speak Lictor's peer protocol")]
-    NotAPeer,
+    UnknownProtocol,
     #[error("{0}")]
     Tls(String),
     /// This server rejected the peer.
     #[error("{0}")]
-    Refusing(String),
+    RejectedLocally(String),
     /// The peer rejected this server.
     #[error("rejected by peer: {0}")]
-    Refused(String),
+    RejectedByPeer(String),
     #[error("the address belongs to this server")]
-    Itself,
+    SelfConnection,
 }
 
-impl From<HandshakeError> for NotSent {
+impl From<HandshakeError> for NotSentReason {
     fn from(error: HandshakeError) -> Self {
         match error {
-            HandshakeError::Itself => Self::Itself,
-            HandshakeError::Refusing(_) | HandshakeError::Refused(_) | HandshakeError::Tls(_) => {
-                Self::Refused(error.to_string())
-            }
+            HandshakeError::SelfConnection => Self::SelfConnection,
+            HandshakeError::RejectedLocally(_)
+            | HandshakeError::RejectedByPeer(_)
+            | HandshakeError::Tls(_) => Self::Rejected(error.to_string()),
             _ => Self::Unreachable(error.to_string()),
         }
     }

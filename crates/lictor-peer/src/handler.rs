@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use lictor_proto::RaftId;
 
 use crate::bulk::BulkStream;
-use crate::config::Remote;
+use crate::config::RemotePeer;
 
 /// Handles traffic from other servers.
 ///
@@ -21,24 +21,30 @@ pub trait Handler: Send + Sync + 'static {
     /// # Errors
     ///
     /// Returns a one-line reason that both sides log, for example that another member has the same node name.
-    fn admit(&self, remote: &Remote) -> Result<(), String>;
+    fn admit(&self, remote: &RemotePeer) -> Result<(), String>;
 
     /// Handles a Raft message. Messages on one stream arrive in order, but urgent messages can overtake
     /// others. The implementation must drop the message if its queue is full.
-    fn raft(&self, from: RaftId, message: Bytes);
+    fn on_raft_message(&self, from: RaftId, message: Bytes);
 
     /// Handles an RPC and returns the response body. The future is dropped at any await point if the caller
     /// cancels, times out or disconnects.
-    fn call(&self, from: &Arc<Remote>, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes>;
+    fn on_rpc(&self, from: &Arc<RemotePeer>, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes>;
 
     /// Handles a bulk stream that `from` opened with `header`. The stream counts against the peer's limit
     /// until the future completes.
-    fn bulk(&self, from: &Arc<Remote>, kind: u16, head: Bytes, stream: BulkStream) -> BoxFuture<'static, ()>;
+    fn on_bulk_stream(
+        &self,
+        from: &Arc<RemotePeer>,
+        kind: u16,
+        header: Bytes,
+        stream: BulkStream,
+    ) -> BoxFuture<'static, ()>;
 
     /// Called whenever a Raft stream to `peer` connects or reconnects.
-    fn connected(&self, peer: RaftId);
+    fn on_connected(&self, peer: RaftId);
 
     /// Called when queued Raft messages for `peer` are discarded because the connection closed. A message
     /// that was never queued is reported only by the result of [`Peers::send_raft`](crate::Peers::send_raft).
-    fn unreachable(&self, peer: RaftId);
+    fn on_unreachable(&self, peer: RaftId);
 }

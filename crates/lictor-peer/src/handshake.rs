@@ -15,7 +15,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use lictor_proto::{LEVEL_MAX, RaftId, v1};
+use lictor_proto::{CLUSTER_VERSION_MAX, RaftId, v1};
 use parking_lot::RwLock;
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -23,11 +23,11 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::config::{ClusterId, Identity, Limits, Remote, Role};
+use crate::config::{ClusterId, Identity, Limits, RemotePeer, Role};
 use crate::error::HandshakeError;
 use crate::handler::Handler;
-use crate::security::{Mode, Security};
-use crate::stream::{Stream, tune};
+use crate::security::{Security, SecurityMode};
+use crate::stream::{Stream, configure_socket};
 use crate::wire::length_prefix;
 
 const MAGIC: [u8; 4] = *b"LICT";
@@ -38,13 +38,13 @@ const HELLO_MAX_BYTES: usize = 4096;
 /// Maximum length of the name, address, datacenter and version in a hello message.
 const TEXT_MAX_BYTES: usize = 512;
 /// Maximum length of a rejection reason.
-const REFUSAL_MAX_CHARS: usize = 512;
+const REJECTION_MAX_CHARS: usize = 512;
 /// Maximum number of resolved addresses to try for one host name.
 const ADDRESSES_MAX: usize = 4;
 
 /// The kind of traffic that a connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Lane {
+pub(crate) enum StreamKind {
     /// Latency-sensitive Raft messages: heartbeats, votes and responses.
     Urgent = 1,
     /// All other Raft messages, such as appends.
@@ -54,27 +54,27 @@ pub(crate) enum Lane {
     /// One bidirectional bulk stream.
     Bulk = 4,
     /// A single RPC. Also allowed if either side has not joined a cluster yet.
-    Ask = 5,
+    OneShotRpc = 5,
     /// A single RPC between servers of any datacenter and cluster.
-    Abroad = 6,
+    WanRpc = 6,
 }
 
-impl Lane {
+impl StreamKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        const ALL: [Lane; 6] = [
-            Lane::Urgent,
-            Lane::Append,
-            Lane::Rpc,
-            Lane::Bulk,
-            Lane::Ask,
-            Lane::Abroad,
+        const ALL: [StreamKind; 6] = [
+            StreamKind::Urgent,
+            StreamKind::Append,
+            StreamKind::Rpc,
+            StreamKind::Bulk,
+            StreamKind::OneShotRpc,
+            StreamKind::WanRpc,
         ];
-        ALL.into_iter().find(|lane| *lane as u8 == byte)
+        ALL.into_iter().find(|stream_kind| *stream_kind as u8 == byte)
     }
 }
 
 /// The state of this server that the handshake needs, whether dialing or accepting.
-pub(crate) struct Local {
+pub(crate) struct LocalPeer {
     pub(crate) identity: Identity,
     pub(crate) cluster: RwLock<Option<ClusterId>>,
     pub(crate) security: Security,
@@ -82,7 +82,7 @@ pub(crate) struct Local {
     pub(crate) handler: Arc<dyn Handler>,
 }
 
-impl std::fmt::Debug for Local {
+impl std::fmt::Debug for LocalPeer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LocalPeer")
             .field("identity", &self.identity)
@@ -93,11 +93,11 @@ impl std::fmt::Debug for Local {
 /// Connects to `address` and runs the handshake. If `expected` is set, rejects a server with any other Raft
 /// ID.
 pub(crate) async fn dial(
-    local: &Local,
+    local: &LocalPeer,
     address: &str,
-    lane: Lane,
+    stream_kind: StreamKind,
     expected: Option<RaftId>,
-) -> Result<(Stream, Remote), HandshakeError> {
+) -> Result<(Stream, RemotePeer), HandshakeError> {
     let socket = timeout(local.limits.connect_timeout, connect(address))
         .await
         .map_err(|_| {
@@ -106,24 +106,24 @@ pub(crate) async fn dial(
                 "timeout while establishing the TCP connection",
             )
         })??;
-    tune(&socket)?;
+    configure_socket(&socket)?;
     timeout(
         local.limits.handshake_timeout,
-        introduce(local, socket, lane, expected),
+        client_handshake(local, socket, stream_kind, expected),
     )
     .await
     .map_err(|_| HandshakeError::Timeout)?
 }
 
 async fn connect(address: &str) -> std::io::Result<TcpStream> {
-    let mut last = None;
+    let mut last_error = None;
     for resolved in tokio::net::lookup_host(address).await?.take(ADDRESSES_MAX) {
         match TcpStream::connect(resolved).await {
             Ok(socket) => return Ok(socket),
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(last.unwrap_or_else(|| {
+    Err(last_error.unwrap_or_else(|| {
         std::io::Error::new(
             std::io::ErrorKind::NotFound,
             "the host name did not resolve to any address",
@@ -131,157 +131,168 @@ async fn connect(address: &str) -> std::io::Result<TcpStream> {
     }))
 }
 
-async fn introduce(
-    local: &Local,
+async fn client_handshake(
+    local: &LocalPeer,
     mut socket: TcpStream,
-    lane: Lane,
+    stream_kind: StreamKind,
     expected: Option<RaftId>,
-) -> Result<(Stream, Remote), HandshakeError> {
+) -> Result<(Stream, RemotePeer), HandshakeError> {
     let peer = socket.peer_addr()?;
     let mode = local.security.mode();
-    let preamble = [VERSIONS.0, VERSIONS.1, lane as u8, mode as u8];
+    let preamble = [VERSIONS.0, VERSIONS.1, stream_kind as u8, mode as u8];
     socket.write_all(&[MAGIC, preamble].concat()).await?;
-    let mut answer = [0; 8];
-    socket.read_exact(&mut answer).await.map_err(no_peer)?;
-    let [magic @ .., status, low, high, their_mode] = answer;
+    let mut response = [0; 8];
+    socket.read_exact(&mut response).await.map_err(map_read_error)?;
+    let [magic @ .., status, low, high, peer_mode] = response;
     if magic != MAGIC {
-        return Err(HandshakeError::NotAPeer);
+        return Err(HandshakeError::UnknownProtocol);
     }
-    let complaint = match status {
+    let rejection = match status {
         0 => None,
-        1 => Some(version_differs((low, high))),
-        2 => Some(mode_differs(mode, their_mode)),
+        1 => Some(version_mismatch((low, high))),
+        2 => Some(mode_mismatch(mode, peer_mode)),
         _ => Some("the peer does not support the requested stream kind".to_owned()),
     };
-    if let Some(complaint) = complaint {
-        return Err(HandshakeError::Refused(complaint));
+    if let Some(rejection) = rejection {
+        return Err(HandshakeError::RejectedByPeer(rejection));
     }
 
     let mut stream = local.security.connect(socket).await?;
-    let hello = hello_of(local, &preamble).encode_to_vec();
+    let hello = build_hello(local, &preamble).encode_to_vec();
     write_message(&mut stream, &hello).await?;
     // A rejected client certificate surfaces here, because in TLS 1.3 the client finishes its handshake
     // before the server has verified the certificate.
-    let answer: v1::PeerAnswer = read_message(&mut stream).await.map_err(|error| match error {
-        HandshakeError::Io(error) => local.security.explain(error),
+    let response: v1::PeerHelloReply = read_message(&mut stream).await.map_err(|error| match error {
+        HandshakeError::Io(error) => local.security.describe_tls_error(error),
         error => error,
     })?;
-    if answer.itself {
-        return Err(HandshakeError::Itself);
+    if response.is_self_connection {
+        return Err(HandshakeError::SelfConnection);
     }
-    if !answer.refused.is_empty() {
-        let text: String = answer.refused.chars().filter(|c| !c.is_control()).collect();
-        return Err(HandshakeError::Refused(text));
+    if !response.refusal_reason.is_empty() {
+        let text: String = response
+            .refusal_reason
+            .chars()
+            .filter(|c| !c.is_control())
+            .collect();
+        return Err(HandshakeError::RejectedByPeer(text));
     }
-    let remote = answer
+    let remote = response
         .hello
-        .and_then(|hello| remote_of(hello, Role::Server, peer))
-        .ok_or(HandshakeError::NotAPeer)?;
+        .and_then(|hello| parse_hello(hello, Role::Server, peer))
+        .ok_or(HandshakeError::UnknownProtocol)?;
     if expected.is_some_and(|expected| expected != remote.identity.raft_id) {
         let text = format!(
             "the address belongs to server {}, which does not have the expected Raft ID",
             remote.identity.name
         );
-        return Err(HandshakeError::Refusing(text));
+        return Err(HandshakeError::RejectedLocally(text));
     }
     Ok((stream, remote))
 }
 
 /// Runs the accepting side of the handshake. The caller must apply a timeout.
 pub(crate) async fn accept(
-    local: &Local,
+    local: &LocalPeer,
     mut socket: TcpStream,
     from: SocketAddr,
-) -> Result<(Stream, Lane, Remote), HandshakeError> {
-    tune(&socket)?;
-    let mut start = [0; 8];
-    socket.read_exact(&mut start).await.map_err(no_peer)?;
-    let [magic @ .., low, high, lane, their_mode] = start;
+) -> Result<(Stream, StreamKind, RemotePeer), HandshakeError> {
+    configure_socket(&socket)?;
+    let mut preamble = [0; 8];
+    socket.read_exact(&mut preamble).await.map_err(map_read_error)?;
+    let [magic @ .., low, high, stream_kind, peer_mode] = preamble;
     if magic != MAGIC || low > high {
-        return Err(HandshakeError::NotAPeer);
+        return Err(HandshakeError::UnknownProtocol);
     }
     let mode = local.security.mode();
-    let lane = Lane::from_byte(lane);
-    let (status, complaint) = if low > VERSIONS.1 || high < VERSIONS.0 {
-        (1, Some(version_differs((low, high))))
-    } else if their_mode != mode as u8 {
-        (2, Some(mode_differs(mode, their_mode)))
-    } else if lane.is_none() {
+    let stream_kind = StreamKind::from_byte(stream_kind);
+    let (status, rejection) = if low > VERSIONS.1 || high < VERSIONS.0 {
+        (1, Some(version_mismatch((low, high))))
+    } else if peer_mode != mode as u8 {
+        (2, Some(mode_mismatch(mode, peer_mode)))
+    } else if stream_kind.is_none() {
         (3, Some("the peer requested an unknown stream kind".to_owned()))
     } else {
         (0, None)
     };
-    let answer = [status, VERSIONS.0, VERSIONS.1, mode as u8];
-    socket.write_all(&[MAGIC, answer].concat()).await?;
-    let (None, Some(lane)) = (complaint.as_ref(), lane) else {
-        return Err(HandshakeError::Refusing(complaint.unwrap_or_default()));
+    let response = [status, VERSIONS.0, VERSIONS.1, mode as u8];
+    socket.write_all(&[MAGIC, response].concat()).await?;
+    let (None, Some(stream_kind)) = (rejection.as_ref(), stream_kind) else {
+        return Err(HandshakeError::RejectedLocally(rejection.unwrap_or_default()));
     };
 
     let (mut stream, role) = local.security.accept(socket).await?;
     let hello: v1::PeerHello = read_message(&mut stream).await?;
-    if hello.preamble[..] != start[4..] {
+    if hello.preamble[..] != preamble[4..] {
         return Err(HandshakeError::Tls(
             "the handshake preamble was modified in transit".to_owned(),
         ));
     }
-    let remote = remote_of(hello, role, from).ok_or(HandshakeError::NotAPeer)?;
-    let itself = remote.identity.raft_id == local.identity.raft_id;
-    let verdict = if itself {
-        Err(HandshakeError::Itself)
+    let remote = parse_hello(hello, role, from).ok_or(HandshakeError::UnknownProtocol)?;
+    let is_self = remote.identity.raft_id == local.identity.raft_id;
+    let verdict = if is_self {
+        Err(HandshakeError::SelfConnection)
     } else {
-        judge(local, &remote, lane).map_err(HandshakeError::Refusing)
+        authorize(local, &remote, stream_kind).map_err(HandshakeError::RejectedLocally)
     };
-    let answer = v1::PeerAnswer {
-        refused: verdict
+    let response = v1::PeerHelloReply {
+        refusal_reason: verdict
             .as_ref()
             .err()
-            .map_or_else(String::new, |error| shortened(&error.to_string())),
-        itself,
-        hello: verdict.is_ok().then(|| hello_of(local, &start[4..])),
+            .map_or_else(String::new, |error| truncate_reason(&error.to_string())),
+        is_self_connection: is_self,
+        hello: verdict.is_ok().then(|| build_hello(local, &preamble[4..])),
     };
-    write_message(&mut stream, &answer.encode_to_vec()).await?;
-    verdict.map(|()| (stream, lane, remote))
+    write_message(&mut stream, &response.encode_to_vec()).await?;
+    verdict.map(|()| (stream, stream_kind, remote))
 }
 
 /// Checks whether `remote` may open this kind of stream. Both sides log the error, so it refers to servers by
 /// node name.
-fn judge(local: &Local, remote: &Remote, lane: Lane) -> Result<(), String> {
-    let (here, there) = (&local.identity, &remote.identity);
-    let is_for_servers = matches!(lane, Lane::Urgent | Lane::Append | Lane::Abroad);
-    if remote.role == Role::Agent && is_for_servers {
+fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) -> Result<(), String> {
+    let (local_identity, remote_identity) = (&local.identity, &remote.identity);
+    let requires_server_role = matches!(
+        stream_kind,
+        StreamKind::Urgent | StreamKind::Append | StreamKind::WanRpc
+    );
+    if remote.role == Role::Agent && requires_server_role {
         return Err(format!(
             "node {} has a client agent certificate, but this connection requires a server certificate",
-            there.name
+            remote_identity.name
         ));
     }
-    if lane == Lane::Abroad {
+    if stream_kind == StreamKind::WanRpc {
         // Any authenticated server may connect over the WAN. The handler decides which RPCs another cluster
         // may make.
         return Ok(());
     }
-    if here.datacenter != there.datacenter {
+    if local_identity.datacenter != remote_identity.datacenter {
         return Err(format!(
             "different datacenters: {} is in {}, but {} is in {}",
-            here.name, here.datacenter, there.name, there.datacenter
+            local_identity.name, local_identity.datacenter, remote_identity.name, remote_identity.datacenter
         ));
     }
     match (*local.cluster.read(), remote.cluster) {
         (Some(ours), Some(theirs)) if ours != theirs => {
             return Err(format!(
                 "different clusters: {} belongs to cluster {ours}, but {} belongs to cluster {theirs}",
-                here.name, there.name
+                local_identity.name, remote_identity.name
             ));
         }
-        (ours, theirs) if lane != Lane::Ask && (ours.is_none() || theirs.is_none()) => {
-            let outside = if ours.is_none() { here } else { there };
-            return Err(format!("{} has not joined a cluster yet", outside.name));
+        (ours, theirs) if stream_kind != StreamKind::OneShotRpc && (ours.is_none() || theirs.is_none()) => {
+            let unjoined = if ours.is_none() {
+                local_identity
+            } else {
+                remote_identity
+            };
+            return Err(format!("{} has not joined a cluster yet", unjoined.name));
         }
         _ => {}
     }
-    local.handler.admit(remote).map_err(|text| shortened(&text))
+    local.handler.admit(remote).map_err(|text| truncate_reason(&text))
 }
 
-fn version_differs((low, high): (u8, u8)) -> String {
+fn version_mismatch((low, high): (u8, u8)) -> String {
     format!(
         "peer protocol version mismatch: this server supports versions {} to {}, the peer supports \
          {low} to {high}",
@@ -289,25 +300,25 @@ fn version_differs((low, high): (u8, u8)) -> String {
     )
 }
 
-fn mode_differs(ours: Mode, theirs: u8) -> String {
-    let theirs = Mode::from_byte(theirs)
+fn mode_mismatch(ours: SecurityMode, theirs: u8) -> String {
+    let theirs = SecurityMode::from_byte(theirs)
         .map_or_else(|| "an unknown security mode".to_owned(), |mode| mode.to_string());
     format!("security mode mismatch: this server uses {ours}, the peer uses {theirs}")
 }
 
 /// Converts a handshake read error. An early EOF means that the remote endpoint does not speak this protocol.
-fn no_peer(error: std::io::Error) -> HandshakeError {
+fn map_read_error(error: std::io::Error) -> HandshakeError {
     match error.kind() {
-        std::io::ErrorKind::UnexpectedEof => HandshakeError::NotAPeer,
+        std::io::ErrorKind::UnexpectedEof => HandshakeError::UnknownProtocol,
         _ => HandshakeError::Io(error),
     }
 }
 
-fn shortened(text: &str) -> String {
-    text.chars().take(REFUSAL_MAX_CHARS).collect()
+fn truncate_reason(text: &str) -> String {
+    text.chars().take(REJECTION_MAX_CHARS).collect()
 }
 
-fn hello_of(local: &Local, preamble: &[u8]) -> v1::PeerHello {
+fn build_hello(local: &LocalPeer, preamble: &[u8]) -> v1::PeerHello {
     let Identity {
         node_id,
         raft_id,
@@ -328,12 +339,12 @@ fn hello_of(local: &Local, preamble: &[u8]) -> v1::PeerHello {
         datacenter,
         version,
         preamble: preamble.to_vec().into(),
-        level: LEVEL_MAX,
+        max_cluster_version: CLUSTER_VERSION_MAX,
     }
 }
 
 /// Validates a hello message and converts it. Returns `None` if a field is malformed.
-fn remote_of(hello: v1::PeerHello, role: Role, socket: SocketAddr) -> Option<Remote> {
+fn parse_hello(hello: v1::PeerHello, role: Role, socket: SocketAddr) -> Option<RemotePeer> {
     let cluster = match &hello.cluster_id[..] {
         [] => None,
         id => Some(ClusterId(Uuid::from_slice(id).ok()?)),
@@ -352,13 +363,13 @@ fn remote_of(hello: v1::PeerHello, role: Role, socket: SocketAddr) -> Option<Rem
         &identity.datacenter,
         &identity.version,
     ];
-    let fits = |text: &&String| text.len() <= TEXT_MAX_BYTES && !text.chars().any(char::is_control);
-    let sound = identity.raft_id.0 != 0 && !identity.name.is_empty() && texts.iter().all(fits);
-    sound.then_some(Remote {
+    let is_valid_text = |text: &&String| text.len() <= TEXT_MAX_BYTES && !text.chars().any(char::is_control);
+    let is_valid = identity.raft_id.0 != 0 && !identity.name.is_empty() && texts.iter().all(is_valid_text);
+    is_valid.then_some(RemotePeer {
         identity,
         cluster,
         role,
-        level: hello.level,
+        max_cluster_version: hello.max_cluster_version,
         socket,
     })
 }
@@ -370,11 +381,11 @@ async fn write_message(stream: &mut Stream, message: &[u8]) -> std::io::Result<(
 }
 
 async fn read_message<M: prost::Message + Default>(stream: &mut Stream) -> Result<M, HandshakeError> {
-    let length = stream.read_u32_le().await.map_err(no_peer)? as usize;
+    let length = stream.read_u32_le().await.map_err(map_read_error)? as usize;
     if length > HELLO_MAX_BYTES {
-        return Err(HandshakeError::NotAPeer);
+        return Err(HandshakeError::UnknownProtocol);
     }
     let mut bytes = vec![0; length];
-    stream.read_exact(&mut bytes).await.map_err(no_peer)?;
-    M::decode(&bytes[..]).map_err(|_| HandshakeError::NotAPeer)
+    stream.read_exact(&mut bytes).await.map_err(map_read_error)?;
+    M::decode(&bytes[..]).map_err(|_| HandshakeError::UnknownProtocol)
 }

@@ -30,39 +30,39 @@ use rustls::{
 use tokio_util::sync::CancellationToken;
 
 use crate::error::SecurityError;
-use crate::security::{Tls, provider, server_name};
+use crate::security::{TlsContext, provider, server_name};
 
 /// Minimum length of a cluster key. Matches the shortest key that Consul accepts for `encrypt`.
 pub const CLUSTER_KEY_MIN_BYTES: usize = 16;
 /// Maximum number of keys in a keyring. A rotation needs two.
 pub const KEYS_MAX: usize = 16;
 /// Domain separation label for deriving the Ed25519 seed from a cluster key.
-const DERIVATION: &[u8] = b"lictor peer transport, ed25519 seed, 1";
+const DERIVATION_LABEL: &[u8] = b"lictor peer transport, ed25519 seed, 1";
 /// The bytes that precede the seed in the PKCS #8 encoding of an Ed25519 key (RFC 8410).
 const PKCS8_ED25519: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-type Save = dyn Fn(&[Vec<u8>]) -> io::Result<()> + Send + Sync;
+type PersistFn = dyn Fn(&[Vec<u8>]) -> io::Result<()> + Send + Sync;
 
 /// The current cluster keys, and the callback that persists them.
 pub(crate) struct Keyring {
-    ring: RwLock<Arc<Ring>>,
-    save: Box<Save>,
+    key_set: RwLock<Arc<KeySet>>,
+    persist: Box<PersistFn>,
     /// Serializes updates of the keyring.
-    changing: Mutex<()>,
+    update_lock: Mutex<()>,
     /// Incremented each time the primary key changes.
-    era: AtomicU64,
+    epoch: AtomicU64,
 }
 
 /// An immutable version of the keyring, with the primary key first.
-pub(crate) struct Ring {
-    keys: Vec<Key>,
-    pub(crate) tls: Tls,
+pub(crate) struct KeySet {
+    keys: Vec<ClusterKey>,
+    pub(crate) tls: TlsContext,
     /// Cancelled when another key becomes the primary.
-    pub(crate) retired: CancellationToken,
+    pub(crate) primary_changed: CancellationToken,
 }
 
 #[derive(Clone)]
-struct Key {
+struct ClusterKey {
     secret: Vec<u8>,
     pair: Arc<CertifiedKey>,
     public: SubjectPublicKeyInfoDer<'static>,
@@ -71,59 +71,63 @@ struct Key {
 
 impl fmt::Debug for Keyring {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Keyring({} keys)", self.ring.read().keys.len())
+        write!(f, "Keyring({} keys)", self.key_set.read().keys.len())
     }
 }
 
 impl Keyring {
-    pub(crate) fn new(secrets: &[Vec<u8>], save: Box<Save>) -> Result<Self, SecurityError> {
-        let keys = keys(secrets, &[])?;
+    pub(crate) fn new(secrets: &[Vec<u8>], persist: Box<PersistFn>) -> Result<Self, SecurityError> {
+        let keys = derive_keys(secrets, &[])?;
         Ok(Self {
-            ring: RwLock::new(Arc::new(Ring::new(keys, CancellationToken::new())?)),
-            save,
-            changing: Mutex::new(()),
-            era: AtomicU64::new(0),
+            key_set: RwLock::new(Arc::new(KeySet::new(keys, CancellationToken::new())?)),
+            persist,
+            update_lock: Mutex::new(()),
+            epoch: AtomicU64::new(0),
         })
     }
 
     /// Returns the keys that are currently in effect.
-    pub(crate) fn now(&self) -> Arc<Ring> {
-        Arc::clone(&self.ring.read())
+    pub(crate) fn current(&self) -> Arc<KeySet> {
+        Arc::clone(&self.key_set.read())
     }
 
-    pub(crate) fn era(&self) -> u64 {
-        self.era.load(Ordering::Acquire)
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
     }
 
     /// Applies `update` to the keys, persists the result, and then puts it into effect. Changes nothing on
     /// error.
-    pub(crate) fn change<E: From<SecurityError>>(
+    pub(crate) fn update<E: From<SecurityError>>(
         &self,
-        change: impl FnOnce(&mut Vec<Vec<u8>>) -> Result<(), E>,
+        update: impl FnOnce(&mut Vec<Vec<u8>>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let _alone = self.changing.lock();
-        let before = self.now();
+        let _guard = self.update_lock.lock();
+        let before = self.current();
         let mut secrets = before.secrets();
-        change(&mut secrets)?;
+        update(&mut secrets)?;
         if secrets == before.secrets() {
             return Ok(());
         }
-        let keys = keys(&secrets, &before.keys)?;
+        let keys = derive_keys(&secrets, &before.keys)?;
         let has_same_primary = keys[0].secret == before.keys[0].secret;
-        let retired = if has_same_primary {
-            before.retired.clone()
+        let primary_changed = if has_same_primary {
+            before.primary_changed.clone()
         } else {
             CancellationToken::new()
         };
-        let ring = Arc::new(Ring::new(keys, retired)?);
-        (self.save)(&secrets).map_err(SecurityError::NotKept)?;
-        *self.ring.write() = Arc::clone(&ring);
+        let key_set = Arc::new(KeySet::new(keys, primary_changed)?);
+        (self.persist)(&secrets).map_err(SecurityError::PersistFailed)?;
+        *self.key_set.write() = Arc::clone(&key_set);
         if !has_same_primary {
-            self.era.fetch_add(1, Ordering::AcqRel);
-            before.retired.cancel();
+            self.epoch.fetch_add(1, Ordering::AcqRel);
+            before.primary_changed.cancel();
         }
         for key in &before.keys {
-            if !ring.keys.iter().any(|kept| kept.secret == key.secret) {
+            if !key_set
+                .keys
+                .iter()
+                .any(|remaining| remaining.secret == key.secret)
+            {
                 key.removed.cancel();
             }
         }
@@ -131,11 +135,11 @@ impl Keyring {
     }
 }
 
-impl Ring {
-    fn new(keys: Vec<Key>, retired: CancellationToken) -> Result<Self, SecurityError> {
+impl KeySet {
+    fn new(keys: Vec<ClusterKey>, primary_changed: CancellationToken) -> Result<Self, SecurityError> {
         let pair = &keys[0].pair;
-        let verifier = Arc::new(AnyOf {
-            publics: keys.iter().map(|key| key.public.clone()).collect(),
+        let verifier = Arc::new(KeyringVerifier {
+            public_keys: keys.iter().map(|key| key.public.clone()).collect(),
             algorithms: provider().signature_verification_algorithms,
         });
         let client = ClientConfig::builder_with_provider(provider())
@@ -151,8 +155,8 @@ impl Ring {
         let name = server_name("cluster.lictor")?;
         Ok(Self {
             keys,
-            tls: Tls::new(client, server, name),
-            retired,
+            tls: TlsContext::new(client, server, name),
+            primary_changed,
         })
     }
 
@@ -172,25 +176,25 @@ impl Ring {
 
     /// Returns the token that is cancelled when the `presented` public key is removed, or `None` if the key
     /// is not in this set.
-    pub(crate) fn removal_of(&self, shown: &[u8]) -> Option<CancellationToken> {
-        let key = self.keys.iter().find(|key| key.public.as_ref() == shown)?;
+    pub(crate) fn removal_token(&self, presented: &[u8]) -> Option<CancellationToken> {
+        let key = self.keys.iter().find(|key| key.public.as_ref() == presented)?;
         Some(key.removed.clone())
     }
 }
 
 /// Derives a key from each secret. Keys in `known` are reused, so they keep their cancellation tokens.
-fn keys(secrets: &[Vec<u8>], known: &[Key]) -> Result<Vec<Key>, SecurityError> {
+fn derive_keys(secrets: &[Vec<u8>], known: &[ClusterKey]) -> Result<Vec<ClusterKey>, SecurityError> {
     if secrets.is_empty() || secrets.len() > KEYS_MAX {
         return Err(SecurityError::KeyCount { max: KEYS_MAX });
     }
     let key = |secret: &Vec<u8>| match known.iter().find(|key| key.secret == *secret) {
         Some(key) => Ok(key.clone()),
-        None => Key::derive(secret),
+        None => ClusterKey::derive(secret),
     };
     secrets.iter().map(key).collect()
 }
 
-impl Key {
+impl ClusterKey {
     fn derive(secret: &[u8]) -> Result<Self, SecurityError> {
         if secret.len() < CLUSTER_KEY_MIN_BYTES {
             return Err(SecurityError::ShortKey {
@@ -198,7 +202,7 @@ impl Key {
                 min_bytes: CLUSTER_KEY_MIN_BYTES,
             });
         }
-        let seed = Sha256::digest([DERIVATION, secret].concat());
+        let seed = Sha256::digest([DERIVATION_LABEL, secret].concat());
         let key = PrivatePkcs8KeyDer::from([&PKCS8_ED25519[..], &seed].concat());
         let key = crypto::ring::sign::any_eddsa_type(&key)?;
         let public = key
@@ -207,10 +211,10 @@ impl Key {
                 "failed to derive the Ed25519 public key from the cluster key".to_owned(),
             ))?
             .into_owned();
-        let shown = CertificateDer::from(public.as_ref().to_vec());
+        let presented = CertificateDer::from(public.as_ref().to_vec());
         Ok(Self {
             secret: secret.to_vec(),
-            pair: Arc::new(CertifiedKey::new(vec![shown], key)),
+            pair: Arc::new(CertifiedKey::new(vec![presented], key)),
             public,
             removed: CancellationToken::new(),
         })
@@ -219,16 +223,16 @@ impl Key {
 
 /// A TLS verifier that accepts only the public keys of a keyring.
 #[derive(Debug)]
-struct AnyOf {
-    publics: Vec<SubjectPublicKeyInfoDer<'static>>,
+struct KeyringVerifier {
+    public_keys: Vec<SubjectPublicKeyInfoDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl AnyOf {
+impl KeyringVerifier {
     fn check(&self, presented: &CertificateDer<'_>) -> Result<(), rustls::Error> {
         // The keys are public, so the comparison need not run in constant time.
         if self
-            .publics
+            .public_keys
             .iter()
             .any(|public| public.as_ref() == presented.as_ref())
         {
@@ -250,7 +254,7 @@ impl AnyOf {
     }
 }
 
-impl ServerCertVerifier for AnyOf {
+impl ServerCertVerifier for KeyringVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -289,7 +293,7 @@ impl ServerCertVerifier for AnyOf {
     }
 }
 
-impl ClientCertVerifier for AnyOf {
+impl ClientCertVerifier for KeyringVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

@@ -36,31 +36,31 @@
 //! # Ok(()) }
 //! ```
 
-mod accept;
-mod any_certificate;
 mod bulk;
 pub mod certs;
 mod config;
-mod contact;
 mod error;
 mod handler;
 mod handshake;
+mod health;
+mod inbound;
 mod keyring;
-mod lane;
-mod outbox;
+mod outbound;
 mod peers;
-mod raft;
+mod raft_stream;
 mod rpc;
 mod security;
+mod send_queue;
+mod skip_verify;
 mod stream;
 mod wire;
 
-pub use any_certificate::AnyCertificate;
-pub use bulk::{BULK_CHUNK_MAX_BYTES, BULK_HEAD_MAX_BYTES, BulkReader, BulkStream, BulkWriter, RawStream};
-pub use config::{ClusterId, Config, Identity, Limits, Remote, Role};
-pub use contact::PeerHealth;
-pub use error::{CallError, Dropped, Lost, NotSent, SecurityError};
+pub use bulk::{BULK_CHUNK_MAX_BYTES, BULK_HEADER_MAX_BYTES, BulkReader, BulkStream, BulkWriter, RawStream};
+pub use config::{ClusterId, Config, Identity, Limits, RemotePeer, Role};
+pub use error::{NotSentReason, RaftSendError, ResponseLost, RpcError, SecurityError};
 pub use handler::Handler;
+pub use health::PeerHealth;
 pub use keyring::{CLUSTER_KEY_MIN_BYTES, KEYS_MAX};
 pub use peers::{PeerTraffic, Peers};
 pub use security::Security;
+pub use skip_verify::SkipServerVerification;

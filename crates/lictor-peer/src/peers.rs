@@ -13,18 +13,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
 
-use crate::accept::{Incoming, listen};
-use crate::bulk::{self, BULK_HEAD_MAX_BYTES, BulkStream};
-use crate::config::{ClusterId, Config, Identity, Remote};
-use crate::contact::{Contact, PeerHealth};
-use crate::error::{CallError, Dropped, HandshakeError, NotSent, SecurityError};
+use crate::bulk::{self, BULK_HEADER_MAX_BYTES, BulkStream};
+use crate::config::{ClusterId, Config, Identity, RemotePeer};
+use crate::error::{HandshakeError, NotSentReason, RaftSendError, RpcError, SecurityError};
 use crate::handler::Handler;
-use crate::handshake::{Lane, Local, dial};
+use crate::handshake::{LocalPeer, StreamKind, dial};
+use crate::health::{HealthTracker, PeerHealth};
+use crate::inbound::{InboundConnections, listen};
 use crate::keyring::Keyring;
-use crate::lane::{KEPT, Peer, keep};
-use crate::outbox::NotTaken;
+use crate::outbound::{PERSISTENT_STREAMS, Peer, maintain_stream};
 use crate::rpc;
-use crate::security::{Mode, Security};
+use crate::security::{Security, SecurityMode};
+use crate::send_queue::PushError;
 
 /// Outbound traffic statistics for one peer. Each queue is reported as `(length, maximum length)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct PeerTraffic {
     /// The queue of all other Raft messages.
     pub append: (usize, usize),
     /// The queue of unsent RPC requests.
-    pub calls: (usize, usize),
+    pub rpcs: (usize, usize),
 }
 
 /// Manages the connections to and from other servers. Clones share the same transport.
@@ -49,12 +49,12 @@ pub struct Peers(Arc<Shared>);
 
 #[derive(Debug)]
 pub(crate) struct Shared {
-    pub(crate) local: Arc<Local>,
-    pub(crate) incoming: Incoming,
+    pub(crate) local: Arc<LocalPeer>,
+    pub(crate) incoming: InboundConnections,
     peers: RwLock<HashMap<RaftId, Arc<Peer>>>,
     tasks: TaskTracker,
     /// Tracks the inbound RPC connections, so that shutdown can wait for them.
-    pub(crate) answering: TaskTracker,
+    pub(crate) rpc_connections: TaskTracker,
     /// Cancelled when shutdown begins. No new connections or RPCs are accepted after that.
     pub(crate) closing: CancellationToken,
     stop: CancellationToken,
@@ -84,13 +84,13 @@ impl Peers {
             security,
             limits,
         } = config;
-        if security.mode() == Mode::Open {
+        if security.mode() == SecurityMode::Plaintext {
             warn!(
                 "the server RPC port is unauthenticated and unencrypted: any host that can reach it \
                  can join the cluster and modify all data; set a cluster key (encrypt) to secure it"
             );
         }
-        let local = Local {
+        let local = LocalPeer {
             identity,
             cluster: RwLock::new(cluster),
             security,
@@ -99,10 +99,10 @@ impl Peers {
         };
         Self(Arc::new(Shared {
             local: Arc::new(local),
-            incoming: Incoming::default(),
+            incoming: InboundConnections::default(),
             peers: RwLock::new(HashMap::new()),
             tasks: TaskTracker::new(),
-            answering: TaskTracker::new(),
+            rpc_connections: TaskTracker::new(),
             closing: CancellationToken::new(),
             stop: CancellationToken::new(),
         }))
@@ -132,19 +132,19 @@ impl Peers {
     /// Returns the cluster keys, primary first, or `None` if the transport uses certificates or plaintext.
     pub fn keys(&self) -> Option<Vec<Vec<u8>>> {
         let keyring = self.0.local.security.keys()?;
-        Some(keyring.now().secrets())
+        Some(keyring.current().secrets())
     }
 
     /// Returns a hash of the keyring, for comparing keyrings between servers. Empty if there is no keyring.
-    pub fn keys_digest(&self) -> Vec<u8> {
+    pub fn keyring_hash(&self) -> Vec<u8> {
         let keyring = self.0.local.security.keys();
-        keyring.map_or_else(Vec::new, |keyring| keyring.now().digest())
+        keyring.map_or_else(Vec::new, |keyring| keyring.current().digest())
     }
 
     /// Returns a counter that increases each time the primary key changes. A connection opened in an earlier
     /// epoch may have presented a different key.
-    pub fn key_era(&self) -> u64 {
-        self.0.local.security.keys().map_or(0, Keyring::era)
+    pub fn key_epoch(&self) -> u64 {
+        self.0.local.security.keys().map_or(0, Keyring::epoch)
     }
 
     /// Modifies the cluster keys through `update`, which receives them with the primary first. Does nothing
@@ -157,27 +157,27 @@ impl Peers {
     ///
     /// Returns the error of `update`, or a [`SecurityError`] if the new keyring is invalid or cannot be
     /// persisted. The keys are unchanged in either case.
-    pub fn change_keys<E: From<SecurityError>>(
+    pub fn update_keys<E: From<SecurityError>>(
         &self,
-        change: impl FnOnce(&mut Vec<Vec<u8>>) -> Result<(), E>,
+        update: impl FnOnce(&mut Vec<Vec<u8>>) -> Result<(), E>,
     ) -> Result<(), E> {
         match self.0.local.security.keys() {
-            Some(keyring) => keyring.change(change),
+            Some(keyring) => keyring.update(update),
             None => Ok(()),
         }
     }
 
     /// Returns `true` if peers must authenticate with a certificate or a cluster key.
-    pub fn is_protected(&self) -> bool {
-        self.0.local.security.mode() != Mode::Open
+    pub fn is_authenticated(&self) -> bool {
+        self.0.local.security.mode() != SecurityMode::Plaintext
     }
 
     /// Uses the certificate and CAs of `newer` for new connections. Existing connections are unaffected.
     ///
     /// Returns `false` and changes nothing unless both the current and the new configuration use
     /// certificates.
-    pub fn renew_certificates(&self, newer: &Security) -> bool {
-        self.0.local.security.renew(newer)
+    pub fn reload_certificates(&self, newer: &Security) -> bool {
+        self.0.local.security.reload_certificates(newer)
     }
 
     /// Sets the cluster that this server has joined. Until then, the server can send and receive only
@@ -192,25 +192,26 @@ impl Peers {
     /// Keeps Raft and RPC connections open to `peer` at `address` (`host:port`). Reconnects if the peer had a
     /// different address.
     pub fn set_address(&self, peer: RaftId, address: &str) {
-        self.keep(peer, address, &KEPT);
+        self.ensure_peer(peer, address, &PERSISTENT_STREAMS);
     }
 
     /// Like [`set_address`](Self::set_address), but keeps only an RPC connection. Use it for a peer that
     /// receives no Raft messages from this node.
-    pub fn set_called(&self, peer: RaftId, address: &str) {
-        self.keep(peer, address, &[Lane::Rpc]);
+    pub fn set_rpc_only_address(&self, peer: RaftId, address: &str) {
+        self.ensure_peer(peer, address, &[StreamKind::Rpc]);
     }
 
-    fn keep(&self, peer: RaftId, address: &str, lanes: &[Lane]) {
+    fn ensure_peer(&self, peer: RaftId, address: &str, stream_kinds: &[StreamKind]) {
         let mut peers = self.0.peers.write();
-        if let Some(known) = peers.get(&peer) {
-            known.set_address(address);
+        if let Some(existing) = peers.get(&peer) {
+            existing.set_address(address);
             return;
         }
         let local = &self.0.local;
         let new = Arc::new(Peer::new(peer, address, &local.limits));
-        for lane in lanes {
-            self.0.spawn(keep(Arc::clone(local), Arc::clone(&new), *lane));
+        for stream_kind in stream_kinds {
+            self.0
+                .spawn(maintain_stream(Arc::clone(local), Arc::clone(&new), *stream_kind));
         }
         peers.insert(peer, new);
     }
@@ -227,27 +228,27 @@ impl Peers {
         let peers = self.0.peers.read();
         peers
             .iter()
-            .map(|(id, peer)| (*id, peer.contact.health()))
+            .map(|(id, peer)| (*id, peer.health.health()))
             .collect()
     }
 
     /// Returns the connection health of `peer`, or `None` if the peer is unknown.
     pub fn health_of(&self, peer: RaftId) -> Option<PeerHealth> {
-        self.0.peer(peer).map(|peer| peer.contact.health())
+        self.0.peer(peer).map(|peer| peer.health.health())
     }
 
     /// Returns the outbound traffic statistics of every peer.
     pub fn traffic(&self) -> Vec<(RaftId, PeerTraffic)> {
         let peers = self.0.peers.read();
-        let of = |peer: &Peer| PeerTraffic {
-            sent: peer.sent.taken.load(Ordering::Relaxed),
-            dropped_full: peer.sent.full.load(Ordering::Relaxed),
-            dropped_unreachable: peer.sent.unreachable.load(Ordering::Relaxed),
+        let traffic_of = |peer: &Peer| PeerTraffic {
+            sent: peer.send_stats.queued.load(Ordering::Relaxed),
+            dropped_full: peer.send_stats.dropped_full.load(Ordering::Relaxed),
+            dropped_unreachable: peer.send_stats.dropped_unreachable.load(Ordering::Relaxed),
             urgent: peer.urgent.depth(),
             append: peer.append.depth(),
-            calls: peer.caller.outbox.depth(),
+            rpcs: peer.rpc_client.send_queue.depth(),
         };
-        peers.iter().map(|(id, peer)| (*id, of(peer))).collect()
+        peers.iter().map(|(id, peer)| (*id, traffic_of(peer))).collect()
     }
 
     /// Queues a Raft message without blocking.
@@ -258,19 +259,22 @@ impl Peers {
     /// # Errors
     ///
     /// Returns [`RaftSendError`] if the message was dropped. A queued message may still be lost later.
-    pub fn send_raft(&self, to: RaftId, urgent: bool, message: Bytes) -> Result<(), Dropped> {
+    pub fn send_raft(&self, to: RaftId, urgent: bool, message: Bytes) -> Result<(), RaftSendError> {
         if message.len() > self.0.local.limits.raft_message_max_bytes {
-            return Err(Dropped::TooLarge);
+            return Err(RaftSendError::TooLarge);
         }
         let peers = self.0.peers.read();
-        let peer = peers.get(&to).ok_or(Dropped::UnknownPeer)?;
-        let outbox = if urgent { &peer.urgent } else { &peer.append };
-        let (counted, outcome) = match outbox.send(message) {
-            Ok(()) => (&peer.sent.taken, Ok(())),
-            Err(NotTaken::Closed) => (&peer.sent.unreachable, Err(Dropped::Unreachable)),
-            Err(NotTaken::Full) => (&peer.sent.full, Err(Dropped::Full)),
+        let peer = peers.get(&to).ok_or(RaftSendError::UnknownPeer)?;
+        let send_queue = if urgent { &peer.urgent } else { &peer.append };
+        let (counter, outcome) = match send_queue.send(message) {
+            Ok(()) => (&peer.send_stats.queued, Ok(())),
+            Err(PushError::Closed) => (
+                &peer.send_stats.dropped_unreachable,
+                Err(RaftSendError::Unreachable),
+            ),
+            Err(PushError::Full) => (&peer.send_stats.dropped_full, Err(RaftSendError::QueueFull)),
         };
-        counted.fetch_add(1, Ordering::Relaxed);
+        counter.fetch_add(1, Ordering::Relaxed);
         outcome
     }
 
@@ -290,10 +294,10 @@ impl Peers {
         kind: u16,
         body: Bytes,
         deadline: Instant,
-    ) -> Result<Bytes, CallError> {
-        let peer = self.0.peer(to).ok_or(NotSent::UnknownPeer)?;
-        peer.caller
-            .call(kind, body, deadline.into(), || peer.problem())
+    ) -> Result<Bytes, RpcError> {
+        let peer = self.0.peer(to).ok_or(NotSentReason::UnknownPeer)?;
+        peer.rpc_client
+            .call(kind, body, deadline.into(), || peer.unavailable_reason())
             .await
     }
 
@@ -310,8 +314,9 @@ impl Peers {
         kind: u16,
         body: Bytes,
         deadline: Instant,
-    ) -> Result<(Remote, Bytes), CallError> {
-        self.ask(Lane::Ask, address, kind, body, deadline).await
+    ) -> Result<(RemotePeer, Bytes), RpcError> {
+        self.call_one_shot(StreamKind::OneShotRpc, address, kind, body, deadline)
+            .await
     }
 
     /// Like [`call_address`](Self::call_address), but for a server of any datacenter and cluster. The remote
@@ -320,55 +325,53 @@ impl Peers {
     /// # Errors
     ///
     /// Fails like [`call_address`](Self::call_address).
-    pub async fn call_abroad(
+    pub async fn call_wan(
         &self,
         address: &str,
         kind: u16,
         body: Bytes,
         deadline: Instant,
-    ) -> Result<(Remote, Bytes), CallError> {
-        self.ask(Lane::Abroad, address, kind, body, deadline).await
+    ) -> Result<(RemotePeer, Bytes), RpcError> {
+        self.call_one_shot(StreamKind::WanRpc, address, kind, body, deadline)
+            .await
     }
 
-    async fn ask(
+    async fn call_one_shot(
         &self,
-        lane: Lane,
+        stream_kind: StreamKind,
         address: &str,
         kind: u16,
         body: Bytes,
         deadline: Instant,
-    ) -> Result<(Remote, Bytes), CallError> {
+    ) -> Result<(RemotePeer, Bytes), RpcError> {
         let local = &self.0.local;
-        let dialed = tokio::time::timeout_at(deadline.into(), dial(local, address, lane, None));
+        let dialed = tokio::time::timeout_at(deadline.into(), dial(local, address, stream_kind, None));
         let (stream, remote) = dialed
             .await
-            .map_err(|_| NotSent::Deadline)?
-            .map_err(NotSent::from)?;
-        let caller = rpc::Caller::new(&local.limits);
-        let contact = Arc::new(Contact::new());
-        let answer = {
-            let call = caller.call(
-                kind,
-                body,
-                deadline.into(),
-                || NotSent::Unreachable(String::new()),
-            );
-            let drive = rpc::drive(stream, &caller, &contact, &local.limits, false);
+            .map_err(|_| NotSentReason::Timeout)?
+            .map_err(NotSentReason::from)?;
+        let client = rpc::RpcClient::new(&local.limits);
+        let health = Arc::new(HealthTracker::new());
+        let response = {
+            let call = client.call(kind, body, deadline.into(), || {
+                NotSentReason::Unreachable(String::new())
+            });
+            let drive = rpc::drive(stream, &client, &health, &local.limits, false);
             tokio::pin!(call, drive);
             tokio::select! {
-                answer = &mut call => answer,
+                response = &mut call => response,
                 _ = &mut drive => {
                     // The driver has completed every RPC that it dequeued. An RPC that is still queued was
                     // never sent.
-                    let lost = NotSent::Unreachable("the connection was closed".to_owned());
-                    for order in caller.outbox.close() {
-                        order.fail(lost.clone());
+                    let reason = NotSentReason::Unreachable("the connection was closed".to_owned());
+                    for command in client.send_queue.close() {
+                        command.fail(reason.clone());
                     }
                     call.await
                 }
             }
         };
-        answer.map(|answer| (remote, answer))
+        response.map(|response| (remote, response))
     }
 
     /// Opens a bulk stream to a peer over a dedicated connection. The peer's [`Handler::on_bulk_stream`]
@@ -378,16 +381,21 @@ impl Peers {
     ///
     /// Returns an error if the peer is unknown or unreachable, the handshake is rejected, or `header` is too
     /// large.
-    pub async fn bulk(&self, to: RaftId, kind: u16, head: &[u8]) -> Result<BulkStream, NotSent> {
-        let peer = self.0.peer(to).ok_or(NotSent::UnknownPeer)?;
-        if head.len() > BULK_HEAD_MAX_BYTES {
-            return Err(NotSent::TooLarge {
-                len_bytes: head.len(),
-                max_bytes: BULK_HEAD_MAX_BYTES,
+    pub async fn open_bulk_stream(
+        &self,
+        to: RaftId,
+        kind: u16,
+        header: &[u8],
+    ) -> Result<BulkStream, NotSentReason> {
+        let peer = self.0.peer(to).ok_or(NotSentReason::UnknownPeer)?;
+        if header.len() > BULK_HEADER_MAX_BYTES {
+            return Err(NotSentReason::TooLarge {
+                len_bytes: header.len(),
+                max_bytes: BULK_HEADER_MAX_BYTES,
             });
         }
-        let (stream, _) = dial(&self.0.local, &peer.address(), Lane::Bulk, Some(to)).await?;
-        let opened = bulk::open(stream, kind, head).await;
+        let (stream, _) = dial(&self.0.local, &peer.address(), StreamKind::Bulk, Some(to)).await?;
+        let opened = bulk::open(stream, kind, header).await;
         opened.map_err(|error| HandshakeError::from(error).into())
     }
 
@@ -398,9 +406,9 @@ impl Peers {
     /// fail with an error.
     pub async fn stop(&self) {
         self.0.closing.cancel();
-        self.0.answering.close();
+        self.0.rpc_connections.close();
         // RPCs that are still running after the timeout are aborted.
-        let _ = tokio::time::timeout(self.0.local.limits.drain_max, self.0.answering.wait()).await;
+        let _ = tokio::time::timeout(self.0.local.limits.drain_timeout, self.0.rpc_connections.wait()).await;
         self.0.stop.cancel();
         for (_, peer) in self.0.peers.write().drain() {
             peer.remove();

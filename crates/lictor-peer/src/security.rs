@@ -25,35 +25,35 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::config::Role;
 use crate::error::{HandshakeError, SecurityError};
-use crate::keyring::{Keyring, Ring};
-use crate::stream::{Hold, Stream};
+use crate::keyring::{KeySet, Keyring};
+use crate::stream::{KeyWatch, Stream};
 
 /// The authentication and encryption settings for peer connections. All servers of a cluster must use the
 /// same mode.
 #[derive(Clone)]
-pub struct Security(Arc<Protection>);
+pub struct Security(Arc<Credentials>);
 
-enum Protection {
-    Open,
+enum Credentials {
+    Plaintext,
     Keys(Keyring),
-    Certificates(RwLock<Arc<Certified>>),
+    Certificates(RwLock<Arc<CertificateConfig>>),
 }
 
 /// The TLS configuration built from one set of certificates. Replaced as a whole on reload.
-struct Certified {
-    tls: Tls,
-    names: Names,
+struct CertificateConfig {
+    tls: TlsContext,
+    names: RoleNames,
 }
 
 /// The DNS names that identify server certificates and client agent certificates.
 #[derive(Debug, Clone)]
-struct Names {
+struct RoleNames {
     server: ServerName<'static>,
     agent: ServerName<'static>,
 }
 
-impl Names {
-    fn of(datacenter: &str, domain: &str) -> Result<Self, SecurityError> {
+impl RoleNames {
+    fn new(datacenter: &str, domain: &str) -> Result<Self, SecurityError> {
         let name = |role: &str| server_name(&format!("{role}.{datacenter}.{domain}"));
         Ok(Self {
             server: name("server")?,
@@ -63,16 +63,16 @@ impl Names {
 
     /// Returns the role that the DNS names of `certificate` grant.
     fn role(&self, certificate: &CertificateDer<'_>) -> Result<Role, rustls::Error> {
-        match names(certificate, &self.server) {
+        match verify_name(certificate, &self.server) {
             Ok(()) => Ok(Role::Server),
-            Err(error) => names(certificate, &self.agent)
+            Err(error) => verify_name(certificate, &self.agent)
                 .map(|()| Role::Agent)
                 .map_err(|_| error),
         }
     }
 }
 
-pub(crate) struct Tls {
+pub(crate) struct TlsContext {
     connector: TlsConnector,
     acceptor: TlsAcceptor,
     name: ServerName<'static>,
@@ -80,24 +80,24 @@ pub(crate) struct Tls {
 
 /// The security mode, as encoded in the handshake preamble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
-    Open = 0,
+pub(crate) enum SecurityMode {
+    Plaintext = 0,
     Key = 1,
     Certificates = 2,
 }
 
-impl Mode {
+impl SecurityMode {
     pub(crate) fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Open, Self::Key, Self::Certificates]
+        [Self::Plaintext, Self::Key, Self::Certificates]
             .into_iter()
             .find(|mode| *mode as u8 == byte)
     }
 }
 
-impl fmt::Display for Mode {
+impl fmt::Display for SecurityMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Open => "plaintext",
+            Self::Plaintext => "plaintext",
             Self::Key => "a cluster key",
             Self::Certificates => "certificates",
         })
@@ -113,8 +113,8 @@ impl fmt::Debug for Security {
 impl Security {
     /// Disables authentication and encryption, so any host that can reach the port can join the cluster.
     /// [`Peers::new`](crate::Peers::new) logs a warning in this mode.
-    pub fn open() -> Self {
-        Self(Arc::new(Protection::Open))
+    pub fn plaintext() -> Self {
+        Self(Arc::new(Credentials::Plaintext))
     }
 
     /// Secures connections with a single random key that all servers share.
@@ -138,10 +138,10 @@ impl Security {
     /// if `keys` is empty or has more than [`KEYS_MAX`](crate::KEYS_MAX) keys.
     pub fn keyring(
         keys: &[Vec<u8>],
-        save: impl Fn(&[Vec<u8>]) -> std::io::Result<()> + Send + Sync + 'static,
+        persist: impl Fn(&[Vec<u8>]) -> std::io::Result<()> + Send + Sync + 'static,
     ) -> Result<Self, SecurityError> {
-        let keyring = Keyring::new(keys, Box::new(save))?;
-        Ok(Self(Arc::new(Protection::Keys(keyring))))
+        let keyring = Keyring::new(keys, Box::new(persist))?;
+        Ok(Self(Arc::new(Credentials::Keys(keyring))))
     }
 
     /// Secures a server's connections with certificates.
@@ -154,17 +154,17 @@ impl Security {
     /// Returns an error if a PEM input lacks its certificate or key, or if the certificate is not valid for
     /// the server name.
     pub fn certificates(
-        authorities: &[u8],
+        ca_certificates: &[u8],
         certificate: &[u8],
         key: &[u8],
         datacenter: &str,
         domain: &str,
     ) -> Result<Self, SecurityError> {
-        Self::certified(
-            authorities,
+        Self::from_certificates(
+            ca_certificates,
             certificate,
             key,
-            &Names::of(datacenter, domain)?,
+            &RoleNames::new(datacenter, domain)?,
             Role::Server,
         )
     }
@@ -176,41 +176,41 @@ impl Security {
     ///
     /// Fails like [`certificates`](Self::certificates).
     pub fn agent_certificates(
-        authorities: &[u8],
+        ca_certificates: &[u8],
         certificate: &[u8],
         key: &[u8],
         datacenter: &str,
         domain: &str,
     ) -> Result<Self, SecurityError> {
-        Self::certified(
-            authorities,
+        Self::from_certificates(
+            ca_certificates,
             certificate,
             key,
-            &Names::of(datacenter, domain)?,
+            &RoleNames::new(datacenter, domain)?,
             Role::Agent,
         )
     }
 
-    fn certified(
-        authorities: &[u8],
+    fn from_certificates(
+        ca_certificates: &[u8],
         certificate: &[u8],
         key: &[u8],
-        wanted: &Names,
-        own: Role,
+        role_names: &RoleNames,
+        own_role: Role,
     ) -> Result<Self, SecurityError> {
         let mut roots = RootCertStore::empty();
-        for authority in certificates_of(authorities, "the CA file")? {
-            roots.add(authority)?;
+        for ca in parse_certificates(ca_certificates, "the CA file")? {
+            roots.add(ca)?;
         }
         let roots = Arc::new(roots);
-        let chain = certificates_of(certificate, "the certificate file")?;
+        let chain = parse_certificates(certificate, "the certificate file")?;
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| SecurityError::Pem {
-            wanted: "private key",
-            place: "the key file",
+            expected: "private key",
+            input: "the key file",
         })?;
-        let role = wanted.role(&chain[0]);
+        let role = role_names.role(&chain[0]);
         let role = role.map_err(|error| SecurityError::Certificate(error.to_string()))?;
-        if (role, own) == (Role::Agent, Role::Server) {
+        if (role, own_role) == (Role::Agent, Role::Server) {
             let text = "it was issued for a client agent".to_owned();
             return Err(SecurityError::Certificate(text));
         }
@@ -226,56 +226,57 @@ impl Security {
             .with_protocol_versions(&[&version::TLS13])?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain, key)?;
-        let tls = Tls::new(client, server, wanted.server.clone());
-        let names = wanted.clone();
-        let certified = RwLock::new(Arc::new(Certified { tls, names }));
-        Ok(Self(Arc::new(Protection::Certificates(certified))))
+        let tls = TlsContext::new(client, server, role_names.server.clone());
+        let names = role_names.clone();
+        let config = RwLock::new(Arc::new(CertificateConfig { tls, names }));
+        Ok(Self(Arc::new(Credentials::Certificates(config))))
     }
 
     /// Uses the certificate and CAs of `newer` for new connections. Returns `false` and changes nothing
     /// unless both configurations use certificates.
-    pub(crate) fn renew(&self, newer: &Self) -> bool {
-        let (Protection::Certificates(own), Protection::Certificates(newer)) = (&*self.0, &*newer.0) else {
+    pub(crate) fn reload_certificates(&self, newer: &Self) -> bool {
+        let (Credentials::Certificates(current), Credentials::Certificates(newer)) = (&*self.0, &*newer.0)
+        else {
             return false;
         };
         let newer = Arc::clone(&newer.read());
-        *own.write() = newer;
+        *current.write() = newer;
         true
     }
 
-    pub(crate) fn mode(&self) -> Mode {
+    pub(crate) fn mode(&self) -> SecurityMode {
         match &*self.0 {
-            Protection::Open => Mode::Open,
-            Protection::Keys(_) => Mode::Key,
-            Protection::Certificates(..) => Mode::Certificates,
+            Credentials::Plaintext => SecurityMode::Plaintext,
+            Credentials::Keys(_) => SecurityMode::Key,
+            Credentials::Certificates(..) => SecurityMode::Certificates,
         }
     }
 
     /// Returns the keyring, or `None` if the mode is certificates or plaintext.
     pub(crate) fn keys(&self) -> Option<&Keyring> {
         match &*self.0 {
-            Protection::Keys(keyring) => Some(keyring),
+            Credentials::Keys(keyring) => Some(keyring),
             _ => None,
         }
     }
 
     pub(crate) async fn connect(&self, socket: TcpStream) -> Result<Stream, HandshakeError> {
-        let connect = async |tls: &Tls, socket| {
+        let connect = async |tls: &TlsContext, socket| {
             let connected = tls.connector.connect(tls.name.clone(), socket).await;
-            connected.map_err(|error| self.explain(error))
+            connected.map_err(|error| self.describe_tls_error(error))
         };
         match &*self.0 {
-            Protection::Open => Ok(Stream::Plain(socket)),
-            Protection::Certificates(certified) => {
-                let certified = Arc::clone(&certified.read());
-                let stream = connect(&certified.tls, socket).await?;
-                Ok(Stream::Tls(Box::new(stream.into()), Hold::default()))
+            Credentials::Plaintext => Ok(Stream::Plain(socket)),
+            Credentials::Certificates(certified) => {
+                let config = Arc::clone(&certified.read());
+                let stream = connect(&config.tls, socket).await?;
+                Ok(Stream::Tls(Box::new(stream.into()), KeyWatch::default()))
             }
-            Protection::Keys(keyring) => {
-                let ring = keyring.now();
-                let stream = connect(&ring.tls, socket).await?;
-                let hold = hold(keyring, &ring, stream.get_ref().1.peer_certificates())?;
-                Ok(Stream::Tls(Box::new(stream.into()), hold))
+            Credentials::Keys(keyring) => {
+                let key_set = keyring.current();
+                let stream = connect(&key_set.tls, socket).await?;
+                let watch = watch_keys(keyring, &key_set, stream.get_ref().1.peer_certificates())?;
+                Ok(Stream::Tls(Box::new(stream.into()), watch))
             }
         }
     }
@@ -283,14 +284,14 @@ impl Security {
     /// Runs the server side of the TLS handshake, if any. Returns the stream and the peer's authenticated
     /// role.
     pub(crate) async fn accept(&self, socket: TcpStream) -> Result<(Stream, Role), HandshakeError> {
-        let accept = async |tls: &Tls, socket| {
+        let accept = async |tls: &TlsContext, socket| {
             let accepted = tls.acceptor.accept(socket).await;
-            accepted.map_err(|error| self.explain(error))
+            accepted.map_err(|error| self.describe_tls_error(error))
         };
         match &*self.0 {
-            Protection::Open => Ok((Stream::Plain(socket), Role::Server)),
-            Protection::Certificates(certified) => {
-                let certified = Arc::clone(&certified.read());
+            Credentials::Plaintext => Ok((Stream::Plain(socket), Role::Server)),
+            Credentials::Certificates(config) => {
+                let certified = Arc::clone(&config.read());
                 let stream = accept(&certified.tls, socket).await?;
                 let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
                 let presented = presented
@@ -301,13 +302,13 @@ impl Security {
                      datacenter: {error}"
                     ))
                 })?;
-                Ok((Stream::Tls(Box::new(stream.into()), Hold::default()), role))
+                Ok((Stream::Tls(Box::new(stream.into()), KeyWatch::default()), role))
             }
-            Protection::Keys(keyring) => {
-                let ring = keyring.now();
-                let stream = accept(&ring.tls, socket).await?;
-                let hold = hold(keyring, &ring, stream.get_ref().1.peer_certificates())?;
-                Ok((Stream::Tls(Box::new(stream.into()), hold), Role::Server))
+            Credentials::Keys(keyring) => {
+                let key_set = keyring.current();
+                let stream = accept(&key_set.tls, socket).await?;
+                let watch = watch_keys(keyring, &key_set, stream.get_ref().1.peer_certificates())?;
+                Ok((Stream::Tls(Box::new(stream.into()), watch), Role::Server))
             }
         }
     }
@@ -316,15 +317,15 @@ impl Security {
     ///
     /// Also applies to the first read after the TLS handshake, because only then does a client learn that its
     /// certificate was rejected.
-    pub(crate) fn explain(&self, error: std::io::Error) -> HandshakeError {
+    pub(crate) fn describe_tls_error(&self, error: std::io::Error) -> HandshakeError {
         let Some(inner) = error
             .get_ref()
             .and_then(|inner| inner.downcast_ref::<rustls::Error>())
         else {
             return HandshakeError::Io(error);
         };
-        let what = match self.mode() {
-            Mode::Key => "cluster key",
+        let credential = match self.mode() {
+            SecurityMode::Key => "cluster key",
             _ => "certificate",
         };
         let text = match inner {
@@ -334,7 +335,7 @@ impl Security {
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
                 "the peer's certificate was issued by an untrusted CA".to_owned()
             }
-            rustls::Error::NoCertificatesPresented => format!("the peer presented no {what}"),
+            rustls::Error::NoCertificatesPresented => format!("the peer presented no {credential}"),
             rustls::Error::AlertReceived(
                 AlertDescription::AccessDenied
                 | AlertDescription::BadCertificate
@@ -343,14 +344,14 @@ impl Security {
                 | AlertDescription::CertificateExpired
                 | AlertDescription::UnsupportedCertificate
                 | AlertDescription::DecryptError,
-            ) => format!("the peer rejected this server's {what} ({inner})"),
+            ) => format!("the peer rejected this server's {credential} ({inner})"),
             other => other.to_string(),
         };
         HandshakeError::Tls(text)
     }
 }
 
-impl Tls {
+impl TlsContext {
     /// Builds the connector and acceptor with session resumption disabled. Connections are long-lived, and
     /// each must authenticate in full.
     pub(crate) fn new(mut client: ClientConfig, mut server: ServerConfig, name: ServerName<'static>) -> Self {
@@ -366,19 +367,19 @@ impl Tls {
 }
 
 /// Returns the tokens that notify a connection when the key of either side changes.
-fn hold(
+fn watch_keys(
     keyring: &Keyring,
-    ring: &Ring,
-    shown: Option<&[CertificateDer<'_>]>,
-) -> Result<Hold, HandshakeError> {
-    let shown = shown.and_then(<[_]>::first);
+    key_set: &KeySet,
+    presented: Option<&[CertificateDer<'_>]>,
+) -> Result<KeyWatch, HandshakeError> {
+    let presented = presented.and_then(<[_]>::first);
     // Look the key up in the current keyring, which may have changed during the handshake.
-    let removed = shown.and_then(|shown| keyring.now().removal_of(shown));
+    let removed = presented.and_then(|presented| keyring.current().removal_token(presented));
     let removed = removed.ok_or_else(|| {
         HandshakeError::Tls("the peer's cluster key was removed from the keyring".to_owned())
     })?;
-    Ok(Hold {
-        retired: ring.retired.clone(),
+    Ok(KeyWatch {
+        primary_changed: key_set.primary_changed.clone(),
         removed,
     })
 }
@@ -391,10 +392,13 @@ pub(crate) fn server_name(text: &str) -> Result<ServerName<'static>, SecurityErr
     ServerName::try_from(text.to_owned()).map_err(|error| SecurityError::Certificate(error.to_string()))
 }
 
-fn certificates_of(pem: &[u8], place: &'static str) -> Result<Vec<CertificateDer<'static>>, SecurityError> {
+fn parse_certificates(
+    pem: &[u8],
+    input: &'static str,
+) -> Result<Vec<CertificateDer<'static>>, SecurityError> {
     let missing = SecurityError::Pem {
-        wanted: "certificate",
-        place,
+        expected: "certificate",
+        input,
     };
     match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
         Ok(found) if !found.is_empty() => Ok(found),
@@ -402,6 +406,6 @@ fn certificates_of(pem: &[u8], place: &'static str) -> Result<Vec<CertificateDer
     }
 }
 
-fn names(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), rustls::Error> {
+fn verify_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), rustls::Error> {
     verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
 }

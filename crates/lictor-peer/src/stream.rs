@@ -18,48 +18,48 @@ use crate::wire::WriteBuf;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long sent data may remain unacknowledged before the kernel closes the connection (`TCP_USER_TIMEOUT`).
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(8);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(crate) enum Stream {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>, Hold),
+    Tls(Box<TlsStream<TcpStream>>, KeyWatch),
 }
 
 /// Notifies a connection of keyring changes that affect it. Without a keyring, the tokens are never
 /// cancelled.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Hold {
+pub(crate) struct KeyWatch {
     /// Cancelled when this server's primary key changes.
-    pub(crate) retired: CancellationToken,
+    pub(crate) primary_changed: CancellationToken,
     /// Cancelled when the key that the peer presented is removed.
     pub(crate) removed: CancellationToken,
 }
 
 /// The reason why an outbound connection closed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum CloseReason {
     /// The connection was closed gracefully, to reconnect with the current keys.
-    Outdated,
+    KeyChanged,
     /// The connection failed. Contains the error message.
     Lost(String),
 }
 
-impl Hold {
+impl KeyWatch {
     /// Resolves when a key change requires the connection to be reestablished.
-    pub(crate) async fn outdated(&self) {
+    pub(crate) async fn changed(&self) {
         tokio::select! {
-            () = self.retired.cancelled() => {}
+            () = self.primary_changed.cancelled() => {}
             () = self.removed.cancelled() => {}
         }
     }
 }
 
 impl Stream {
-    pub(crate) fn hold(&self) -> Hold {
+    pub(crate) fn key_watch(&self) -> KeyWatch {
         match self {
-            Self::Plain(_) => Hold::default(),
-            Self::Tls(_, hold) => hold.clone(),
+            Self::Plain(_) => KeyWatch::default(),
+            Self::Tls(_, key_watch) => key_watch.clone(),
         }
     }
 }
@@ -69,17 +69,17 @@ impl Stream {
 pub(crate) struct Writer {
     half: WriteHalf<Stream>,
     /// Whether the stream buffers writes until it is flushed, as TLS does.
-    buffers: bool,
+    is_buffered: bool,
     unflushed: bool,
 }
 
 /// Splits a connection into its read and write halves.
 pub(crate) fn split(stream: Stream) -> (ReadHalf<Stream>, Writer) {
-    let buffers = matches!(stream, Stream::Tls(..));
+    let is_buffered = matches!(stream, Stream::Tls(..));
     let (reader, half) = tokio::io::split(stream);
     let writer = Writer {
         half,
-        buffers,
+        is_buffered,
         unflushed: false,
     };
     (reader, writer)
@@ -96,7 +96,7 @@ impl Writer {
     pub(crate) async fn step(&mut self, out: &mut WriteBuf) -> io::Result<usize> {
         if out.has_remaining() {
             let count = self.half.write_buf(out).await?;
-            self.unflushed = self.buffers;
+            self.unflushed = self.is_buffered;
             if count == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
@@ -110,7 +110,7 @@ impl Writer {
 
 /// Disables Nagle's algorithm, so that small messages are sent immediately, and enables TCP keepalive to
 /// detect dead peers.
-pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
+pub(crate) fn configure_socket(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let socket = SockRef::from(socket);
     let keepalive = TcpKeepalive::new()
@@ -119,7 +119,7 @@ pub(crate) fn tune(socket: &TcpStream) -> io::Result<()> {
         .with_retries(3);
     socket.set_tcp_keepalive(&keepalive)?;
     #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
     Ok(())
 }
 

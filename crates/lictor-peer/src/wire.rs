@@ -109,9 +109,9 @@ impl WriteBuf {
     }
 
     /// Appends one frame whose payload is `header` followed by `body`.
-    pub(crate) fn put_frame(&mut self, head: &[u8], body: Bytes) {
-        self.tail.put_slice(&length_prefix(head.len() + body.len()));
-        self.tail.put_slice(head);
+    pub(crate) fn put_frame(&mut self, header: &[u8], body: Bytes) {
+        self.tail.put_slice(&length_prefix(header.len() + body.len()));
+        self.tail.put_slice(header);
         if body.len() <= COPY_MAX_BYTES {
             self.tail.put_slice(&body);
         } else {
@@ -160,53 +160,53 @@ impl Buf for WriteBuf {
 /// A frame on an RPC connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Frame {
-    Call {
+    Request {
         id: u64,
         deadline_ms: u32,
         kind: u16,
         body: Bytes,
     },
-    Answer {
+    Response {
         id: u64,
         body: Bytes,
     },
-    NotDone {
+    Failure {
         id: u64,
-        reason: NotDone,
+        reason: FailureReason,
     },
     Cancel {
         id: u64,
     },
     Ping {
-        stamp: u64,
+        timestamp: u64,
     },
     Pong {
-        stamp: u64,
+        timestamp: u64,
     },
     Closing {
-        taken: u64,
+        consumed: u64,
     },
 }
 
 /// The reason why the server sends no response body for an RPC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NotDone {
+pub(crate) enum FailureReason {
     /// The handler was not started because too many RPCs are running.
     Busy,
     /// The handler completed, but its response exceeds the size limit.
-    AnswerTooLarge,
+    ResponseTooLarge,
 }
 
 /// Maximum size of the fields that precede the body of a [`Frame`].
-pub(crate) const FRAME_HEAD_MAX_BYTES: usize = 15;
+pub(crate) const FRAME_HEADER_MAX_BYTES: usize = 15;
 
 impl Frame {
     /// Encodes the frame and appends it to `out`.
-    pub(crate) fn put(self, out: &mut WriteBuf) {
-        let mut head = [0; FRAME_HEAD_MAX_BYTES];
-        let mut rest = &mut head[..];
+    pub(crate) fn encode(self, out: &mut WriteBuf) {
+        let mut header = [0; FRAME_HEADER_MAX_BYTES];
+        let mut rest = &mut header[..];
         let body = match self {
-            Self::Call {
+            Self::Request {
                 id,
                 deadline_ms,
                 kind,
@@ -218,24 +218,24 @@ impl Frame {
                 rest.put_u16_le(kind);
                 body
             }
-            Self::Answer { id, body } => {
+            Self::Response { id, body } => {
                 rest.put_u8(2);
                 rest.put_u64_le(id);
                 body
             }
-            Self::NotDone { id, reason } => {
+            Self::Failure { id, reason } => {
                 rest.put_u8(3);
                 rest.put_u64_le(id);
                 rest.put_u8(match reason {
-                    NotDone::Busy => 1,
-                    NotDone::AnswerTooLarge => 2,
+                    FailureReason::Busy => 1,
+                    FailureReason::ResponseTooLarge => 2,
                 });
                 Bytes::new()
             }
             Self::Cancel { id: number }
-            | Self::Ping { stamp: number }
-            | Self::Pong { stamp: number }
-            | Self::Closing { taken: number } => {
+            | Self::Ping { timestamp: number }
+            | Self::Pong { timestamp: number }
+            | Self::Closing { consumed: number } => {
                 rest.put_u8(match self {
                     Self::Cancel { .. } => 4,
                     Self::Ping { .. } => 5,
@@ -247,7 +247,7 @@ impl Frame {
             }
         };
         let unused = rest.len();
-        out.put_frame(&head[..FRAME_HEAD_MAX_BYTES - unused], body);
+        out.put_frame(&header[..FRAME_HEADER_MAX_BYTES - unused], body);
     }
 
     /// Decodes a frame. Returns `None` if it is malformed or has an unknown type.
@@ -255,28 +255,28 @@ impl Frame {
         let tag = bytes.try_get_u8().ok()?;
         let number = bytes.try_get_u64_le().ok()?;
         let frame = match tag {
-            1 => Self::Call {
+            1 => Self::Request {
                 id: number,
                 deadline_ms: bytes.try_get_u32_le().ok()?,
                 kind: bytes.try_get_u16_le().ok()?,
                 body: bytes.split_off(0),
             },
-            2 => Self::Answer {
+            2 => Self::Response {
                 id: number,
                 body: bytes.split_off(0),
             },
-            3 => Self::NotDone {
+            3 => Self::Failure {
                 id: number,
                 reason: match bytes.try_get_u8().ok()? {
-                    1 => NotDone::Busy,
-                    2 => NotDone::AnswerTooLarge,
+                    1 => FailureReason::Busy,
+                    2 => FailureReason::ResponseTooLarge,
                     _ => return None,
                 },
             },
             4 => Self::Cancel { id: number },
-            5 => Self::Ping { stamp: number },
-            6 => Self::Pong { stamp: number },
-            7 => Self::Closing { taken: number },
+            5 => Self::Ping { timestamp: number },
+            6 => Self::Pong { timestamp: number },
+            7 => Self::Closing { consumed: number },
             _ => return None,
         };
         bytes.is_empty().then_some(frame)
@@ -297,26 +297,26 @@ mod tests {
     fn frame() -> impl Strategy<Value = Frame> {
         prop_oneof![
             (any::<u64>(), any::<u32>(), any::<u16>(), bytes()).prop_map(|(id, deadline_ms, kind, body)| {
-                Frame::Call {
+                Frame::Request {
                     id,
                     deadline_ms,
                     kind,
                     body,
                 }
             }),
-            (any::<u64>(), bytes()).prop_map(|(id, body)| Frame::Answer { id, body }),
-            any::<u64>().prop_map(|id| Frame::NotDone {
+            (any::<u64>(), bytes()).prop_map(|(id, body)| Frame::Response { id, body }),
+            any::<u64>().prop_map(|id| Frame::Failure {
                 id,
-                reason: NotDone::Busy
+                reason: FailureReason::Busy
             }),
-            any::<u64>().prop_map(|id| Frame::NotDone {
+            any::<u64>().prop_map(|id| Frame::Failure {
                 id,
-                reason: NotDone::AnswerTooLarge
+                reason: FailureReason::ResponseTooLarge
             }),
             any::<u64>().prop_map(|id| Frame::Cancel { id }),
-            any::<u64>().prop_map(|stamp| Frame::Ping { stamp }),
-            any::<u64>().prop_map(|stamp| Frame::Pong { stamp }),
-            any::<u64>().prop_map(|taken| Frame::Closing { taken }),
+            any::<u64>().prop_map(|timestamp| Frame::Ping { timestamp }),
+            any::<u64>().prop_map(|timestamp| Frame::Pong { timestamp }),
+            any::<u64>().prop_map(|consumed| Frame::Closing { consumed }),
         ]
     }
 
@@ -324,16 +324,16 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn frames_come_back_however_the_stream_is_cut(
+        fn frames_round_trip_across_arbitrary_read_boundaries(
             frames in prop::collection::vec(frame(), 0..6),
             cuts in prop::collection::vec(1..5000usize, 1..20),
         ) {
             let mut out = WriteBuf::default();
             for frame in frames.clone() {
-                frame.put(&mut out);
+                frame.encode(&mut out);
             }
 
-            let mut came = Vec::new();
+            let mut decoded = Vec::new();
             let mut buf = BytesMut::new();
             let mut cuts = cuts.into_iter().cycle();
             while out.has_remaining() {
@@ -342,16 +342,16 @@ mod tests {
                 buf.extend_from_slice(&chunk[..part]);
                 out.advance(part);
                 while let Some(frame) = split_frame(&mut buf, 2 * COPY_MAX_BYTES).unwrap() {
-                    came.push(Frame::decode(frame).unwrap());
+                    decoded.push(Frame::decode(frame).unwrap());
                 }
             }
 
-            prop_assert_eq!(came, frames);
+            prop_assert_eq!(decoded, frames);
             prop_assert_eq!(out.remaining(), 0);
         }
 
         #[test]
-        fn no_bytes_make_the_decoder_panic(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn decoder_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
             let _ = Frame::decode(Bytes::from(bytes.clone()));
             let mut buf = BytesMut::from(&bytes[..]);
             while let Ok(Some(frame)) = split_frame(&mut buf, 32) {
@@ -360,10 +360,10 @@ mod tests {
         }
 
         #[test]
-        fn all_that_is_written_is_counted_and_listed(frames in prop::collection::vec(frame(), 0..6)) {
+        fn vectored_chunks_cover_all_buffered_bytes(frames in prop::collection::vec(frame(), 0..6)) {
             let mut out = WriteBuf::default();
             for frame in frames {
-                frame.put(&mut out);
+                frame.encode(&mut out);
             }
 
             let mut slices = [IoSlice::new(&[]); 16];
@@ -374,16 +374,16 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_a_call_is_as_specified() {
+    fn request_frame_matches_the_documented_encoding() {
         let mut out = WriteBuf::default();
 
-        let call = Frame::Call {
+        let call = Frame::Request {
             id: 7,
             deadline_ms: 1000,
             kind: 2,
             body: Bytes::from_static(b"hi"),
         };
-        call.put(&mut out);
+        call.encode(&mut out);
 
         assert_eq!(
             out.chunk(),
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_over_the_limit_is_refused_before_it_has_come() {
+    fn oversized_frame_is_rejected_by_its_length_prefix() {
         let mut buf = BytesMut::from(&[1, 1, 0, 0][..]);
 
         assert!(split_frame(&mut buf, 257).unwrap().is_none());

@@ -19,7 +19,7 @@ pub struct HostPort {
 /// The error returned when a string is not a valid [`HostPort`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not of the form HOST:PORT")]
-pub struct NoHostPort;
+pub struct ParseHostPortError;
 
 impl HostPort {
     /// Returns whether the host is a wildcard address. A server can bind to such an address but cannot
@@ -31,22 +31,22 @@ impl HostPort {
 }
 
 impl FromStr for HostPort {
-    type Err = NoHostPort;
+    type Err = ParseHostPortError;
 
-    fn from_str(text: &str) -> Result<Self, NoHostPort> {
-        let (host, port) = text.rsplit_once(':').ok_or(NoHostPort)?;
+    fn from_str(text: &str) -> Result<Self, ParseHostPortError> {
+        let (host, port) = text.rsplit_once(':').ok_or(ParseHostPortError)?;
         let host = match host.strip_prefix('[') {
-            Some(rest) => rest.strip_suffix(']').ok_or(NoHostPort)?,
-            None if host.contains(':') => return Err(NoHostPort),
+            Some(rest) => rest.strip_suffix(']').ok_or(ParseHostPortError)?,
+            None if host.contains(':') => return Err(ParseHostPortError),
             None => host,
         };
-        let is_odd = |c: char| c.is_whitespace() || c.is_control() || "/?#@%[]\\\"<>".contains(c);
+        let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || "/?#@%[]\\\"<>".contains(c);
         match port.parse() {
-            Ok(port @ 1..) if host.len() <= HOST_MAX_BYTES && !host.contains(is_odd) => Ok(Self {
+            Ok(port @ 1..) if host.len() <= HOST_MAX_BYTES && !host.contains(is_forbidden) => Ok(Self {
                 host: host.to_owned(),
                 port,
             }),
-            _ => Err(NoHostPort),
+            _ => Err(ParseHostPortError),
         }
     }
 }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_read_is_shown_as_it_was() {
+    fn parse_and_display_round_trip() {
         for (text, host) in [
             ("127.0.0.1:4001", "127.0.0.1"),
             ("[::1]:4001", "::1"),
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_host_and_port_is_refused() {
+    fn invalid_addresses_are_rejected() {
         let long = format!("{}:1", "a".repeat(256));
         for text in [
             "",
@@ -96,12 +96,12 @@ mod tests {
             "a/b:1",
             &long,
         ] {
-            assert_eq!(text.parse::<HostPort>(), Err(NoHostPort), "{text}");
+            assert_eq!(text.parse::<HostPort>(), Err(ParseHostPortError), "{text}");
         }
     }
 
     #[test]
-    fn a_wildcard_is_no_place_to_go() {
+    fn wildcard_addresses_are_recognized() {
         let is_wildcard = |text: &str| text.parse::<HostPort>().unwrap().is_wildcard();
 
         assert!(is_wildcard("0.0.0.0:1") && is_wildcard("[::]:1") && is_wildcard("[::0]:1"));

@@ -5,7 +5,7 @@ use prost::Message;
 
 use crate::limits::ENTRY_MAX_BYTES;
 pub use crate::v1::entry::Command;
-use crate::v1::{Author, KvLockEnter, KvSetTtl, ServiceRow, ServiceTxnOp, txn_op};
+use crate::v1::{Author, KvLockEnqueue, KvSetTtl, ServiceRow, ServiceTxnOp, txn_op};
 
 /// The highest cluster version that this build supports.
 ///
@@ -16,17 +16,17 @@ use crate::v1::{Author, KvLockEnter, KvSetTtl, ServiceRow, ServiceTxnOp, txn_op}
 /// |---|---|
 /// | 1 | negative service ports |
 /// | 2 | ACLs, the `AI` field of services, author tracking for keys, migration from another cluster |
-pub const LEVEL_MAX: u32 = 2;
+pub const CLUSTER_VERSION_MAX: u32 = 2;
 /// The lowest cluster version that supports ACLs.
-pub const ACCESS_LEVEL: u32 = 2;
+pub const ACL_CLUSTER_VERSION: u32 = 2;
 /// The lowest cluster version in which commands may record their author.
-pub const AUTHOR_LEVEL: u32 = 2;
+pub const AUTHOR_CLUSTER_VERSION: u32 = 2;
 /// An entry stores its required cluster version plus this offset.
-const ENTRY_LEVEL_0: u32 = 1;
+const ENTRY_VERSION_OFFSET: u32 = 1;
 
 /// The first byte of an encoded entry: the protobuf tag of `kind`. The kind is below 128, so it fills the
 /// second byte.
-const KIND: u8 = 1 << 3;
+const KIND_FIELD_TAG: u8 = 1 << 3;
 
 /// The field number and name of every command in `command.proto`.
 const KINDS: &[(u32, &str)] = include!("generated/kinds.rs");
@@ -40,14 +40,14 @@ pub enum DecodeError {
     Malformed(#[from] prost::DecodeError),
     /// The command was written by a newer build and must not be skipped.
     #[error(
-        "Raft log entry of kind {kind} requires cluster version {level}, but this build supports up \
-         to version {LEVEL_MAX}; upgrade this server"
+        "Raft log entry of kind {kind} requires cluster version {cluster_version}, but this build supports up \
+         to version {CLUSTER_VERSION_MAX}; upgrade this server"
     )]
     Unknown {
         /// The field number of the command.
         kind: u32,
         /// The cluster version that the command requires.
-        level: u32,
+        cluster_version: u32,
     },
 }
 
@@ -57,8 +57,8 @@ impl Command {
         let entry = crate::v1::Entry {
             kind: self.kind(),
             // A build that does not know a command may skip it if it changes no rows.
-            skippable: matches!(self, Self::CompareStates(_)),
-            level: ENTRY_LEVEL_0 + self.level(),
+            skippable: matches!(self, Self::ComputeStateHash(_)),
+            required_version: ENTRY_VERSION_OFFSET + self.min_cluster_version(),
             command: Some(self),
         };
         entry.encode_to_vec()
@@ -73,34 +73,39 @@ impl Command {
     /// this build does not support the command and must not skip it.
     pub fn from_entry_bytes(data: Bytes) -> Result<Option<Self>, DecodeError> {
         let entry = crate::v1::Entry::decode(data)?;
-        let level = entry.level.saturating_sub(ENTRY_LEVEL_0);
+        let cluster_version = entry.required_version.saturating_sub(ENTRY_VERSION_OFFSET);
         match entry.command {
             // Even a known command may contain fields that this build does not support.
-            Some(command) if level <= LEVEL_MAX => Ok(Some(command)),
+            Some(command) if cluster_version <= CLUSTER_VERSION_MAX => Ok(Some(command)),
             _ if entry.skippable => Ok(None),
             _ => Err(DecodeError::Unknown {
                 kind: entry.kind,
-                level,
+                cluster_version,
             }),
         }
     }
 
     /// Returns the lowest cluster version that supports this command.
-    pub fn level(&self) -> u32 {
-        let author = self.author().map_or(0, |_| AUTHOR_LEVEL);
-        author.max(self.level_of_kind())
+    pub fn min_cluster_version(&self) -> u32 {
+        let author = self.author().map_or(0, |_| AUTHOR_CLUSTER_VERSION);
+        author.max(self.payload_cluster_version())
     }
 
-    fn level_of_kind(&self) -> u32 {
+    fn payload_cluster_version(&self) -> u32 {
         match self {
-            Self::AclSet(_) | Self::AclDelete(_) | Self::AclBootstrap(_) | Self::Adopt(_) => ACCESS_LEVEL,
-            Self::Register(register) => register.service.as_ref().map_or(0, ServiceRow::level),
+            Self::AclSet(_) | Self::AclDelete(_) | Self::AclBootstrap(_) | Self::Adopt(_) => {
+                ACL_CLUSTER_VERSION
+            }
+            Self::Register(register) => register
+                .service
+                .as_ref()
+                .map_or(0, ServiceRow::min_cluster_version),
             Self::Txn(txn) => {
                 let services = txn.ops.iter().filter_map(|op| match &op.op {
                     Some(txn_op::Op::Service(ServiceTxnOp { service, .. })) => service.as_ref(),
                     _ => None,
                 });
-                services.map(ServiceRow::level).max().unwrap_or(0)
+                services.map(ServiceRow::min_cluster_version).max().unwrap_or(0)
             }
             _ => 0,
         }
@@ -110,7 +115,7 @@ impl Command {
     pub fn author(&self) -> Option<&Author> {
         match self {
             Self::KvSet(set) | Self::KvSetTtl(KvSetTtl { set: Some(set), .. }) => set.author.as_ref(),
-            Self::KvLock(lock) | Self::KvLockEnter(KvLockEnter { lock: Some(lock), .. }) => {
+            Self::KvLock(lock) | Self::KvLockEnqueue(KvLockEnqueue { lock: Some(lock), .. }) => {
                 lock.author.as_ref()
             }
             Self::KvUnlock(unlock) => unlock.author.as_ref(),
@@ -122,19 +127,21 @@ impl Command {
 
     /// Records the author of the command. Has no effect on commands that cannot create or update keys.
     pub fn set_author(&mut self, author: Author) {
-        let place = match self {
+        let slot = match self {
             Self::KvSet(set) | Self::KvSetTtl(KvSetTtl { set: Some(set), .. }) => &mut set.author,
-            Self::KvLock(lock) | Self::KvLockEnter(KvLockEnter { lock: Some(lock), .. }) => &mut lock.author,
+            Self::KvLock(lock) | Self::KvLockEnqueue(KvLockEnqueue { lock: Some(lock), .. }) => {
+                &mut lock.author
+            }
             Self::KvUnlock(unlock) => &mut unlock.author,
             Self::Txn(txn) => &mut txn.author,
             Self::SessionDestroy(destroy) => &mut destroy.author,
             _ => return,
         };
-        *place = Some(author);
+        *slot = Some(author);
     }
 
     /// Returns whether an encoded command of this size is within [`ENTRY_MAX_BYTES`].
-    pub fn fits(encoded_bytes: usize) -> bool {
+    pub fn fits_in_entry(encoded_bytes: usize) -> bool {
         encoded_bytes <= ENTRY_MAX_BYTES
     }
 
@@ -145,14 +152,14 @@ impl Command {
 
     /// Returns whether the encoded entry changes at most one key. Applying such an entry takes microseconds,
     /// regardless of the size of the state.
-    pub fn is_of_one_key(entry: &[u8]) -> bool {
-        matches!(entry, [KIND, 16 | 17 | 19 | 20, ..])
+    pub fn is_single_key_write(entry: &[u8]) -> bool {
+        matches!(entry, [KIND_FIELD_TAG, 16 | 17 | 19 | 20, ..])
     }
 
     /// Returns whether the encoded entry may change the index offset, as a snapshot restore or a migration
     /// does.
-    pub fn is_leap(entry: &[u8]) -> bool {
-        matches!(entry, [KIND, 28 | 90, ..])
+    pub fn rebases_indexes(entry: &[u8]) -> bool {
+        matches!(entry, [KIND_FIELD_TAG, 28 | 90, ..])
     }
 
     /// Returns the kind of this command, which is its field number in the entry.
@@ -167,21 +174,21 @@ impl Command {
             Self::SessionCreate(_) => 22,
             Self::SessionDestroy(_) => 23,
             Self::ReapTombstones(_) => 24,
-            Self::LockDelayOver(_) => 25,
+            Self::LockDelayExpire(_) => 25,
             Self::Register(_) => 26,
             Self::Deregister(_) => 27,
             Self::Restore(_) => 28,
             Self::KvSetTtl(_) => 50,
-            Self::KvTtlOver(_) => 51,
-            Self::CompareStates(_) => 70,
+            Self::KvExpire(_) => 51,
+            Self::ComputeStateHash(_) => 70,
             Self::PreparedQuerySet(_) => 60,
             Self::PreparedQueryDelete(_) => 61,
-            Self::QueueEnter(_) => 40,
-            Self::QueueRenew(_) => 41,
-            Self::QueueRelease(_) => 42,
-            Self::QueueDrop(_) => 43,
-            Self::QueueForget(_) => 44,
-            Self::KvLockEnter(_) => 45,
+            Self::FairLockAcquire(_) => 40,
+            Self::FairLockRenew(_) => 41,
+            Self::FairLockRelease(_) => 42,
+            Self::EvictQueueEntries(_) => 43,
+            Self::ReapFairLocks(_) => 44,
+            Self::KvLockEnqueue(_) => 45,
             Self::SessionTtlMinSet(_) => 46,
             Self::AclSet(_) => 80,
             Self::AclDelete(_) => 81,
@@ -193,7 +200,7 @@ impl Command {
 
 impl ServiceRow {
     /// Returns the lowest cluster version that supports this service definition.
-    pub fn level(&self) -> u32 {
+    pub fn min_cluster_version(&self) -> u32 {
         if !self.ai_json.is_empty() {
             return 2;
         }
@@ -207,7 +214,7 @@ mod tests {
     use crate::v1::{Entry, KvSet, Register, Restore};
 
     #[test]
-    fn a_command_survives_its_envelope() {
+    fn command_encoding_round_trips() {
         let command = Command::KvSet(KvSet {
             key: "k".into(),
             value: "v".into(),
@@ -217,17 +224,17 @@ mod tests {
         });
 
         let bytes = command.clone().to_entry_bytes();
-        let back = Command::from_entry_bytes(bytes.clone().into()).unwrap();
+        let decoded = Command::from_entry_bytes(bytes.clone().into()).unwrap();
 
-        assert_eq!(back, Some(command));
-        assert!(Command::is_of_one_key(&bytes) && !Command::is_leap(&bytes));
-        assert!(Command::is_leap(
+        assert_eq!(decoded, Some(command));
+        assert!(Command::is_single_key_write(&bytes) && !Command::rebases_indexes(&bytes));
+        assert!(Command::rebases_indexes(
             &Command::Restore(Restore::default()).to_entry_bytes()
         ));
     }
 
     #[test]
-    fn a_known_command_of_a_level_that_this_build_cannot_read_is_refused() {
+    fn known_command_with_unsupported_cluster_version_is_rejected() {
         let register = |port| {
             Command::Register(Register {
                 service: Some(ServiceRow {
@@ -237,14 +244,17 @@ mod tests {
                 ..Register::default()
             })
         };
-        assert_eq!([80, -1].map(|port| register(port).level()), [0, 1]);
+        assert_eq!([80, -1].map(|port| register(port).min_cluster_version()), [0, 1]);
         let mut entry = Entry::decode(&register(80).to_entry_bytes()[..]).unwrap();
-        assert_eq!(entry.level, 1, "cluster version 0 is always encoded as 1");
+        assert_eq!(
+            entry.required_version, 1,
+            "cluster version 0 is always encoded as 1"
+        );
         let read = |entry: &Entry| Command::from_entry_bytes(entry.encode_to_vec().into());
-        entry.level = ENTRY_LEVEL_0 + LEVEL_MAX;
+        entry.required_version = ENTRY_VERSION_OFFSET + CLUSTER_VERSION_MAX;
         assert!(read(&entry).is_ok());
 
-        entry.level += 1;
+        entry.required_version += 1;
 
         assert!(matches!(read(&entry), Err(DecodeError::Unknown { kind: 26, .. })));
         entry.skippable = true;
@@ -252,24 +262,24 @@ mod tests {
     }
 
     #[test]
-    fn who_wrote_takes_a_level_and_bytes_only_where_it_is_said() {
+    fn author_affects_version_and_size_only_when_set() {
         let mut command = Command::KvSetTtl(KvSetTtl {
             set: Some(KvSet::default()),
             ttl_ms: 1,
         });
-        let (level, bytes) = (command.level(), command.clone().to_entry_bytes());
+        let (cluster_version, bytes) = (command.min_cluster_version(), command.clone().to_entry_bytes());
 
         command.set_author(Author::default());
 
         // The entry holds only the kind, the required version, and a TTL around an empty write.
-        assert_eq!((level, bytes.len()), (0, 11));
-        assert_eq!(command.level(), AUTHOR_LEVEL);
-        let back = Command::from_entry_bytes(command.to_entry_bytes().into()).unwrap();
-        assert_eq!(back.unwrap().author(), Some(&Author::default()));
+        assert_eq!((cluster_version, bytes.len()), (0, 11));
+        assert_eq!(command.min_cluster_version(), AUTHOR_CLUSTER_VERSION);
+        let decoded = Command::from_entry_bytes(command.to_entry_bytes().into()).unwrap();
+        assert_eq!(decoded.unwrap().author(), Some(&Author::default()));
     }
 
     #[test]
-    fn every_kind_has_a_name_and_a_small_tag() {
+    fn every_kind_has_a_name_and_a_tag_below_128() {
         let kinds: Vec<_> = Command::kinds().collect();
 
         assert!(
@@ -280,12 +290,12 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_kind_stops_unless_it_may_be_skipped() {
+    fn unknown_kind_is_an_error_unless_skippable() {
         let unknown = |skippable| {
             Entry {
                 kind: 9000,
                 skippable,
-                level: 9,
+                required_version: 9,
                 command: None,
             }
             .encode_to_vec()

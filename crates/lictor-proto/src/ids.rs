@@ -45,7 +45,7 @@ number! {
 
 impl MonoTime {
     /// Converts the time elapsed since the clock's origin, rounding down to milliseconds.
-    pub fn of(elapsed: std::time::Duration) -> Self {
+    pub fn from_elapsed(elapsed: std::time::Duration) -> Self {
         Self(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
     }
 
@@ -127,14 +127,14 @@ mod tests {
     use super::SessionId;
 
     #[test]
-    fn session_ids_parse_in_any_case_and_print_in_lower() {
+    fn session_ids_parse_in_any_case_and_display_in_lowercase() {
         let id = SessionId::parse("8A3bda11-bf72-ec79-f42e-244e89801e8c").unwrap();
 
         assert_eq!(id.to_string(), "8a3bda11-bf72-ec79-f42e-244e89801e8c");
     }
 
     #[test]
-    fn other_texts_are_no_session_ids() {
+    fn malformed_session_ids_are_rejected() {
         for text in [
             "",
             "x",

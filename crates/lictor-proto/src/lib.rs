@@ -7,10 +7,10 @@
 
 mod address;
 mod command;
-pub mod go;
+pub mod go_compat;
 mod ids;
+mod json_splitter;
 pub mod limits;
-mod objects;
 mod sha256;
 
 /// Protobuf messages that `make proto` generates from `proto/lictor/v1/`, where they are documented.
@@ -25,8 +25,8 @@ pub mod v1 {
     include!("generated/lictor.v1.rs");
 }
 
-pub use address::{HostPort, NoHostPort};
-pub use command::{ACCESS_LEVEL, AUTHOR_LEVEL, Command, DecodeError, LEVEL_MAX};
+pub use address::{HostPort, ParseHostPortError};
+pub use command::{ACL_CLUSTER_VERSION, AUTHOR_CLUSTER_VERSION, CLUSTER_VERSION_MAX, Command, DecodeError};
 pub use ids::{ConsulIndex, LogIndex, MonoTime, RaftId, ReadyNo, SessionId, Term};
-pub use objects::Objects;
+pub use json_splitter::JsonArraySplitter;
 pub use sha256::Sha256;

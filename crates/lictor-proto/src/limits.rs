@@ -34,17 +34,17 @@ pub const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
 /// How long a tombstone is retained before it may be reaped (Consul: `tombstone_ttl`).
 pub const TOMBSTONE_TTL: Duration = Duration::from_secs(15 * 60);
 /// Width of the expiry buckets in which tombstones are reaped.
-pub const TOMBSTONE_BIN: Duration = Duration::from_secs(30);
+pub const TOMBSTONE_BUCKET: Duration = Duration::from_secs(30);
 /// Timeout of a blocking query that has no `wait` parameter.
 pub const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 /// Maximum `wait` of a blocking query.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// How long the name of a fair lock is retained after its queue becomes empty.
-pub const QUEUE_NAME_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+pub const FAIR_LOCK_NAME_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Width of the expiry buckets in which the names of idle fair locks are reaped.
-pub const QUEUE_NAME_BIN: Duration = Duration::from_secs(60 * 60);
+pub const FAIR_LOCK_NAME_BUCKET: Duration = Duration::from_secs(60 * 60);
 /// How long a waiting fair lock entry without a TTL is retained after a server last reported a client waiting
 /// for it.
-pub const QUEUE_WAIT_TTL: Duration = Duration::from_secs(60);
+pub const FAIR_LOCK_WAITER_TTL: Duration = Duration::from_secs(60);
 /// How long a waiter stays in a KV lock queue after a server last reported a client waiting for it.
-pub const LOCK_WAIT_TTL: Duration = Duration::from_secs(10);
+pub const LOCK_WAITER_TTL: Duration = Duration::from_secs(10);

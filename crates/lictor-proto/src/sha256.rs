@@ -46,7 +46,7 @@ mod tests {
 
     /// Hashes the test vector from FIPS 180-2, both in one call and incrementally.
     #[test]
-    fn it_is_the_digest_of_the_standard() {
+    fn digest_matches_the_fips_test_vector() {
         let mut parts = Sha256::default();
         parts.update("a");
         parts.update(b"bc");

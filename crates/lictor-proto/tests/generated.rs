@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 #[test]
-fn the_generated_code_is_that_of_the_proto_files() {
+fn generated_code_matches_the_proto_files() {
     let crate_dir = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap());
     let committed = crate_dir.join("src/generated");
     let fresh = TempDir::new().unwrap();

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use lictor_proto::RaftId;
 
-use crate::{Acknowledged, LogPosition};
+use crate::{AckedPositions, LogPosition};
 
 /// Configuration of a [`Core`](crate::Core). [`Config::new`] returns the production defaults.
 #[derive(Debug, Clone)]
@@ -16,10 +16,10 @@ pub struct Config {
     pub incarnation: u64,
     /// An entry that this member is known to have applied before it restarted. The entry is committed even if
     /// the persisted commit index is lower.
-    pub was_applied: LogPosition,
+    pub known_applied: LogPosition,
     /// A value of [`crate::Core::acked_positions`] saved before the restart. The more recent the value, the
     /// more log reversions are detected.
-    pub acknowledged: Acknowledged,
+    pub acked_positions: AckedPositions,
     /// Tick interval, in milliseconds.
     pub tick_ms: u64,
     /// Heartbeat interval, in ticks.
@@ -50,7 +50,7 @@ pub struct Config {
     pub max_pending_proposals: usize,
     /// How long a deposed leader waits to learn the outcome of its proposals before it reports the outcome as
     /// unknown.
-    pub orphan_ms: u64,
+    pub orphan_timeout_ms: u64,
     /// Maximum number of in-flight ReadIndex requests.
     pub max_pending_reads: usize,
     /// Interval at which a ReadIndex request without a response is resent.
@@ -65,11 +65,11 @@ pub struct Config {
     /// log. A sole voter without learners retains none.
     pub trailing_entries: u64,
     /// Maximum number of entries retained below the flushed index for a live follower that lags.
-    pub keep_entries: u64,
+    pub max_retained_entries: u64,
     /// Maximum total size of retained entries. Only entries appended since the process started are counted.
-    pub keep_bytes: u64,
+    pub max_retained_bytes: u64,
     /// The leader stops retaining entries for a follower after this long without contact.
-    pub follower_silent_ms: u64,
+    pub follower_timeout_ms: u64,
     /// Interval at which the leader resends `MsgSnapshot` until it receives [`crate::Input::SnapshotSent`].
     pub snapshot_retry_ms: u64,
 }
@@ -83,8 +83,8 @@ impl Config {
         Self {
             id,
             incarnation,
-            was_applied: LogPosition::ZERO,
-            acknowledged: Acknowledged::default(),
+            known_applied: LogPosition::ZERO,
+            acked_positions: AckedPositions::default(),
             tick_ms: TICK_MS,
             heartbeat_ticks: 3,
             election_ticks: 15..30,
@@ -97,7 +97,7 @@ impl Config {
             max_applying_entries: 5000,
             max_applying_bytes: 16 << 20,
             max_pending_proposals: 16_384,
-            orphan_ms: 2000,
+            orphan_timeout_ms: 2000,
             max_pending_reads: 1024,
             read_retry_ms: 200,
             read_timeout_ms: 5000,
@@ -106,9 +106,9 @@ impl Config {
             trailing_entries: 100_000,
             // Entries written while a follower fetches and installs a large snapshot must still be in the log
             // afterwards.
-            keep_entries: 20_000_000,
-            keep_bytes: 8 << 30,
-            follower_silent_ms: 60_000,
+            max_retained_entries: 20_000_000,
+            max_retained_bytes: 8 << 30,
+            follower_timeout_ms: 60_000,
             snapshot_retry_ms: 1000,
         }
     }
@@ -116,7 +116,7 @@ impl Config {
     /// Multiplies the tick interval, and thus the election timeout, by `factor`. The heartbeat interval stays
     /// as close to its old value as whole ticks allow.
     #[must_use]
-    pub fn stretched(self, factor: u32) -> Self {
+    pub fn with_tick_multiplier(self, factor: u32) -> Self {
         Self {
             tick_ms: self.tick_ms * u64::from(factor),
             heartbeat_ticks: (self.heartbeat_ticks / factor as usize).max(1),
@@ -140,13 +140,13 @@ impl Config {
     pub(crate) fn to_raft(&self, applied: u64) -> raft::Config {
         let range = &self.election_ticks;
         let fixed = self.election_ticks_fixed.map(|ticks| ticks..ticks + 1);
-        let drawn = fixed.unwrap_or_else(|| range.clone());
+        let timeout_range = fixed.unwrap_or_else(|| range.clone());
         raft::Config {
             id: self.id.0,
             election_tick: range.start,
             // Set explicitly, because the lease duration depends on it.
-            min_election_tick: drawn.start,
-            max_election_tick: drawn.end,
+            min_election_tick: timeout_range.start,
+            max_election_tick: timeout_range.end,
             // The core sends its own heartbeats, which renew the lease. The heartbeats of raft-rs cannot be
             // disabled, so make them as rare as possible.
             heartbeat_tick: range.start.saturating_sub(1).max(1),

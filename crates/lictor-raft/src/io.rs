@@ -41,7 +41,7 @@ pub enum Input {
     Propose(Vec<Proposal>),
     /// Commands that the leader generates itself, such as a session expiry. They are exempt from the
     /// backpressure on client proposals, so the caller must limit their number.
-    ProposeOwn(Vec<Proposal>),
+    ProposeInternal(Vec<Proposal>),
     /// Proposes a membership change. Only one may be in progress at a time.
     ChangeMembers {
         /// Returned exactly once, like [`Proposal::id`].
@@ -57,14 +57,14 @@ pub enum Input {
         id: ReadId,
         /// Whether a leader with a valid lease may respond directly. Otherwise it confirms its leadership
         /// with a quorum.
-        leased: bool,
+        allow_lease: bool,
     },
     /// A commit hint: another member has applied this entry, so it is committed. Lets a follower commit
     /// without waiting for the leader's next message.
     Committed(LogPosition),
     /// No input has arrived for a short time. The runtime sends this while [`crate::Core::has_unsent_commit`]
     /// returns `true`.
-    Lull,
+    Idle,
     /// All log tasks up to this one are written, and synced if required. The log thread sends their messages.
     Persisted(ReadyNo),
     /// The apply thread has reached an index.
@@ -74,7 +74,7 @@ pub enum Input {
         index: LogIndex,
         /// Set if the apply thread has stopped at the membership change at `index` and waits for
         /// [`Output::Members`].
-        conf: Option<ConfEcho>,
+        conf: Option<ConfChangeAck>,
     },
     /// The state is durable up to this index, so a restart needs no entry at or below it.
     Flushed(LogIndex),
@@ -82,7 +82,7 @@ pub enum Input {
     /// entries are retained only for live followers.
     Restored(LogIndex),
     /// Transfers leadership to this member. The transfer is aborted after an election timeout.
-    Transfer(RaftId),
+    TransferLeadership(RaftId),
     /// Responds to [`Output::WantSnapshot`]: the runtime has pinned a view of the state.
     SnapshotReady {
         /// The follower that receives the snapshot.
@@ -114,12 +114,12 @@ pub enum Input {
 
 /// The apply thread's response to [`Output::ApplyConf`], sent when it has stopped at the entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ConfEcho {
+pub enum ConfChangeAck {
     /// The state machine accepts the membership change, so Raft applies it.
     Accept,
     /// The state machine rejects the membership change, so Raft discards it. The decision must be
     /// deterministic.
-    Refuse,
+    Reject,
 }
 
 /// An action for the runtime. Outputs must be executed in order.
@@ -139,11 +139,11 @@ pub enum Output {
     /// Queue a [`crate::LogWriter::reset`] to the position of an installed snapshot for the log thread.
     ResetLog(LogPosition),
     /// Queue these entries for the apply thread. The batch never contains a membership change.
-    Apply(Vec<Committed>),
+    Apply(Vec<CommittedEntry>),
     /// Queue this membership change for the apply thread, which stops at it and responds with
     /// [`Input::Applied`] and a [`ConfChangeAck`]. No further entries are dispatched until this entry is
     /// reported as applied.
-    ApplyConf(Committed),
+    ApplyConf(CommittedEntry),
     /// The membership after the change at `index`. The apply thread stores it together with the applied index
     /// and then resumes.
     Members {
@@ -193,12 +193,12 @@ pub enum Output {
         descriptor: Vec<u8>,
     },
     /// The proposal failed or has an unknown outcome. It will not be reported as committed.
-    Rejected(ProposalId, Why),
+    Rejected(ProposalId, RejectReason),
 }
 
 /// A committed entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedEntry {
     /// The entry's log index.
     pub index: LogIndex,
     /// The entry's term.
@@ -226,7 +226,7 @@ pub struct RoleChange {
 /// The reason why a proposal failed or has an unknown outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Why {
+pub enum RejectReason {
     /// This member is not the leader. Nothing was appended, so the caller may forward the proposal.
     #[error("this server is not the leader")]
     NotLeader {
@@ -295,7 +295,7 @@ pub struct PeerProgress {
     /// The index of the next entry to send.
     pub next: LogIndex,
     /// The member's replication state.
-    pub stage: PeerStage,
+    pub state: ReplicationState,
     /// Whether the member has responded within the last one or two election timeouts.
     pub recent_active: bool,
     /// The number of entries between `matched` and the end of the leader's log.
@@ -304,12 +304,12 @@ pub struct PeerProgress {
     pub last_contact: Option<MonoTime>,
     /// Whether the member is a voter that reported a log reversion: its log lacked entries that it had
     /// acknowledged.
-    pub is_old_copy: bool,
+    pub is_log_reverted: bool,
 }
 
 /// How the leader replicates entries to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PeerStage {
+pub enum ReplicationState {
     /// The leader sends one append at a time, to find where the logs match.
     Probing,
     /// The leader pipelines appends.

@@ -40,23 +40,23 @@
 
 mod config;
 mod core;
-mod drain;
 mod io;
 mod log;
-mod member;
+mod membership;
 mod message;
 mod open;
+mod slog_bridge;
 
 pub use config::Config;
-pub use core::{Acknowledged, Core};
+pub use core::{AckedPositions, Core};
 pub use io::{
-    Committed, ConfEcho, Input, MonoTime, Output, PeerProgress, PeerStage, Proposal, ProposalId, ReadId,
-    RoleChange, Status, Why,
+    CommittedEntry, ConfChangeAck, Input, MonoTime, Output, PeerProgress, Proposal, ProposalId, ReadId,
+    RejectReason, ReplicationState, RoleChange, Status,
 };
 pub use log::{
     DecodeError, EntryKind, HardState, LogEntry, LogError, LogPosition, LogReader, LogStore, LogTask,
-    LogWriter, Mark, MemLog, MemReader, MemWriter, Recovered, SimDisk, SplitMix,
+    LogWriter, MemLog, MemReader, MemWriter, RecoveredLog, SimDisk, SplitMix, SyncMark,
 };
-pub use member::{MemberChange, Membership};
+pub use membership::{MemberChange, Membership};
 pub use message::PeerMessage;
-pub use open::{OpenError, StateMark, open};
+pub use open::{OpenError, StateMetadata, open};

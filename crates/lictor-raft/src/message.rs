@@ -4,7 +4,7 @@ use lictor_proto::RaftId;
 use prost_011::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-use crate::member::is_sound;
+use crate::membership::is_valid_conf_state;
 
 /// An encoded Raft message. The payload uses the encoding of raft-rs and is opaque outside this crate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,12 +43,12 @@ impl PeerMessage {
 
 /// Decodes and validates a peer's message. Returns the reason if it would make raft-rs panic or is not
 /// allowed from a peer.
-pub(crate) fn decode(message: &PeerMessage, me: RaftId) -> Result<Message, &'static str> {
+pub(crate) fn decode(message: &PeerMessage, local_id: RaftId) -> Result<Message, &'static str> {
     let decoded = Message::decode(message.bytes.as_slice()).map_err(|_| "malformed protobuf encoding")?;
-    if decoded.from != message.from.0 || decoded.from == 0 || decoded.from == me.0 {
+    if decoded.from != message.from.0 || decoded.from == 0 || decoded.from == local_id.0 {
         return Err("the sender ID is invalid or does not match the connection");
     }
-    if decoded.to != me.0 {
+    if decoded.to != local_id.0 {
         return Err("the message is addressed to another Raft ID");
     }
     if MessageType::from_i32(decoded.msg_type).is_none() {
@@ -67,7 +67,7 @@ pub(crate) fn decode(message: &PeerMessage, me: RaftId) -> Result<Message, &'sta
         }
         MessageType::MsgReadIndex | MessageType::MsgTransferLeader => Ok(decoded),
         _ if decoded.term == 0 => Err("the message has no term"),
-        MessageType::MsgSnapshot if !is_snapshot(&decoded) => {
+        MessageType::MsgSnapshot if !is_valid_snapshot(&decoded) => {
             Err("the snapshot has an invalid position or membership")
         }
         MessageType::MsgAppend if !is_contiguous(&decoded) => Err("the appended entries are out of order"),
@@ -75,9 +75,11 @@ pub(crate) fn decode(message: &PeerMessage, me: RaftId) -> Result<Message, &'sta
     }
 }
 
-fn is_snapshot(message: &Message) -> bool {
+fn is_valid_snapshot(message: &Message) -> bool {
     let metadata = message.get_snapshot().get_metadata();
-    metadata.index > 0 && (1..=message.term).contains(&metadata.term) && is_sound(metadata.get_conf_state())
+    metadata.index > 0
+        && (1..=message.term).contains(&metadata.term)
+        && is_valid_conf_state(metadata.get_conf_state())
 }
 
 fn is_contiguous(message: &Message) -> bool {
@@ -107,12 +109,12 @@ mod tests {
         message
     }
 
-    fn outcome(message: &Message) -> Result<(), &'static str> {
+    fn validate(message: &Message) -> Result<(), &'static str> {
         decode(&PeerMessage::from_raft(message), RaftId(2)).map(|_| ())
     }
 
     #[test]
-    fn what_raft_rs_would_panic_over_is_refused() {
+    fn messages_that_would_panic_raft_rs_are_rejected() {
         let mut gap = message(MessageType::MsgAppend);
         gap.index = 4;
         gap.entries = vec![Entry {
@@ -121,17 +123,17 @@ mod tests {
             ..Entry::default()
         }];
 
-        assert_eq!(outcome(&gap), Err("the appended entries are out of order"));
+        assert_eq!(validate(&gap), Err("the appended entries are out of order"));
         assert_eq!(
-            outcome(&message(MessageType::MsgReadIndex)),
+            validate(&message(MessageType::MsgReadIndex)),
             Err("the ReadIndex message does not have exactly one context entry")
         );
         assert_eq!(
-            outcome(&message(MessageType::MsgPropose)),
+            validate(&message(MessageType::MsgPropose)),
             Err("MsgPropose is not accepted from peers")
         );
         assert_eq!(
-            outcome(&message(MessageType::MsgHup)),
+            validate(&message(MessageType::MsgHup)),
             Err("the message type is for local use only")
         );
         let bytes = PeerMessage {
@@ -147,18 +149,18 @@ mod tests {
     }
 
     #[test]
-    fn a_message_for_another_member_is_refused() {
+    fn message_for_another_member_is_rejected() {
         let mut other = message(MessageType::MsgHeartbeat);
         other.to = 5;
 
         assert_eq!(
-            outcome(&other),
+            validate(&other),
             Err("the message is addressed to another Raft ID")
         );
     }
 
     #[test]
-    fn a_snapshot_that_raft_rs_could_not_restore_is_refused() {
+    fn snapshot_with_invalid_metadata_is_rejected() {
         let snapshot = |voters: &[u64], learners: &[u64], index| {
             let mut snapshot = message(MessageType::MsgSnapshot);
             let metadata = snapshot.mut_snapshot().mut_metadata();
@@ -167,18 +169,18 @@ mod tests {
             (conf.voters, conf.learners) = (voters.into(), learners.into());
             snapshot
         };
-        let refused = Err("the snapshot has an invalid position or membership");
+        let rejected = Err("the snapshot has an invalid position or membership");
 
-        assert_eq!(outcome(&snapshot(&[1, 2], &[3], 7)), Ok(()));
-        assert_eq!(outcome(&snapshot(&[1, 2], &[3], 0)), refused);
-        assert_eq!(outcome(&snapshot(&[], &[2], 7)), refused);
-        assert_eq!(outcome(&snapshot(&[1, 2], &[2], 7)), refused);
-        assert_eq!(outcome(&snapshot(&[1, 1], &[], 7)), refused);
-        assert_eq!(outcome(&message(MessageType::MsgSnapshot)), refused);
+        assert_eq!(validate(&snapshot(&[1, 2], &[3], 7)), Ok(()));
+        assert_eq!(validate(&snapshot(&[1, 2], &[3], 0)), rejected);
+        assert_eq!(validate(&snapshot(&[], &[2], 7)), rejected);
+        assert_eq!(validate(&snapshot(&[1, 2], &[2], 7)), rejected);
+        assert_eq!(validate(&snapshot(&[1, 1], &[], 7)), rejected);
+        assert_eq!(validate(&message(MessageType::MsgSnapshot)), rejected);
     }
 
     #[test]
-    fn an_ordinary_append_passes() {
+    fn valid_append_is_accepted() {
         let mut append = message(MessageType::MsgAppend);
         append.index = 4;
         append.entries = (5..8)
@@ -189,6 +191,6 @@ mod tests {
             })
             .collect();
 
-        assert_eq!(outcome(&append), Ok(()));
+        assert_eq!(validate(&append), Ok(()));
     }
 }

@@ -3,12 +3,12 @@
 use lictor_proto::LogIndex;
 
 use crate::{
-    Config, Core, LogError, LogPosition, LogReader, LogStore, LogWriter as _, Membership, Recovered,
+    Config, Core, LogError, LogPosition, LogReader, LogStore, LogWriter as _, Membership, RecoveredLog,
 };
 
 /// The applied position and membership of the durable state.
 #[derive(Debug, Clone)]
-pub struct StateMark {
+pub struct StateMetadata {
     /// The last entry included in the durable (flushed) state.
     pub applied: LogPosition,
     /// Whether the state was installed as a whole at `applied`, by a snapshot or bootstrap, instead of by
@@ -18,14 +18,14 @@ pub struct StateMark {
     pub members: Membership,
 }
 
-impl StateMark {
+impl StateMetadata {
     /// Returns the metadata of a new cluster's empty state, with the given initial members.
     ///
     /// No log entry records the initial members, so a member that joins later must receive a snapshot first.
     /// The state therefore starts at index 1, term 1, which leaves a gap that only a snapshot can fill.
-    pub fn fresh(members: Membership) -> Self {
+    pub fn bootstrap(members: Membership) -> Self {
         Self {
-            applied: LogPosition::FOUNDING,
+            applied: LogPosition::BOOTSTRAP,
             installed: true,
             members,
         }
@@ -85,11 +85,11 @@ pub enum OpenError {
 pub fn open<S: LogStore>(
     store: S,
     config: Config,
-    state: &StateMark,
+    state: &StateMetadata,
 ) -> Result<(Core<S::Reader>, S::Writer), OpenError> {
     let (mut log, reader, mut writer) = store.split();
-    check_proofs(&log)?;
-    if !covers(&log, &reader, state)? {
+    check_log_end(&log)?;
+    if !log_covers_state(&log, &reader, state)? {
         writer.reset(state.applied)?;
         (log.truncated, log.last) = (state.applied, state.applied);
     }
@@ -102,14 +102,14 @@ pub fn open<S: LogStore>(
     // A commit index change alone is not synced, so the flushed state may be ahead of the persisted commit
     // index.
     log.hard_state.commit = log.hard_state.commit.max(state.applied.index);
-    let was_applied = config.was_applied;
+    let known_applied = config.known_applied;
     // If the terms match, the log agrees on all earlier entries too (Log Matching Property). Otherwise the
     // log has since been replaced.
-    if was_applied.index > log.hard_state.commit
-        && was_applied.index <= log.last.index
-        && reader.term(was_applied.index)? == was_applied.term
+    if known_applied.index > log.hard_state.commit
+        && known_applied.index <= log.last.index
+        && reader.term(known_applied.index)? == known_applied.term
     {
-        log.hard_state.commit = was_applied.index;
+        log.hard_state.commit = known_applied.index;
     }
     log.hard_state.term = log.hard_state.term.max(log.last.term);
     let core = Core::new(config, reader, &log, state).map_err(|error| OpenError::Raft(error.to_string()))?;
@@ -117,7 +117,7 @@ pub fn open<S: LogStore>(
 }
 
 /// Checks that the log is at least as long as its own sync mark and commit index prove it once was.
-fn check_proofs(log: &Recovered) -> Result<(), OpenError> {
+fn check_log_end(log: &RecoveredLog) -> Result<(), OpenError> {
     let proofs = [
         (log.synced_through, "its sync mark"),
         (log.hard_state.commit, "its persisted commit index"),
@@ -139,7 +139,11 @@ fn check_proofs(log: &Recovered) -> Result<(), OpenError> {
 /// Returns `false` if it does not and the state was installed: the process crashed between the installation
 /// and the log reset, so the state takes precedence. Any other state was built from durable entries, so a
 /// missing or different entry is an error.
-fn covers<R: LogReader>(log: &Recovered, reader: &R, state: &StateMark) -> Result<bool, OpenError> {
+fn log_covers_state<R: LogReader>(
+    log: &RecoveredLog,
+    reader: &R,
+    state: &StateMetadata,
+) -> Result<bool, OpenError> {
     let index = state.applied.index;
     if index > log.last.index {
         let proof = "the applied state";

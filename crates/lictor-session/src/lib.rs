@@ -53,30 +53,33 @@
 //!   request, or one served by an unreachable server, therefore keeps the entry alive, even across a leader
 //!   change. Test: `entry_is_evicted_once_all_callers_have_left`.
 
-mod agenda;
-mod bins;
-mod feed;
-mod keys;
+mod deadline_queue;
+mod effects;
+mod expiry_buckets;
+mod key_timers;
 mod manager;
-mod queues;
-mod sessions;
-mod stall;
+mod queue_leases;
+mod session_timers;
+mod stall_detector;
 #[cfg(test)]
 mod tests;
 
-pub use manager::{Armed, SessionManager, TimesLeft};
-pub use sessions::{Renewal, Ttl};
+pub use manager::{InitialTimers, RemainingTtls, SessionManager};
+pub use session_timers::{RenewOutcome, SessionTtl};
 
 use lictor_proto::MonoTime;
 
 /// Deadlines are rounded up to a multiple of this many milliseconds.
-const SLOT_MS: u64 = 100;
+const DEADLINE_GRANULARITY_MS: u64 = 100;
 /// An expired item is returned again after this many milliseconds, unless its removal has been applied.
-const PROPOSE_AGAIN_MS: u64 = 2_000;
+const PROPOSAL_RETRY_MS: u64 = 2_000;
 /// Limit on the total size of the keys or names in one expiry command, so that the command stays small enough
 /// to replicate. A command always takes at least one item.
 const NAMES_MAX_BYTES: usize = 1 << 20;
 
-fn slot(at: MonoTime) -> MonoTime {
-    MonoTime(at.0.checked_next_multiple_of(SLOT_MS).unwrap_or(u64::MAX))
+fn round_up_deadline(at: MonoTime) -> MonoTime {
+    MonoTime(
+        at.0.checked_next_multiple_of(DEADLINE_GRANULARITY_MS)
+            .unwrap_or(u64::MAX),
+    )
 }

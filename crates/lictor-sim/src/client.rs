@@ -2,21 +2,21 @@
 //! transfers, locks, fair locks and blocking queries.
 
 mod bank;
+mod fair_locks;
 mod locks;
-mod queues;
 mod registers;
 mod watchers;
 
 use lictor_raft::SplitMix;
 
-use crate::check::linear::Operation;
-use crate::check::{Checked, Locks, Queues};
+use crate::check::linearizability::Operation;
+use crate::check::{CheckResult, LockChecker, QueueChecker};
 use crate::request::{Reply, Request};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-pub(crate) use bank::{Bank, check_total};
-pub(crate) use registers::{Registers, parse};
+pub(crate) use bank::{BankClient, check_total};
+pub(crate) use registers::{RegisterClient, parse_value};
 
 /// The operation histories that all clients record.
 #[derive(Debug, Default)]
@@ -30,46 +30,46 @@ pub(crate) struct Histories {
 }
 
 /// The simulation state that a client can access.
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct ClientContext<'a> {
     /// True simulation time in milliseconds.
     pub(crate) now_ms: u64,
     /// Logical time, which orders invocations and responses.
-    pub(crate) moment: u64,
+    pub(crate) sequence: u64,
     pub(crate) random: &'a mut SplitMix,
     pub(crate) histories: &'a mut Histories,
-    pub(crate) locks: &'a mut Locks,
-    pub(crate) queues: &'a mut Queues,
+    pub(crate) locks: &'a mut LockChecker,
+    pub(crate) queues: &'a mut QueueChecker,
 }
 
 /// The state machine of one simulated client.
 pub(crate) enum Client {
-    Registers(Registers),
-    Bank(Bank),
-    Locks(Box<locks::Locker>),
-    Watcher(Box<watchers::Watcher>),
-    Queues(Box<queues::Queuer>),
+    Registers(RegisterClient),
+    Bank(BankClient),
+    Locks(Box<locks::LockClient>),
+    Watcher(Box<watchers::WatchClient>),
+    Queues(Box<fair_locks::FairLockClient>),
 }
 
 impl Client {
     /// Creates client number `number`. The number determines the workload.
     pub(crate) fn new(number: usize) -> Self {
         match number % 6 {
-            0 | 1 => Self::Registers(Registers::default()),
+            0 | 1 => Self::Registers(RegisterClient::default()),
             2 => Self::Locks(Box::default()),
             3 => Self::Watcher(Box::default()),
             4 => Self::Queues(Box::default()),
-            _ => Self::Bank(Bank::default()),
+            _ => Self::Bank(BankClient::default()),
         }
     }
 
     /// Returns the client's next request, or `None` if it is idle.
-    pub(crate) fn ask(&mut self, around: &mut Surroundings<'_>) -> Option<Request> {
+    pub(crate) fn next_request(&mut self, context: &mut ClientContext<'_>) -> Option<Request> {
         match self {
-            Self::Registers(client) => Some(client.ask(around)),
-            Self::Bank(client) => Some(client.ask(around)),
-            Self::Locks(client) => client.ask(around),
-            Self::Watcher(client) => Some(client.ask(around)),
-            Self::Queues(client) => client.ask(around),
+            Self::Registers(client) => Some(client.next_request(context)),
+            Self::Bank(client) => Some(client.next_request(context)),
+            Self::Locks(client) => client.next_request(context),
+            Self::Watcher(client) => Some(client.next_request(context)),
+            Self::Queues(client) => client.next_request(context),
         }
     }
 
@@ -78,13 +78,13 @@ impl Client {
     /// # Errors
     ///
     /// Returns a violation if the reply breaks an invariant.
-    pub(crate) fn hear(&mut self, reply: &Reply, around: &mut Surroundings<'_>) -> Checked {
+    pub(crate) fn on_reply(&mut self, reply: &Reply, context: &mut ClientContext<'_>) -> CheckResult {
         match self {
-            Self::Registers(client) => client.hear(reply, around),
-            Self::Bank(client) => client.hear(reply),
-            Self::Locks(client) => client.hear(reply, around),
-            Self::Watcher(client) => client.hear(reply),
-            Self::Queues(client) => client.hear(reply, around),
+            Self::Registers(client) => client.on_reply(reply, context),
+            Self::Bank(client) => client.on_reply(reply),
+            Self::Locks(client) => client.on_reply(reply, context),
+            Self::Watcher(client) => client.on_reply(reply),
+            Self::Queues(client) => client.on_reply(reply, context),
         }
     }
 }

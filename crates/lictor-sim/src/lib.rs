@@ -33,14 +33,14 @@
 //! `make sim SEEDS=1000` runs many seeds and prints those that fail. Seeds that found bugs are kept in
 //! [`seeds`].
 
+mod bootstrap;
 pub mod check;
 mod client;
-mod founding;
 mod network;
 mod request;
 pub mod seeds;
 mod server;
 mod world;
 
-pub use server::Counts;
+pub use server::RunStats;
 pub use world::{Failure, Report, run};

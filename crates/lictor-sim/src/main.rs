@@ -13,30 +13,30 @@ use parking_lot::Mutex;
 
 const USAGE: &str = "usage: lictor-sim [--from FIRST] [--seeds COUNT] | --seed SEED";
 
-struct Wanted {
+struct SimOptions {
     from: u64,
     count: u64,
     verbose: bool,
 }
 
 fn main() -> ExitCode {
-    let Some(wanted) = wanted(std::env::args().skip(1)) else {
+    let Some(options) = parse_args(std::env::args().skip(1)) else {
         println!("{USAGE}");
         return ExitCode::from(2);
     };
-    let known = seeds::FOUND
+    let regression_seeds = seeds::REGRESSIONS
         .iter()
         .map(|(seed, _)| *seed)
-        .filter(|_| !wanted.verbose);
-    let seeds = Mutex::new(known.chain(wanted.from..wanted.from + wanted.count));
+        .filter(|_| !options.verbose);
+    let seeds = Mutex::new(regression_seeds.chain(options.from..options.from + options.count));
     let results = Mutex::new((Vec::new(), Report::default()));
     let work = || {
         while let Some(seed) = next(&seeds) {
-            let result = try_one(seed, wanted.verbose);
+            let result = run_seed(seed, options.verbose);
             let mut results = results.lock();
             match result {
                 Ok(report) => {
-                    results.1.counts.add(&report.counts);
+                    results.1.stats.add(&report.stats);
                     results.1.undecided += report.undecided;
                 }
                 Err(text) => {
@@ -55,7 +55,7 @@ fn main() -> ExitCode {
     let (failed, total) = results.into_inner();
     println!("{total:#?}");
     if failed.is_empty() {
-        println!("{} seeds passed with no invariant violations", wanted.count);
+        println!("{} seeds passed with no invariant violations", options.count);
         return ExitCode::SUCCESS;
     }
     println!("failed seeds: {failed:?}; trace one with --seed SEED");
@@ -66,8 +66,8 @@ fn next(seeds: &Mutex<impl Iterator<Item = u64>>) -> Option<u64> {
     seeds.lock().next()
 }
 
-fn wanted(mut arguments: impl Iterator<Item = String>) -> Option<Wanted> {
-    let mut wanted = Wanted {
+fn parse_args(mut arguments: impl Iterator<Item = String>) -> Option<SimOptions> {
+    let mut options = SimOptions {
         from: 1,
         count: 100,
         verbose: false,
@@ -75,20 +75,20 @@ fn wanted(mut arguments: impl Iterator<Item = String>) -> Option<Wanted> {
     while let Some(name) = arguments.next() {
         let value = arguments.next()?.parse().ok()?;
         match name.as_str() {
-            "--from" => wanted.from = value,
-            "--seeds" => wanted.count = value,
-            "--seed" => (wanted.from, wanted.count, wanted.verbose) = (value, 1, true),
+            "--from" => options.from = value,
+            "--seeds" => options.count = value,
+            "--seed" => (options.from, options.count, options.verbose) = (value, 1, true),
             _ => return None,
         }
     }
-    Some(wanted)
+    Some(options)
 }
 
 /// Runs one seed. A panic in the code under test counts as a failure.
-fn try_one(seed: u64, verbose: bool) -> Result<Report, String> {
+fn run_seed(seed: u64, verbose: bool) -> Result<Report, String> {
     match catch_unwind(AssertUnwindSafe(|| run(seed, verbose))) {
         Ok(Ok(report)) => Ok(report),
-        Ok(Err(failure)) => Err(format!("at {} us: {}", failure.at, failure.breach.0)),
+        Ok(Err(failure)) => Err(format!("at {} us: {}", failure.at, failure.violation.0)),
         Err(_) => Err("panicked; see the panic message above".to_owned()),
     }
 }

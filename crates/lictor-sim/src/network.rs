@@ -5,20 +5,20 @@ use std::collections::BTreeSet;
 
 use lictor_raft::SplitMix;
 
-use crate::request::Body;
+use crate::request::PeerMessage;
 use crate::server::Micros;
 
 /// The current network faults.
 #[derive(Debug, Default)]
 pub(crate) struct Network {
     /// The (sender, receiver) pairs between which all packets are dropped.
-    cut: BTreeSet<(u64, u64)>,
+    blocked: BTreeSet<(u64, u64)>,
     /// Packets dropped per thousand. `duplicated_permille` is in the same unit.
-    pub(crate) lost: u64,
-    pub(crate) doubled: u64,
+    pub(crate) dropped_permille: u64,
+    pub(crate) duplicated_permille: u64,
     /// Packets per thousand that are delayed by up to `max_delay`.
-    pub(crate) late: u64,
-    pub(crate) late_by: Micros,
+    pub(crate) delayed_permille: u64,
+    pub(crate) max_delay: Micros,
 }
 
 impl Network {
@@ -27,33 +27,33 @@ impl Network {
     }
 
     pub(crate) fn reconnect(&mut self) {
-        self.cut.clear();
+        self.blocked.clear();
     }
 
-    pub(crate) fn cut(&mut self, from: u64, to: u64) {
-        self.cut.insert((from, to));
+    pub(crate) fn block(&mut self, from: u64, to: u64) {
+        self.blocked.insert((from, to));
     }
 
-    pub(crate) fn is_cut(&self, from: u64, to: u64) -> bool {
-        self.cut.contains(&(from, to))
+    pub(crate) fn is_blocked(&self, from: u64, to: u64) -> bool {
+        self.blocked.contains(&(from, to))
     }
 
     /// Returns the delay of each delivered copy of a packet. RPCs are never duplicated: real connections
     /// deliver them at most once, and executing one twice would give a wrong response.
-    pub(crate) fn arrivals(&self, body: &Body, random: &mut SplitMix) -> Vec<Micros> {
+    pub(crate) fn delivery_delays(&self, body: &PeerMessage, random: &mut SplitMix) -> Vec<Micros> {
         let mut times = Vec::new();
-        let twice = random.below(1000) < self.doubled && matches!(body, Body::Raft(_));
+        let twice = random.below(1000) < self.duplicated_permille && matches!(body, PeerMessage::Raft(_));
         let copies = 1 + u64::from(twice);
         for _ in 0..copies {
-            if random.below(1000) < self.lost {
+            if random.below(1000) < self.dropped_permille {
                 continue;
             }
-            let late = if random.below(1000) < self.late {
-                random.below(self.late_by.max(1))
+            let extra_delay = if random.below(1000) < self.delayed_permille {
+                random.below(self.max_delay.max(1))
             } else {
                 0
             };
-            times.push(80 + random.below(400) + late);
+            times.push(80 + random.below(400) + extra_delay);
         }
         times
     }

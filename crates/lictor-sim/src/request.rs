@@ -6,7 +6,7 @@ use lictor_state::Outcome;
 
 /// The consistency mode of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum ReadMode {
     Stale,
     Default,
     Consistent,
@@ -16,20 +16,20 @@ pub(crate) enum Mode {
 #[derive(Debug, Clone)]
 pub(crate) enum Query {
     Key(Bytes),
-    Below(Bytes),
+    Prefix(Bytes),
     /// The ACL policy with this name.
     Policy(Bytes),
 }
 
 /// The version of a query result: its keys and their ModifyIndex values.
-pub(crate) type Version = Vec<(Bytes, u64)>;
+pub(crate) type ResultVersion = Vec<(Bytes, u64)>;
 
 /// A client request.
 #[derive(Debug, Clone)]
 pub(crate) enum Request {
-    Read(Query, Mode),
+    Read(Query, ReadMode),
     /// A blocking query, which returns when its result differs from this version or when it times out.
-    Watch(Query, Version),
+    Watch(Query, ResultVersion),
     Write(Box<Command>),
     Renew(SessionId),
 }
@@ -47,32 +47,32 @@ pub(crate) struct Row {
 pub(crate) enum Reply {
     Rows(Vec<Row>),
     /// The result of a blocking query, with its version.
-    Changed(Vec<Row>, Version),
+    Changed(Vec<Row>, ResultVersion),
     Done(Box<Outcome>),
     Renewed(bool),
     /// The request was rejected and will never take effect.
-    Refused,
+    Rejected,
     /// The outcome is unknown: the request may have taken effect or may still do so.
     Unknown,
 }
 
 /// A message between servers.
 #[derive(Debug, Clone)]
-pub(crate) enum Body {
+pub(crate) enum PeerMessage {
     Raft(Bytes),
-    Call {
-        call: u64,
+    Rpc {
+        request_id: u64,
         kind: u16,
         body: Bytes,
     },
     /// Requests the rows of a Raft snapshot.
     Fetch {
-        call: u64,
+        request_id: u64,
         head: Bytes,
     },
     /// The response to `Rpc` or `Fetch`. `None` means that the request failed without any effect.
-    Answer {
-        call: u64,
-        answer: Option<Bytes>,
+    Response {
+        request_id: u64,
+        response: Option<Bytes>,
     },
 }

@@ -2,7 +2,7 @@
 
 /// Each seed with the bug that it found. A change to the simulator can give a seed a different run, so each
 /// bug also has its own test next to the fixed code.
-pub const FOUND: &[(u64, &str)] = &[
+pub const REGRESSIONS: &[(u64, &str)] = &[
     (
         8,
         "After a failed leadership transfer, the leader has no lease for the rest of the term. \

@@ -11,24 +11,28 @@
 mod disk;
 pub(crate) mod serve;
 mod tasks;
-mod wire;
+mod transport;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lictor_node::{Autopilot, Begin, Identity, Node, Options, Played, Roster, Shown};
+use lictor_node::{
+    AutopilotConfig, ClusterMembership, Identity, InitialState, Node, NodeOptions, ReadWatermark, SimNode,
+};
 use lictor_proto::v1::{NodeRow, Register, ServerRow, ServiceRow};
-use lictor_proto::{Command, LEVEL_MAX, LogIndex, RaftId};
+use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId};
 use lictor_raft::{Config, EntryKind, LogEntry, LogPosition, MemLog, SimDisk, SplitMix, Status};
 use lictor_state::State;
 
-use crate::check::{Breach, Checked, Locks, Model, Queues, Raft, ensure};
-use crate::request::{Body, Reply, Request};
-use disk::{Copy, Note, Noted, Notes};
+use crate::check::{
+    CheckResult, InvariantViolation, LockChecker, QueueChecker, RaftChecker, ReferenceModel, ensure,
+};
+use crate::request::{PeerMessage, Reply, Request};
+use disk::{LogEvent, LogEvents, RecordingLog, SimCheckpoint};
 use tasks::Tasks;
-use wire::Wire;
+use transport::SimTransport;
 
 /// True simulation time in microseconds.
 pub(crate) type Micros = u64;
@@ -37,61 +41,71 @@ pub(crate) type Micros = u64;
 const NEVER: Micros = u64::MAX;
 /// Maximum number of blocking queries per server. It is so low that the apply stage always wakes them itself.
 /// The watch registry's own thread, which the seed does not control, is never used.
-const SLEEPERS_MAX: usize = 16;
+const BLOCKING_QUERIES_MAX: usize = 16;
 /// Autopilot's stabilization time: how long a new server must be healthy before it is promoted.
-const STABLE: Duration = Duration::from_secs(1);
+const STABILIZATION_TIME: Duration = Duration::from_secs(1);
 
 /// An event within one server.
 #[derive(Debug, Clone)]
-pub(crate) enum Inner {
+pub(crate) enum ServerEvent {
     /// The Raft thread runs one step.
-    Turn,
+    RaftStep,
     /// The log thread has finished a write.
-    Written,
+    LogWritten,
     /// The apply thread has finished a batch.
     Applied,
     /// The checkpoint thread flushes the state.
     Checkpoint,
     /// Woken tasks are polled.
-    Poll,
+    PollTasks,
     /// The rows of the Raft snapshot with this ID have been sent.
-    Sent(u64),
+    SnapshotSent(u64),
     Packet {
         from: u64,
         /// The highest cluster version that the sender supports, or `None` if the network generated this
         /// packet to report an unreachable peer.
-        reads: Option<u32>,
-        body: Body,
+        max_version: Option<u32>,
+        body: PeerMessage,
     },
 }
 
 /// An action that a server requests from the simulator.
 #[derive(Debug)]
-pub(crate) enum Act {
-    Send { to: u64, body: Body },
-    Later { after: Micros, inner: Inner },
-    Answer { client: usize, call: u64, reply: Reply },
+pub(crate) enum ServerAction {
+    Send {
+        to: u64,
+        body: PeerMessage,
+    },
+    Schedule {
+        after: Micros,
+        event: ServerEvent,
+    },
+    Reply {
+        client: usize,
+        request_id: u64,
+        reply: Reply,
+    },
 }
 
 /// Counters of the events in a run, used to verify that the run exercised the system.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct RunStats {
     /// Number of terms in which a leader was elected.
-    pub reigns: u64,
+    pub elections: u64,
     /// Number of Raft snapshots sent.
     pub snapshots: u64,
     /// Number of reads served immediately under a leader lease.
     pub lease_reads: u64,
     /// Number of reads that waited for a ReadIndex request or for a leader.
-    pub round_reads: u64,
+    pub read_index_reads: u64,
     /// Number of sessions that expired.
-    pub expired: u64,
+    pub sessions_expired: u64,
     /// Number of locks acquired without waiting.
-    pub locked: u64,
+    pub locks_acquired: u64,
     /// Number of distinct log entries applied.
     pub entries: u64,
     /// Number of client requests that completed with a definite result.
-    pub answered: u64,
+    pub requests_completed: u64,
     /// Number of process crashes.
     pub crashes: u64,
     /// Number of servers that were lost and replaced.
@@ -99,59 +113,59 @@ pub struct Counts {
     /// Number of servers restored from a stale disk image.
     pub restored: u64,
     /// Number of server upgrades and downgrades.
-    pub releases: u64,
+    pub version_changes: u64,
     /// Number of log entries that require a cluster version above 0.
-    pub levelled: u64,
+    pub versioned_entries: u64,
     /// Number of blocking queries that returned.
-    pub woken: u64,
+    pub blocking_queries: u64,
     /// Number of fair locks granted to waiters.
-    pub fair: u64,
+    pub fair_lock_grants: u64,
     /// Number of key locks granted to queued waiters.
-    pub in_line: u64,
+    pub queued_lock_grants: u64,
     /// Number of keys deleted by TTL expiry.
-    pub ttls_over: u64,
+    pub keys_expired: u64,
 }
 
-impl Counts {
+impl RunStats {
     /// Adds the counters of another run.
     pub fn add(&mut self, other: &Self) {
-        self.reigns += other.reigns;
+        self.elections += other.elections;
         self.snapshots += other.snapshots;
         self.lease_reads += other.lease_reads;
-        self.round_reads += other.round_reads;
-        self.expired += other.expired;
-        self.locked += other.locked;
+        self.read_index_reads += other.read_index_reads;
+        self.sessions_expired += other.sessions_expired;
+        self.locks_acquired += other.locks_acquired;
         self.entries += other.entries;
-        self.answered += other.answered;
+        self.requests_completed += other.requests_completed;
         self.crashes += other.crashes;
         self.replaced += other.replaced;
         self.restored += other.restored;
-        self.releases += other.releases;
-        self.levelled += other.levelled;
-        self.woken += other.woken;
-        self.fair += other.fair;
-        self.in_line += other.in_line;
-        self.ttls_over += other.ttls_over;
+        self.version_changes += other.version_changes;
+        self.versioned_entries += other.versioned_entries;
+        self.blocking_queries += other.blocking_queries;
+        self.fair_lock_grants += other.fair_lock_grants;
+        self.queued_lock_grants += other.queued_lock_grants;
+        self.keys_expired += other.keys_expired;
     }
 }
 
 /// The simulation state that a server can access while it handles an event.
-pub(crate) struct Context<'a> {
+pub(crate) struct SimContext<'a> {
     pub(crate) now: Micros,
     /// The start of the run on tokio's clock.
     pub(crate) epoch: Instant,
     pub(crate) random: &'a mut SplitMix,
-    pub(crate) raft: &'a mut Raft,
-    pub(crate) model: &'a mut Model,
-    pub(crate) locks: &'a mut Locks,
-    pub(crate) queues: &'a mut Queues,
-    pub(crate) counts: &'a mut Counts,
-    pub(crate) acts: &'a mut Vec<Act>,
+    pub(crate) raft: &'a mut RaftChecker,
+    pub(crate) model: &'a mut ReferenceModel,
+    pub(crate) locks: &'a mut LockChecker,
+    pub(crate) queues: &'a mut QueueChecker,
+    pub(crate) stats: &'a mut RunStats,
+    pub(crate) actions: &'a mut Vec<ServerAction>,
 }
 
-impl Context<'_> {
-    fn later(&mut self, inner: Inner, after: Micros) {
-        self.acts.push(Act::Later { after, inner });
+impl SimContext<'_> {
+    fn schedule(&mut self, event: ServerEvent, after: Micros) {
+        self.actions.push(ServerAction::Schedule { after, event });
     }
 
     fn micros(&self, at: Instant) -> Micros {
@@ -161,20 +175,20 @@ impl Context<'_> {
 }
 
 /// A simulated machine.
-pub(crate) struct Server {
+pub(crate) struct SimServer {
     pub(crate) id: u64,
     /// Number of times that the process has started.
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     /// Clock rate in percent; 100 means no drift.
-    percent: u32,
+    clock_percent: u32,
     /// The highest cluster version that the installed build supports.
-    pub(crate) reads: u32,
+    pub(crate) max_version: u32,
     /// The initial members of the cluster, or the members of the cluster that this server joins.
-    others: Vec<ServerRow>,
-    founds: bool,
+    peers: Vec<ServerRow>,
+    is_initial_member: bool,
     disk: SimDisk,
-    copy: Copy,
-    shown: Shown,
+    checkpoint: SimCheckpoint,
+    watermark: ReadWatermark,
     /// An earlier disk image of this machine.
     backup: Option<Backup>,
     /// The recent entries of this server's log, as far as they were observed.
@@ -182,7 +196,7 @@ pub(crate) struct Server {
     pub(crate) process: Option<Process>,
     /// Whether the process is stopped, as by SIGSTOP. Its events then wait in `deferred`.
     pub(crate) paused: bool,
-    pub(crate) stash: Vec<Inner>,
+    pub(crate) deferred: Vec<ServerEvent>,
     /// Until this time, each disk sync takes `slow_sync`.
     pub(crate) slow_until: Micros,
     pub(crate) slow_sync: Micros,
@@ -192,29 +206,29 @@ struct Backup {
     /// An upper bound of the last log position in the image.
     last: LogPosition,
     disk: SimDisk,
-    copy: Copy,
+    checkpoint: SimCheckpoint,
     entries: BTreeMap<LogIndex, LogEntry>,
 }
 
 /// A running server process.
 pub(crate) struct Process {
-    played: Played<Noted<MemLog>, Copy>,
+    sim_node: SimNode<RecordingLog<MemLog>, SimCheckpoint>,
     tasks: Tasks,
-    wire: Arc<Wire>,
-    notes: Notes,
+    transport: Arc<SimTransport>,
+    log_events: LogEvents,
     /// The scheduled time of the next Raft step.
-    turn_at: Micros,
-    polls: bool,
+    next_step_at: Micros,
+    is_poll_scheduled: bool,
     applied: LogIndex,
     /// The highest indexes that clients could observe on this server.
     seen: [u64; 3],
 }
 
 /// Returns the membership row of server `id`, which supports cluster versions up to `max_version`.
-pub(crate) fn member(id: u64, reads: u32) -> ServerRow {
+pub(crate) fn member(id: u64, max_version: u32) -> ServerRow {
     ServerRow {
-        level: reads,
-        ..identity(id).server(RaftId(id))
+        max_cluster_version: max_version,
+        ..identity(id).to_member(RaftId(id))
     }
 }
 
@@ -229,208 +243,233 @@ fn identity(id: u64) -> Identity {
     }
 }
 
-impl Server {
+impl SimServer {
     /// Creates a machine. An initial member bootstraps a cluster with `peers`, which includes itself; any
     /// other server joins the cluster of `peers`.
-    pub(crate) fn new(id: u64, percent: u32, reads: u32, others: Vec<ServerRow>, founds: bool) -> Self {
+    pub(crate) fn new(
+        id: u64,
+        clock_percent: u32,
+        max_version: u32,
+        peers: Vec<ServerRow>,
+        is_initial_member: bool,
+    ) -> Self {
         Self {
             id,
-            life: 0,
-            percent,
-            reads,
-            others,
-            founds,
+            incarnation: 0,
+            clock_percent,
+            max_version,
+            peers,
+            is_initial_member,
             disk: SimDisk::default(),
-            copy: Copy::default(),
-            shown: Shown::default(),
+            checkpoint: SimCheckpoint::default(),
+            watermark: ReadWatermark::default(),
             backup: None,
             entries: BTreeMap::new(),
             process: None,
             paused: false,
-            stash: Vec::new(),
+            deferred: Vec::new(),
             slow_until: 0,
             slow_sync: 0,
         }
     }
 
-    pub(crate) fn start(&mut self, context: &mut Context<'_>) -> Checked {
-        self.life += 1;
+    pub(crate) fn start(&mut self, context: &mut SimContext<'_>) -> CheckResult {
+        self.incarnation += 1;
         let id = self.id;
-        let failed = |what: &dyn std::fmt::Display| Breach(format!("failed to start server {id}: {what}"));
+        let start_failed = |cause: &dyn std::fmt::Display| {
+            InvariantViolation(format!("failed to start server {id}: {cause}"))
+        };
         let raft = Config {
             election_ticks_fixed: Some(15 + usize::try_from(context.random.below(15)).unwrap_or(0)),
             trailing_entries: 20,
-            keep_entries: 150,
-            follower_silent_ms: 1500,
+            max_retained_entries: 150,
+            follower_timeout_ms: 1500,
             snapshot_retry_ms: 500,
             read_timeout_ms: 2000,
-            ..Config::new(RaftId(id), self.life)
+            ..Config::new(RaftId(id), self.incarnation)
         };
-        let begin = match self.copy.open().map_err(|error| failed(&error))? {
-            Some((state, roster, installed)) => Begin {
+        let initial = match self.checkpoint.open().map_err(|error| start_failed(&error))? {
+            Some((state, membership, installed)) => InitialState {
                 raft,
                 state,
-                roster,
+                membership,
                 installed,
-                shown: self.shown.recalled(),
+                read_watermark: self.watermark.after_restart(),
             },
-            None if self.founds => {
-                let begin = Begin::founding(raft, self.others.clone());
-                self.copy.found(&begin.state, &begin.roster);
-                begin
+            None if self.is_initial_member => {
+                let initial = InitialState::bootstrap(raft, self.peers.clone());
+                self.checkpoint.bootstrap(&initial.state, &initial.membership);
+                initial
             }
-            None => Begin {
+            None => InitialState {
                 raft,
                 state: State::default(),
-                roster: Roster::joining(self.others.clone()),
+                membership: ClusterMembership::joining(self.peers.clone()),
                 installed: true,
-                shown: Shown::default(),
+                read_watermark: ReadWatermark::default(),
             },
         };
-        let applied = begin.state.applied().0;
-        let notes = Notes::default();
-        let log = Noted::open(&self.disk, &notes).map_err(|error| failed(&error))?;
-        let options = Options {
+        let applied = initial.state.applied().0;
+        let log_events = LogEvents::default();
+        let log = RecordingLog::open(&self.disk, &log_events).map_err(|error| start_failed(&error))?;
+        let options = NodeOptions {
             identity: identity(id),
             raft_id: RaftId(id),
-            limit_watches: SLEEPERS_MAX,
-            staging: PathBuf::new(),
+            limit_watches: BLOCKING_QUERIES_MAX,
+            staging_dir: PathBuf::new(),
         };
-        let wire = Arc::new(Wire::new(self.life, self.reads));
-        let link = Arc::clone(&wire);
-        let played = Played::start(options, link, self.percent, begin, log, self.copy.clone());
-        let played = played.map_err(|error| failed(&error))?;
-        played.node().configure_autopilot(Autopilot {
-            server_stabilization_time: STABLE,
-            ..Autopilot::default()
+        let transport = Arc::new(SimTransport::new(self.incarnation, self.max_version));
+        let link = Arc::clone(&transport);
+        let sim_node = SimNode::start(
+            options,
+            link,
+            self.clock_percent,
+            initial,
+            log,
+            self.checkpoint.clone(),
+        );
+        let sim_node = sim_node.map_err(|error| start_failed(&error))?;
+        sim_node.node().configure_autopilot(AutopilotConfig {
+            server_stabilization_time: STABILIZATION_TIME,
+            ..AutopilotConfig::default()
         });
         self.process = Some(Process {
-            played,
+            sim_node,
             tasks: Tasks::default(),
-            wire,
-            notes,
-            turn_at: NEVER,
-            polls: false,
+            transport,
+            log_events,
+            next_step_at: NEVER,
+            is_poll_scheduled: false,
             applied,
             seen: [0; 3],
         });
         let pause = 200_000 + context.random.below(1_500_000);
-        context.later(Inner::Checkpoint, pause);
-        self.settle(context)
+        context.schedule(ServerEvent::Checkpoint, pause);
+        self.after_step(context)
     }
 
     /// Handles one event in this server.
-    pub(crate) fn handle(&mut self, inner: Inner, context: &mut Context<'_>) -> Checked {
+    pub(crate) fn handle(&mut self, event: ServerEvent, context: &mut SimContext<'_>) -> CheckResult {
         let Some(process) = &mut self.process else {
             return Ok(());
         };
-        match inner {
+        match event {
             // An earlier step has rescheduled the next one, so this event is obsolete.
-            Inner::Turn if context.now < process.turn_at => return Ok(()),
-            Inner::Turn => {
-                process.turn_at = NEVER;
-                let is_quick = context.now >= self.slow_until && context.random.below(3) > 0;
-                process.played.turn(context.random.below(3) == 0, is_quick);
+            ServerEvent::RaftStep if context.now < process.next_step_at => return Ok(()),
+            ServerEvent::RaftStep => {
+                process.next_step_at = NEVER;
+                let is_disk_fast = context.now >= self.slow_until && context.random.below(3) > 0;
+                process.sim_node.step(context.random.below(3) == 0, is_disk_fast);
             }
-            Inner::Written => process.played.written(),
-            Inner::Applied => process.played.applied(),
-            Inner::Checkpoint => {
+            ServerEvent::LogWritten => process.sim_node.finish_log_write(),
+            ServerEvent::Applied => process.sim_node.finish_apply(),
+            ServerEvent::Checkpoint => {
                 let pause = 200_000 + context.random.below(1_500_000);
-                context.later(Inner::Checkpoint, pause);
-                process.played.checkpoint();
-                self.shown = process.played.shown();
+                context.schedule(ServerEvent::Checkpoint, pause);
+                process.sim_node.checkpoint();
+                self.watermark = process.sim_node.read_watermark();
             }
-            Inner::Poll => {
-                process.polls = false;
+            ServerEvent::PollTasks => {
+                process.is_poll_scheduled = false;
                 process.tasks.poll();
             }
-            Inner::Sent(view) => {
-                context.counts.snapshots += 1;
-                process.played.sent_rows(view);
+            ServerEvent::SnapshotSent(view) => {
+                context.stats.snapshots += 1;
+                process.sim_node.snapshot_sent(view);
             }
-            Inner::Packet { from, reads, body } => {
-                if let Some(reads) = reads {
-                    process.wire.heard(from, reads);
+            ServerEvent::Packet {
+                from,
+                max_version,
+                body,
+            } => {
+                if let Some(max_version) = max_version {
+                    process.transport.record_contact(from, max_version);
                 }
-                process.take(from, body, context);
+                process.receive(from, body, context);
             }
         }
-        self.settle(context)
+        self.after_step(context)
     }
 
     /// Starts serving a client request.
     pub(crate) fn request(
         &mut self,
         client: usize,
-        call: u64,
+        request_id: u64,
         request: Request,
-        context: &mut Context<'_>,
-    ) -> Checked {
+        context: &mut SimContext<'_>,
+    ) -> CheckResult {
         if let Some(process) = &mut self.process {
-            let node = process.played.node().clone();
-            process.tasks.serve(node, client, call, request);
+            let node = process.sim_node.node().clone();
+            process.tasks.serve(node, client, request_id, request);
         }
-        self.settle(context)
+        self.after_step(context)
     }
 
     /// Cancels a request whose client has disconnected.
-    pub(crate) fn hang_up(&mut self, client: usize, call: u64) {
+    pub(crate) fn cancel_request(&mut self, client: usize, request_id: u64) {
         if let Some(process) = &mut self.process {
-            process.tasks.hang_up(client, call);
+            process.tasks.cancel_request(client, request_id);
         }
     }
 
     /// Runs after every step: checks the invariants, emits outgoing messages and replies, and schedules
     /// follow-up work.
-    pub(crate) fn settle(&mut self, context: &mut Context<'_>) -> Checked {
-        self.note_log(context)?;
-        self.note_state(context)?;
+    pub(crate) fn after_step(&mut self, context: &mut SimContext<'_>) -> CheckResult {
+        self.check_log(context)?;
+        self.check_state(context)?;
         let slow = (context.now < self.slow_until).then_some(self.slow_sync);
         let Some(process) = &mut self.process else {
             return Ok(());
         };
-        for task in process.wire.take_tasks() {
+        for task in process.transport.take_tasks() {
             process.tasks.add(task);
         }
-        let out = process.wire.take_out().into_iter();
-        context.acts.extend(out.map(|(to, body)| Act::Send { to, body }));
-        for served in process.tasks.take_served() {
-            served.count(context.counts);
-            let (client, call, reply) = (served.client, served.call, served.reply);
-            context.acts.push(Act::Answer { client, call, reply });
+        let out = process.transport.take_outgoing().into_iter();
+        context
+            .actions
+            .extend(out.map(|(to, body)| ServerAction::Send { to, body }));
+        for completed in process.tasks.take_completed() {
+            completed.count(context.stats);
+            let (client, request_id, reply) = (completed.client, completed.request_id, completed.reply);
+            context.actions.push(ServerAction::Reply {
+                client,
+                request_id,
+                reply,
+            });
         }
-        if process.played.begin_writing() {
+        if process.sim_node.start_log_write() {
             let sync = slow.unwrap_or_else(|| 100 + context.random.below(1_500));
-            context.later(Inner::Written, sync);
+            context.schedule(ServerEvent::LogWritten, sync);
         }
-        if process.played.begin_applying() {
+        if process.sim_node.start_apply() {
             let time = match context.random.below(200) {
                 0 => context.random.below(300_000),
                 _ => 20 + context.random.below(300),
             };
-            context.later(Inner::Applied, time);
+            context.schedule(ServerEvent::Applied, time);
         }
-        process.wake(context);
+        process.schedule_work(context);
         Ok(())
     }
 
     /// Checks the entries that were appended to the log since the last step.
-    fn note_log(&mut self, context: &mut Context<'_>) -> Checked {
+    fn check_log(&mut self, context: &mut SimContext<'_>) -> CheckResult {
         let Some(process) = &self.process else {
             return Ok(());
         };
-        for note in process.notes.lock().drain(..) {
-            let entry = match note {
-                Note::Reset => {
+        for log_event in process.log_events.lock().drain(..) {
+            let entry = match log_event {
+                LogEvent::Reset => {
                     self.entries.clear();
                     continue;
                 }
-                Note::Entry(entry) => entry,
+                LogEvent::Entry(entry) => entry,
             };
-            if self.reads < LEVEL_MAX && entry.kind == EntryKind::Normal {
+            if self.max_version < CLUSTER_VERSION_MAX && entry.kind == EntryKind::Normal {
                 let command = Command::from_entry_bytes(entry.data.clone()).ok().flatten();
-                let level = command.map_or(0, |command| command.level());
-                ensure(level <= self.reads, || {
+                let required_version = command.map_or(0, |command| command.min_cluster_version());
+                ensure(required_version <= self.max_version, || {
                     format!(
                         "server {} received entry {}, which its build cannot decode",
                         self.id, entry.index
@@ -441,10 +480,10 @@ impl Server {
             let before = self.entries.last_key_value();
             let before = before.filter(|(index, _)| index.0 + 1 == entry.index.0);
             let before = before.map(|(_, entry)| entry.term);
-            let digest = crc32c::crc32c(&entry.data);
+            let checksum = crc32c::crc32c(&entry.data);
             context
                 .raft
-                .appends(self.id, (entry.index, entry.term), digest, before)?;
+                .check_append(self.id, (entry.index, entry.term), checksum, before)?;
             self.entries.insert(entry.index, entry);
         }
         while self.entries.len() > 1000 {
@@ -454,17 +493,17 @@ impl Server {
     }
 
     /// Checks the published state if the applied index has changed.
-    fn note_state(&mut self, context: &mut Context<'_>) -> Checked {
+    fn check_state(&mut self, context: &mut SimContext<'_>) -> CheckResult {
         let Some(process) = &mut self.process else {
             return Ok(());
         };
-        let view = Arc::clone(&process.played.node().view());
+        let view = Arc::clone(&process.sim_node.node().view());
         let applied = view.applied().0;
         if applied != process.applied {
             process.applied = applied;
-            Model::follow(context, self.id, &self.entries, &view)?;
-            process.indexes_only_grow(self.id, &view)?;
-            process.tasks.nobody_sleeps_on(self.id, &view)?;
+            ReferenceModel::check_server(context, self.id, &self.entries, &view)?;
+            process.check_monotonic_indexes(self.id, &view)?;
+            process.tasks.check_no_missed_wakeups(self.id, &view)?;
         }
         Ok(())
     }
@@ -474,7 +513,7 @@ impl Server {
         if let (None, Some(status)) = (&self.backup, self.status()) {
             self.backup = Some(Backup {
                 disk: self.disk.image(),
-                copy: self.copy.image(),
+                checkpoint: self.checkpoint.image(),
                 entries: self.entries.clone(),
                 last: LogPosition {
                     index: status.last,
@@ -490,22 +529,24 @@ impl Server {
         if let Some(backup) = self.backup.take() {
             Backup {
                 disk: self.disk,
-                copy: self.copy,
+                checkpoint: self.checkpoint,
                 entries: self.entries,
                 ..
             } = backup;
-            self.shown = Shown::default();
+            self.watermark = ReadWatermark::default();
         }
     }
 
     /// Returns whether this server has persisted that `member` acknowledged a log position beyond `than`.
-    pub(crate) fn knows_of_more(&self, member: u64, than: LogPosition) -> bool {
-        self.shown.acknowledged().is_beyond(RaftId(member), than)
+    pub(crate) fn has_seen_ack_beyond(&self, member: u64, than: LogPosition) -> bool {
+        self.watermark
+            .acknowledged()
+            .has_acked_beyond(RaftId(member), than)
     }
 
     /// Returns the Raft status, or `None` if the process is not running.
     pub(crate) fn status(&self) -> Option<Status> {
-        self.process.as_ref().map(|process| process.played.status())
+        self.process.as_ref().map(|process| process.sim_node.status())
     }
 
     /// Returns the published state, or `None` if the process is not running.
@@ -518,7 +559,7 @@ impl Server {
     pub(crate) fn has_lease(&self) -> bool {
         self.process
             .as_ref()
-            .is_some_and(|process| process.played.has_lease())
+            .is_some_and(|process| process.sim_node.has_lease())
     }
 
     /// Kills the process. With `power_loss`, unsynced disk writes can be lost too. Returns the (client,
@@ -527,58 +568,60 @@ impl Server {
     /// # Errors
     ///
     /// Returns a violation if the log cannot be written.
-    pub(crate) fn die(
+    pub(crate) fn crash(
         &mut self,
-        power: bool,
-        context: &mut Context<'_>,
-    ) -> Result<Vec<(usize, u64)>, Breach> {
+        power_loss: bool,
+        context: &mut SimContext<'_>,
+    ) -> Result<Vec<(usize, u64)>, InvariantViolation> {
         self.paused = false;
-        self.stash.clear();
+        self.deferred.clear();
         let Some(process) = self.process.take() else {
             return Ok(Vec::new());
         };
-        context.counts.crashes += 1;
-        let shown = process.played.shown();
-        let callers = process.tasks.callers();
-        let written = process.played.die();
-        written.map_err(|error| Breach(format!("failed to write the Raft log during a crash: {error}")))?;
-        for note in process.notes.lock().drain(..) {
-            if let Note::Entry(entry) = note {
+        context.stats.crashes += 1;
+        let watermark = process.sim_node.read_watermark();
+        let in_flight = process.tasks.in_flight();
+        let written = process.sim_node.crash();
+        written.map_err(|error| {
+            InvariantViolation(format!("failed to write the Raft log during a crash: {error}"))
+        })?;
+        for log_event in process.log_events.lock().drain(..) {
+            if let LogEvent::Entry(entry) = log_event {
                 self.entries.split_off(&entry.index);
                 self.entries.insert(entry.index, entry);
             }
         }
-        if power {
-            self.disk.crash(context.random.draw());
+        if power_loss {
+            self.disk.crash(context.random.next_u64());
         } else {
-            self.shown = shown;
+            self.watermark = watermark;
         }
-        Ok(callers)
+        Ok(in_flight)
     }
 }
 
 impl Process {
     pub(crate) fn node(&self) -> &Node {
-        self.played.node()
+        self.sim_node.node()
     }
 
     /// Submits a join request for `server` to this leader. If it fails, the operator retries later.
-    pub(crate) fn take_in(&mut self, server: ServerRow) {
-        let joined = self.played.take_in(server);
+    pub(crate) fn add_member(&mut self, server: ServerRow) {
+        let joined = self.sim_node.handle_join(server);
         self.tasks.add(joined);
     }
 
     /// Removes a server as an operator would. If this fails, the operator retries later.
-    pub(crate) fn take_out(&mut self, id: u64) {
-        let node = self.played.node().clone();
+    pub(crate) fn remove_member(&mut self, id: u64) {
+        let node = self.sim_node.node().clone();
         self.tasks.add(Box::pin(async move {
             let _ = node.remove_member(RaftId(id)).await;
         }));
     }
 
     /// Registers a service with a negative port, which cluster version 0 cannot decode.
-    pub(crate) fn register_below_0(&mut self) {
-        let node = self.played.node().clone();
+    pub(crate) fn register_negative_port(&mut self) {
+        let node = self.sim_node.node().clone();
         let register = Command::Register(Register {
             node: Some(NodeRow {
                 node: "web".to_owned(),
@@ -600,53 +643,60 @@ impl Process {
         }));
     }
 
-    fn take(&mut self, from: u64, body: Body, context: &mut Context<'_>) {
+    fn receive(&mut self, from: u64, body: PeerMessage, context: &mut SimContext<'_>) {
         match body {
-            Body::Raft(message) => self.played.hear(RaftId(from), message),
-            Body::Call { call, kind, body } => {
-                let (answer, wire) = (
-                    self.played.answer(RaftId(from), kind, body),
-                    Arc::clone(&self.wire),
+            PeerMessage::Raft(message) => self.sim_node.deliver_raft_message(RaftId(from), message),
+            PeerMessage::Rpc {
+                request_id,
+                kind,
+                body,
+            } => {
+                let (response, transport) = (
+                    self.sim_node.handle_rpc(RaftId(from), kind, body),
+                    Arc::clone(&self.transport),
                 );
                 self.tasks.add(Box::pin(async move {
-                    let answer = Some(answer.await);
-                    wire.send(from, Body::Answer { call, answer });
+                    let response = Some(response.await);
+                    transport.send(from, PeerMessage::Response { request_id, response });
                 }));
             }
-            Body::Fetch { call, head } => {
-                let answer = self.played.rows_for(RaftId(from), &head);
-                if let Some((view, _)) = answer {
-                    context.later(Inner::Sent(view), 1000);
+            PeerMessage::Fetch { request_id, head } => {
+                let response = self.sim_node.encode_snapshot(RaftId(from), &head);
+                if let Some((view, _)) = response {
+                    context.schedule(ServerEvent::SnapshotSent(view), 1000);
                 }
-                let answer = answer.map(|(_, rows)| rows.into());
-                self.wire.send(from, Body::Answer { call, answer });
+                let response = response.map(|(_, rows)| rows.into());
+                self.transport
+                    .send(from, PeerMessage::Response { request_id, response });
             }
-            Body::Answer { call, answer } => self.wire.answered(call, answer),
+            PeerMessage::Response { request_id, response } => self.transport.complete(request_id, response),
         }
     }
 
     /// Schedules the next task poll and the next Raft step, if either is due.
-    fn wake(&mut self, context: &mut Context<'_>) {
-        if !self.polls && self.tasks.are_woken() {
-            self.polls = true;
+    fn schedule_work(&mut self, context: &mut SimContext<'_>) {
+        if !self.is_poll_scheduled && self.tasks.has_woken() {
+            self.is_poll_scheduled = true;
             let soon = context.random.below(200);
-            context.later(Inner::Poll, soon);
+            context.schedule(ServerEvent::PollTasks, soon);
         }
-        let Some(at) = self.played.turns_at() else { return };
+        let Some(at) = self.sim_node.next_step_at() else {
+            return;
+        };
         let late = match context.random.below(200) {
             0 => context.random.below(30_000),
             _ => context.random.below(300),
         };
         let at = context.micros(at).max(context.now);
         // Keep the scheduled step unless it is more than 300 microseconds too late.
-        if self.turn_at == NEVER || at + 300 < self.turn_at {
-            self.turn_at = at + late;
-            context.later(Inner::Turn, self.turn_at - context.now);
+        if self.next_step_at == NEVER || at + 300 < self.next_step_at {
+            self.next_step_at = at + late;
+            context.schedule(ServerEvent::RaftStep, self.next_step_at - context.now);
         }
     }
 
     /// Checks that the indexes visible to clients never decrease while the process runs.
-    fn indexes_only_grow(&mut self, id: u64, state: &State) -> Checked {
+    fn check_monotonic_indexes(&mut self, id: u64, state: &State) -> CheckResult {
         let now = [
             state.applied().0.0,
             state.kv_table_index().0,

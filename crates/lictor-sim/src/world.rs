@@ -1,7 +1,7 @@
 //! The event loop of one simulation run. The seed determines every event, and all time is virtual.
 
-mod end;
 mod faults;
+mod recovery;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -9,22 +9,22 @@ use std::pin::pin;
 use std::task::{Context as Task, Waker};
 use std::time::{Duration, Instant};
 
-use lictor_proto::LEVEL_MAX;
+use lictor_proto::CLUSTER_VERSION_MAX;
 use lictor_raft::SplitMix;
 use slab::Slab;
 use tokio::runtime::Runtime;
 
-use crate::check::{Breach, Checked, Locks, Model, Queues, Raft};
-use crate::client::{Client, Histories, Surroundings};
-use crate::founding::found;
+use crate::bootstrap::simulate_bootstrap;
+use crate::check::{CheckResult, InvariantViolation, LockChecker, QueueChecker, RaftChecker, ReferenceModel};
+use crate::client::{Client, ClientContext, Histories};
 use crate::network::Network;
-use crate::request::{Body, Reply};
-use crate::server::{Act, Context, Counts, Inner, Micros, Server, member};
+use crate::request::{PeerMessage, Reply};
+use crate::server::{Micros, RunStats, ServerAction, ServerEvent, SimContext, SimServer, member};
 use faults::Operator;
 
 const SECOND: Micros = 1_000_000;
 /// Time after which a client gives up on a request.
-const PATIENCE: Micros = 2 * SECOND;
+const CLIENT_TIMEOUT: Micros = 2 * SECOND;
 
 /// A run that violated an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,14 +34,14 @@ pub struct Failure {
     /// The time of the violation, in microseconds since the start of the run.
     pub at: u64,
     /// The violated invariant.
-    pub breach: Breach,
+    pub violation: InvariantViolation,
 }
 
 /// The summary of a run without violations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Report {
     /// The event counters of the run.
-    pub counts: Counts,
+    pub stats: RunStats,
     /// Number of keys whose history was too complex for the linearizability checker to decide.
     pub undecided: u64,
     /// A checksum of the event schedule. It is identical for all runs of one seed.
@@ -52,38 +52,38 @@ pub struct Report {
 enum Event {
     Server {
         id: u64,
-        life: u64,
-        inner: Inner,
+        incarnation: u64,
+        server_event: ServerEvent,
     },
     Arrival {
         from: u64,
         to: u64,
-        body: Body,
+        body: PeerMessage,
     },
     Start(u64),
     Resume {
         id: u64,
-        life: u64,
+        incarnation: u64,
     },
     Client(usize),
-    GiveUp {
+    ClientTimeout {
         client: usize,
-        call: u64,
+        request_id: u64,
     },
     Fault,
     /// Partitions a follower from the leader.
-    CutOff {
+    PartitionFollower {
         leader: u64,
-        tempted: u64,
+        challenger: u64,
     },
     /// Restarts a voter that is still in contact with the leader, and partitions it from the leader.
-    RestartApart {
+    RestartPartitioned {
         leader: u64,
         voter: u64,
     },
     Operate,
     Heal,
-    Look,
+    CheckRecovery,
 }
 
 /// The complete state of a simulation run.
@@ -91,22 +91,22 @@ pub(crate) struct World {
     now: Micros,
     epoch: Instant,
     /// Logical clock that orders simultaneous events and all client operations.
-    moment: u64,
+    sequence: u64,
     /// The scheduled events as (due time, sequence number, key in `events`).
     queue: BinaryHeap<Reverse<(Micros, u64, usize)>>,
     events: Slab<Event>,
     random: SplitMix,
-    servers: BTreeMap<u64, Server>,
+    servers: BTreeMap<u64, SimServer>,
     network: Network,
     clients: Vec<Client>,
     /// The ID of each client's in-flight request.
-    calls: Vec<Option<u64>>,
+    in_flight: Vec<Option<u64>>,
     histories: Histories,
-    raft: Raft,
-    model: Model,
-    locks: Locks,
-    queues: Queues,
-    counts: Counts,
+    raft: RaftChecker,
+    model: ReferenceModel,
+    locks: LockChecker,
+    queues: QueueChecker,
+    stats: RunStats,
     operator: Operator,
     /// Clients send no requests before this time.
     quiet_until: Micros,
@@ -129,20 +129,20 @@ pub fn run(seed: u64, verbose: bool) -> Result<Report, Failure> {
     let runtime = runtime.map_err(|error| Failure {
         seed,
         at: 0,
-        breach: Breach(format!("failed to build the tokio runtime: {error}")),
+        violation: InvariantViolation(format!("failed to build the tokio runtime: {error}")),
     })?;
     let _context = runtime.enter();
     let mut world = World::new(seed, verbose);
-    let outcome = world.live(&runtime);
-    let failure = |breach| Failure {
+    let outcome = world.run_events(&runtime);
+    let failure = |violation| Failure {
         seed,
         at: world.now,
-        breach,
+        violation,
     };
     let undecided = outcome.map_err(failure)?;
-    runtime.block_on(found(seed)).map_err(failure)?;
+    runtime.block_on(simulate_bootstrap(seed)).map_err(failure)?;
     Ok(Report {
-        counts: world.counts,
+        stats: world.stats,
         undecided,
         digest: world.digest,
     })
@@ -153,28 +153,42 @@ impl World {
         let mut random = SplitMix(seed);
         let size = [3, 3, 3, 5][usize::try_from(random.below(4)).unwrap_or(0)];
         // Some clusters start at cluster version 0 and are upgraded during the run.
-        let reads = if random.below(3) == 0 { 0 } else { LEVEL_MAX };
-        let members: Vec<_> = (1..=size).map(|id| member(id, reads)).collect();
-        let found = |id| Server::new(id, clock(&mut random), reads, members.clone(), true);
-        let servers: BTreeMap<u64, Server> =
-            (1..=size).map(found).map(|server| (server.id, server)).collect();
+        let max_version = if random.below(3) == 0 {
+            0
+        } else {
+            CLUSTER_VERSION_MAX
+        };
+        let members: Vec<_> = (1..=size).map(|id| member(id, max_version)).collect();
+        let initial_member = |id| {
+            SimServer::new(
+                id,
+                random_clock_rate(&mut random),
+                max_version,
+                members.clone(),
+                true,
+            )
+        };
+        let servers: BTreeMap<u64, SimServer> = (1..=size)
+            .map(initial_member)
+            .map(|server| (server.id, server))
+            .collect();
         let clients = 6 + usize::try_from(random.below(5)).unwrap_or(0);
         let mut world = Self {
             now: 0,
             epoch: tokio::time::Instant::now().into_std(),
-            moment: 0,
+            sequence: 0,
             queue: BinaryHeap::new(),
             events: Slab::new(),
             servers,
             network: Network::default(),
             clients: (0..clients).map(Client::new).collect(),
-            calls: vec![None; clients],
+            in_flight: vec![None; clients],
             histories: Histories::default(),
-            raft: Raft::default(),
-            model: Model::default(),
-            locks: Locks::default(),
-            queues: Queues::default(),
-            counts: Counts::default(),
+            raft: RaftChecker::default(),
+            model: ReferenceModel::default(),
+            locks: LockChecker::default(),
+            queues: QueueChecker::default(),
+            stats: RunStats::default(),
             operator: Operator::default(),
             quiet_until: 0,
             heals_at: (5 + random.below(10)) * SECOND,
@@ -200,24 +214,24 @@ impl World {
 
     /// Processes events until the run ends, then runs the final checks. Returns the number of undecided
     /// histories.
-    fn live(&mut self, runtime: &Runtime) -> Result<u64, Breach> {
+    fn run_events(&mut self, runtime: &Runtime) -> Result<u64, InvariantViolation> {
         while !self.done {
-            let Some(Reverse((at, moment, place))) = self.queue.pop() else {
-                return Err(Breach(
+            let Some(Reverse((at, sequence, key))) = self.queue.pop() else {
+                return Err(InvariantViolation(
                     "the event queue became empty before the run finished".to_owned(),
                 ));
             };
-            self.move_on(at, runtime);
+            self.advance_time(at, runtime);
             self.digest = crc32c::crc32c_append(self.digest, &at.to_le_bytes());
-            self.digest = crc32c::crc32c_append(self.digest, &moment.to_le_bytes());
-            let event = self.events.remove(place);
-            self.happen(event)?;
+            self.digest = crc32c::crc32c_append(self.digest, &sequence.to_le_bytes());
+            let event = self.events.remove(key);
+            self.handle_event(event)?;
         }
         self.final_checks()
     }
 
     /// Advances virtual time to `to`.
-    fn move_on(&mut self, to: Micros, runtime: &Runtime) {
+    fn advance_time(&mut self, to: Micros, runtime: &Runtime) {
         let from = std::mem::replace(&mut self.now, to);
         if to > from {
             // The first poll advances the clock, so the future does not have to complete.
@@ -231,96 +245,122 @@ impl World {
     }
 
     fn schedule(&mut self, after: Micros, event: Event) {
-        self.moment += 1;
-        let (at, moment) = (self.now + after, self.moment);
-        self.queue.push(Reverse((at, moment, self.events.insert(event))));
+        self.sequence += 1;
+        let (at, sequence) = (self.now + after, self.sequence);
+        self.queue
+            .push(Reverse((at, sequence, self.events.insert(event))));
     }
 
-    fn say(&self, what: impl FnOnce() -> String) {
+    fn trace(&self, message: impl FnOnce() -> String) {
         if self.verbose {
-            eprintln!("{:>7}.{:03} ms  {}", self.now / 1000, self.now % 1000, what());
+            eprintln!("{:>7}.{:03} ms  {}", self.now / 1000, self.now % 1000, message());
         }
     }
 
-    fn happen(&mut self, event: Event) -> Checked {
+    fn handle_event(&mut self, event: Event) -> CheckResult {
         match event {
-            Event::Server { id, life, inner } => self.in_server(id, life, inner),
+            Event::Server {
+                id,
+                incarnation,
+                server_event,
+            } => self.deliver(id, incarnation, server_event),
             Event::Arrival { from, to, body } => {
-                let runs = self.servers.get(&to).filter(|server| server.process.is_some());
-                let reads = self.servers.get(&from).map(|server| server.reads);
-                match runs.map(|server| server.life) {
-                    Some(life) if !self.network.is_cut(from, to) => {
-                        self.in_server(to, life, Inner::Packet { from, reads, body })
-                    }
-                    _ => self.unreachable(from, to, &body),
+                let running = self.servers.get(&to).filter(|server| server.process.is_some());
+                let max_version = self.servers.get(&from).map(|server| server.max_version);
+                match running.map(|server| server.incarnation) {
+                    Some(incarnation) if !self.network.is_blocked(from, to) => self.deliver(
+                        to,
+                        incarnation,
+                        ServerEvent::Packet {
+                            from,
+                            max_version,
+                            body,
+                        },
+                    ),
+                    _ => self.fail_rpc(from, to, &body),
                 }
             }
             Event::Start(id) => self.start(id),
-            Event::Resume { id, life } => self.resume(id, life),
-            Event::Client(client) => self.client_asks(client),
-            Event::GiveUp { client, call } => {
+            Event::Resume { id, incarnation } => self.resume(id, incarnation),
+            Event::Client(client) => self.send_client_request(client),
+            Event::ClientTimeout { client, request_id } => {
                 for server in self.servers.values_mut().filter(|server| !server.paused) {
-                    server.hang_up(client, call);
+                    server.cancel_request(client, request_id);
                 }
-                self.answer(client, call, &Reply::Unknown)
+                self.deliver_reply(client, request_id, &Reply::Unknown)
             }
             Event::Fault => self.fault(),
-            Event::CutOff { .. } if self.healed => Ok(()),
-            Event::CutOff { leader, tempted } => {
+            Event::PartitionFollower { .. } if self.healed => Ok(()),
+            Event::PartitionFollower { leader, challenger } => {
                 self.network.reconnect();
-                self.network.cut(leader, tempted);
-                self.network.cut(tempted, leader);
+                self.network.block(leader, challenger);
+                self.network.block(challenger, leader);
                 Ok(())
             }
-            Event::RestartApart { leader, voter } => self.restart_apart(leader, voter),
+            Event::RestartPartitioned { leader, voter } => self.restart_partitioned(leader, voter),
             Event::Operate => self.operate(),
             Event::Heal => {
                 self.heal();
                 Ok(())
             }
-            Event::Look => self.look(),
+            Event::CheckRecovery => self.check_recovery(),
         }
     }
 
-    fn in_server(&mut self, id: u64, life: u64, inner: Inner) -> Checked {
-        let Some(server) = self.servers.get_mut(&id).filter(|server| server.life == life) else {
+    fn deliver(&mut self, id: u64, incarnation: u64, server_event: ServerEvent) -> CheckResult {
+        let Some(server) = self
+            .servers
+            .get_mut(&id)
+            .filter(|server| server.incarnation == incarnation)
+        else {
             return Ok(());
         };
         if server.paused {
-            server.stash.push(inner);
+            server.deferred.push(server_event);
             return Ok(());
         }
-        let is_turn = matches!(inner, Inner::Turn);
-        let leads = self.with(id, |server, context| {
-            server.handle(inner, context)?;
-            Ok(is_turn && server.status().is_some_and(|status| status.is_leader))
+        let is_raft_step = matches!(server_event, ServerEvent::RaftStep);
+        let is_leader = self.with_server(id, |server, context| {
+            server.handle(server_event, context)?;
+            Ok(is_raft_step && server.status().is_some_and(|status| status.is_leader))
         })?;
         // Leadership and leases are gained only in a Raft step of the leader, so check them only then.
-        if leads { self.check_leases() } else { Ok(()) }
+        if is_leader { self.check_leases() } else { Ok(()) }
     }
 
     /// Fails an RPC to an unreachable server, so that the caller gets an error.
-    fn unreachable(&mut self, from: u64, to: u64, body: &Body) -> Checked {
-        let (Body::Call { call, .. } | Body::Fetch { call, .. }) = *body else {
+    fn fail_rpc(&mut self, from: u64, to: u64, body: &PeerMessage) -> CheckResult {
+        let (PeerMessage::Rpc { request_id, .. } | PeerMessage::Fetch { request_id, .. }) = *body else {
             return Ok(());
         };
-        let life = self.servers.get(&from).map_or(0, |server| server.life);
-        let body = Body::Answer { call, answer: None };
-        let (from, server, reads) = (to, from, None);
-        self.in_server(server, life, Inner::Packet { from, reads, body })
+        let incarnation = self.servers.get(&from).map_or(0, |server| server.incarnation);
+        let body = PeerMessage::Response {
+            request_id,
+            response: None,
+        };
+        let (from, server, max_version) = (to, from, None);
+        self.deliver(
+            server,
+            incarnation,
+            ServerEvent::Packet {
+                from,
+                max_version,
+                body,
+            },
+        )
     }
 
     /// Runs `work` on a server and carries out the actions that it requests.
-    fn with<T>(
+    fn with_server<T>(
         &mut self,
         id: u64,
-        work: impl FnOnce(&mut Server, &mut Context<'_>) -> Result<T, Breach>,
-    ) -> Result<T, Breach> {
-        let mut acts = Vec::new();
+        work: impl FnOnce(&mut SimServer, &mut SimContext<'_>) -> Result<T, InvariantViolation>,
+    ) -> Result<T, InvariantViolation> {
+        let mut actions = Vec::new();
         let Some(server) = self.servers.get_mut(&id) else {
-            return Err(Breach(format!("server {id} does not exist")));
+            return Err(InvariantViolation(format!("server {id} does not exist")));
         };
-        let mut context = Context {
+        let mut context = SimContext {
             now: self.now,
             epoch: self.epoch,
             random: &mut self.random,
@@ -328,17 +368,31 @@ impl World {
             model: &mut self.model,
             locks: &mut self.locks,
             queues: &mut self.queues,
-            counts: &mut self.counts,
-            acts: &mut acts,
+            stats: &mut self.stats,
+            actions: &mut actions,
         };
         let done = work(server, &mut context)?;
-        let life = server.life;
-        for act in acts {
-            match act {
-                Act::Later { after, inner } => self.schedule(after, Event::Server { id, life, inner }),
-                Act::Answer { client, call, reply } => self.answer(client, call, &reply)?,
-                Act::Send { to, body } => {
-                    for after in self.network.arrivals(&body, &mut self.random) {
+        let incarnation = server.incarnation;
+        for action in actions {
+            match action {
+                ServerAction::Schedule {
+                    after,
+                    event: server_event,
+                } => self.schedule(
+                    after,
+                    Event::Server {
+                        id,
+                        incarnation,
+                        server_event,
+                    },
+                ),
+                ServerAction::Reply {
+                    client,
+                    request_id,
+                    reply,
+                } => self.deliver_reply(client, request_id, &reply)?,
+                ServerAction::Send { to, body } => {
+                    for after in self.network.delivery_delays(&body, &mut self.random) {
                         let body = body.clone();
                         self.schedule(after, Event::Arrival { from: id, to, body });
                     }
@@ -348,7 +402,7 @@ impl World {
         Ok(done)
     }
 
-    fn start(&mut self, id: u64) -> Checked {
+    fn start(&mut self, id: u64) -> CheckResult {
         if self
             .servers
             .get(&id)
@@ -356,36 +410,42 @@ impl World {
         {
             return Ok(());
         }
-        self.say(|| format!("starting server {id}"));
-        self.with(id, Server::start)
+        self.trace(|| format!("starting server {id}"));
+        self.with_server(id, SimServer::start)
     }
 
     /// Resumes a paused process and delivers all its deferred events at once.
-    fn resume(&mut self, id: u64, life: u64) -> Checked {
-        let Some(server) = self.servers.get_mut(&id).filter(|server| server.life == life) else {
+    fn resume(&mut self, id: u64, incarnation: u64) -> CheckResult {
+        let Some(server) = self
+            .servers
+            .get_mut(&id)
+            .filter(|server| server.incarnation == incarnation)
+        else {
             return Ok(());
         };
         if !server.paused {
             return Ok(());
         }
         server.paused = false;
-        let stash = std::mem::take(&mut server.stash);
-        self.say(|| format!("resuming server {id}"));
-        for inner in stash {
-            self.in_server(id, life, inner)?;
+        let deferred = std::mem::take(&mut server.deferred);
+        self.trace(|| format!("resuming server {id}"));
+        for server_event in deferred {
+            self.deliver(id, incarnation, server_event)?;
         }
         Ok(())
     }
 
     /// Kills a process. Its in-flight client requests end with an unknown outcome.
-    fn kill(&mut self, id: u64, power: bool) -> Checked {
-        for (client, call) in self.with(id, |server, context| server.die(power, context))? {
-            self.answer(client, call, &Reply::Unknown)?;
+    fn kill(&mut self, id: u64, power_loss: bool) -> CheckResult {
+        for (client, request_id) in
+            self.with_server(id, |server, context| server.crash(power_loss, context))?
+        {
+            self.deliver_reply(client, request_id, &Reply::Unknown)?;
         }
         Ok(())
     }
 
-    fn client_asks(&mut self, client: usize) -> Checked {
+    fn send_client_request(&mut self, client: usize) -> CheckResult {
         if self.healed && self.now > self.heals_at + 2 * SECOND {
             return Ok(());
         }
@@ -394,80 +454,83 @@ impl World {
             self.schedule(after, Event::Client(client));
             return Ok(());
         }
-        self.moment += 1;
-        let call = self.moment;
-        let mut around = Surroundings {
+        self.sequence += 1;
+        let request_id = self.sequence;
+        let mut client_context = ClientContext {
             now_ms: self.now / 1000,
-            moment: call,
+            sequence: request_id,
             random: &mut self.random,
             histories: &mut self.histories,
             locks: &mut self.locks,
             queues: &mut self.queues,
         };
-        let Some(request) = self.clients[client].ask(&mut around) else {
+        let Some(request) = self.clients[client].next_request(&mut client_context) else {
             self.schedule(50_000, Event::Client(client));
             return Ok(());
         };
-        self.calls[client] = Some(call);
-        self.schedule(PATIENCE, Event::GiveUp { client, call });
+        self.in_flight[client] = Some(request_id);
+        self.schedule(CLIENT_TIMEOUT, Event::ClientTimeout { client, request_id });
         let at = self.random.below(self.servers.len() as u64);
         let server = self.servers.values().nth(usize::try_from(at).unwrap_or(0));
-        let Some((id, runs, paused)) =
+        let Some((id, running, paused)) =
             server.map(|server| (server.id, server.process.is_some(), server.paused))
         else {
-            return self.answer(client, call, &Reply::Refused);
+            return self.deliver_reply(client, request_id, &Reply::Rejected);
         };
-        if !runs {
-            return self.answer(client, call, &Reply::Refused);
+        if !running {
+            return self.deliver_reply(client, request_id, &Reply::Rejected);
         }
         if paused {
             // A paused server does not accept the request, so the client times out.
             return Ok(());
         }
-        self.with(id, |server, context| {
-            server.request(client, call, request, context)
+        self.with_server(id, |server, context| {
+            server.request(client, request_id, request, context)
         })
     }
 
-    fn answer(&mut self, client: usize, call: u64, reply: &Reply) -> Checked {
-        if self.calls[client].take_if(|waits| *waits == call).is_none() {
+    fn deliver_reply(&mut self, client: usize, request_id: u64, reply: &Reply) -> CheckResult {
+        if self.in_flight[client]
+            .take_if(|pending| *pending == request_id)
+            .is_none()
+        {
             return Ok(());
         }
-        if !matches!(reply, Reply::Unknown | Reply::Refused) {
-            self.counts.answered += 1;
+        if !matches!(reply, Reply::Unknown | Reply::Rejected) {
+            self.stats.requests_completed += 1;
         }
-        self.moment += 1;
-        let mut around = Surroundings {
+        self.sequence += 1;
+        let mut client_context = ClientContext {
             now_ms: self.now / 1000,
-            moment: self.moment,
+            sequence: self.sequence,
             random: &mut self.random,
             histories: &mut self.histories,
             locks: &mut self.locks,
             queues: &mut self.queues,
         };
-        self.clients[client].hear(reply, &mut around)?;
+        self.clients[client].on_reply(reply, &mut client_context)?;
         let pause = match reply {
-            Reply::Refused => 20_000 + self.random.below(50_000),
+            Reply::Rejected => 20_000 + self.random.below(50_000),
             _ => self.random.below(30_000),
         };
         self.schedule(pause, Event::Client(client));
         Ok(())
     }
 
-    fn check_leases(&mut self) -> Checked {
+    fn check_leases(&mut self) -> CheckResult {
         let members = self.servers.values().filter_map(|server| {
             let status = server.status()?;
             Some((server.id, status.term, status.is_leader, server.has_lease()))
         });
         let members: Vec<_> = members.collect();
         for (id, term, _, _) in members.iter().filter(|member| member.2) {
-            self.counts.reigns += u64::from(self.raft.leads(*id, *term)?);
+            self.stats.elections += u64::from(self.raft.check_leader(*id, *term)?);
         }
-        Raft::leases(&members)
+        RaftChecker::check_leases(&members)
     }
 }
 
 /// Returns a random clock rate between 95 and 105 percent.
-fn clock(random: &mut SplitMix) -> u32 {
+fn random_clock_rate(random: &mut SplitMix) -> u32 {
     95 + u32::try_from(random.below(11)).unwrap_or(0)
 }

@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use lictor_proto::v1::{KvDeleteTree, KvSet, KvTxnOp, KvVerb, Txn, TxnOp, txn_op};
 use lictor_proto::{Command, LogIndex, Term};
-use lictor_state::snapshot::{self, Receiver};
+use lictor_state::snapshot::{self, SnapshotLoader};
 use lictor_state::{Effects, Loader, State};
 
 const VALUE: [u8; 100] = [b'v'; 100];
@@ -26,13 +26,13 @@ fn main() {
     println!("{keys} keys of 12 bytes, values of 100 bytes\n");
     let start_kib = resident_kib();
 
-    let mut at = 0;
-    let mut out = Effects::default();
+    let mut log_index = 0;
+    let mut effects = Effects::default();
     let mut state = State::default();
     time("set, sequential keys, no snapshots", keys, || {
         for number in 0..keys {
-            state.apply(next(&mut at), Term(1), &set(number), &mut out);
-            out.clear();
+            state.apply(next(&mut log_index), Term(1), &set(number), &mut effects);
+            effects.clear();
         }
     });
     println!(
@@ -41,22 +41,22 @@ fn main() {
         (resident_kib() - start_kib) / 1024
     );
 
-    reads(&state, keys);
-    writes(&mut state, keys, &mut at);
-    restart(&state, keys);
-    snapshots(&state, keys);
-    lists(at);
+    bench_reads(&state, keys);
+    bench_writes(&mut state, keys, &mut log_index);
+    bench_load(&state, keys);
+    bench_snapshots(&state, keys);
+    bench_key_listing(log_index);
 
     let mut shared = state.clone();
     let tree = Command::KvDeleteTree(KvDeleteTree { prefix: Bytes::new() });
     time("delete all keys recursively, snapshot held", keys, || {
-        shared.apply(next(&mut at), Term(1), &tree, &mut out);
+        shared.apply(next(&mut log_index), Term(1), &tree, &mut effects);
     });
     drop(shared);
     time("drop the last reference to the state", keys, || drop(state));
 }
 
-fn reads(state: &State, keys: u64) {
+fn bench_reads(state: &State, keys: u64) {
     time("get, random keys", ROUNDS, || {
         for round in 0..ROUNDS {
             black_box(
@@ -81,21 +81,21 @@ fn reads(state: &State, keys: u64) {
     });
 }
 
-fn writes(state: &mut State, keys: u64, at: &mut u64) {
-    let mut out = Effects::default();
+fn bench_writes(state: &mut State, keys: u64, log_index: &mut u64) {
+    let mut effects = Effects::default();
     for batch in [1, 8, 64] {
         let mut published = state.clone();
         let name = format!("overwrite, random keys, snapshot every {batch}");
         time(&name, ROUNDS, || {
             for round in 0..ROUNDS {
                 state.apply(
-                    next(at),
+                    next(log_index),
                     Term(1),
                     &set_flags(scatter(round, keys), batch),
-                    &mut out,
+                    &mut effects,
                 );
                 if round % batch == 0 {
-                    out.clear();
+                    effects.clear();
                     published = state.clone();
                 }
             }
@@ -109,8 +109,8 @@ fn writes(state: &mut State, keys: u64, at: &mut u64) {
             if let Command::KvSet(set) = &mut command {
                 set.key = [&set.key[..], b"+"].concat().into();
             }
-            state.apply(next(at), Term(1), &command, &mut out);
-            out.clear();
+            state.apply(next(log_index), Term(1), &command, &mut effects);
+            effects.clear();
             published = state.clone();
         }
     });
@@ -119,19 +119,19 @@ fn writes(state: &mut State, keys: u64, at: &mut u64) {
     time("transaction of 64 sets, per key", ROUNDS, || {
         for round in 0..ROUNDS / 64 {
             state.apply(
-                next(at),
+                next(log_index),
                 Term(1),
                 &txn((0..64).map(|n| scatter(round * 64 + n, keys))),
-                &mut out,
+                &mut effects,
             );
-            out.clear();
+            effects.clear();
             published = state.clone();
         }
     });
     drop(published);
 }
 
-fn restart(state: &State, keys: u64) {
+fn bench_load(state: &State, keys: u64) {
     let rows: Vec<_> = state
         .dump()
         .map(|row| (row.table(), row.key_bytes(), row.value_bytes()))
@@ -148,21 +148,21 @@ fn restart(state: &State, keys: u64) {
     });
 }
 
-fn snapshots(state: &State, keys: u64) {
+fn bench_snapshots(state: &State, keys: u64) {
     let mut stream = Vec::new();
     time("write a snapshot, per row", keys, || {
         snapshot::write(state, &state.meta(), &mut stream).expect("writing to a Vec cannot fail");
     });
     time("read a snapshot, per row", keys, || {
-        let received = Receiver::new(u64::MAX).read(&mut &stream[..]);
+        let received = SnapshotLoader::new(u64::MAX).read(&mut &stream[..]);
         black_box(received.expect("a freshly written snapshot should load"));
     });
     println!("{:48} {:9} MiB", "snapshot size", stream.len() >> 20);
 }
 
-fn lists(mut at: u64) {
+fn bench_key_listing(mut log_index: u64) {
     let mut state = State::default();
-    let mut out = Effects::default();
+    let mut effects = Effects::default();
     for number in 0..100_000u64 {
         let key = format!("dir{:04}/{number:06}", number % 1000).into();
         let command = Command::KvSet(KvSet {
@@ -172,8 +172,8 @@ fn lists(mut at: u64) {
             cas: None,
             author: None,
         });
-        state.apply(next(&mut at), Term(1), &command, &mut out);
-        out.clear();
+        state.apply(next(&mut log_index), Term(1), &command, &mut effects);
+        effects.clear();
     }
     time("list keys, 1,000 prefixes of 100 keys, per list", 100, || {
         for _ in 0..100 {
@@ -231,19 +231,19 @@ fn scatter(round: u64, keys: u64) -> u64 {
     (round.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 17) % keys
 }
 
-fn next(at: &mut u64) -> LogIndex {
-    *at += 1;
-    LogIndex(*at)
+fn next(log_index: &mut u64) -> LogIndex {
+    *log_index += 1;
+    LogIndex(*log_index)
 }
 
-fn time(what: &str, count: u64, work: impl FnOnce()) {
+fn time(label: &str, count: u64, work: impl FnOnce()) {
     let start = cpu_ns();
     work();
-    let took = cpu_ns() - start;
+    let elapsed_ns = cpu_ns() - start;
     println!(
-        "{what:48} {:9.0} ns  ({:.3} s total)",
-        took as f64 / count as f64,
-        took as f64 / 1e9
+        "{label:48} {:9.0} ns  ({:.3} s total)",
+        elapsed_ns as f64 / count as f64,
+        elapsed_ns as f64 / 1e9
     );
 }
 

@@ -7,18 +7,18 @@ use lictor_proto::Sha256;
 use lictor_proto::v1::{AclAuthMethodRow, AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTokenRow};
 
 use crate::State;
-use crate::key::Key;
-use crate::rows::Rows;
-use crate::table::{ACL_BY_NAME, BINDINGS_BY_METHOD, TOKENS_BY_END, TOKENS_BY_METHOD, TOKENS_BY_SECRET};
+use crate::composite_key::Key;
+use crate::indexed_table::IndexedTable;
+use crate::schema::{ACL_BY_NAME, BINDINGS_BY_METHOD, TOKENS_BY_EXPIRY, TOKENS_BY_METHOD, TOKENS_BY_SECRET};
 
 /// The ACL tables.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AclTables {
-    pub(crate) tokens: Rows<AclTokenRow>,
-    pub(crate) policies: Rows<AclPolicyRow>,
-    pub(crate) roles: Rows<AclRoleRow>,
-    pub(crate) methods: Rows<AclAuthMethodRow>,
-    pub(crate) bindings: Rows<AclBindingRuleRow>,
+    pub(crate) tokens: IndexedTable<AclTokenRow>,
+    pub(crate) policies: IndexedTable<AclPolicyRow>,
+    pub(crate) roles: IndexedTable<AclRoleRow>,
+    pub(crate) methods: IndexedTable<AclAuthMethodRow>,
+    pub(crate) bindings: IndexedTable<AclBindingRuleRow>,
 }
 
 /// Returns the lookup key for a secret ID. The key is a hash, so the lookup time does not reveal how much of
@@ -36,18 +36,18 @@ impl AclTables {
             && self.bindings.is_empty()
     }
 
-    pub(crate) fn of_method<'a>(
+    pub(crate) fn tokens_by_method<'a>(
         &'a self,
         method: &str,
     ) -> impl Iterator<Item = &'a Arc<AclTokenRow>> + Send + use<'a> {
-        self.tokens.linked_below(TOKENS_BY_METHOD, Key::name(method))
+        self.tokens.scan_index(TOKENS_BY_METHOD, Key::name(method))
     }
 
-    pub(crate) fn bindings_of<'a>(
+    pub(crate) fn bindings_by_method<'a>(
         &'a self,
         method: &str,
     ) -> impl Iterator<Item = &'a Arc<AclBindingRuleRow>> + Send + use<'a> {
-        self.bindings.linked_below(BINDINGS_BY_METHOD, Key::name(method))
+        self.bindings.scan_index(BINDINGS_BY_METHOD, Key::name(method))
     }
 }
 
@@ -65,25 +65,27 @@ impl State {
 
     /// Returns a copy of `token` in which the roles are replaced by the policies, identities and templates
     /// that they grant.
-    pub fn acl_whole(&self, token: &AclTokenRow) -> AclTokenRow {
-        let mut whole = token.clone();
-        for role in std::mem::take(&mut whole.roles) {
+    pub fn acl_expand_roles(&self, token: &AclTokenRow) -> AclTokenRow {
+        let mut expanded = token.clone();
+        for role in std::mem::take(&mut expanded.roles) {
             let Some(role) = self.acl_role(&role) else {
                 continue;
             };
-            whole.policies.extend_from_slice(&role.policies);
-            whole
+            expanded.policies.extend_from_slice(&role.policies);
+            expanded
                 .service_identities
                 .extend_from_slice(&role.service_identities);
-            whole.node_identities.extend_from_slice(&role.node_identities);
-            whole.templates.extend_from_slice(&role.templates);
+            expanded.node_identities.extend_from_slice(&role.node_identities);
+            expanded.templates.extend_from_slice(&role.templates);
         }
-        whole
+        expanded
     }
 
     /// Returns the token with the given secret ID.
-    pub fn acl_token_of(&self, secret: &str) -> Option<&Arc<AclTokenRow>> {
-        self.acl.tokens.linked(TOKENS_BY_SECRET, &secret_key(secret))
+    pub fn acl_token_by_secret(&self, secret: &str) -> Option<&Arc<AclTokenRow>> {
+        self.acl
+            .tokens
+            .get_by_index(TOKENS_BY_SECRET, &secret_key(secret))
     }
 
     /// Returns all tokens, ordered by accessor ID.
@@ -92,8 +94,8 @@ impl State {
     }
 
     /// Returns the tokens that have an expiration time, earliest first.
-    pub fn acl_tokens_by_end(&self) -> Box<dyn Iterator<Item = &Arc<AclTokenRow>> + Send + '_> {
-        Box::new(self.acl.tokens.linked_below(TOKENS_BY_END, Key::default()))
+    pub fn acl_tokens_by_expiry(&self) -> Box<dyn Iterator<Item = &Arc<AclTokenRow>> + Send + '_> {
+        Box::new(self.acl.tokens.scan_index(TOKENS_BY_EXPIRY, Key::default()))
     }
 
     /// Returns the policy with the given ID.
@@ -102,13 +104,13 @@ impl State {
     }
 
     /// Returns the policy with the given name, ignoring case.
-    pub fn acl_policy_named(&self, name: &str) -> Option<&Arc<AclPolicyRow>> {
-        self.acl.policies.linked(ACL_BY_NAME, &Key::name(name))
+    pub fn acl_policy_by_name(&self, name: &str) -> Option<&Arc<AclPolicyRow>> {
+        self.acl.policies.get_by_index(ACL_BY_NAME, &Key::name(name))
     }
 
     /// Returns all policies, ordered by name.
     pub fn acl_policies(&self) -> Box<dyn Iterator<Item = &Arc<AclPolicyRow>> + Send + '_> {
-        Box::new(self.acl.policies.linked_below(ACL_BY_NAME, Key::default()))
+        Box::new(self.acl.policies.scan_index(ACL_BY_NAME, Key::default()))
     }
 
     /// Returns the role with the given ID.
@@ -117,13 +119,13 @@ impl State {
     }
 
     /// Returns the role with the given name, ignoring case.
-    pub fn acl_role_named(&self, name: &str) -> Option<&Arc<AclRoleRow>> {
-        self.acl.roles.linked(ACL_BY_NAME, &Key::name(name))
+    pub fn acl_role_by_name(&self, name: &str) -> Option<&Arc<AclRoleRow>> {
+        self.acl.roles.get_by_index(ACL_BY_NAME, &Key::name(name))
     }
 
     /// Returns all roles, ordered by name.
     pub fn acl_roles(&self) -> Box<dyn Iterator<Item = &Arc<AclRoleRow>> + Send + '_> {
-        Box::new(self.acl.roles.linked_below(ACL_BY_NAME, Key::default()))
+        Box::new(self.acl.roles.scan_index(ACL_BY_NAME, Key::default()))
     }
 
     /// Returns the auth method with the given name, ignoring case.
@@ -147,11 +149,11 @@ impl State {
     }
 
     /// Returns the binding rules of an auth method.
-    pub fn acl_binding_rules_of<'a>(
+    pub fn acl_binding_rules_by_method<'a>(
         &'a self,
         method: &str,
     ) -> Box<dyn Iterator<Item = &'a Arc<AclBindingRuleRow>> + Send + 'a> {
-        Box::new(self.acl.bindings_of(method))
+        Box::new(self.acl.bindings_by_method(method))
     }
 
     /// Returns the index of the last ACL bootstrap, or 0 if ACLs have never been bootstrapped.

@@ -28,28 +28,28 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::Table;
-use crate::row::{Author, KvParts, KvRow, Mark};
-use crate::rows::Keyed;
+use crate::indexed_table::Keyed;
+use crate::row::{Author, IndexedKey, KvFields, KvRow};
 
-const KV_HEAD: usize = 33;
+const KV_HEADER_BYTES: usize = 33;
 /// Set in the stored `ModifyIndex` if the row has an author. Real indexes never reach this bit.
-const SIGNED: u64 = 1 << 63;
+const HAS_AUTHOR: u64 = 1 << 63;
 
 /// The error returned when stored bytes are not a valid row.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
     /// The value does not match the row format of its table.
-    #[error("corrupt row in table {}: {what}", table.name())]
-    Damaged {
+    #[error("corrupt row in table {}: {detail}", table.name())]
+    Corrupt {
         /// The table that contains the row.
         table: Table,
         /// A description of the corruption.
-        what: String,
+        detail: String,
     },
     /// The key under which the row is stored does not match the row's contents.
     #[error("corrupt row in table {}: the stored key does not match the row", table.name())]
-    Misplaced {
+    KeyMismatch {
         /// The table that contains the row.
         table: Table,
     },
@@ -72,15 +72,15 @@ impl<T: Keyed> Stored for Arc<T> {
     }
 
     fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
-        let row = T::decode(value).map_err(|error| damaged(table, &error.to_string()))?;
+        let row = T::decode(value).map_err(|error| corrupt_row(table, &error.to_string()))?;
         if *row.key() != *key || T::KEY_BYTES.is_some_and(|len| key.len() != len) {
-            return Err(CodecError::Misplaced { table });
+            return Err(CodecError::KeyMismatch { table });
         }
         Ok(Self::new(row))
     }
 }
 
-impl Stored for Mark {
+impl Stored for IndexedKey {
     fn key_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.key())
     }
@@ -92,7 +92,7 @@ impl Stored for Mark {
     fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
         let index = value
             .try_into()
-            .map_err(|_| damaged(table, "index is not 8 bytes long"))?;
+            .map_err(|_| corrupt_row(table, "index is not 8 bytes long"))?;
         Ok(Self::new(key, u64::from_be_bytes(index)))
     }
 }
@@ -103,37 +103,37 @@ impl Stored for KvRow {
     }
 
     fn value_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(kv_len(self));
-        put_kv(self, &mut bytes);
+        let mut bytes = Vec::with_capacity(encoded_kv_len(self));
+        encode_kv(self, &mut bytes);
         bytes
     }
 
     fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
-        let damage = |what| damaged(table, what);
-        let (head, rest) = value
-            .split_first_chunk::<KV_HEAD>()
-            .ok_or_else(|| damage("truncated header"))?;
-        let (numbers, _) = head.as_chunks::<8>();
+        let corrupt = |detail| corrupt_row(table, detail);
+        let (header, rest) = value
+            .split_first_chunk::<KV_HEADER_BYTES>()
+            .ok_or_else(|| corrupt("truncated header"))?;
+        let (numbers, _) = header.as_chunks::<8>();
         let number = |at: usize| u64::from_be_bytes(numbers[at]);
         let (session, value) = rest
-            .split_at_checked(usize::from(head[KV_HEAD - 1]))
-            .ok_or_else(|| damage("truncated session ID"))?;
-        let session = std::str::from_utf8(session).map_err(|_| damage("session ID is not valid UTF-8"))?;
-        let (author, value) = if number(1) & SIGNED == 0 {
+            .split_at_checked(usize::from(header[KV_HEADER_BYTES - 1]))
+            .ok_or_else(|| corrupt("truncated session ID"))?;
+        let session = std::str::from_utf8(session).map_err(|_| corrupt("session ID is not valid UTF-8"))?;
+        let (author, value) = if number(1) & HAS_AUTHOR == 0 {
             (None, value)
         } else {
             let (author, value) = value
                 .split_first_chunk()
-                .ok_or_else(|| damage("truncated author"))?;
+                .ok_or_else(|| corrupt("truncated author"))?;
             (Some(Author::from_bytes(author)), value)
         };
-        Ok(Self::new(&KvParts {
+        Ok(Self::new(&KvFields {
             key,
             value,
             flags: number(3),
             session: Some(session),
             create_index: number(0),
-            modify_index: number(1) & !SIGNED,
+            modify_index: number(1) & !HAS_AUTHOR,
             lock_index: number(2),
             author,
         }))
@@ -141,18 +141,18 @@ impl Stored for KvRow {
 }
 
 /// Returns the length of the encoded value of a KV row.
-pub(crate) fn kv_len(row: &KvRow) -> usize {
+pub(crate) fn encoded_kv_len(row: &KvRow) -> usize {
     let author = row.author().map_or(0, |_| Author::BYTES);
-    KV_HEAD + row.session().unwrap_or_default().len() + author + row.value().len()
+    KV_HEADER_BYTES + row.session().unwrap_or_default().len() + author + row.value().len()
 }
 
 /// Appends the encoded value of a KV row to `bytes`.
-pub(crate) fn put_kv(row: &KvRow, bytes: &mut Vec<u8>) {
+pub(crate) fn encode_kv(row: &KvRow, bytes: &mut Vec<u8>) {
     let session = row.session().unwrap_or_default().as_bytes();
     let author = row.author();
     for number in [
         row.create_index(),
-        row.modify_index() | author.map_or(0, |_| SIGNED),
+        row.modify_index() | author.map_or(0, |_| HAS_AUTHOR),
         row.lock_index(),
         row.flags(),
     ] {
@@ -166,10 +166,10 @@ pub(crate) fn put_kv(row: &KvRow, bytes: &mut Vec<u8>) {
     bytes.extend_from_slice(row.value());
 }
 
-pub(crate) fn damaged(table: Table, what: &str) -> CodecError {
-    CodecError::Damaged {
+pub(crate) fn corrupt_row(table: Table, detail: &str) -> CodecError {
+    CodecError::Corrupt {
         table,
-        what: what.to_owned(),
+        detail: detail.to_owned(),
     }
 }
 
@@ -179,8 +179,8 @@ mod tests {
     use crate::TableRow;
 
     #[test]
-    fn a_kv_row_has_the_documented_bytes() {
-        let row = KvRow::new(&KvParts {
+    fn kv_row_encoding_matches_the_documented_layout() {
+        let row = KvRow::new(&KvFields {
             key: b"a",
             value: b"xy",
             flags: 4,
@@ -198,41 +198,41 @@ mod tests {
         ];
         expected.extend([0, 0, 0, 0, 0, 0, 0, 4, 1, b'S', b'x', b'y']);
         assert_eq!(bytes, expected);
-        let back = TableRow::decode(Table::Kv, b"a", &bytes).unwrap();
+        let decoded = TableRow::decode(Table::Kv, b"a", &bytes).unwrap();
         assert_eq!(
-            (back.key_bytes(), back.value_bytes()),
+            (decoded.key_bytes(), decoded.value_bytes()),
             (Bytes::from_static(b"a"), expected)
         );
     }
 
     #[test]
-    fn who_wrote_a_row_is_stored_with_it() {
+    fn author_is_stored_with_the_row() {
         let author = Author {
             accessor: [0xAB; 16],
             at_ms: 0x0102,
         };
-        let row = KvRow::new(&KvParts {
+        let row = KvRow::new(&KvFields {
             key: b"a",
             value: b"xy",
             modify_index: 3,
             author: Some(author),
-            ..KvParts::default()
+            ..KvFields::default()
         });
 
         let bytes = row.value_bytes();
 
-        assert_eq!((bytes.len(), kv_len(&row)), (33 + 24 + 2, 33 + 24 + 2));
+        assert_eq!((bytes.len(), encoded_kv_len(&row)), (33 + 24 + 2, 33 + 24 + 2));
         assert_eq!((bytes[8], &bytes[33..49]), (0x80, &[0xAB; 16][..]));
-        let back = KvRow::decode(Table::Kv, b"a", &bytes).unwrap();
+        let decoded = KvRow::decode(Table::Kv, b"a", &bytes).unwrap();
         assert_eq!(
-            (back.author(), back.modify_index(), back.value()),
+            (decoded.author(), decoded.modify_index(), decoded.value()),
             (Some(author), 3, &b"xy"[..])
         );
         assert!(KvRow::decode(Table::Kv, b"a", &bytes[..56]).is_err());
     }
 
     #[test]
-    fn damaged_rows_are_refused() {
+    fn corrupt_rows_are_rejected() {
         for (table, key, value) in [
             (Table::Kv, &b"k"[..], &[0u8; 32][..]),
             (Table::Kv, b"k", &[1u8; 33]),

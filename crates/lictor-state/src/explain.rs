@@ -8,7 +8,7 @@ use crate::{KvRow, Outcome, State};
 
 /// The detailed outcome of a KV command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Explained {
+pub struct KvWriteDetails {
     /// Whether the command succeeded, as in [`Outcome::Bool`].
     pub done: bool,
     /// The key's `ModifyIndex` after the command or, for a delete, the index of the command. `None` if the
@@ -18,12 +18,12 @@ pub struct Explained {
     /// so it can serve as a fencing token.
     pub lock_index: Option<u64>,
     /// The reason why the command was refused, if known.
-    pub refused: Option<Refused>,
+    pub refused: Option<RefusalReason>,
 }
 
 /// The reason why a KV command was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refused {
+pub enum RefusalReason {
     /// Another session holds the lock.
     Held {
         /// The holder's session ID, as sent by its client.
@@ -37,7 +37,7 @@ pub enum Refused {
         remaining_ms: u64,
     },
     /// The key's `ModifyIndex` does not match the check-and-set index.
-    Index {
+    IndexMismatch {
         /// The current `ModifyIndex`, or 0 if the key does not exist.
         modify_index: u64,
     },
@@ -48,9 +48,9 @@ pub enum Refused {
     },
 }
 
-impl Explained {
+impl KvWriteDetails {
     /// Returns the details of a refused command.
-    pub fn refused(refused: Option<Refused>) -> Self {
+    pub fn refused(refused: Option<RefusalReason>) -> Self {
         Self {
             done: false,
             modify_index: None,
@@ -64,7 +64,7 @@ impl State {
     /// Converts the `outcome` of a KV command to [`Outcome::Explained`]. `command` must be the most recently
     /// applied command. Errors and the outcomes of other commands are returned unchanged.
     #[must_use]
-    pub fn explained(&self, command: &Command, outcome: Outcome) -> Outcome {
+    pub fn explain(&self, command: &Command, outcome: Outcome) -> Outcome {
         let Outcome::Bool(done) = outcome else {
             return outcome;
         };
@@ -76,15 +76,15 @@ impl State {
             _ => return outcome,
         };
         if !done {
-            return Outcome::Explained(Explained::refused(self.why_refused(command)));
+            return Outcome::Explained(KvWriteDetails::refused(self.refusal_reason(command)));
         }
         let row = key.and_then(|key| self.kv_get(key));
         let is_lock = matches!(command, Command::KvLock(_));
-        Outcome::Explained(Explained {
+        Outcome::Explained(KvWriteDetails {
             done,
             modify_index: Some(match row {
                 Some(row) => ConsulIndex(row.modify_index()),
-                None => self.visible(self.applied().0),
+                None => self.consul_index(self.applied().0),
             }),
             lock_index: row.filter(|_| is_lock).map(KvRow::lock_index),
             refused: None,
@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Returns the reason why this state refuses a KV command.
-    pub fn why_refused(&self, command: &Command) -> Option<Refused> {
+    pub fn refusal_reason(&self, command: &Command) -> Option<RefusalReason> {
         match command {
             Command::KvSet(v1::KvSet { key, .. })
             | Command::KvSetTtl(v1::KvSetTtl {
@@ -101,29 +101,33 @@ impl State {
             })
             | Command::KvDelete(v1::KvDelete { key, .. }) => {
                 let modify_index = self.kv_get(key).map_or(0, KvRow::modify_index);
-                Some(Refused::Index { modify_index })
+                Some(RefusalReason::IndexMismatch { modify_index })
             }
             Command::KvLock(lock) => {
                 let delay = self.kv.lock_delays.get(&lock.key);
                 match delay.filter(|delay| delay.set_index > lock.checked_at) {
-                    Some(delay) => Some(Refused::LockDelay {
+                    Some(delay) => Some(RefusalReason::LockDelay {
                         remaining_ms: delay.delay_ms,
                     }),
-                    None => self.holder(&lock.key).or_else(|| self.line(&lock.key)),
+                    None => self
+                        .held_refusal(&lock.key)
+                        .or_else(|| self.queued_refusal(&lock.key)),
                 }
             }
-            Command::KvUnlock(unlock) => Some(self.holder(&unlock.key).unwrap_or(Refused::NotHeld)),
+            Command::KvUnlock(unlock) => {
+                Some(self.held_refusal(&unlock.key).unwrap_or(RefusalReason::NotHeld))
+            }
             _ => None,
         }
     }
 
-    fn line(&self, key: &[u8]) -> Option<Refused> {
-        let waiting = self.lock_waits_of(key).count() as u64;
-        (waiting > 0).then_some(Refused::Queued { waiting })
+    fn queued_refusal(&self, key: &[u8]) -> Option<RefusalReason> {
+        let waiting = self.lock_waiters_of(key).count() as u64;
+        (waiting > 0).then_some(RefusalReason::Queued { waiting })
     }
 
-    fn holder(&self, key: &[u8]) -> Option<Refused> {
+    fn held_refusal(&self, key: &[u8]) -> Option<RefusalReason> {
         let session = self.kv_get(key)?.session()?.to_owned();
-        Some(Refused::Held { session })
+        Some(RefusalReason::Held { session })
     }
 }

@@ -37,33 +37,33 @@ mod acl;
 mod changes;
 mod cmd;
 mod codec;
-mod digest;
+mod composite_key;
 mod explain;
-mod key;
-mod line;
-mod load;
+mod go_quote;
+mod indexed_table;
+mod loader;
+mod lock_queue;
 mod outcome;
-mod quote;
 mod restore;
 mod row;
-mod rows;
+mod schema;
 pub mod snapshot;
-mod table;
-mod tables;
+mod state_hash;
+mod table_groups;
 mod tree;
 
-pub use changes::{Change, Span};
+pub use changes::{KeySelector, KvChange};
 pub use codec::CodecError;
-pub use explain::{Explained, Refused};
-pub use key::fold_name;
-pub use line::{QueueAnswer, QueueLease};
-pub use load::{KvPart, LoadError, Loader};
+pub use composite_key::fold_name;
+pub use explain::{KvWriteDetails, RefusalReason};
+pub use loader::{KvPartition, LoadError, Loader};
+pub use lock_queue::{QueueLease, QueueOutcome};
 pub use outcome::{
-    ApplyError, Area, Dirty, Effect, Effects, Outcome, TxnError, TxnOutcome, TxnResult, Write,
+    ApplyError, Dirty, Effect, Effects, Outcome, RowWrite, TxnError, TxnOutcome, TxnResult, WatchScope,
 };
-pub use restore::ARCHIVE_INDEX_MAX;
-pub use row::{Author, KvParts, KvRow, Mark};
-pub use table::{Table, TableRow};
+pub use restore::RESTORE_INDEX_MAX;
+pub use row::{Author, IndexedKey, KvFields, KvRow};
+pub use schema::{Table, TableRow};
 pub use tree::prefix_end;
 
 use std::ops::ControlFlow;
@@ -78,11 +78,11 @@ use lictor_proto::v1::{
 use lictor_proto::{Command, ConsulIndex, LogIndex, SessionId, Term, v1};
 
 use acl::AclTables;
-use key::Key;
-use line::QueueTables;
-use rows::Rows;
-use table::SESSIONS_BY_NODE;
-use tables::{Catalog, KvTables};
+use composite_key::Key;
+use indexed_table::IndexedTable;
+use lock_queue::FairLockTables;
+use schema::SESSIONS_BY_NODE;
+use table_groups::{Catalog, KvTables};
 use tree::Row;
 
 /// The entire replicated state at one applied index. Cloning is cheap and yields a consistent snapshot.
@@ -99,10 +99,10 @@ pub struct State {
     session_ttl_min_ms: u64,
     indexes: TableIndexes,
     kv: KvTables,
-    sessions: Rows<SessionRow>,
+    sessions: IndexedTable<SessionRow>,
     catalog: Catalog,
-    queries: Rows<PreparedQueryRow>,
-    queues: QueueTables,
+    queries: IndexedTable<PreparedQueryRow>,
+    fair_locks: FairLockTables,
     acl: AclTables,
     acl_bootstrap_index: u64,
 }
@@ -110,16 +110,22 @@ pub struct State {
 impl State {
     /// Applies one committed command. This is deterministic: the same log produces the same state on every
     /// server.
-    pub fn apply(&mut self, at: LogIndex, term: Term, command: &Command, out: &mut Effects) -> Outcome {
-        let outcome = cmd::Apply::new(self, at, out).run(command);
-        self.applied = (at, term);
+    pub fn apply(
+        &mut self,
+        log_index: LogIndex,
+        term: Term,
+        command: &Command,
+        effects: &mut Effects,
+    ) -> Outcome {
+        let outcome = cmd::Apply::new(self, log_index, effects).run(command);
+        self.applied = (log_index, term);
         outcome
     }
 
     /// Advances the applied index past an entry without a command, such as a new leader's no-op or a skipped
     /// unknown command.
-    pub fn apply_empty(&mut self, at: LogIndex, term: Term) {
-        self.applied = (at, term);
+    pub fn apply_empty(&mut self, log_index: LogIndex, term: Term) {
+        self.applied = (log_index, term);
     }
 
     /// Returns the index and term of the last applied entry.
@@ -147,8 +153,8 @@ impl State {
     }
 
     /// Converts a log index to the index that clients see.
-    pub fn visible(&self, at: LogIndex) -> ConsulIndex {
-        ConsulIndex(at.0 + self.index_offset)
+    pub fn consul_index(&self, log_index: LogIndex) -> ConsulIndex {
+        ConsulIndex(log_index.0 + self.index_offset)
     }
 
     /// Returns the row of a key.
@@ -179,17 +185,17 @@ impl State {
 
     /// Returns the rows under `prefix` in descending key order. If `before` is set, only keys that sort
     /// before it are returned.
-    pub fn kv_list_back<'a>(
+    pub fn kv_list_rev<'a>(
         &'a self,
         prefix: &'a [u8],
         before: Option<&[u8]>,
     ) -> Box<dyn Iterator<Item = &'a KvRow> + Send + 'a> {
         let end = prefix_end(prefix);
-        let low = match (end.as_deref(), before) {
+        let upper_bound = match (end.as_deref(), before) {
             (Some(end), Some(before)) => Some(end.min(before)),
             (end, before) => end.or(before),
         };
-        let rows = self.kv.rows.back(low);
+        let rows = self.kv.rows.iter_rev(upper_bound);
         Box::new(rows.take_while(move |row| row.key().starts_with(prefix)))
     }
 
@@ -246,7 +252,7 @@ impl State {
         if prefix.is_empty() {
             return table;
         }
-        match self.below(prefix) {
+        match self.max_index_for_prefix(prefix) {
             0 => table,
             found => ConsulIndex(found.max(self.indexes.tombstone_horizon)),
         }
@@ -254,25 +260,32 @@ impl State {
 
     /// Returns the highest index among the rows and tombstones under `prefix` and the prefix tombstones of
     /// its ancestors, or 0 if there are none.
-    fn below(&self, prefix: &[u8]) -> u64 {
+    fn max_index_for_prefix(&self, prefix: &[u8]) -> u64 {
         let kv = &self.kv;
-        let rows = kv.rows.max_in(prefix).max(kv.tombstones.max_in(prefix));
-        rows.max(kv.tree_marks.max_in(prefix))
-            .max(self.ancestor_mark(prefix))
+        let rows = kv
+            .rows
+            .max_index_under(prefix)
+            .max(kv.tombstones.max_index_under(prefix));
+        rows.max(kv.prefix_tombstones.max_index_under(prefix))
+            .max(self.ancestor_tombstone_index(prefix))
     }
 
     /// Returns the highest index of a recursive delete of `prefix` or of any of its ancestors, or 0 if there
     /// is none.
-    fn ancestor_mark(&self, prefix: &[u8]) -> u64 {
+    fn ancestor_tombstone_index(&self, prefix: &[u8]) -> u64 {
         let (mut best, mut key) = (0, prefix);
-        while let Some(mark) = self.kv.tree_marks.floor(key) {
-            let shared = key.iter().zip(mark.key()).take_while(|(a, b)| a == b).count();
-            if shared < mark.key().len() {
+        while let Some(tombstone) = self.kv.prefix_tombstones.floor(key) {
+            let shared = key
+                .iter()
+                .zip(tombstone.key())
+                .take_while(|(a, b)| a == b)
+                .count();
+            if shared < tombstone.key().len() {
                 // Any remaining ancestor of `key` is at most as long as its common prefix with this
                 // tombstone.
                 key = &key[..shared];
             } else {
-                best = best.max(mark.index());
+                best = best.max(tombstone.index());
                 let Some(shorter) = shared.checked_sub(1) else {
                     return best;
                 };
@@ -296,7 +309,7 @@ impl State {
 
     /// Returns the highest index of any tombstone or prefix tombstone that has not been reaped yet.
     pub fn newest_tombstone(&self) -> Option<ConsulIndex> {
-        let newest = self.kv.reap.floor(&u64::MAX.to_be_bytes())?;
+        let newest = self.kv.reap_index.floor(&u64::MAX.to_be_bytes())?;
         Some(ConsulIndex(newest.index()))
     }
 
@@ -306,7 +319,7 @@ impl State {
             .kv
             .held
             .iter()
-            .map(|mark| &mark.key()[size_of::<SessionId>()..]);
+            .map(|entry| &entry.key()[size_of::<SessionId>()..]);
         keys.filter_map(|key| self.kv.rows.get(key))
     }
 
@@ -327,8 +340,8 @@ impl State {
 
     /// Returns the position of the operation at which the read results would exceed `max_bytes` when encoded
     /// for another server, or `None` if they fit. The transaction's own writes are not taken into account.
-    pub fn txn_reads_over(&self, txn: &v1::Txn, max_bytes: usize) -> Option<usize> {
-        cmd::txn_reads_over(self, txn, max_bytes)
+    pub fn txn_first_oversized_read(&self, txn: &v1::Txn, max_bytes: usize) -> Option<usize> {
+        cmd::txn_first_oversized_read(self, txn, max_bytes)
     }
 
     /// Returns the session with the given ID.
@@ -346,7 +359,7 @@ impl State {
         &'a self,
         node: &str,
     ) -> Box<dyn Iterator<Item = &'a Arc<SessionRow>> + Send + 'a> {
-        Box::new(self.sessions.linked_below(SESSIONS_BY_NODE, Key::name(node)))
+        Box::new(self.sessions.scan_index(SESSIONS_BY_NODE, Key::name(node)))
     }
 
     /// Returns the minimum allowed session TTL.
@@ -433,20 +446,20 @@ impl State {
 
     /// Returns the index of the last change to a watch scope, at least 1. A scope that covers a single row
     /// uses the index of its whole table, because the indexes of deleted rows are not retained.
-    pub fn area_index(&self, area: Area) -> ConsulIndex {
+    pub fn scope_index(&self, scope: WatchScope) -> ConsulIndex {
         let all = &self.indexes;
-        at_least_one(match area {
-            Area::Session | Area::SessionsOfNode | Area::Sessions => all.sessions,
-            Area::Nodes => all.nodes,
-            Area::Services => all.services,
-            Area::Checks => all.checks,
-            Area::PreparedQueries => all.prepared_queries,
-            Area::Queue | Area::Queues => all.queues,
-            Area::LockWaits => all.lock_waits,
-            Area::AclTokens => all.acl_tokens,
-            Area::AclPolicies => all.acl_policies,
-            Area::AclMethods => all.acl_methods,
-            Area::Node | Area::Service => all.nodes.max(all.services).max(all.checks),
+        at_least_one(match scope {
+            WatchScope::Session | WatchScope::SessionsOfNode | WatchScope::Sessions => all.sessions,
+            WatchScope::Nodes => all.nodes,
+            WatchScope::Services => all.services,
+            WatchScope::Checks => all.checks,
+            WatchScope::PreparedQueries => all.prepared_queries,
+            WatchScope::QueueEntry | WatchScope::FairLocks => all.fair_locks,
+            WatchScope::LockQueues => all.lock_queues,
+            WatchScope::AclTokens => all.acl_tokens,
+            WatchScope::AclPolicies => all.acl_policies,
+            WatchScope::AclMethods => all.acl_methods,
+            WatchScope::Node | WatchScope::Service => all.nodes.max(all.services).max(all.checks),
         })
     }
 
@@ -457,8 +470,8 @@ impl State {
 
     /// Resolves a name to a prepared query: the query with exactly this name or, failing that, the template
     /// whose name is the longest prefix of `name`.
-    pub fn prepared_query_for(&self, name: &str) -> Option<&Arc<PreparedQueryRow>> {
-        let named = || self.queries.named(name).filter(|_| !name.is_empty());
+    pub fn resolve_prepared_query(&self, name: &str) -> Option<&Arc<PreparedQueryRow>> {
+        let named = || self.queries.by_name(name).filter(|_| !name.is_empty());
         named().or_else(|| self.queries.template_for(name))
     }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lictor_proto::SessionId;
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow};
 
-use crate::{Explained, KvRow, QueueAnswer, QueueLease, Table, TableRow};
+use crate::{KvRow, KvWriteDetails, QueueLease, QueueOutcome, Table, TableRow};
 
 /// The outcome of one command. A failed check-and-set or lock acquisition is a regular outcome, not an error.
 #[derive(Debug, Clone)]
@@ -19,12 +19,12 @@ pub enum Outcome {
     /// The results or errors of a transaction.
     Txn(TxnOutcome),
     /// The outcome of a command on a fair lock queue or KV lock queue.
-    Queue(QueueAnswer),
+    Queue(QueueOutcome),
     /// The command failed and left the state unchanged.
     Failed(ApplyError),
     /// Like `Bool`, but with details for a client that requested them. See
     /// [`State::explain`](crate::State::explain).
-    Explained(Explained),
+    Explained(KvWriteDetails),
 }
 
 /// The error returned when the state machine rejects a command. The messages match Consul's.
@@ -35,7 +35,7 @@ pub enum ApplyError {
     #[error("missing session")]
     MissingSession,
     /// The command refers to a session that does not exist.
-    #[error("invalid session {}", crate::quote::quote(.0.as_bytes()))]
+    #[error("invalid session {}", crate::go_quote::quote(.0.as_bytes()))]
     InvalidSession(String),
     /// A session, service or check refers to a node that is not registered.
     #[error("Missing node registration")]
@@ -97,7 +97,7 @@ pub struct Effects {
     /// Change notifications for the watch registry.
     pub dirty: Vec<Dirty>,
     /// Row writes for the checkpoint, in order.
-    pub writes: Vec<Write>,
+    pub writes: Vec<RowWrite>,
 }
 
 impl Effects {
@@ -122,12 +122,12 @@ pub enum Effect {
         ttl_exact: bool,
     },
     /// A session expired, was destroyed or was invalidated.
-    SessionGone {
+    SessionRemoved {
         /// The session ID.
         id: SessionId,
     },
     /// A lock-delay started, during which the key cannot be acquired.
-    LockDelay {
+    LockDelaySet {
         /// The key that cannot be acquired.
         key: Bytes,
         /// The Consul index at which the lock-delay was set.
@@ -136,14 +136,14 @@ pub enum Effect {
         delay_ms: u64,
     },
     /// A lock-delay was removed.
-    LockDelayGone {
+    LockDelayRemoved {
         /// The key that had the lock-delay.
         key: Bytes,
         /// The Consul index at which the removed lock-delay was set.
         set_index: u64,
     },
     /// A TTL was set on a key.
-    KvTtl {
+    KvTtlSet {
         /// The key to delete when the TTL expires.
         key: Bytes,
         /// The Consul index at which the TTL was set.
@@ -152,7 +152,7 @@ pub enum Effect {
         ttl_ms: u64,
     },
     /// The TTL of a key was removed.
-    KvTtlGone {
+    KvTtlRemoved {
         /// The key that had the TTL.
         key: Bytes,
         /// The Consul index at which the removed TTL was set.
@@ -166,21 +166,21 @@ pub enum Effect {
     /// The lease of a queue entry started or restarted.
     QueueLease(QueueLease),
     /// An entry was removed from a fair lock queue or KV lock queue.
-    QueueGone {
+    QueueEntryRemoved {
         /// The index of the removed entry.
         index: u64,
     },
     /// A KV lock was granted to a request that was willing to wait for it.
     LockGranted {
         /// The ID of the request.
-        request: Bytes,
+        request_id: Bytes,
         /// The index of the request's waiter; `None` if the lock was granted immediately.
-        place: Option<u64>,
+        waiter_index: Option<u64>,
         /// The key's indexes after the grant.
-        granted: Explained,
+        details: KvWriteDetails,
     },
     /// The queue of a fair lock became empty.
-    QueueFree {
+    FairLockIdle {
         /// The Consul index at which the lock became idle.
         index: u64,
     },
@@ -189,7 +189,7 @@ pub enum Effect {
 /// A part of the non-KV state that a blocking query can watch. Scopes that cover a single object are paired
 /// with a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Area {
+pub enum WatchScope {
     /// One session, keyed by its 16-byte ID.
     Session,
     /// The sessions of one node, keyed by the lowercase node name.
@@ -210,11 +210,11 @@ pub enum Area {
     PreparedQueries,
     /// One fair lock entry or KV lock waiter, keyed by its index as 8 big-endian bytes. It changes when the
     /// entry is granted the lock or removed.
-    Queue,
+    QueueEntry,
     /// All fair lock queues.
-    Queues,
+    FairLocks,
     /// All KV lock queues and lock-delays.
-    LockWaits,
+    LockQueues,
     /// All ACL tokens.
     AclTokens,
     /// All ACL policies and roles.
@@ -232,29 +232,29 @@ pub enum Dirty {
     /// ancestors.
     Tree(Bytes),
     /// A non-KV object changed. The key is empty for scopes that cover a whole table.
-    Row(Area, Bytes),
+    Row(WatchScope, Bytes),
     /// The entire state was replaced, for example by a snapshot restore.
     All,
 }
 
 /// A write to the checkpoint.
 #[derive(Debug, Clone)]
-pub enum Write {
+pub enum RowWrite {
     /// Inserts or replaces a row.
     Put(TableRow),
     /// Deletes the row with this key.
-    Gone(Table, Bytes),
+    Delete(Table, Bytes),
     /// Deletes all rows whose keys start with this prefix, as one range. See
     /// [`prefix_end`](crate::prefix_end).
-    TreeGone(Table, Bytes),
+    DeletePrefix(Table, Bytes),
 }
 
-impl Write {
+impl RowWrite {
     /// Returns the table that this write affects.
     pub fn table(&self) -> Table {
         match self {
             Self::Put(row) => row.table(),
-            Self::Gone(table, _) | Self::TreeGone(table, _) => *table,
+            Self::Delete(table, _) | Self::DeletePrefix(table, _) => *table,
         }
     }
 }

@@ -11,10 +11,10 @@ use lictor_proto::v1::LockDelayRow;
 use lictor_proto::{LogIndex, Term};
 
 use crate::State;
-use crate::rows::Rows;
+use crate::indexed_table::IndexedTable;
 
 /// The highest index that a restored snapshot may contain. It leaves ample headroom before `u64` overflows.
-pub const ARCHIVE_INDEX_MAX: u64 = 1 << 60;
+pub const RESTORE_INDEX_MAX: u64 = 1 << 60;
 
 impl State {
     /// Returns the state that results from restoring `snapshot` at the given log entry.
@@ -28,35 +28,35 @@ impl State {
     ///
     /// `snapshot` must have passed [`Self::validate_for_restore`].
     #[must_use]
-    pub fn restored(&self, archive: Self, at: LogIndex, term: Term) -> Self {
-        let ahead = archive.newest_index().saturating_sub(at.0);
-        let mut state = archive.installed(at);
-        state.applied = (at, term);
+    pub fn restored(&self, snapshot: Self, log_index: LogIndex, term: Term) -> Self {
+        let ahead = snapshot.newest_index().saturating_sub(log_index.0);
+        let mut state = snapshot.installed(log_index);
+        state.applied = (log_index, term);
         state.index_offset = self.index_offset.max(ahead);
-        let set_index = state.visible(at).0;
+        let set_index = state.consul_index(log_index).0;
         state.restored_at = set_index;
         // This is a setting of the current cluster, so it is not restored from the snapshot.
         state.session_ttl_min_ms = self.session_ttl_min_ms;
-        let mut delays = Rows::default();
+        let mut delays = IndexedTable::default();
         for delay in state.kv.lock_delays.iter() {
             delays.add(&Arc::new(LockDelayRow {
                 set_index,
-                delay_ms: delay.delay_ms.min(whole_ms(LOCK_DELAY_MAX)),
+                delay_ms: delay.delay_ms.min(duration_ms(LOCK_DELAY_MAX)),
                 ..(**delay).clone()
             }));
         }
         state.kv.lock_delays = delays;
         // Clear the lock queues. The clients of the snapshot's waiters are gone, and current waiters were
         // waiting for keys that have been replaced.
-        state.kv.lines = Rows::default();
+        state.kv.lock_waiters = IndexedTable::default();
         state
     }
 
     /// Marks this state as having replaced the previous state at the given log entry. See
     /// [`Self::replaced_at`].
     #[must_use]
-    pub fn installed(mut self, at: LogIndex) -> Self {
-        self.replaced_at = at;
+    pub fn installed(mut self, log_index: LogIndex) -> Self {
+        self.replaced_at = log_index;
         self
     }
 
@@ -79,16 +79,16 @@ impl State {
             all.services,
             all.checks,
             all.prepared_queries,
-            all.queues,
-            all.lock_waits,
+            all.fair_locks,
+            all.lock_queues,
             all.acl_tokens,
             all.acl_policies,
             all.acl_methods,
         ];
         let rows = [
-            self.kv.rows.max_in(b""),
-            self.kv.tombstones.max_in(b""),
-            self.kv.tree_marks.max_in(b""),
+            self.kv.rows.max_index_under(b""),
+            self.kv.tombstones.max_index_under(b""),
+            self.kv.prefix_tombstones.max_index_under(b""),
         ];
         let applied = self.applied.0.0.saturating_add(self.index_offset);
         tables.into_iter().chain(rows).fold(applied, u64::max)
@@ -100,12 +100,12 @@ impl State {
     ///
     /// Returns a description of the problem if an index or TTL is out of range, or if a secret or name is not
     /// unique.
-    pub fn check_archive(&self) -> Result<(), &'static str> {
-        if self.newest_index() > ARCHIVE_INDEX_MAX {
+    pub fn validate_for_restore(&self) -> Result<(), &'static str> {
+        if self.newest_index() > RESTORE_INDEX_MAX {
             return Err("an index exceeds the supported maximum");
         }
-        let ttl_max_ms = whole_ms(SESSION_TTL_MAX);
-        let kv_ttl_max_ms = whole_ms(KV_TTL_MAX);
+        let ttl_max_ms = duration_ms(SESSION_TTL_MAX);
+        let kv_ttl_max_ms = duration_ms(KV_TTL_MAX);
         if self.kv_ttls().any(|row| row.ttl_ms > kv_ttl_max_ms) {
             return Err("the TTL of a key exceeds the maximum");
         }
@@ -113,16 +113,19 @@ impl State {
             return Err("the TTL of a session exceeds the maximum");
         }
         let acl = &self.acl;
-        if acl.tokens.has_clashes() {
+        if acl.tokens.has_duplicate_index_keys() {
             return Err("two ACL tokens have the same secret ID");
         }
-        if acl.policies.has_clashes() || acl.roles.has_clashes() || self.queries.has_clashes() {
+        if acl.policies.has_duplicate_index_keys()
+            || acl.roles.has_duplicate_index_keys()
+            || self.queries.has_duplicate_index_keys()
+        {
             return Err("two ACL policies, ACL roles or prepared queries have the same name");
         }
         Ok(())
     }
 }
 
-fn whole_ms(duration: Duration) -> u64 {
+fn duration_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

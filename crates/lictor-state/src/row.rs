@@ -24,14 +24,14 @@ use crate::tree::Row;
 #[derive(Clone)]
 pub struct KvRow(ThinArc<u64, u8>);
 
-const HEAD_BYTES: usize = 4;
+const HEADER_BYTES: usize = 4;
 /// Maximum total size of the fixed-length fields.
-const FIXED_MAX_BYTES: usize = HEAD_BYTES + 8 + 16 + Author::BYTES + 1;
+const FIXED_MAX_BYTES: usize = HEADER_BYTES + 8 + 16 + Author::BYTES + 1;
 /// The presence bits in the row header, in field order.
-const REWRITTEN: u32 = 1;
-const MARKED: u32 = 2;
-const SIGNED: u32 = 4;
-const LOCKED: u32 = 8;
+const HAS_CREATE_INDEX: u32 = 1;
+const HAS_LOCK_INDEX_OR_FLAGS: u32 = 2;
+const HAS_AUTHOR: u32 = 4;
+const HAS_SESSION: u32 = 8;
 const KEY_SHIFT: u32 = 4;
 
 /// The token and time of the last write to a row.
@@ -46,7 +46,7 @@ pub struct Author {
 impl Author {
     pub(crate) const BYTES: usize = 24;
 
-    pub(crate) fn of(author: &v1::Author) -> Self {
+    pub(crate) fn from_proto(author: &v1::Author) -> Self {
         Self {
             accessor: (*author.accessor).try_into().unwrap_or_default(),
             at_ms: author.at_ms,
@@ -71,7 +71,7 @@ impl Author {
 
 /// The fields of a [`KvRow`], as passed to [`KvRow::new`].
 #[derive(Debug, Clone, Copy, Default)]
-pub struct KvParts<'a> {
+pub struct KvFields<'a> {
     /// The full key.
     pub key: &'a [u8],
     /// The value, as opaque bytes.
@@ -93,64 +93,64 @@ pub struct KvParts<'a> {
 impl KvRow {
     /// Creates a row. A session ID longer than 255 bytes, or a key of 256 MiB or more, is treated as empty;
     /// no command stores either.
-    pub fn new(parts: &KvParts<'_>) -> Self {
-        let session = parts.session.unwrap_or_default().as_bytes();
-        let mut head = u32::try_from((parts.key.len() as u64) << KEY_SHIFT).unwrap_or(0);
-        let key = &parts.key[..(head >> KEY_SHIFT) as usize];
+    pub fn new(fields: &KvFields<'_>) -> Self {
+        let session = fields.session.unwrap_or_default().as_bytes();
+        let mut header = u32::try_from((fields.key.len() as u64) << KEY_SHIFT).unwrap_or(0);
+        let key = &fields.key[..(header >> KEY_SHIFT) as usize];
         // Assemble rows of typical size on the stack, to avoid a temporary allocation.
         let (mut stack, mut heap) = ([0; 512], Vec::new());
-        let most = FIXED_MAX_BYTES + key.len() + session.len() + parts.value.len();
-        let bytes = stack.get_mut(..most).unwrap_or_else(|| {
-            heap.resize(most, 0);
+        let max_len = FIXED_MAX_BYTES + key.len() + session.len() + fields.value.len();
+        let bytes = stack.get_mut(..max_len).unwrap_or_else(|| {
+            heap.resize(max_len, 0);
             &mut heap
         });
-        let mut len = HEAD_BYTES;
-        let mut put = |part: &[u8]| {
-            bytes[len..][..part.len()].copy_from_slice(part);
-            len += part.len();
+        let mut len = HEADER_BYTES;
+        let mut put = |field: &[u8]| {
+            bytes[len..][..field.len()].copy_from_slice(field);
+            len += field.len();
         };
         put(key);
-        if parts.create_index != parts.modify_index {
-            head |= REWRITTEN;
-            put(&parts.create_index.to_ne_bytes());
+        if fields.create_index != fields.modify_index {
+            header |= HAS_CREATE_INDEX;
+            put(&fields.create_index.to_ne_bytes());
         }
-        if parts.lock_index != 0 || parts.flags != 0 {
-            head |= MARKED;
-            put(&parts.lock_index.to_ne_bytes());
-            put(&parts.flags.to_ne_bytes());
+        if fields.lock_index != 0 || fields.flags != 0 {
+            header |= HAS_LOCK_INDEX_OR_FLAGS;
+            put(&fields.lock_index.to_ne_bytes());
+            put(&fields.flags.to_ne_bytes());
         }
-        if let Some(author) = parts.author {
-            head |= SIGNED;
+        if let Some(author) = fields.author {
+            header |= HAS_AUTHOR;
             put(&author.to_bytes());
         }
         if let Ok(len @ 1..) = u8::try_from(session.len()) {
-            head |= LOCKED;
+            header |= HAS_SESSION;
             put(&[len]);
             put(session);
         }
-        put(parts.value);
-        bytes[..HEAD_BYTES].copy_from_slice(&head.to_ne_bytes());
-        Self(ThinArc::from_header_and_slice(parts.modify_index, &bytes[..len]))
+        put(fields.value);
+        bytes[..HEADER_BYTES].copy_from_slice(&header.to_ne_bytes());
+        Self(ThinArc::from_header_and_slice(fields.modify_index, &bytes[..len]))
     }
 
     /// Returns the key.
     pub fn key(&self) -> &[u8] {
-        &self.0.slice[HEAD_BYTES..][..(self.head() >> KEY_SHIFT) as usize]
+        &self.0.slice[HEADER_BYTES..][..(self.header() >> KEY_SHIFT) as usize]
     }
     /// Returns the value.
     pub fn value(&self) -> &[u8] {
-        match self.part(LOCKED) {
+        match self.optional_field(HAS_SESSION) {
             Some(rest) => &rest[1 + usize::from(rest[0])..],
-            None => self.rest_at(LOCKED),
+            None => self.bytes_from_field(HAS_SESSION),
         }
     }
     /// Returns the opaque `Flags` that the client set.
     pub fn flags(&self) -> u64 {
-        self.number(MARKED, 8).unwrap_or(0)
+        self.read_u64(HAS_LOCK_INDEX_OR_FLAGS, 8).unwrap_or(0)
     }
     /// Returns the index at which the key was created.
     pub fn create_index(&self) -> u64 {
-        self.number(REWRITTEN, 0).unwrap_or(self.modify_index())
+        self.read_u64(HAS_CREATE_INDEX, 0).unwrap_or(self.modify_index())
     }
     /// Returns the index at which the key was last modified.
     pub fn modify_index(&self) -> u64 {
@@ -158,21 +158,23 @@ impl KvRow {
     }
     /// Returns the number of times that the lock went from free to held.
     pub fn lock_index(&self) -> u64 {
-        self.number(MARKED, 0).unwrap_or(0)
+        self.read_u64(HAS_LOCK_INDEX_OR_FLAGS, 0).unwrap_or(0)
     }
     /// Returns the author of the last write, if recorded.
     pub fn author(&self) -> Option<Author> {
-        self.part(SIGNED)?.first_chunk().map(Author::from_bytes)
+        self.optional_field(HAS_AUTHOR)?
+            .first_chunk()
+            .map(Author::from_bytes)
     }
     /// Returns the ID of the session that holds the lock, exactly as the client sent it.
     pub fn session(&self) -> Option<&str> {
-        let (len, rest) = self.part(LOCKED)?.split_first()?;
+        let (len, rest) = self.optional_field(HAS_SESSION)?.split_first()?;
         std::str::from_utf8(&rest[..usize::from(*len)]).ok()
     }
 
     /// Returns all fields, from which a modified row can be built.
-    pub fn parts(&self) -> KvParts<'_> {
-        KvParts {
+    pub fn fields(&self) -> KvFields<'_> {
+        KvFields {
             key: self.key(),
             value: self.value(),
             flags: self.flags(),
@@ -184,36 +186,38 @@ impl KvRow {
         }
     }
 
-    fn head(&self) -> u32 {
+    fn header(&self) -> u32 {
         self.0
             .slice
             .first_chunk()
-            .map_or(0, |head| u32::from_ne_bytes(*head))
+            .map_or(0, |header| u32::from_ne_bytes(*header))
     }
 
     /// Returns the bytes starting at the offset of the given optional field, whether or not the field is
     /// present.
-    fn rest_at(&self, part: u32) -> &[u8] {
-        let head = self.head();
-        let before = |bit: u32, len: usize| if bit < part && head & bit != 0 { len } else { 0 };
-        let parts = before(REWRITTEN, 8) + before(MARKED, 16) + before(SIGNED, Author::BYTES);
-        &self.0.slice[HEAD_BYTES + (head >> KEY_SHIFT) as usize + parts..]
+    fn bytes_from_field(&self, field: u32) -> &[u8] {
+        let header = self.header();
+        let before = |bit: u32, len: usize| if bit < field && header & bit != 0 { len } else { 0 };
+        let skipped_bytes = before(HAS_CREATE_INDEX, 8)
+            + before(HAS_LOCK_INDEX_OR_FLAGS, 16)
+            + before(HAS_AUTHOR, Author::BYTES);
+        &self.0.slice[HEADER_BYTES + (header >> KEY_SHIFT) as usize + skipped_bytes..]
     }
 
     /// Returns the bytes starting at the given optional field, or `None` if the field is absent.
-    fn part(&self, part: u32) -> Option<&[u8]> {
-        (self.head() & part != 0).then(|| self.rest_at(part))
+    fn optional_field(&self, field: u32) -> Option<&[u8]> {
+        (self.header() & field != 0).then(|| self.bytes_from_field(field))
     }
 
-    fn number(&self, part: u32, offset: usize) -> Option<u64> {
-        let bytes = self.part(part)?[offset..].first_chunk()?;
+    fn read_u64(&self, field: u32, offset: usize) -> Option<u64> {
+        let bytes = self.optional_field(field)?[offset..].first_chunk()?;
         Some(u64::from_ne_bytes(*bytes))
     }
 }
 
 impl std::fmt::Debug for KvRow {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.parts().fmt(f)
+        self.fields().fmt(f)
     }
 }
 
@@ -229,9 +233,9 @@ impl Row for KvRow {
 /// A key paired with an index, used for tombstones, prefix tombstones and derived indexes. Cloning only
 /// increments a reference count.
 #[derive(Debug, Clone)]
-pub struct Mark(ThinArc<u64, u8>);
+pub struct IndexedKey(ThinArc<u64, u8>);
 
-impl Mark {
+impl IndexedKey {
     /// Pairs `key` with `index`.
     pub fn new(key: &[u8], index: u64) -> Self {
         Self(ThinArc::from_header_and_slice(index, key))
@@ -248,7 +252,7 @@ impl Mark {
     }
 }
 
-impl Row for Mark {
+impl Row for IndexedKey {
     fn key(&self) -> &[u8] {
         Self::key(self)
     }
@@ -259,18 +263,18 @@ impl Row for Mark {
 
 /// A shared protobuf row, paired with the key by which a tree orders it.
 #[derive(Debug)]
-pub(crate) struct Entry<T> {
+pub(crate) struct KeyedRow<T> {
     key: Arc<[u8]>,
     pub(crate) row: Arc<T>,
 }
 
-impl<T> Entry<T> {
+impl<T> KeyedRow<T> {
     pub(crate) fn new(key: &[u8], row: Arc<T>) -> Self {
         Self { key: key.into(), row }
     }
 }
 
-impl<T> Clone for Entry<T> {
+impl<T> Clone for KeyedRow<T> {
     fn clone(&self) -> Self {
         Self {
             key: Arc::clone(&self.key),
@@ -279,7 +283,7 @@ impl<T> Clone for Entry<T> {
     }
 }
 
-impl<T> Row for Entry<T> {
+impl<T> Row for KeyedRow<T> {
     fn key(&self) -> &[u8] {
         &self.key
     }
@@ -293,10 +297,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_gives_back_its_parts() {
+    fn row_returns_the_fields_it_was_built_from() {
         for bits in 0..32 {
             let has = |bit: u32| bits >> bit & 1 == 1;
-            let parts = KvParts {
+            let fields = KvFields {
                 key: b"a/b",
                 value: b"value",
                 flags: if has(0) { u64::MAX } else { 0 },
@@ -310,22 +314,22 @@ mod tests {
                 }),
             };
 
-            let row = KvRow::new(&parts);
+            let row = KvRow::new(&fields);
 
-            assert_eq!(row.key(), parts.key);
-            assert_eq!(row.value(), parts.value);
-            assert_eq!(row.flags(), parts.flags);
-            assert_eq!(row.session(), parts.session);
-            assert_eq!(row.create_index(), parts.create_index);
-            assert_eq!(row.modify_index(), parts.modify_index);
-            assert_eq!(row.lock_index(), parts.lock_index);
-            assert_eq!(row.author(), parts.author);
+            assert_eq!(row.key(), fields.key);
+            assert_eq!(row.value(), fields.value);
+            assert_eq!(row.flags(), fields.flags);
+            assert_eq!(row.session(), fields.session);
+            assert_eq!(row.create_index(), fields.create_index);
+            assert_eq!(row.modify_index(), fields.modify_index);
+            assert_eq!(row.lock_index(), fields.lock_index);
+            assert_eq!(row.author(), fields.author);
         }
     }
 
     #[test]
-    fn a_plain_row_costs_28_bytes_beside_its_key_and_value() {
-        let row = KvRow::new(&KvParts::default());
+    fn plain_row_has_28_bytes_of_overhead() {
+        let row = KvRow::new(&KvFields::default());
 
         // Includes the reference count. This overhead determines the memory usage of a store with many small
         // keys.

@@ -44,7 +44,7 @@ fn token(id: u8, secret: &str, policies: &[u8]) -> AclTokenRow {
 }
 
 #[test]
-fn names_and_secrets_belong_to_one() {
+fn policy_names_and_token_secrets_are_unique() {
     let mut state = State::default();
     assert_eq!(set(&mut state, policy(1, "one"), true), Ok(true));
     assert_eq!(
@@ -65,15 +65,18 @@ fn names_and_secrets_belong_to_one() {
     );
 
     assert!(
-        state.acl_token_of("s").is_none(),
+        state.acl_token_by_secret("s").is_none(),
         "the old secret should no longer resolve"
     );
-    assert_eq!(state.acl_token_of("other").map(|row| row.create_index), Some(2));
+    assert_eq!(
+        state.acl_token_by_secret("other").map(|row| row.create_index),
+        Some(2)
+    );
     assert_eq!(state.verify(), Ok(()));
 }
 
 #[test]
-fn there_is_one_bootstrap_until_a_reset_names_it() {
+fn second_bootstrap_requires_the_reset_index() {
     let mut state = State::default();
     let bootstrap = |id, reset_index| {
         let token = Some(token(id, &id.to_string(), &[]));
@@ -81,9 +84,9 @@ fn there_is_one_bootstrap_until_a_reset_names_it() {
     };
 
     assert_eq!(apply(&mut state, &bootstrap(1, 0)), Ok(true));
-    let refused = apply(&mut state, &bootstrap(2, 0));
+    let rejected = apply(&mut state, &bootstrap(2, 0));
     assert_eq!(
-        refused,
+        rejected,
         Err("ACL bootstrap no longer allowed (reset index: 1)".to_owned())
     );
     assert_eq!(apply(&mut state, &bootstrap(2, 1)), Ok(true));
@@ -91,7 +94,7 @@ fn there_is_one_bootstrap_until_a_reset_names_it() {
 }
 
 #[test]
-fn a_state_without_access_control_is_written_for_releases_that_know_none() {
+fn snapshot_without_acls_uses_the_older_format() {
     let stream = |state: &State| {
         let mut stream = Vec::new();
         snapshot::write(state, &state.meta(), &mut stream).unwrap();
@@ -103,20 +106,22 @@ fn a_state_without_access_control_is_written_for_releases_that_know_none() {
     set(&mut state, acl_set::Row::Token(token(1, "s", &[1])), true).unwrap();
 
     let written = stream(&state);
-    let received = snapshot::Receiver::new(1 << 20).read(&mut &written[..]).unwrap();
+    let received = snapshot::SnapshotLoader::new(1 << 20)
+        .read(&mut &written[..])
+        .unwrap();
 
     assert_eq!(written[16], 4);
-    assert!(received.state.acl_token_of("s").is_some());
+    assert!(received.state.acl_token_by_secret("s").is_some());
     let row = Some(acl_delete::Row::Token(Bytes::from(vec![1; 16])));
     assert_eq!(
         apply(&mut state, &Command::AclDelete(AclDelete { row })),
         Ok(true)
     );
-    assert!(state.acl_token_of("s").is_none());
+    assert!(state.acl_token_by_secret("s").is_none());
 }
 
 #[test]
-fn no_login_outlives_its_auth_method() {
+fn tokens_do_not_outlive_their_auth_method() {
     let mut state = State::default();
     let method = AclAuthMethodRow {
         name: "sso".to_owned(),
@@ -134,7 +139,7 @@ fn no_login_outlives_its_auth_method() {
     let row = Some(acl_delete::Row::AuthMethod("SSO".to_owned()));
     apply(&mut state, &Command::AclDelete(AclDelete { row })).unwrap();
 
-    assert!(state.acl_token_of("s").is_none());
+    assert!(state.acl_token_by_secret("s").is_none());
     assert!(
         set(&mut state, login(2, "t"), true).is_err(),
         "a login in flight should fail once its auth method is deleted"

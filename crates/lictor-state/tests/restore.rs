@@ -8,131 +8,133 @@ use std::time::Duration;
 use common::*;
 use lictor_proto::v1::{self, SessionBehavior};
 use lictor_proto::{Command, LogIndex, Term};
-use lictor_state::{ARCHIVE_INDEX_MAX, State};
+use lictor_state::{RESTORE_INDEX_MAX, State};
 
 /// Restores `snapshot` at the next log index.
-fn restore(log: &mut Log, archive: &Log) {
-    log.at += 1;
-    log.state = log
+fn restore(harness: &mut Harness, snapshot: &Harness) {
+    harness.last_index += 1;
+    harness.state = harness
         .state
-        .restored(archive.state.clone(), LogIndex(log.at), Term(2));
+        .restored(snapshot.state.clone(), LogIndex(harness.last_index), Term(2));
 }
 
 /// Returns a harness in which one key has been written `count` times.
-fn writes(count: u64) -> Log {
-    let mut log = Log::default();
+fn with_writes(count: u64) -> Harness {
+    let mut harness = Harness::default();
     for number in 0..count {
-        log.set("k", &number.to_string());
+        harness.set("k", &number.to_string());
     }
-    log
+    harness
 }
 
 /// The minimum session TTL is a cluster setting, so a restore must neither import nor reset it.
 #[test]
-fn the_shortest_ttl_of_sessions_outlives_a_restore() {
+fn minimum_session_ttl_survives_a_restore() {
     let set = |ms| Command::SessionTtlMinSet(v1::SessionTtlMinSet { ms });
-    let (mut log, mut archive) = (Log::default(), Log::default());
-    log.done(&set(1_000));
-    archive.done(&set(2_000));
+    let (mut harness, mut snapshot) = (Harness::default(), Harness::default());
+    harness.apply_ok(&set(1_000));
+    snapshot.apply_ok(&set(2_000));
 
-    let restored = log.state.restored(archive.state, LogIndex(log.at + 1), Term(1));
+    let restored = harness
+        .state
+        .restored(snapshot.state, LogIndex(harness.last_index + 1), Term(1));
 
     assert_eq!(restored.session_ttl_min(), Duration::from_secs(1));
     assert_eq!(State::default().session_ttl_min(), Duration::from_secs(10));
 }
 
 #[test]
-fn rows_and_table_indexes_are_the_archives() {
-    let mut log = writes(50);
-    let mut archive = writes(3);
-    archive.delete("k");
-    archive.set("a/b", "1");
+fn rows_and_table_indexes_come_from_the_snapshot() {
+    let mut harness = with_writes(50);
+    let mut snapshot = with_writes(3);
+    snapshot.delete("k");
+    snapshot.set("a/b", "1");
 
-    restore(&mut log, &archive);
+    restore(&mut harness, &snapshot);
 
-    assert_eq!(rows(&log.state), rows(&archive.state));
-    assert_eq!(log.state.table_indexes(), archive.state.table_indexes());
-    assert_eq!(log.list_index("a"), 5);
-    assert_eq!(log.state.applied(), (LogIndex(51), Term(2)));
-    assert_eq!(log.state.verify(), Ok(()));
+    assert_eq!(rows(&harness.state), rows(&snapshot.state));
+    assert_eq!(harness.state.table_indexes(), snapshot.state.table_indexes());
+    assert_eq!(harness.list_index("a"), 5);
+    assert_eq!(harness.state.applied(), (LogIndex(51), Term(2)));
+    assert_eq!(harness.state.verify(), Ok(()));
 }
 
 #[test]
-fn indexes_go_on_above_an_archive_from_behind_the_log() {
-    let mut log = writes(50);
+fn indexes_keep_increasing_if_the_snapshot_is_behind_the_log() {
+    let mut harness = with_writes(50);
 
-    restore(&mut log, &writes(3));
-    log.set("k", "new");
+    restore(&mut harness, &with_writes(3));
+    harness.set("k", "new");
 
-    assert_eq!(log.modify_index("k"), 52);
+    assert_eq!(harness.modify_index("k"), 52);
 }
 
 #[test]
-fn indexes_go_on_above_an_archive_from_ahead_of_the_log() {
-    let mut log = writes(3);
+fn indexes_keep_increasing_if_the_snapshot_is_ahead_of_the_log() {
+    let mut harness = with_writes(3);
 
-    restore(&mut log, &writes(50));
-    log.set("k", "new");
+    restore(&mut harness, &with_writes(50));
+    harness.set("k", "new");
 
-    assert_eq!(log.modify_index("k"), 51);
+    assert_eq!(harness.modify_index("k"), 51);
 }
 
 #[test]
-fn the_offset_never_shrinks() {
-    let mut log = writes(3);
-    restore(&mut log, &writes(50));
-    log.set("k", "new");
+fn index_offset_never_decreases() {
+    let mut harness = with_writes(3);
+    restore(&mut harness, &with_writes(50));
+    harness.set("k", "new");
 
-    restore(&mut log, &writes(2));
-    log.set("k", "newer");
+    restore(&mut harness, &with_writes(2));
+    harness.set("k", "newer");
 
-    assert_eq!(log.modify_index("k"), 53);
+    assert_eq!(harness.modify_index("k"), 53);
 }
 
 #[test]
-fn a_lock_that_was_allowed_before_the_restore_meets_its_delays() {
-    let mut archive = Log::default();
-    let session = archive.session(1, 15_000, SessionBehavior::Release);
-    assert!(archive.acquire("k", &session));
-    archive.done(&destroy(&session));
-    assert_eq!(archive.delays(), [(&b"k"[..], 15_000)]);
-    let other = archive.session(2, 0, SessionBehavior::Release);
-    let mut log = writes(50);
-    let checked_at = log.state.visible(LogIndex(log.at)).0;
+fn lock_accepted_before_a_restore_respects_restored_lock_delays() {
+    let mut snapshot = Harness::default();
+    let session = snapshot.session(1, 15_000, SessionBehavior::Release);
+    assert!(snapshot.acquire("k", &session));
+    snapshot.apply_ok(&destroy(&session));
+    assert_eq!(snapshot.delays(), [(&b"k"[..], 15_000)]);
+    let other = snapshot.session(2, 0, SessionBehavior::Release);
+    let mut harness = with_writes(50);
+    let checked_at = harness.state.consul_index(LogIndex(harness.last_index)).0;
 
-    restore(&mut log, &archive);
+    restore(&mut harness, &snapshot);
 
-    assert!(!log.ask(&lock("k", "", &other, checked_at)));
-    let checked_at = log.state.visible(LogIndex(log.at)).0;
-    assert!(log.ask(&lock("k", "", &other, checked_at)));
+    assert!(!harness.apply_bool(&lock("k", "", &other, checked_at)));
+    let checked_at = harness.state.consul_index(LogIndex(harness.last_index)).0;
+    assert!(harness.apply_bool(&lock("k", "", &other, checked_at)));
 }
 
 #[test]
-fn a_restore_is_told_from_what_was_there_before() {
-    let mut log = writes(4);
-    assert_eq!(log.state.replaced_at(), LogIndex(0));
+fn restore_sets_replaced_at() {
+    let mut harness = with_writes(4);
+    assert_eq!(harness.state.replaced_at(), LogIndex(0));
 
-    restore(&mut log, &writes(4));
-    log.set("k", "more");
+    restore(&mut harness, &with_writes(4));
+    harness.set("k", "more");
 
-    assert_eq!(log.state.replaced_at(), LogIndex(5));
+    assert_eq!(harness.state.replaced_at(), LogIndex(5));
 }
 
 #[test]
-fn indexes_and_ttls_out_of_range_are_refused() {
-    assert_eq!(writes(4).state.check_archive(), Ok(()));
+fn out_of_range_indexes_and_ttls_are_rejected() {
+    assert_eq!(with_writes(4).state.validate_for_restore(), Ok(()));
 
-    let mut far = Log {
-        at: ARCHIVE_INDEX_MAX,
-        ..Log::default()
+    let mut far = Harness {
+        last_index: RESTORE_INDEX_MAX,
+        ..Harness::default()
     };
     far.set("k", "");
-    assert!(far.state.check_archive().is_err());
+    assert!(far.state.validate_for_restore().is_err());
 
-    let mut long = Log::default();
+    let mut long = Harness::default();
     long.node("n");
     let mut row = session_row(1, "n");
     row.ttl_ms = u64::MAX;
-    long.done(&create(row));
-    assert!(long.state.check_archive().is_err());
+    long.apply_ok(&create(row));
+    assert!(long.state.validate_for_restore().is_err());
 }

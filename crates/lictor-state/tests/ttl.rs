@@ -21,46 +21,46 @@ fn set_ttl(key: &str, value: &str, ttl_ms: u64) -> Command {
     })
 }
 
-fn over(key: &str, set_index: u64) -> Command {
+fn expire(key: &str, set_index: u64) -> Command {
     let ttls = vec![v1::KvTtlRef {
         key: bytes(key),
         set_index,
     }];
-    Command::KvTtlOver(v1::KvTtlOver { ttls })
+    Command::KvExpire(v1::KvExpire { ttls })
 }
 
-fn exists(log: &Log, key: &str) -> bool {
-    log.state.kv_get(key.as_bytes()).is_some()
+fn exists(harness: &Harness, key: &str) -> bool {
+    harness.state.kv_get(key.as_bytes()).is_some()
 }
 
 #[test]
-fn a_key_goes_when_its_ttl_is_over() {
-    let mut log = Log::default();
-    let set_index = log.done(&set_ttl("k", "v", 60_000));
+fn key_is_deleted_when_its_ttl_expires() {
+    let mut harness = Harness::default();
+    let set_index = harness.apply_ok(&set_ttl("k", "v", 60_000));
     assert_eq!(
-        log.out.events,
-        [Effect::KvTtl {
+        harness.effects.events,
+        [Effect::KvTtlSet {
             key: bytes("k"),
             set_index,
             ttl_ms: 60_000
         }]
     );
 
-    let gone = log.done(&over("k", set_index));
+    let removed = harness.apply_ok(&expire("k", set_index));
 
-    assert!(!exists(&log, "k"));
+    assert!(!exists(&harness, "k"));
     assert_eq!(
-        log.list_index("k"),
-        gone,
+        harness.list_index("k"),
+        removed,
         "expiry should raise the list index like any other delete"
     );
-    assert_eq!(log.state.kv_ttls().count(), 0);
+    assert_eq!(harness.state.kv_ttls().count(), 0);
 }
 
 #[test]
-fn a_later_write_of_any_kind_wins() {
-    let mut log = Log::default();
-    let session = log.session(1, 0, SessionBehavior::Release);
+fn any_later_write_cancels_the_pending_expiry() {
+    let mut harness = Harness::default();
+    let session = harness.session(1, 0, SessionBehavior::Release);
     let writes = [
         set("k", "v"),
         set_ttl("k", "v", 60_000),
@@ -69,54 +69,58 @@ fn a_later_write_of_any_kind_wins() {
     ];
 
     for write in writes {
-        let set_index = log.done(&set_ttl("k", "v", 1_000));
-        log.done(&write);
-        log.done(&over("k", set_index));
-        assert!(exists(&log, "k"), "{write:?}");
+        let set_index = harness.apply_ok(&set_ttl("k", "v", 1_000));
+        harness.apply_ok(&write);
+        harness.apply_ok(&expire("k", set_index));
+        assert!(exists(&harness, "k"), "{write:?}");
     }
 }
 
 #[test]
-fn who_writes_the_same_again_renews_the_ttl_and_wakes_nobody() {
-    let mut log = Log::default();
-    let first = log.done(&set_ttl("k", "v", 1_000));
+fn identical_write_renews_the_ttl_without_waking_watchers() {
+    let mut harness = Harness::default();
+    let first = harness.apply_ok(&set_ttl("k", "v", 1_000));
 
-    let again = log.done(&set_ttl("k", "v", 1_000));
+    let again = harness.apply_ok(&set_ttl("k", "v", 1_000));
 
-    assert_eq!(log.modify_index("k"), first);
-    assert!(log.out.dirty.is_empty());
-    log.done(&over("k", first));
-    assert!(exists(&log, "k"));
-    log.done(&over("k", again));
-    assert!(!exists(&log, "k"));
+    assert_eq!(harness.modify_index("k"), first);
+    assert!(harness.effects.dirty.is_empty());
+    harness.apply_ok(&expire("k", first));
+    assert!(exists(&harness, "k"));
+    harness.apply_ok(&expire("k", again));
+    assert!(!exists(&harness, "k"));
 }
 
 #[test]
-fn the_end_of_its_holder_s_session_does_not_keep_a_key() {
-    let mut log = Log::default();
-    let session = log.session(1, 0, SessionBehavior::Release);
-    assert!(log.acquire("k", &session));
-    let set_index = log.done(&set_ttl("k", "v", 1_000));
+fn ttl_survives_invalidation_of_the_lock_holder() {
+    let mut harness = Harness::default();
+    let session = harness.session(1, 0, SessionBehavior::Release);
+    assert!(harness.acquire("k", &session));
+    let set_index = harness.apply_ok(&set_ttl("k", "v", 1_000));
 
-    log.done(&destroy(&session));
+    harness.apply_ok(&destroy(&session));
 
-    assert!(exists(&log, "k"));
-    log.done(&over("k", set_index));
-    assert!(!exists(&log, "k"));
+    assert!(exists(&harness, "k"));
+    harness.apply_ok(&expire("k", set_index));
+    assert!(!exists(&harness, "k"));
 }
 
 #[test]
-fn a_recursive_delete_takes_the_ttls_along() {
-    let mut log = Log::default();
-    let set_index = log.done(&set_ttl("p/k", "v", 1_000));
-    log.done(&set_ttl("q", "v", 1_000));
+fn recursive_delete_removes_ttls() {
+    let mut harness = Harness::default();
+    let set_index = harness.apply_ok(&set_ttl("p/k", "v", 1_000));
+    harness.apply_ok(&set_ttl("q", "v", 1_000));
 
-    log.delete_tree("p/");
+    harness.delete_tree("p/");
 
-    let gone = Effect::KvTtlGone {
+    let removed = Effect::KvTtlRemoved {
         key: bytes("p/k"),
         set_index,
     };
-    assert!(log.out.events.contains(&gone), "{:?}", log.out.events);
-    assert!(log.state.kv_ttls().map(|row| &row.key[..]).eq([b"q"]));
+    assert!(
+        harness.effects.events.contains(&removed),
+        "{:?}",
+        harness.effects.events
+    );
+    assert!(harness.state.kv_ttls().map(|row| &row.key[..]).eq([b"q"]));
 }

@@ -34,13 +34,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     );
     for batch in [1, 16, 64] {
         let duration = Duration::from_secs(seconds);
-        measure("bare fdatasync, zeroed file", batch, duration, bare(&directory)?)?;
-        measure("Raft log, new files", batch, duration, log(&directory, 0)?)?;
+        measure(
+            "bare fdatasync, zeroed file",
+            batch,
+            duration,
+            plain_file(&directory)?,
+        )?;
+        measure("Raft log, new files", batch, duration, raft_log(&directory, 0)?)?;
         measure(
             "Raft log, recycled files",
             batch,
             duration,
-            log(&directory, WARM_UP)?,
+            raft_log(&directory, WARM_UP)?,
         )?;
     }
     fs::remove_dir_all(&directory)?;
@@ -53,18 +58,18 @@ fn measure(name: &str, batch: u64, duration: Duration, mut append: Append) -> Re
     for _ in 0..200 {
         append(batch)?;
     }
-    let (written, begin) = (disk_bytes()?, Instant::now());
+    let (written, start) = (disk_bytes()?, Instant::now());
     let mut syncs = 0u32;
-    while begin.elapsed() < duration {
+    while start.elapsed() < duration {
         append(batch)?;
         syncs += 1;
     }
-    let per_second = f64::from(syncs) / begin.elapsed().as_secs_f64();
+    let per_second = f64::from(syncs) / start.elapsed().as_secs_f64();
     let records = u64::from(syncs) * batch;
-    let each = (disk_bytes()? - written) / records;
+    let bytes_per_record = (disk_bytes()? - written) / records;
     let batch_size = u32::try_from(batch)?;
     println!(
-        "{name:<27} x{batch:<3} {per_second:>9.0} {:>12.0} {each:>16}",
+        "{name:<27} x{batch:<3} {per_second:>9.0} {:>12.0} {bytes_per_record:>16}",
         per_second * f64::from(batch_size)
     );
     Ok(())
@@ -78,7 +83,7 @@ fn disk_bytes() -> Result<u64, Box<dyn Error>> {
 }
 
 /// Returns the baseline: appends to a preallocated file, which is the minimum cost of any log.
-fn bare(directory: &Path) -> Result<Append, Box<dyn Error>> {
+fn plain_file(directory: &Path) -> Result<Append, Box<dyn Error>> {
     const SIZE: u64 = 64 << 20;
     let path = directory.join("bare");
     let mut zeroed = File::create(&path)?;
@@ -98,7 +103,7 @@ fn bare(directory: &Path) -> Result<Append, Box<dyn Error>> {
     }))
 }
 
-fn log(directory: &Path, warm_up: u64) -> Result<Append, Box<dyn Error>> {
+fn raft_log(directory: &Path, warm_up: u64) -> Result<Append, Box<dyn Error>> {
     let path = directory.join("rocks");
     if path.exists() {
         fs::remove_dir_all(&path)?;

@@ -48,36 +48,36 @@ fn main() -> Fallible {
 }
 
 fn load(dir: &Path) -> Fallible {
-    let began = Instant::now();
+    let start = Instant::now();
     let (mut store, opened) = StateStore::open(dir)?;
-    say(&format!("created in {:.1?}", began.elapsed()));
+    report(&format!("created in {:.1?}", start.elapsed()));
     let mut state = opened.state;
     let (mut write_time, mut flush_time) = (Duration::ZERO, Duration::ZERO);
     let cpu_before = cpu_time()?;
     for batch in 0..KEYS / BATCH_KEYS {
         let set = apply(&mut state, batch * BATCH_KEYS..(batch + 1) * BATCH_KEYS);
-        let began = Instant::now();
+        let start = Instant::now();
         store.write(&set)?;
-        write_time += began.elapsed();
+        write_time += start.elapsed();
         if batch % FLUSH_BATCHES == 0 {
-            let began = Instant::now();
+            let start = Instant::now();
             store.flush()?;
-            flush_time += began.elapsed();
+            flush_time += start.elapsed();
         }
     }
-    let began = Instant::now();
+    let start = Instant::now();
     store.flush()?;
     drop(store);
-    flush_time += began.elapsed();
+    flush_time += start.elapsed();
     let cpu = cpu_time()?.saturating_sub(cpu_before);
     let per_key = |time: Duration| time.as_nanos() / u128::from(KEYS);
-    say(&format!(
+    report(&format!(
         "per key: write {} ns, flush {} ns, CPU time including apply and compaction {} ns",
         per_key(write_time),
         per_key(flush_time),
         per_key(cpu)
     ));
-    say(&format!("on disk {} MB", folder_bytes(dir)? / 1_000_000));
+    report(&format!("on disk {} MB", dir_size_bytes(dir)? / 1_000_000));
     Ok(())
 }
 
@@ -112,12 +112,12 @@ fn apply(state: &mut State, keys: std::ops::Range<u64>) -> WriteSet {
 }
 
 fn open(dir: &Path) -> Fallible {
-    let (empty, began, cpu_before) = (resident_bytes()?, Instant::now(), cpu_time()?);
+    let (empty, start, cpu_before) = (resident_bytes()?, Instant::now(), cpu_time()?);
     let (store, opened) = StateStore::open(dir)?;
-    let (took, cpu) = (began.elapsed(), cpu_time()?.saturating_sub(cpu_before));
+    let (elapsed, cpu) = (start.elapsed(), cpu_time()?.saturating_sub(cpu_before));
     let resident = (resident_bytes()? - empty) / 1_000_000;
-    say(&format!(
-        "opened {} keys in {took:.2?}, {cpu:.2?} CPU, {resident} MB resident",
+    report(&format!(
+        "opened {} keys in {elapsed:.2?}, {cpu:.2?} CPU, {resident} MB resident",
         opened.state.kv_len()
     ));
     drop(store);
@@ -146,13 +146,13 @@ fn resident_bytes() -> Result<u64, Box<dyn Error>> {
     Ok(1024 * line.trim().trim_end_matches(" kB").parse::<u64>()?)
 }
 
-fn folder_bytes(dir: &Path) -> std::io::Result<u64> {
+fn dir_size_bytes(dir: &Path) -> std::io::Result<u64> {
     std::fs::read_dir(dir)?
         .map(|entry| Ok(entry?.metadata()?.len()))
         .sum()
 }
 
 #[expect(clippy::print_stdout, reason = "the benchmark prints its results")]
-fn say(line: &str) {
+fn report(line: &str) {
     println!("{line}");
 }

@@ -13,7 +13,7 @@ pub enum StoreError {
         "data directory {path}: unsupported data format {found} (this build supports format \
          {expected}); run the Lictor version that wrote it, or choose another -data-dir"
     )]
-    OtherVersion {
+    UnsupportedFormat {
         /// The path of the data directory.
         path: PathBuf,
         /// The format version found on disk.
@@ -23,16 +23,16 @@ pub enum StoreError {
     },
     /// The directory contains data from a newer build that this build cannot read.
     #[error(
-        "data directory {path}: written by {found}, but this is version {ours}; upgrade to the \
+        "data directory {path}: written by {found}, but this is version {current}; upgrade to the \
          version that wrote it or a newer one. No data was modified"
     )]
-    LaterRelease {
+    NewerVersion {
         /// The path of the data directory.
         path: PathBuf,
         /// A description of the build that wrote the directory, as far as it is known.
         found: String,
         /// The version of this build.
-        ours: &'static str,
+        current: &'static str,
     },
     /// Another process holds the lock on the directory.
     #[error(
@@ -44,7 +44,7 @@ pub enum StoreError {
     },
     /// The directory does not exist or has never been used by a server.
     #[error("data directory {path}: does not exist or contains no Lictor data")]
-    Unused {
+    Uninitialized {
         /// The path of the data directory.
         path: PathBuf,
     },
@@ -53,7 +53,7 @@ pub enum StoreError {
         "data directory {path}: not empty and not written by Lictor (found {found}); choose an empty \
          or new -data-dir"
     )]
-    NotOurs {
+    ForeignDirectory {
         /// The path of the data directory.
         path: PathBuf,
         /// The name of the first unexpected file.
@@ -61,7 +61,7 @@ pub enum StoreError {
     },
     /// A file system operation failed.
     #[error("data directory {path}: {cause}; check the directory's owner, permissions and disk")]
-    Unreadable {
+    Io {
         /// The file or directory that could not be accessed.
         path: PathBuf,
         /// The I/O error. It is part of the message, so it is not also exposed as the error's source.
@@ -69,14 +69,14 @@ pub enum StoreError {
     },
     /// The data on disk is corrupt.
     #[error(
-        "data directory {path}: corrupt ({what}); no data was modified. Move the directory aside and \
+        "data directory {path}: corrupt ({detail}); no data was modified. Move the directory aside and \
          keep it, then let the server resync from other servers, or restore a backup with `lictor \
          snapshot restore`"
     )]
-    Damaged {
+    Corrupt {
         /// The corrupt file or directory.
         path: PathBuf,
         /// A description of the corruption.
-        what: String,
+        detail: String,
     },
 }

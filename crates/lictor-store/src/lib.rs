@@ -10,24 +10,24 @@
 //! startup ────────────> DataDir         lock, format, identity                           DIR/FORMAT, DIR/LOCK
 //! ```
 
-mod dir;
+#[cfg(feature = "rocksdb")]
+mod checkpoint;
+mod data_dir;
 mod error;
 #[cfg(feature = "rocksdb")]
 pub mod log;
 #[cfg(feature = "rocksdb")]
 mod recover;
 #[cfg(feature = "rocksdb")]
-mod release;
-#[cfg(feature = "rocksdb")]
-mod state;
+mod version_check;
 
-pub use dir::{DataDir, DirIdentity, FORMAT, KeyringFile, VowFile};
+#[cfg(feature = "rocksdb")]
+pub use checkpoint::{OpenedState, StateStore};
+pub use data_dir::{BootstrapFile, DataDir, DirIdentity, FORMAT, KeyringFile};
 pub use error::StoreError;
 #[cfg(feature = "rocksdb")]
-pub use recover::{RecoverError, Survivor};
-#[cfg(feature = "rocksdb")]
-pub use state::{OpenedState, StateStore};
+pub use recover::{RecoverError, SurvivingServer};
 
 /// The increment in which RocksDB preallocates its manifest file.
 #[cfg(feature = "rocksdb")]
-const MANIFEST_PIECE_BYTES: usize = 64 << 10;
+const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;

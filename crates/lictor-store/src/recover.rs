@@ -16,11 +16,11 @@
 use std::io;
 
 use bytes::Bytes;
-use lictor_node::{CheckpointError, Roster, Shown, VowStore as _};
-use lictor_proto::v1::{Deregister, ServerRow, Vow};
+use lictor_node::{BootstrapStore as _, CheckpointError, ClusterMembership, ReadWatermark};
+use lictor_proto::v1::{BootstrapRecord, Deregister, ServerRow};
 use lictor_proto::{Command, LogIndex, RaftId, ReadyNo};
 use lictor_raft::{
-    Acknowledged, EntryKind, LogEntry, LogError, LogPosition, LogStore as _, LogTask, LogWriter as _,
+    AckedPositions, EntryKind, LogEntry, LogError, LogPosition, LogStore as _, LogTask, LogWriter as _,
 };
 
 use crate::log::{LogOptions, RocksLog};
@@ -41,7 +41,7 @@ pub enum RecoverError {
     State(#[from] CheckpointError),
     /// The bootstrap record or the read watermark could not be read or written.
     #[error("failed to read or write the CLUSTER or SHOWN file in the data directory")]
-    Vow(#[from] io::Error),
+    Io(#[from] io::Error),
     /// The data directory contains no state to recover from.
     #[error("no cluster state was found, or this server is not a member of the stored cluster")]
     Empty,
@@ -49,15 +49,15 @@ pub enum RecoverError {
 
 /// A stopped server that survived a quorum loss, as described by its data directory.
 #[derive(Debug)]
-pub struct Survivor<'a> {
+pub struct SurvivingServer<'a> {
     dir: &'a DataDir,
     /// The membership record of this server.
     pub server: ServerRow,
     /// The membership after the last entry in the log.
-    pub roster: Roster,
+    pub membership: ClusterMembership,
     /// The membership before each change that is in the log but not in the checkpoint. It is unknown which of
     /// these changes were committed.
-    earlier: Vec<Roster>,
+    earlier_memberships: Vec<ClusterMembership>,
     /// The cluster ID as a UUID string.
     pub cluster_id: String,
     /// The position of the server's last log entry.
@@ -65,49 +65,49 @@ pub struct Survivor<'a> {
     /// The applied index of the checkpoint.
     pub applied: LogIndex,
     /// The log positions that the members had acknowledged, as far as this server knows.
-    acknowledged: Acknowledged,
+    acknowledged: AckedPositions,
 }
 
-impl<'a> Survivor<'a> {
+impl<'a> SurvivingServer<'a> {
     /// Inspects a data directory without modifying it.
     ///
     /// # Errors
     ///
     /// Returns [`RecoverError::Empty`] if the directory has no cluster state or the server is not a member,
     /// and another [`RecoverError`] if the data cannot be read.
-    pub fn look(dir: &'a DataDir) -> Result<Self, RecoverError> {
-        let meta = dir.look_at_state()?.unwrap_or_default();
-        let roster = Roster::decode(&meta.conf_state).filter(|_| meta.applied_index > 0);
-        let mut roster = roster.ok_or(RecoverError::Empty)?;
+    pub fn inspect(dir: &'a DataDir) -> Result<Self, RecoverError> {
+        let meta = dir.inspect_state()?.unwrap_or_default();
+        let membership = ClusterMembership::decode(&meta.conf_state).filter(|_| meta.applied_index > 0);
+        let mut membership = membership.ok_or(RecoverError::Empty)?;
         let applied = LogPosition::new(meta.applied_index, meta.applied_term);
-        let is_installed = meta.installed_index == meta.applied_index || applied <= LogPosition::FOUNDING;
-        let log = RocksLog::look(
-            &dir.raft(),
+        let is_installed = meta.installed_index == meta.applied_index || applied <= LogPosition::BOOTSTRAP;
+        let log = RocksLog::open_read_only(
+            &dir.raft_log_path(),
             if is_installed { LogIndex(0) } else { applied.index },
         )?;
-        let (last, mut earlier) = (log.last(), Vec::new());
-        for entry in log.member_changes(applied.index)? {
-            if let Some(next) = roster.after(&entry) {
-                earlier.push(std::mem::replace(&mut roster, next));
+        let (last, mut earlier_memberships) = (log.last(), Vec::new());
+        for entry in log.membership_changes(applied.index)? {
+            if let Some(next) = membership.after_entry(&entry) {
+                earlier_memberships.push(std::mem::replace(&mut membership, next));
             }
         }
-        let server = earlier
+        let server = earlier_memberships
             .iter()
-            .chain([&roster])
+            .chain([&membership])
             .rev()
-            .find_map(|roster| roster.get(dir.identity().raft_id))
+            .find_map(|membership| membership.get(dir.identity().raft_id))
             .cloned();
-        let vow = dir.vow().load()?;
+        let record = dir.bootstrap_file().load()?;
         Ok(Self {
             dir,
             server: server.ok_or(RecoverError::Empty)?,
-            roster,
-            earlier,
-            cluster_id: vow.map_or_else(|| dir.identity().cluster_id.clone(), |vow| vow.cluster_id),
+            membership,
+            earlier_memberships,
+            cluster_id: record.map_or_else(|| dir.identity().cluster_id.clone(), |record| record.cluster_id),
             // A checkpoint that was installed from a snapshot may be ahead of the log.
             last: if last.index < applied.index { applied } else { last },
             applied: applied.index,
-            acknowledged: Shown::acknowledged_in(&dir.shown()),
+            acknowledged: ReadWatermark::load_acknowledged(&dir.read_watermark_path()),
         })
     }
 
@@ -117,30 +117,33 @@ impl<'a> Survivor<'a> {
     /// # Errors
     ///
     /// Returns a [`RecoverError`] if the data cannot be read or written. It is safe to retry.
-    pub fn go_on_alone(&self, cluster_id: &str) -> Result<(), RecoverError> {
+    pub fn force_new_cluster(&self, cluster_id: &str) -> Result<(), RecoverError> {
         // Open both stores before writing, so that a corrupt data directory is not modified.
         let (mut store, opened) = self.dir.open_state()?;
-        let log = RocksLog::open(&self.dir.raft(), LogOptions::default(), LogIndex(0))?;
-        self.dir.vow().save(Some(&Vow {
+        let log = RocksLog::open(&self.dir.raft_log_path(), LogOptions::default(), LogIndex(0))?;
+        self.dir.bootstrap_file().save(Some(&BootstrapRecord {
             cluster_id: cluster_id.to_owned(),
             coordinator: self.server.raft_id,
             servers: vec![self.server.clone()],
-            formed: true,
+            is_complete: true,
         }))?;
-        Shown::forget_acknowledged(&self.dir.shown())?;
-        log.forget_member_changes(self.applied)?;
+        ReadWatermark::clear_acknowledged(&self.dir.read_watermark_path())?;
+        log.discard_membership_changes(self.applied)?;
         let (found, _, mut writer) = log.split();
         if found.last.index < self.last.index {
             writer.reset(self.last)?;
         }
-        writer.append(&[self.farewell()])?;
-        store.found(&opened.state, self.roster.left_with(self.server.clone()).encode())?;
+        writer.append(&[self.deregister_others_task()])?;
+        store.bootstrap(
+            &opened.state,
+            self.membership.with_sole_member(self.server.clone()).encode(),
+        )?;
         Ok(())
     }
 
     /// Returns the log entries that deregister the nodes of all other members, which also invalidates their
     /// sessions.
-    fn farewell(&self) -> LogTask {
+    fn deregister_others_task(&self) -> LogTask {
         let others = self.others().map(|other| {
             let node = other.name.clone();
             Command::Deregister(Deregister {
@@ -165,27 +168,35 @@ impl<'a> Survivor<'a> {
 
     /// Returns whether this server's data directory is stale (log reversion): it or one of `all` knows that
     /// it acknowledged entries that it no longer has.
-    pub fn is_old_copy(&self, all: &[Self]) -> bool {
+    pub fn has_stale_data_dir(&self, all: &[Self]) -> bool {
         let me = RaftId(self.server.raft_id);
-        self.acknowledged.names(me)
+        self.acknowledged.contains(me)
             || all
                 .iter()
-                .any(|other| other.acknowledged.is_beyond(me, self.last))
+                .any(|other| other.acknowledged.has_acked_beyond(me, self.last))
     }
 
     /// Returns all members other than this server.
     pub fn others(&self) -> impl Iterator<Item = &ServerRow> {
         let me = self.server.raft_id;
-        self.roster.servers().filter(move |server| server.raft_id != me)
+        self.membership
+            .servers()
+            .filter(move |server| server.raft_id != me)
     }
 
     /// Returns whether the voters that are not in `survivors` formed a quorum, in which case they may have
     /// committed writes that no survivor has.
-    pub fn may_have_lost(&self, left: &[RaftId]) -> bool {
-        self.earlier.iter().chain([&self.roster]).any(|roster| {
-            let lost = roster.members().voters().filter(|voter| !left.contains(voter));
-            lost.count() > roster.members().voters().count() / 2
-        })
+    pub fn may_have_lost_writes(&self, survivors: &[RaftId]) -> bool {
+        self.earlier_memberships
+            .iter()
+            .chain([&self.membership])
+            .any(|membership| {
+                let lost = membership
+                    .members()
+                    .voters()
+                    .filter(|voter| !survivors.contains(voter));
+                lost.count() > membership.members().voters().count() / 2
+            })
     }
 }
 
@@ -209,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_of_one_server_is_kept_whole_and_the_others_are_no_members() {
+    fn recovery_keeps_the_whole_log_and_removes_other_members() {
         let root = tempfile::tempdir().unwrap();
         let identity = || DirIdentity {
             node_id: "n".to_owned(),
@@ -217,17 +228,17 @@ mod tests {
             cluster_id: "old".to_owned(),
         };
         let dir = DataDir::open(root.path(), identity).unwrap();
-        assert!(matches!(Survivor::look(&dir), Err(RecoverError::Empty)));
+        assert!(matches!(SurvivingServer::inspect(&dir), Err(RecoverError::Empty)));
         let mut state = State::default();
         state.apply_empty(LogIndex(1), Term(1));
         {
             let (mut store, _) = dir.open_state().unwrap();
-            let roster = Roster::founding([1, 2, 3].map(server));
-            store.found(&state, roster.encode()).unwrap();
+            let membership = ClusterMembership::initial([1, 2, 3].map(server));
+            store.bootstrap(&state, membership.encode()).unwrap();
             store.flush().unwrap();
-            let log = RocksLog::open(&dir.raft(), LogOptions::default(), LogIndex(0)).unwrap();
+            let log = RocksLog::open(&dir.raft_log_path(), LogOptions::default(), LogIndex(0)).unwrap();
             let (_, _, mut writer) = log.split();
-            writer.reset(LogPosition::FOUNDING).unwrap();
+            writer.reset(LogPosition::BOOTSTRAP).unwrap();
             let entry = |(index, kind, data)| LogEntry {
                 index: LogIndex(index),
                 term: Term(3),
@@ -252,20 +263,26 @@ mod tests {
             writer.append(&[task]).unwrap();
         }
 
-        let survivor = Survivor::look(&dir).unwrap();
+        let survivor = SurvivingServer::inspect(&dir).unwrap();
         assert_eq!(
             (survivor.last, survivor.applied),
             (LogPosition::new(3, 3), LogIndex(1))
         );
-        assert!(survivor.may_have_lost(&[RaftId(2)]) && !survivor.may_have_lost(&[RaftId(1), RaftId(2)]));
+        assert!(
+            survivor.may_have_lost_writes(&[RaftId(2)])
+                && !survivor.may_have_lost_writes(&[RaftId(1), RaftId(2)])
+        );
         // Running the recovery a second time is harmless.
-        survivor.go_on_alone("new").unwrap();
-        Survivor::look(&dir).unwrap().go_on_alone("newer").unwrap();
+        survivor.force_new_cluster("new").unwrap();
+        SurvivingServer::inspect(&dir)
+            .unwrap()
+            .force_new_cluster("newer")
+            .unwrap();
 
-        let after = Survivor::look(&dir).unwrap();
+        let after = SurvivingServer::inspect(&dir).unwrap();
         assert_eq!(after.cluster_id, "newer");
-        assert_eq!(after.roster.members(), &Membership::of_voters([RaftId(2)]));
-        let log = RocksLog::open(&dir.raft(), LogOptions::default(), LogIndex(0)).unwrap();
+        assert_eq!(after.membership.members(), &Membership::from_voters([RaftId(2)]));
+        let log = RocksLog::open(&dir.raft_log_path(), LogOptions::default(), LogIndex(0)).unwrap();
         let (found, reader, _) = log.split();
         assert_eq!(found.last, LogPosition::new(5, 3));
         let entries = reader.entries(LogIndex(2), LogIndex(6), u64::MAX).unwrap();

@@ -33,17 +33,17 @@ const BOUNDS_S: [f64; 19] = [
 /// Upper bounds of the buckets of [`SizeHistogram`].
 const BOUNDS_SIZES: [u64; 14] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192];
 /// [`BOUNDS_SIZES`] as floats, for export.
-const BOUNDS_SIZES_SHOWN: [f64; 14] = [
+const BOUNDS_SIZES_F64: [f64; 14] = [
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 2048.0, 4096.0, 8192.0,
 ];
 
 /// A histogram of durations, with buckets from 10 microseconds to 10 seconds.
 #[derive(Debug, Default)]
-pub struct Durations(Buckets<20>);
+pub struct DurationHistogram(Buckets<20>);
 
 /// A histogram of sizes or counts, with power-of-two buckets from 1 to 8192.
 #[derive(Debug, Default)]
-pub struct Sizes(Buckets<15>);
+pub struct SizeHistogram(Buckets<15>);
 
 /// The bucket counts and the sum of all values. `N` is the number of bounds plus one overflow bucket.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl<const N: usize> Default for Buckets<N> {
 }
 
 impl<const N: usize> Buckets<N> {
-    fn take(&self, bounds: &[u64], value: u64) {
+    fn observe(&self, bounds: &[u64], value: u64) {
         let bucket = bounds.partition_point(|bound| *bound < value).min(N - 1);
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
         self.sum.fetch_add(value, Ordering::Relaxed);
@@ -72,8 +72,8 @@ impl<const N: usize> Buckets<N> {
         clippy::cast_precision_loss,
         reason = "rounding a sum above 2^53 is acceptable"
     )]
-    fn read(&self, bounds: &'static [f64], unit: f64) -> Distribution {
-        Distribution {
+    fn snapshot(&self, bounds: &'static [f64], unit: f64) -> HistogramSnapshot {
+        HistogramSnapshot {
             bounds,
             counts: self
                 .counts
@@ -85,34 +85,34 @@ impl<const N: usize> Buckets<N> {
     }
 }
 
-impl Durations {
+impl DurationHistogram {
     /// Records one duration.
-    pub fn take(&self, took: Duration) {
+    pub fn observe(&self, duration: Duration) {
         self.0
-            .take(&BOUNDS_NS, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+            .observe(&BOUNDS_NS, u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
     }
 
     /// Returns a snapshot of the histogram, in seconds.
-    pub fn read(&self) -> Distribution {
-        self.0.read(&BOUNDS_S, 1e9)
+    pub fn snapshot(&self) -> HistogramSnapshot {
+        self.0.snapshot(&BOUNDS_S, 1e9)
     }
 }
 
-impl Sizes {
+impl SizeHistogram {
     /// Records one size.
-    pub fn take(&self, size: usize) {
-        self.0.take(&BOUNDS_SIZES, size as u64);
+    pub fn observe(&self, size: usize) {
+        self.0.observe(&BOUNDS_SIZES, size as u64);
     }
 
     /// Returns a snapshot of the histogram.
-    pub fn read(&self) -> Distribution {
-        self.0.read(&BOUNDS_SIZES_SHOWN, 1.0)
+    pub fn snapshot(&self) -> HistogramSnapshot {
+        self.0.snapshot(&BOUNDS_SIZES_F64, 1.0)
     }
 }
 
 /// A point-in-time copy of a histogram.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Distribution {
+pub struct HistogramSnapshot {
     /// Upper bounds of all buckets except the overflow bucket.
     pub(crate) bounds: &'static [f64],
     /// Number of values in each bucket, not cumulative.
@@ -121,7 +121,7 @@ pub struct Distribution {
     pub(crate) sum: f64,
 }
 
-impl Distribution {
+impl HistogramSnapshot {
     /// Returns the number of recorded values.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
@@ -129,8 +129,8 @@ impl Distribution {
 
     /// Adds the values of `other`, which must have the same bucket bounds.
     pub fn merge(&mut self, other: &Self) {
-        for (count, more) in self.counts.iter_mut().zip(&other.counts) {
-            *count += more;
+        for (count, other_count) in self.counts.iter_mut().zip(&other.counts) {
+            *count += other_count;
         }
         self.sum += other.sum;
     }
@@ -138,9 +138,9 @@ impl Distribution {
     /// Returns each upper bound with the number of values at or below it. The last bound is infinity.
     pub(crate) fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> + '_ {
         let bounds = self.bounds.iter().copied().chain([f64::INFINITY]);
-        bounds.zip(self.counts.iter().scan(0, |below, count| {
-            *below += count;
-            Some(*below)
+        bounds.zip(self.counts.iter().scan(0, |total, count| {
+            *total += count;
+            Some(*total)
         }))
     }
 
@@ -185,46 +185,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_at_a_bound_is_below_it() {
-        let durations = Durations::default();
-        for took in [
+    fn bucket_bounds_are_inclusive() {
+        let durations = DurationHistogram::default();
+        for duration in [
             Duration::ZERO,
             Duration::from_micros(10),
             Duration::from_nanos(10_001),
             Duration::from_secs(10),
             Duration::from_secs(11),
         ] {
-            durations.take(took);
+            durations.observe(duration);
         }
 
-        let read = durations.read();
+        let snapshot = durations.snapshot();
 
-        assert_eq!((read.counts[0], read.counts[1]), (2, 1));
-        assert_eq!((read.counts[18], read.counts[19]), (1, 1));
-        assert_eq!(read.count(), 5);
-        assert!((read.sum - 21.000_020_001).abs() < 1e-9);
-        assert_eq!(read.cumulative().last(), Some((f64::INFINITY, 5)));
+        assert_eq!((snapshot.counts[0], snapshot.counts[1]), (2, 1));
+        assert_eq!((snapshot.counts[18], snapshot.counts[19]), (1, 1));
+        assert_eq!(snapshot.count(), 5);
+        assert!((snapshot.sum - 21.000_020_001).abs() < 1e-9);
+        assert_eq!(snapshot.cumulative().last(), Some((f64::INFINITY, 5)));
     }
 
     #[test]
-    fn what_is_shown_is_what_is_compared() {
+    fn exported_bounds_equal_internal_bounds() {
         for (ns, seconds) in BOUNDS_NS.iter().zip(BOUNDS_S) {
             assert_eq!(Duration::from_nanos(*ns), Duration::from_secs_f64(seconds));
         }
-        for (size, shown) in BOUNDS_SIZES.iter().zip(BOUNDS_SIZES_SHOWN) {
-            assert_eq!(size.to_string(), shown.to_string());
+        for (size, exported) in BOUNDS_SIZES.iter().zip(BOUNDS_SIZES_F64) {
+            assert_eq!(size.to_string(), exported.to_string());
         }
     }
 
     #[test]
-    fn two_distributions_add_up() {
-        let (a, b) = (Sizes::default(), Sizes::default());
-        a.take(1);
-        b.take(9000);
-        b.take(3);
+    fn merge_adds_counts_and_sums() {
+        let (a, b) = (SizeHistogram::default(), SizeHistogram::default());
+        a.observe(1);
+        b.observe(9000);
+        b.observe(3);
 
-        let mut both = a.read();
-        both.merge(&b.read());
+        let mut both = a.snapshot();
+        both.merge(&b.snapshot());
 
         assert_eq!(both.count(), 3);
         assert!((both.sum - 9004.0).abs() < f64::EPSILON);

@@ -14,18 +14,18 @@
 //! assert!(encoder.prometheus().ends_with("consul_raft_apply 3\n"));
 //! ```
 
+mod encoder;
 mod histogram;
-pub mod journey;
-mod limiter;
-mod page;
+mod log_limiter;
+pub mod request_trace;
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-pub use histogram::{Distribution, Durations, Sizes};
-pub use journey::Journey;
-pub use limiter::Limiter;
-pub use page::{Family, Kind, Page};
+pub use encoder::{MetricFamily, MetricKind, MetricsEncoder};
+pub use histogram::{DurationHistogram, HistogramSnapshot, SizeHistogram};
+pub use log_limiter::LogLimiter;
+pub use request_trace::RequestTrace;
 
 /// A monotonically increasing counter.
 #[derive(Debug, Default)]
@@ -38,12 +38,12 @@ impl Counter {
     }
 
     /// Increments the counter by `amount`.
-    pub fn add(&self, more: u64) {
-        self.0.fetch_add(more, Ordering::Relaxed);
+    pub fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
     /// Increments the counter by 1.
-    pub fn one(&self) {
+    pub fn inc(&self) {
         self.add(1);
     }
 

@@ -35,7 +35,7 @@
 //! Lock order: a table, then a slot. Wakers are never invoked or dropped under either lock, because that may
 //! drop the task that owns a waiter, which locks the table.
 
-mod herd;
+mod notifier;
 mod slot;
 mod table;
 #[cfg(test)]
@@ -48,13 +48,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use lictor_state::{Area, Dirty};
+use lictor_state::{Dirty, WatchScope};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use self::herd::Herds;
+use self::notifier::Notifier;
 use self::slot::Slot;
-use self::table::{Place, Span, Table, Wakers};
+use self::table::{Registration, Span, WaiterTable, Wakers};
 
 /// The data that a blocking query watches.
 #[derive(Debug, Clone, Copy)]
@@ -64,7 +64,7 @@ pub enum Topic<'a> {
     /// All KV keys that start with a prefix.
     Prefix(&'a [u8]),
     /// A non-KV row, or all rows of its kind if the key is empty.
-    Row(Area, &'a [u8]),
+    Row(WatchScope, &'a [u8]),
 }
 
 /// The registry has reached its limit of concurrent blocking queries.
@@ -76,7 +76,7 @@ pub struct TooManyWaiters;
 #[derive(Debug)]
 pub struct Registry {
     shared: Arc<Shared>,
-    herds: Herds,
+    notifier: Notifier,
 }
 
 /// The registration of one blocking query. Dropping it unregisters the query.
@@ -84,7 +84,7 @@ pub struct Registry {
 pub struct Waiter {
     shared: Arc<Shared>,
     slot: Arc<Slot>,
-    places: SmallVec<[(TableId, Place); 1]>,
+    registrations: SmallVec<[(TableId, Registration); 1]>,
 }
 
 /// Maximum number of waiters that one call to [`Registry::wake`] wakes inline. The watch thread wakes the
@@ -96,7 +96,7 @@ const KEY_SHARDS: usize = 32;
 
 const PREFIXES: TableId = TableId(0);
 const ROWS: TableId = TableId(1);
-const FIRST_KEYS: usize = 2;
+const FIRST_KEY_SHARD: usize = 2;
 
 /// Identifies a table: the prefix table, the row table, or one shard of the key table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,42 +104,42 @@ struct TableId(usize);
 
 impl TableId {
     /// Returns the shard for `key`. The choice does not affect correctness, so the hash uses a fixed seed.
-    fn of_key(key: &[u8]) -> Self {
+    fn for_key(key: &[u8]) -> Self {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
         #[expect(
             clippy::cast_possible_truncation,
             reason = "the low bits of the hash are enough to pick a shard"
         )]
-        Self(FIRST_KEYS + hash as usize % KEY_SHARDS)
+        Self(FIRST_KEY_SHARD + hash as usize % KEY_SHARDS)
     }
 
     fn all() -> impl Iterator<Item = Self> {
-        (0..FIRST_KEYS + KEY_SHARDS).map(Self)
+        (0..FIRST_KEY_SHARD + KEY_SHARDS).map(Self)
     }
 
-    fn all_keys() -> impl Iterator<Item = Self> {
-        Self::all().skip(FIRST_KEYS)
+    fn key_shards() -> impl Iterator<Item = Self> {
+        Self::all().skip(FIRST_KEY_SHARD)
     }
 }
 
 /// The state shared by the registry, its waiters and the watch thread.
 #[derive(Debug)]
 struct Shared {
-    tables: Box<[Mutex<Table>]>,
+    tables: Box<[Mutex<WaiterTable>]>,
     waiters: AtomicUsize,
-    limit_waiters: usize,
+    max_waiters: usize,
     woken: AtomicU64,
     registered: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
 impl Shared {
-    fn table(&self, id: TableId) -> &Mutex<Table> {
+    fn table(&self, id: TableId) -> &Mutex<WaiterTable> {
         &self.tables[id.0]
     }
 
     /// Invokes the collected wakers. The caller must not hold a table or slot lock.
-    fn run(&self, wakers: Wakers) {
+    fn wake_all(&self, wakers: Wakers) {
         self.woken.fetch_add(wakers.signalled(), Ordering::Relaxed);
         for waker in wakers {
             waker.wake();
@@ -153,17 +153,17 @@ impl Registry {
     /// # Errors
     ///
     /// Returns an error if the thread cannot be spawned.
-    pub fn new(limit_waiters: usize) -> io::Result<Self> {
+    pub fn new(max_waiters: usize) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             tables: TableId::all().map(|_| Mutex::default()).collect(),
             waiters: AtomicUsize::new(0),
-            limit_waiters,
+            max_waiters,
             woken: AtomicU64::new(0),
             registered: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
         });
-        let herds = Herds::start(Arc::clone(&shared))?;
-        Ok(Self { shared, herds })
+        let notifier = Notifier::start(Arc::clone(&shared))?;
+        Ok(Self { shared, notifier })
     }
 
     /// Registers a waiter for changes to any of `topics`. Read the state after this call, and then wait.
@@ -173,25 +173,25 @@ impl Registry {
     /// Returns [`TooManyWaiters`] if the registry is full.
     pub fn register(&self, topics: &[Topic<'_>]) -> Result<Waiter, TooManyWaiters> {
         let shared = &self.shared;
-        let room = |waiters| (waiters < shared.limit_waiters).then_some(waiters + 1);
+        let try_increment = |waiters| (waiters < shared.max_waiters).then_some(waiters + 1);
         shared
             .waiters
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, room)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, try_increment)
             .map_err(|_| {
-                shared.refused.fetch_add(1, Ordering::Relaxed);
+                shared.rejected.fetch_add(1, Ordering::Relaxed);
                 TooManyWaiters
             })?;
         shared.registered.fetch_add(1, Ordering::Relaxed);
         let mut waiter = Waiter {
             shared: Arc::clone(shared),
             slot: Arc::default(),
-            places: SmallVec::new(),
+            registrations: SmallVec::new(),
         };
         for topic in topics {
             match *topic {
-                Topic::Key(key) => waiter.enter(TableId::of_key(key), key),
-                Topic::Prefix(prefix) => waiter.enter(PREFIXES, prefix),
-                Topic::Row(area, key) => waiter.enter(ROWS, &row_key(area, key)),
+                Topic::Key(key) => waiter.add_to_table(TableId::for_key(key), key),
+                Topic::Prefix(prefix) => waiter.add_to_table(PREFIXES, prefix),
+                Topic::Row(area, key) => waiter.add_to_table(ROWS, &row_key(area, key)),
             }
         }
         Ok(waiter)
@@ -204,23 +204,23 @@ impl Registry {
         for change in dirty {
             match change {
                 Dirty::Key(key) => {
-                    self.offer(TableId::of_key(key), Span::One(key.clone()), &mut budget);
-                    self.offer_ancestors(key, &mut budget);
+                    self.notify_span(TableId::for_key(key), Span::Exact(key.clone()), &mut budget);
+                    self.notify_prefixes(key, &mut budget);
                 }
                 Dirty::Tree(prefix) => {
-                    for keys in TableId::all_keys() {
-                        self.offer(keys, Span::Below(prefix.clone()), &mut budget);
+                    for keys in TableId::key_shards() {
+                        self.notify_span(keys, Span::Prefix(prefix.clone()), &mut budget);
                     }
-                    self.offer(PREFIXES, Span::Below(prefix.clone()), &mut budget);
-                    self.offer_ancestors(prefix, &mut budget);
+                    self.notify_span(PREFIXES, Span::Prefix(prefix.clone()), &mut budget);
+                    self.notify_prefixes(prefix, &mut budget);
                 }
                 Dirty::Row(area, key) => {
                     let key = Bytes::copy_from_slice(&row_key(*area, key));
-                    self.offer(ROWS, Span::One(key), &mut budget);
+                    self.notify_span(ROWS, Span::Exact(key), &mut budget);
                 }
                 Dirty::All => {
                     for table in TableId::all() {
-                        self.offer(table, Span::Below(Bytes::new()), &mut budget);
+                        self.notify_span(table, Span::Prefix(Bytes::new()), &mut budget);
                     }
                 }
             }
@@ -234,7 +234,7 @@ impl Registry {
 
     /// Returns the maximum number of waiters.
     pub fn limit(&self) -> usize {
-        self.shared.limit_waiters
+        self.shared.max_waiters
     }
 
     /// Returns the total number of successful registrations.
@@ -243,8 +243,8 @@ impl Registry {
     }
 
     /// Returns the total number of registrations rejected because the registry was full.
-    pub fn refused_total(&self) -> u64 {
-        self.shared.refused.load(Ordering::Relaxed)
+    pub fn rejected_total(&self) -> u64 {
+        self.shared.rejected.load(Ordering::Relaxed)
     }
 
     /// Returns the total number of times a waiter was signalled.
@@ -254,7 +254,7 @@ impl Registry {
 
     /// Wakes the waiters of `span` inline if they fit in `budget`. Otherwise defers the span to the watch
     /// thread.
-    fn offer(&self, id: TableId, span: Span, budget: &mut usize) {
+    fn notify_span(&self, id: TableId, span: Span, budget: &mut usize) {
         let mut table = self.shared.table(id).lock();
         let waiters = table.count(&span, *budget + 1);
         if waiters == 0 {
@@ -264,24 +264,24 @@ impl Registry {
             *budget -= waiters;
             let wakers = table.signal_all(&span);
             drop(table);
-            self.shared.run(wakers);
+            self.shared.wake_all(wakers);
         } else {
             drop(table);
-            self.herds.add(id, span);
+            self.notifier.enqueue(id, span);
         }
     }
 
     /// Notifies the waiters of every watched prefix of `key`.
-    fn offer_ancestors(&self, key: &Bytes, budget: &mut usize) {
+    fn notify_prefixes(&self, key: &Bytes, budget: &mut usize) {
         let lengths = self.shared.table(PREFIXES).lock().ancestors(key);
         for len in lengths {
-            self.offer(PREFIXES, Span::One(key.slice(..len)), budget);
+            self.notify_span(PREFIXES, Span::Exact(key.slice(..len)), budget);
         }
     }
 }
 
 /// Returns a row's key in the shared row table: a tag byte for its kind, followed by `key`.
-fn row_key(area: Area, key: &[u8]) -> SmallVec<[u8; 64]> {
+fn row_key(area: WatchScope, key: &[u8]) -> SmallVec<[u8; 64]> {
     let mut tagged = SmallVec::with_capacity(1 + key.len());
     tagged.push(area as u8);
     tagged.extend_from_slice(key);
@@ -301,16 +301,16 @@ impl Waiter {
         self.slot.poll(cx)
     }
 
-    fn enter(&mut self, id: TableId, key: &[u8]) {
-        let place = self.shared.table(id).lock().insert(key, Arc::clone(&self.slot));
-        self.places.push((id, place));
+    fn add_to_table(&mut self, id: TableId, key: &[u8]) {
+        let registration = self.shared.table(id).lock().insert(key, Arc::clone(&self.slot));
+        self.registrations.push((id, registration));
     }
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        for (id, place) in &self.places {
-            self.shared.table(*id).lock().remove(place);
+        for (id, registration) in &self.registrations {
+            self.shared.table(*id).lock().remove(registration);
         }
         self.shared.waiters.fetch_sub(1, Ordering::Relaxed);
     }

@@ -18,22 +18,22 @@ struct Inner {
 
 /// The result of signalling a slot.
 #[derive(Debug)]
-pub(super) enum Signal {
+pub(super) enum SignalOutcome {
     /// The slot already had an unconsumed signal.
-    Old,
+    AlreadySet,
     /// The slot is newly signalled. Contains the waker if the waiter is parked; invoke it after releasing all
     /// locks.
-    New(Option<Waker>),
+    NewlySet(Option<Waker>),
 }
 
 impl Slot {
-    pub(super) fn signal(&self) -> Signal {
+    pub(super) fn signal(&self) -> SignalOutcome {
         let mut inner = self.inner.lock();
         if inner.signalled {
-            return Signal::Old;
+            return SignalOutcome::AlreadySet;
         }
         inner.signalled = true;
-        Signal::New(inner.waker.take())
+        SignalOutcome::NewlySet(inner.waker.take())
     }
 
     pub(super) fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {

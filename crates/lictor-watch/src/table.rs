@@ -9,36 +9,36 @@ use bytes::Bytes;
 use slab::Slab;
 use smallvec::SmallVec;
 
-use super::slot::{Signal, Slot};
+use super::slot::{SignalOutcome, Slot};
 
 /// Waiters indexed by the key, prefix or tagged row key that they watch.
 #[derive(Debug, Default)]
-pub(super) struct Table {
-    lists: BTreeMap<Arc<[u8]>, List>,
+pub(super) struct WaiterTable {
+    lists: BTreeMap<Arc<[u8]>, WaiterList>,
 }
 
 /// The location of a waiter in a table, needed to remove it.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Registration {
     /// The watched key, shared with the table and with all other waiters on that key.
     key: Arc<[u8]>,
-    at: usize,
+    position: usize,
 }
 
 /// A contiguous range of entries in one table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Span {
     /// The entry with exactly this key.
-    One(Bytes),
+    Exact(Bytes),
     /// All entries whose key starts with this prefix.
-    Below(Bytes),
+    Prefix(Bytes),
 }
 
 /// The resume point of an incremental scan: a table entry, and the next position in its waiter list.
 #[derive(Debug)]
 pub(super) struct Cursor {
     key: Arc<[u8]>,
-    at: usize,
+    position: usize,
 }
 
 /// The wakers of signalled waiters, collected so that they can be invoked after the table is unlocked.
@@ -50,50 +50,50 @@ pub(super) struct Wakers {
 
 /// The waiters on one key, optimized for the common case of a single waiter.
 #[derive(Debug)]
-enum List {
+enum WaiterList {
     /// A single waiter, at position 0.
     One(Arc<Slot>),
     Many(Box<Slab<Arc<Slot>>>),
 }
 
-impl Table {
-    pub(super) fn insert(&mut self, key: &[u8], slot: Arc<Slot>) -> Place {
+impl WaiterTable {
+    pub(super) fn insert(&mut self, key: &[u8], slot: Arc<Slot>) -> Registration {
         let found = self
             .lists
             .range_mut::<[u8], _>((Bound::Included(key), Bound::Included(key)))
             .next();
         if let Some((key, list)) = found {
-            return Place {
+            return Registration {
                 key: Arc::clone(key),
-                at: list.insert(slot),
+                position: list.insert(slot),
             };
         }
         let key: Arc<[u8]> = key.into();
-        self.lists.insert(Arc::clone(&key), List::One(slot));
-        Place { key, at: 0 }
+        self.lists.insert(Arc::clone(&key), WaiterList::One(slot));
+        Registration { key, position: 0 }
     }
 
-    pub(super) fn remove(&mut self, place: &Place) {
-        let empty = match self.lists.get_mut(&place.key) {
-            None | Some(List::One(_)) => true,
-            Some(List::Many(slots)) => {
-                slots.try_remove(place.at);
+    pub(super) fn remove(&mut self, registration: &Registration) {
+        let empty = match self.lists.get_mut(&registration.key) {
+            None | Some(WaiterList::One(_)) => true,
+            Some(WaiterList::Many(slots)) => {
+                slots.try_remove(registration.position);
                 slots.is_empty()
             }
         };
         if empty {
-            self.lists.remove(&place.key);
+            self.lists.remove(&registration.key);
         }
     }
 
     /// Returns the number of waiters in `span`, capped at `limit`. Visits at most `limit` entries, because no
     /// entry is empty.
-    pub(super) fn count(&self, span: &Span, enough: usize) -> usize {
+    pub(super) fn count(&self, span: &Span, limit: usize) -> usize {
         let mut waiters = 0;
         for (_, list) in self.lists_in(span, None) {
             waiters += list.len();
-            if waiters >= enough {
-                return enough;
+            if waiters >= limit {
+                return limit;
             }
         }
         waiters
@@ -121,7 +121,7 @@ impl Table {
         for (key, list) in self.lists_in(span, cursor) {
             let from = cursor
                 .filter(|cursor| cursor.key == *key)
-                .map_or(0, |cursor| cursor.at);
+                .map_or(0, |cursor| cursor.position);
             let until = list.signal(from, from.saturating_add(steps_left), &mut wakers);
             steps_left = steps_left.saturating_sub((until - from).max(1));
             if steps_left == 0 {
@@ -129,7 +129,7 @@ impl Table {
                     wakers,
                     Some(Cursor {
                         key: Arc::clone(key),
-                        at: until,
+                        position: until,
                     }),
                 );
             }
@@ -168,27 +168,27 @@ impl Table {
         &'a self,
         span: &'a Span,
         cursor: Option<&'a Cursor>,
-    ) -> impl Iterator<Item = (&'a Arc<[u8]>, &'a List)> {
+    ) -> impl Iterator<Item = (&'a Arc<[u8]>, &'a WaiterList)> {
         let (start, end) = match span {
-            Span::One(key) => (&key[..], Bound::Included(&key[..])),
-            Span::Below(prefix) => (&prefix[..], Bound::Unbounded),
+            Span::Exact(key) => (&key[..], Bound::Included(&key[..])),
+            Span::Prefix(prefix) => (&prefix[..], Bound::Unbounded),
         };
         let start = cursor.map_or(start, |cursor| &cursor.key[..]);
         let lists = self.lists.range::<[u8], _>((Bound::Included(start), end));
-        lists.take_while(move |(key, _)| span.holds(key))
+        lists.take_while(move |(key, _)| span.contains(key))
     }
 }
 
 impl Span {
-    fn holds(&self, key: &[u8]) -> bool {
+    fn contains(&self, key: &[u8]) -> bool {
         match self {
-            Self::One(one) => one == key,
-            Self::Below(prefix) => key.starts_with(prefix),
+            Self::Exact(one) => one == key,
+            Self::Prefix(prefix) => key.starts_with(prefix),
         }
     }
 }
 
-impl List {
+impl WaiterList {
     fn insert(&mut self, slot: Arc<Slot>) -> usize {
         if let Self::One(first) = self {
             let mut slots = Slab::with_capacity(2);
@@ -219,7 +219,7 @@ impl List {
             Self::Many(slots) => {
                 let to = to.min(slots.capacity()).max(from);
                 (from..to)
-                    .filter_map(|at| slots.get(at))
+                    .filter_map(|position| slots.get(position))
                     .for_each(|slot| wakers.add(slot));
                 to
             }
@@ -234,7 +234,7 @@ impl Wakers {
     }
 
     fn add(&mut self, slot: &Slot) {
-        if let Signal::New(waker) = slot.signal() {
+        if let SignalOutcome::NewlySet(waker) = slot.signal() {
             self.signalled += 1;
             self.wakers.extend(waker);
         }

@@ -4,12 +4,12 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_state::{Area, Dirty};
+use lictor_state::{Dirty, WatchScope};
 use proptest::prelude::*;
 
 use super::{INLINE_WAITERS_MAX, Registry, Topic, Waiter};
 
-const LONG: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn registry() -> Registry {
     Registry::new(100_000).unwrap()
@@ -28,12 +28,12 @@ fn is_woken(waiter: &mut Waiter) -> bool {
 }
 
 /// Spins until `condition` holds, because the watch thread offers no completion signal.
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while !condition() {
         assert!(
             Instant::now() < deadline,
-            "timeout after {LONG:?} while waiting until {what}"
+            "timeout after {TEST_TIMEOUT:?} while waiting until {description}"
         );
         std::thread::yield_now();
     }
@@ -45,29 +45,29 @@ fn nothing_is_registered(registry: &Registry) -> bool {
 
 /// A waker that counts its wake-ups.
 #[derive(Default)]
-struct Count(AtomicUsize);
+struct WakeCounter(AtomicUsize);
 
-impl Wake for Count {
+impl Wake for WakeCounter {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }
 }
 
 #[test]
-fn a_key_wakes_its_waiters_and_no_neighbour() {
+fn key_change_wakes_only_waiters_on_that_key() {
     let registry = registry();
-    let mut mine = registry.register(&[Topic::Key(b"a/b")]).unwrap();
+    let mut matching = registry.register(&[Topic::Key(b"a/b")]).unwrap();
     let mut others = [b"a/".as_slice(), b"a/a", b"a/bb", b"a/c", b""]
         .map(|other| registry.register(&[Topic::Key(other)]).unwrap());
 
     registry.wake(&[key("a/b")]);
 
-    assert!(is_woken(&mut mine));
+    assert!(is_woken(&mut matching));
     assert!(others.iter_mut().all(|other| !is_woken(other)));
 }
 
 #[test]
-fn a_key_wakes_the_waiters_of_its_prefixes() {
+fn key_change_wakes_waiters_on_its_prefixes() {
     let registry = registry();
     let mut above =
         [b"".as_slice(), b"a", b"a/", b"a/b"].map(|p| registry.register(&[Topic::Prefix(p)]).unwrap());
@@ -81,7 +81,7 @@ fn a_key_wakes_the_waiters_of_its_prefixes() {
 }
 
 #[test]
-fn r12_a_deleted_tree_wakes_keys_and_prefixes_below_it_and_prefixes_above() {
+fn recursive_delete_wakes_descendants_and_ancestor_prefixes() {
     let registry = registry();
     let topics = [
         (Topic::Key(b"a/"), true),
@@ -93,7 +93,7 @@ fn r12_a_deleted_tree_wakes_keys_and_prefixes_below_it_and_prefixes_above() {
         (Topic::Key(b"a"), false),
         (Topic::Key(b"b"), false),
         (Topic::Prefix(b"b/"), false),
-        (Topic::Row(Area::Node, b"a/b"), false),
+        (Topic::Row(WatchScope::Node, b"a/b"), false),
     ];
     let mut waiters = topics.map(|(topic, _)| registry.register(&[topic]).unwrap());
 
@@ -105,20 +105,20 @@ fn r12_a_deleted_tree_wakes_keys_and_prefixes_below_it_and_prefixes_above() {
 }
 
 #[test]
-fn rows_of_different_areas_do_not_mix() {
+fn row_change_wakes_only_waiters_on_that_kind_of_row() {
     let registry = registry();
-    let mut node = registry.register(&[Topic::Row(Area::Node, b"n")]).unwrap();
+    let mut node = registry.register(&[Topic::Row(WatchScope::Node, b"n")]).unwrap();
     let mut sessions = registry
-        .register(&[Topic::Row(Area::SessionsOfNode, b"n")])
+        .register(&[Topic::Row(WatchScope::SessionsOfNode, b"n")])
         .unwrap();
-    let mut table = registry.register(&[Topic::Row(Area::Nodes, b"")]).unwrap();
+    let mut table = registry.register(&[Topic::Row(WatchScope::Nodes, b"")]).unwrap();
     let mut kv = registry
         .register(&[Topic::Key(b"n"), Topic::Prefix(b"n")])
         .unwrap();
 
     registry.wake(&[
-        Dirty::Row(Area::Node, "n".into()),
-        Dirty::Row(Area::Nodes, Bytes::new()),
+        Dirty::Row(WatchScope::Node, "n".into()),
+        Dirty::Row(WatchScope::Nodes, Bytes::new()),
     ]);
 
     assert!(is_woken(&mut node) && is_woken(&mut table));
@@ -126,13 +126,13 @@ fn rows_of_different_areas_do_not_mix() {
 }
 
 #[test]
-fn a_restore_wakes_everyone() {
+fn restore_wakes_all_waiters() {
     let registry = registry();
     let topics = [
         Topic::Key(b""),
         Topic::Key(b"a"),
         Topic::Prefix(b"b"),
-        Topic::Row(Area::Checks, b""),
+        Topic::Row(WatchScope::Checks, b""),
     ];
     let mut waiters: Vec<_> = (0..200)
         .map(|at| registry.register(&topics[at % 4..=at % 4]).unwrap())
@@ -140,12 +140,12 @@ fn a_restore_wakes_everyone() {
 
     registry.wake(&[Dirty::All]);
 
-    until("all waiters are woken", || registry.woken_total() == 200);
+    wait_until("all waiters are woken", || registry.woken_total() == 200);
     assert!(waiters.iter_mut().all(is_woken));
 }
 
 #[test]
-fn a_waiter_of_several_topics_wakes_for_any() {
+fn waiter_with_several_topics_wakes_for_any() {
     let registry = registry();
     let mut waiter = registry
         .register(&[Topic::Key(b"a"), Topic::Key(b"b"), Topic::Prefix(b"c")])
@@ -159,7 +159,7 @@ fn a_waiter_of_several_topics_wakes_for_any() {
 }
 
 #[test]
-fn a_change_before_the_sleep_ends_it_at_once() {
+fn change_before_the_wait_completes_it_immediately() {
     let registry = registry();
     let mut waiter = registry.register(&[Topic::Key(b"a")]).unwrap();
 
@@ -169,9 +169,9 @@ fn a_change_before_the_sleep_ends_it_at_once() {
 }
 
 #[test]
-fn changes_before_the_waiter_runs_count_once() {
+fn changes_before_the_waiter_runs_are_coalesced() {
     let registry = registry();
-    let count = Arc::<Count>::default();
+    let count = Arc::<WakeCounter>::default();
     let waker = Waker::from(Arc::clone(&count));
     let mut waiter = registry
         .register(&[Topic::Key(b"a"), Topic::Prefix(b"")])
@@ -191,7 +191,7 @@ fn changes_before_the_waiter_runs_count_once() {
 }
 
 #[test]
-fn a_cancelled_wait_loses_nothing() {
+fn cancelled_wait_does_not_lose_the_signal() {
     let registry = registry();
     let mut waiter = registry.register(&[Topic::Key(b"a")]).unwrap();
     {
@@ -209,9 +209,9 @@ fn a_cancelled_wait_loses_nothing() {
 }
 
 #[test]
-fn the_last_waker_is_the_one_that_is_woken() {
+fn only_the_latest_waker_is_woken() {
     let registry = registry();
-    let (first, last) = (Arc::<Count>::default(), Arc::<Count>::default());
+    let (first, last) = (Arc::<WakeCounter>::default(), Arc::<WakeCounter>::default());
     let mut waiter = registry.register(&[Topic::Key(b"a")]).unwrap();
     for count in [&first, &last] {
         let waker = Waker::from(Arc::clone(count));
@@ -230,7 +230,7 @@ fn the_last_waker_is_the_one_that_is_woken() {
 }
 
 #[test]
-fn a_dropped_waiter_leaves_nothing_behind() {
+fn dropped_waiters_are_removed_from_all_tables() {
     let registry = registry();
     let mut waiters: Vec<_> = (0..100)
         .map(|at: usize| {
@@ -253,7 +253,7 @@ fn a_dropped_waiter_leaves_nothing_behind() {
 }
 
 #[test]
-fn the_bound_holds_and_a_dropped_waiter_gives_its_place_back() {
+fn waiter_limit_is_enforced_and_drop_frees_capacity() {
     let registry = Registry::new(2).unwrap();
     let first = registry.register(&[Topic::Key(b"a")]).unwrap();
     let _second = registry.register(&[Topic::Key(b"a")]).unwrap();
@@ -265,7 +265,7 @@ fn the_bound_holds_and_a_dropped_waiter_gives_its_place_back() {
 }
 
 #[test]
-fn a_few_waiters_are_woken_by_the_caller_itself() {
+fn few_waiters_are_woken_inline() {
     let registry = registry();
     let mut waiters: Vec<_> = (0..INLINE_WAITERS_MAX)
         .map(|_| registry.register(&[Topic::Key(b"a")]).unwrap())
@@ -277,9 +277,9 @@ fn a_few_waiters_are_woken_by_the_caller_itself() {
 }
 
 #[test]
-fn a_herd_is_woken_by_the_wake_thread() {
+fn many_waiters_are_woken_by_the_watch_thread() {
     let registry = registry();
-    let count = Arc::<Count>::default();
+    let count = Arc::<WakeCounter>::default();
     let waker = Waker::from(Arc::clone(&count));
     let mut waiters: Vec<_> = (0..10_000)
         .map(|_| registry.register(&[Topic::Key(b"a")]).unwrap())
@@ -293,21 +293,21 @@ fn a_herd_is_woken_by_the_wake_thread() {
     }
 
     registry.wake(&[key("a")]);
-    until("all waiters on the changed key are woken", || {
+    wait_until("all waiters on the changed key are woken", || {
         count.0.load(Ordering::SeqCst) == 10_000
     });
 
     assert!(waiters[..10_000].iter_mut().all(is_woken));
     assert!(waiters[10_000..].iter_mut().all(|other| !is_woken(other)));
     registry.wake(&[tree("\0")]);
-    until("all waiters below the deleted prefix are woken", || {
+    wait_until("all waiters below the deleted prefix are woken", || {
         registry.woken_total() == 20_000
     });
     assert!(waiters[10_000..].iter_mut().all(is_woken));
 }
 
 #[test]
-fn more_spans_than_may_wait_are_woken_all_the_same() {
+fn spans_beyond_the_queue_limit_are_still_woken() {
     let registry = registry();
     let keys: Vec<_> = (0..20_000).map(|at| format!("k{at}")).collect();
     let mut waiters: Vec<_> = keys
@@ -317,12 +317,12 @@ fn more_spans_than_may_wait_are_woken_all_the_same() {
 
     registry.wake(&keys.iter().map(|text| key(text)).collect::<Vec<_>>());
 
-    until("all waiters are woken", || registry.woken_total() == 20_000);
+    wait_until("all waiters are woken", || registry.woken_total() == 20_000);
     assert!(waiters.iter_mut().all(is_woken));
 }
 
 #[test]
-fn a_long_key_with_a_hostile_set_of_prefixes_is_still_matched() {
+fn long_key_matches_despite_worst_case_prefixes() {
     // Each prefix differs from the key one byte later than the previous one, so the search cannot skip any.
     let registry = registry();
     let long = vec![b'm'; 2_000];
@@ -333,23 +333,23 @@ fn a_long_key_with_a_hostile_set_of_prefixes_is_still_matched() {
         .iter()
         .map(|p| registry.register(&[Topic::Prefix(p)]).unwrap())
         .collect();
-    let mut mine = registry.register(&[Topic::Prefix(b"m")]).unwrap();
+    let mut matching = registry.register(&[Topic::Prefix(b"m")]).unwrap();
 
     registry.wake(&[Dirty::Key(long.into())]);
 
-    assert!(is_woken(&mut mine));
+    assert!(is_woken(&mut matching));
     assert!(hostile.iter_mut().all(|other| !is_woken(other)));
 }
 
 /// A writer and several readers run in lockstep, and each reader waits until it sees the latest write. Each
 /// of the thousands of rounds is a chance to lose a wake-up.
 #[test]
-fn no_change_between_read_and_sleep_is_lost() {
+fn no_change_between_read_and_wait_is_lost() {
     const READERS: usize = 4;
     const ROUNDS: usize = 3_000;
     // Register enough idle prefix waiters that the prefix readers are woken by the watch thread.
     let registry = Arc::new(registry());
-    let _crowd: Vec<_> = (0..40)
+    let _idle_waiters: Vec<_> = (0..40)
         .map(|_| registry.register(&[Topic::Prefix(b"k/")]).unwrap())
         .collect();
     let published = Arc::new(AtomicUsize::new(0));
@@ -370,7 +370,10 @@ fn no_change_between_read_and_sleep_is_lost() {
         };
         let mut waiter = registry.register(&[topic]).unwrap();
         while published.load(Ordering::Relaxed) < round {
-            if tokio::time::timeout(LONG, waiter.changed()).await.is_err() {
+            if tokio::time::timeout(TEST_TIMEOUT, waiter.changed())
+                .await
+                .is_err()
+            {
                 return 1;
             }
         }
@@ -406,7 +409,7 @@ fn no_change_between_read_and_sleep_is_lost() {
 }
 
 #[test]
-fn an_idle_waiter_is_small() {
+fn idle_waiter_uses_little_memory() {
     // Sum a reference-counted slot, a reference-counted 40-byte key, two words each for the key and list in
     // the B-tree, and the waiter.
     let slot = 16 + size_of::<super::Slot>();
@@ -416,17 +419,17 @@ fn an_idle_waiter_is_small() {
     assert!(slot + key + entry + size_of::<Waiter>() <= 224);
 }
 
-fn words() -> impl Strategy<Value = String> {
+fn short_keys() -> impl Strategy<Value = String> {
     "[ab]{0,4}"
 }
 
 proptest! {
     #[test]
-    fn wake_ups_are_those_of_the_definition(
-        keys in prop::collection::vec(words(), 0..20),
-        prefixes in prop::collection::vec(words(), 0..20),
+    fn wake_ups_match_the_reference_model(
+        keys in prop::collection::vec(short_keys(), 0..20),
+        prefixes in prop::collection::vec(short_keys(), 0..20),
         dropped in prop::collection::vec(any::<prop::sample::Index>(), 0..10),
-        change in words(),
+        change in short_keys(),
         recursive: bool,
     ) {
         let registry = registry();
@@ -445,7 +448,7 @@ proptest! {
 
         registry.wake(&[if recursive { tree(&change) } else { key(&change) }]);
 
-        until("the expected number of waiters is woken", || registry.woken_total() >= expected as u64);
+        wait_until("the expected number of waiters is woken", || registry.woken_total() >= expected as u64);
         prop_assert_eq!(registry.woken_total(), expected as u64);
         for (waiter, woken) in &mut waiters {
             prop_assert_eq!(is_woken(waiter), *woken);

@@ -12,7 +12,7 @@ mod recover;
 #[cfg(not(feature = "durable"))]
 mod recover {
     pub(crate) fn run(_: &lictor_cli::RecoverArgs, _: &mut dyn std::io::Write) -> anyhow::Result<()> {
-        crate::agent::keeps_nothing()
+        crate::agent::reject_non_durable_build()
     }
 }
 
@@ -25,5 +25,10 @@ use std::process::ExitCode;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    lictor_cli::main(std::env::args_os(), agent::DEFINITIONS, agent::run, recover::run)
+    lictor_cli::main(
+        std::env::args_os(),
+        agent::DEFINITION_VALIDATORS,
+        agent::run,
+        recover::run,
+    )
 }

@@ -11,20 +11,20 @@ use anyhow::{Context as _, bail};
 use lictor_cli::RecoverArgs;
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
-use lictor_store::{DataDir, Survivor};
+use lictor_store::{DataDir, SurvivingServer};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use uuid::Uuid;
 
 /// Reports the contents of the data directories, and makes the server with the most up-to-date log the only
 /// member of a new cluster.
-pub(crate) fn run(order: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()> {
-    if let Some(first) = order.data_dirs.first() {
+pub(crate) fn run(args: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()> {
+    if let Some(first) = args.data_dirs.first() {
         become_owner(first)
             .with_context(|| format!("failed to switch to the user that owns {}", first.display()))?;
     }
     let mut named = BTreeSet::new();
-    for path in order
+    for path in args
         .data_dirs
         .iter()
         .filter_map(|path| fs::canonicalize(path).ok())
@@ -33,9 +33,9 @@ pub(crate) fn run(order: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()
             bail!("data directory {} is specified more than once", path.display());
         }
     }
-    let dirs = order.data_dirs.iter().map(|path| DataDir::open_used(path));
+    let dirs = args.data_dirs.iter().map(|path| DataDir::open_existing(path));
     let dirs: Vec<_> = dirs.collect::<Result<_, _>>()?;
-    among(&dirs, order.dry_run == Some(true), out)
+    recover_from(&dirs, args.dry_run == Some(true), out)
 }
 
 /// If running as root, switches to the directory's owner, so that the server can later access the files
@@ -53,13 +53,13 @@ fn become_owner(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result<()> {
-    let look = |dir| {
-        Survivor::look(dir)
+fn recover_from(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result<()> {
+    let inspect = |dir| {
+        SurvivingServer::inspect(dir)
             .with_context(|| format!("failed to inspect data directory {}", dir.path().display()))
     };
-    let found: Vec<_> = dirs.iter().map(look).collect::<Result<_, _>>()?;
-    for (dir, survivor) in dirs.iter().zip(&found) {
+    let survivors: Vec<_> = dirs.iter().map(inspect).collect::<Result<_, _>>()?;
+    for (dir, survivor) in dirs.iter().zip(&survivors) {
         writeln!(
             out,
             "{}: server {}, last log entry {}, applied index {}, members: {}",
@@ -67,70 +67,77 @@ fn among(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result
             survivor.server.name,
             survivor.last,
             survivor.applied,
-            names(survivor.roster.servers())
+            names(survivor.membership.servers())
         )?;
     }
-    let most = found
+    let newest = survivors
         .iter()
         .max_by_key(|survivor| (survivor.last.term, survivor.last.index));
-    let most =
-        most.context("no data directory specified; list the data directory of each surviving server")?;
-    if found
+    let newest =
+        newest.context("no data directory specified; list the data directory of each surviving server")?;
+    if survivors
         .iter()
-        .any(|survivor| survivor.cluster_id != most.cluster_id)
+        .any(|survivor| survivor.cluster_id != newest.cluster_id)
     {
         bail!(
             "the data directories belong to different clusters; specify those of one cluster only \
          (nothing was changed)"
         );
     }
-    tell_losses(most, &found, out)?;
+    report_data_loss(newest, &survivors, out)?;
     if dry_run {
         writeln!(out, "Nothing was changed (-dry-run).")?;
         return Ok(());
     }
-    most.go_on_alone(&Uuid::new_v4().to_string())
+    newest
+        .force_new_cluster(&Uuid::new_v4().to_string())
         .context("recovery did not complete; run the command again")?;
     writeln!(
         out,
         "\n{} is now the only member of the cluster. Start it with its usual configuration. Empty \
          the data directories of all other servers before starting them; they will rejoin and \
          receive its data.",
-        most.server.name
+        newest.server.name
     )?;
     Ok(())
 }
 
 /// Reports which data is or may be lost if the cluster is recovered from `newest`.
-fn tell_losses(most: &Survivor<'_>, found: &[Survivor<'_>], out: &mut dyn Write) -> std::io::Result<()> {
-    let (old, sound): (Vec<_>, Vec<_>) = found.iter().partition(|survivor| survivor.is_old_copy(found));
-    for survivor in old {
+fn report_data_loss(
+    newest: &SurvivingServer<'_>,
+    survivors: &[SurvivingServer<'_>],
+    out: &mut dyn Write,
+) -> std::io::Result<()> {
+    let (stale, current): (Vec<_>, Vec<_>) = survivors
+        .iter()
+        .partition(|survivor| survivor.has_stale_data_dir(survivors));
+    for survivor in stale {
         writeln!(
             out,
             "The data directory of {} is stale: it lacks entries that the server had acknowledged.",
             survivor.server.name
         )?;
     }
-    let left: Vec<_> = sound
+    let surviving_ids: Vec<_> = current
         .iter()
         .map(|survivor| RaftId(survivor.server.raft_id))
         .collect();
     writeln!(
         out,
         "\n{} has the most up-to-date log. All entries in it will be treated as committed.",
-        most.server.name
+        newest.server.name
     )?;
-    let lost = most
-        .roster
+    let lost = newest
+        .membership
         .servers()
-        .filter(|server| !left.contains(&RaftId(server.raft_id)));
-    if most.may_have_lost(&left) {
+        .filter(|server| !surviving_ids.contains(&RaftId(server.raft_id)));
+    if newest.may_have_lost_writes(&surviving_ids) {
         writeln!(
             out,
             "Acknowledged writes may be lost: the unavailable servers ({}) formed a quorum and could \
              commit writes without the survivors. Only writes after {} are affected.",
             names(lost),
-            most.last
+            newest.last
         )?;
     } else {
         writeln!(out, "No acknowledged write is lost.")?;
@@ -150,17 +157,20 @@ fn names<'a>(servers: impl Iterator<Item = &'a ServerRow>) -> String {
 }
 
 /// Performs the same recovery at server startup if `raft/peers.json` exists, as Consul does.
-pub(crate) fn as_peers_json_says(dir: &DataDir) -> anyhow::Result<()> {
-    let path = dir.raft().join("peers.json");
+pub(crate) fn recover_from_peers_json(dir: &DataDir) -> anyhow::Result<()> {
+    let path = dir.raft_log_path().join("peers.json");
     let text = match fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         text => text.with_context(|| format!("failed to read {}", path.display()))?,
     };
     let peers: Vec<serde_json::Value> = serde_json::from_slice(&text)
         .with_context(|| format!("failed to parse {} as a JSON list of servers", path.display()))?;
-    let survivor = Survivor::look(dir).with_context(|| path.display().to_string())?;
+    let survivor = SurvivingServer::inspect(dir).with_context(|| path.display().to_string())?;
     let me = &survivor.server;
-    let address = survivor.roster.address(RaftId(me.raft_id)).unwrap_or_default();
+    let address = survivor
+        .membership
+        .address(RaftId(me.raft_id))
+        .unwrap_or_default();
     let is_me = |peer: &serde_json::Value| {
         peer["id"] == me.node_id.as_str() || peer["address"] == address.as_str() || *peer == address.as_str()
     };
@@ -174,7 +184,7 @@ pub(crate) fn as_peers_json_says(dir: &DataDir) -> anyhow::Result<()> {
         );
     }
     survivor
-        .go_on_alone(&Uuid::new_v4().to_string())
+        .force_new_cluster(&Uuid::new_v4().to_string())
         .with_context(|| path.display().to_string())?;
     fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))?;
     tracing::warn!(

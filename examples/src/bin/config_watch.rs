@@ -5,17 +5,17 @@
 #![expect(clippy::print_stdout, reason = "examples print their progress to stdout")]
 
 use anyhow::{Result, ensure};
-use lictor_examples::{Client, recipe, unique};
+use lictor_examples::{Client, run_example, unique_prefix};
 
 const CHANGES: u32 = 5;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    recipe(run).await
+    run_example(run).await
 }
 
 async fn run(client: Client) -> Result<()> {
-    let prefix = unique("config");
+    let prefix = unique_prefix("config");
     let watcher = {
         let (client, prefix) = (client.clone(), prefix.clone());
         tokio::spawn(async move { watch(&client, &prefix).await })
@@ -41,12 +41,12 @@ async fn run(client: Client) -> Result<()> {
 async fn watch(client: &Client, prefix: &str) -> Result<Vec<u32>> {
     let (mut index, mut seen) = (0, Vec::new());
     loop {
-        let found = client
+        let result = client
             .read(&format!("{prefix}/"), &format!("recurse&index={index}&wait=10s"))
             .await?;
         // A lower index means that the server was restored from a snapshot, so reset the index to 0.
-        index = if found.index < index { 0 } else { found.index };
-        for entry in found.entries {
+        index = if result.index < index { 0 } else { result.index };
+        for entry in result.entries {
             println!("{} = {} (index {})", entry.key, entry.value, entry.modify_index);
             let value = entry.value.parse()?;
             seen.push(value);

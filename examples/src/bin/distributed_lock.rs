@@ -4,18 +4,18 @@
 #![expect(clippy::print_stdout, reason = "examples print their progress to stdout")]
 
 use anyhow::{Result, ensure};
-use lictor_examples::{Client, recipe, unique};
+use lictor_examples::{Client, run_example, unique_prefix};
 
 const WORKERS: u64 = 4;
 const ROUNDS: u64 = 5;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    recipe(run).await
+    run_example(run).await
 }
 
 async fn run(client: Client) -> Result<()> {
-    let prefix = unique("lock");
+    let prefix = unique_prefix("lock");
     client.write(&format!("{prefix}/counter"), "", "0").await?;
     let workers = (0..WORKERS).map(|number| {
         let (client, prefix) = (client.clone(), prefix.clone());
@@ -54,10 +54,10 @@ async fn worker(client: &Client, prefix: &str, number: u64) -> Result<()> {
 async fn lock(client: &Client, prefix: &str, session: &str) -> Result<()> {
     let key = format!("{prefix}/lock");
     while !client.write(&key, &format!("acquire={session}"), "").await? {
-        let found = client.read(&key, "").await?;
-        if found.entries.iter().any(|entry| entry.session.is_some()) {
+        let result = client.read(&key, "").await?;
+        if result.entries.iter().any(|entry| entry.session.is_some()) {
             client
-                .read(&key, &format!("index={}&wait=2s", found.index))
+                .read(&key, &format!("index={}&wait=2s", result.index))
                 .await?;
         }
         client.renew_session(session).await?;
@@ -66,6 +66,9 @@ async fn lock(client: &Client, prefix: &str, session: &str) -> Result<()> {
 }
 
 async fn counter(client: &Client, prefix: &str) -> Result<u64> {
-    let found = client.read(&format!("{prefix}/counter"), "consistent").await?;
-    Ok(found.entries.first().map_or(Ok(0), |entry| entry.value.parse())?)
+    let result = client.read(&format!("{prefix}/counter"), "consistent").await?;
+    Ok(result
+        .entries
+        .first()
+        .map_or(Ok(0), |entry| entry.value.parse())?)
 }

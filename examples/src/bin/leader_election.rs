@@ -7,17 +7,17 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_examples::{Client, recipe, unique};
+use lictor_examples::{Client, run_example, unique_prefix};
 
 const CANDIDATES: usize = 3;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    recipe(run).await
+    run_example(run).await
 }
 
 async fn run(client: Client) -> Result<()> {
-    let key = unique("leader");
+    let key = unique_prefix("leader");
     let candidates = (0..CANDIDATES).map(|number| {
         let (client, key) = (client.clone(), key.clone());
         tokio::spawn(async move { candidate(&client, &key, &format!("candidate-{number}")).await })
@@ -37,7 +37,7 @@ async fn candidate(client: &Client, key: &str, name: &str) -> Result<()> {
         .write(key, &format!("acquire={session}"), name.to_owned())
         .await?
     {
-        wait_until_free(client, key, &session).await?;
+        wait_until_released(client, key, &session).await?;
     }
 
     println!("{name} is the leader");
@@ -61,15 +61,15 @@ async fn candidate(client: &Client, key: &str, name: &str) -> Result<()> {
 
 /// Blocks until no session holds `key`. Each query blocks on the index of the previous read, so no change is
 /// missed.
-async fn wait_until_free(client: &Client, key: &str, session: &str) -> Result<()> {
+async fn wait_until_released(client: &Client, key: &str, session: &str) -> Result<()> {
     let mut query = String::new();
     loop {
-        let found = client.read(key, &query).await?;
-        if found.entries.iter().all(|entry| entry.session.is_none()) {
+        let result = client.read(key, &query).await?;
+        if result.entries.iter().all(|entry| entry.session.is_none()) {
             return Ok(());
         }
         // Keep the wait short and renew first, or the session would expire during the query.
         client.renew_session(session).await?;
-        query = format!("index={}&wait=5s", found.index);
+        query = format!("index={}&wait=5s", result.index);
     }
 }

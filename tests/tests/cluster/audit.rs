@@ -3,14 +3,14 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cluster, until};
+use lictor_tests::{Cluster, wait_until};
 use serde_json::Value;
 
-use crate::agent_access::{MANAGEMENT, call, token};
-use crate::{LONG, QUICK, skip};
+use crate::client_agent_acl::{MANAGEMENT_TOKEN, create_token, request_with_token};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, skip};
 
 #[test]
-fn whoever_is_asked_tells_the_index_of_the_write() -> Result<()> {
+fn audit_log_records_write_index_on_every_agent() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("audit logging requires Consul Enterprise");
     }
@@ -18,12 +18,12 @@ fn whoever_is_asked_tells_the_index_of_the_write() -> Result<()> {
     let log = dir.path().join("audit.json");
     // All agents append to the same file.
     let hcl = format!(
-        "{QUICK}\naudit {{ enabled = true sink \"all\" {{ path = \"{}\" }} }}",
+        "{FAST_PROMOTION_HCL}\naudit {{ enabled = true sink \"all\" {{ path = \"{}\" }} }}",
         log.display()
     );
-    Cluster::plan(3, 3)?.with_hcl(&hcl).trial(|cluster| {
+    Cluster::new(3, 3)?.with_hcl(&hcl).run_test(|cluster| {
         cluster.start()?;
-        let agent = cluster.client_agent("web-1")?;
+        let agent = cluster.start_client_agent("web-1")?;
         let mut indexes = Vec::new();
         for server in [cluster.server(0), cluster.server(1), cluster.server(2), &agent] {
             let key = format!("/v1/kv/{}", server.node());
@@ -32,63 +32,67 @@ fn whoever_is_asked_tells_the_index_of_the_write() -> Result<()> {
             indexes.push((key, row["ModifyIndex"].clone()));
         }
 
-        let told = until("all audit records to be written", LONG, || {
+        let records = wait_until("all audit records to be written", TIMEOUT, || {
             let text = fs::read_to_string(&log)?;
             let lines: Result<Vec<Value>, _> = text.lines().map(serde_json::from_str).collect();
             let lines = lines.unwrap_or_default();
-            let of_keys = |line: &&Value| {
+            let is_kv_request = |line: &&Value| {
                 let endpoint = line["payload"]["request"]["endpoint"].as_str();
                 endpoint.is_some_and(|endpoint| endpoint.starts_with("/v1/kv/"))
             };
-            let told: Vec<_> = lines
+            let records: Vec<_> = lines
                 .iter()
-                .filter(of_keys)
+                .filter(is_kv_request)
                 .map(|line| line["payload"].clone())
                 .collect();
-            Ok((told.len() == 5).then_some(told))
+            Ok((records.len() == 5).then_some(records))
         })?;
 
         for (key, index) in indexes {
-            let line = told
+            let line = records
                 .iter()
                 .find(|line| line["request"]["endpoint"] == *key && line["response"]["index"] == index);
-            line.with_context(|| format!("no audit record for {key} at index {index}: {told:?}"))?;
+            line.with_context(|| format!("no audit record for {key} at index {index}: {records:?}"))?;
         }
-        let sources: Vec<_> = told.iter().map(|line| &line["request"]["remote_addr"]).collect();
+        let sources: Vec<_> = records
+            .iter()
+            .map(|line| &line["request"]["remote_addr"])
+            .collect();
         ensure!(sources.contains(&&Value::from("agent web-1")), "{sources:?}");
         Ok(())
     })
 }
 
 #[test]
-fn all_servers_know_who_wrote_a_key_through_any_of_them() -> Result<()> {
+fn modified_by_is_replicated_to_all_servers() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul has no ModifiedBy field");
     }
     let hcl = format!(
-        r#"{QUICK} audit {{ modified_by = true }}
-        acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}"#
+        r#"{FAST_PROMOTION_HCL} audit {{ modified_by = true }}
+        acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT_TOKEN}" }} }}"#
     );
-    let cluster = Cluster::plan(3, 3)?.with_hcl(&hcl).with_token(MANAGEMENT);
-    cluster.trial(|cluster| {
+    let cluster = Cluster::new(3, 3)?.with_hcl(&hcl).with_token(MANAGEMENT_TOKEN);
+    cluster.run_test(|cluster| {
         cluster.start()?;
-        let agent = cluster.client_agent("web-1")?;
+        let agent = cluster.start_client_agent("web-1")?;
         let rules = r#"key_prefix "" { policy = "write" }"#;
-        let (one, by_one) = token(cluster.server(0), "one", rules)?;
-        let (two, by_two) = token(cluster.server(0), "two", rules)?;
+        let (one, accessor_one) = create_token(cluster.server(0), "one", rules)?;
+        let (two, accessor_two) = create_token(cluster.server(0), "two", rules)?;
         let servers = [cluster.server(0), cluster.server(1), cluster.server(2), &agent];
 
         for (at, server) in servers.into_iter().enumerate() {
             let (token, accessor) = if at % 2 == 0 {
-                (&one, &by_one)
+                (&one, &accessor_one)
             } else {
-                (&two, &by_two)
+                (&two, &accessor_two)
             };
             let key = format!("/v1/kv/{at}");
-            let wrote = call(server, token, "PUT", &key, &Value::from(at))?;
-            ensure!(wrote.is_true(), "{}", wrote.text());
+            let write_response = request_with_token(server, token, "PUT", &key, &Value::from(at))?;
+            ensure!(write_response.is_true(), "{}", write_response.text());
             for other in servers {
-                let row = call(other, &one, "GET", &format!("{key}?explain"), &Value::Null)?.entry()?;
+                let row = request_with_token(other, &one, "GET", &format!("{key}?explain"), &Value::Null)?
+                    .entry()?;
                 ensure!(
                     row["ModifiedBy"] == **accessor && row["ModifiedAt"].is_string(),
                     "key {at} has a wrong ModifiedBy on {}: {row}",

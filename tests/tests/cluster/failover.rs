@@ -6,37 +6,37 @@ use std::io::Write as _;
 use std::net::TcpStream;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Cluster, Load, Response, exchange, until};
+use lictor_tests::{Cluster, Load, Response, exchange, wait_until};
 use rustix::process::Signal;
 
-use crate::{LONG, none_unclear, settle, trial};
+use crate::{TIMEOUT, ensure_no_failed_writes, verify_histories, with_cluster};
 
 #[test]
-fn nothing_acknowledged_is_lost_when_one_leader_after_the_other_is_killed() -> Result<()> {
-    trial(3, |cluster| {
-        let first = cluster.leader(&[0, 1, 2])?;
-        let load = Load::crowd("load", &cluster.http(&cluster.others(first)));
+fn acknowledged_writes_survive_successive_leader_crashes() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let first = cluster.await_leader(&[0, 1, 2])?;
+        let load = Load::start_batching("load", &cluster.http_addrs(&cluster.others(first)));
         load.await_more(200)?;
 
         for _ in 0..2 {
-            let leader = cluster.leader(&[0, 1, 2])?;
+            let leader = cluster.await_leader(&[0, 1, 2])?;
             cluster.server_mut(leader).kill()?;
-            cluster.leader(&cluster.others(leader))?;
+            cluster.await_leader(&cluster.others(leader))?;
             load.await_more(200)?;
             cluster.server_mut(leader).relaunch()?;
             cluster.await_ready()?;
         }
 
         load.await_more(400)?;
-        settle(cluster, &[0, 1, 2], &load.stop()?)
+        verify_histories(cluster, &[0, 1, 2], &load.stop()?)
     })
 }
 
 #[test]
-fn killed_all_at_once_they_come_back_with_everything() -> Result<()> {
-    trial(3, |cluster| {
-        for life in 0..3 {
-            let load = Load::crowd(&format!("life/{life}"), &cluster.http(&[0, 1, 2]));
+fn acknowledged_writes_survive_crash_of_all_servers() -> Result<()> {
+    with_cluster(3, |cluster| {
+        for generation in 0..3 {
+            let load = Load::start_batching(&format!("life/{generation}"), &cluster.http_addrs(&[0, 1, 2]));
             load.await_more(500)?;
             for number in 0..3 {
                 cluster.server(number).signal(Signal::KILL)?;
@@ -47,7 +47,7 @@ fn killed_all_at_once_they_come_back_with_everything() -> Result<()> {
             }
             cluster.await_ready()?;
             load.await_more(200)?;
-            settle(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
         }
         Ok(())
     })
@@ -55,21 +55,21 @@ fn killed_all_at_once_they_come_back_with_everything() -> Result<()> {
 
 /// A client that uses stale reads must not mistake entries that are not yet replayed for deletions.
 #[test]
-fn a_server_that_was_killed_shows_no_less_than_before_though_nobody_leads() -> Result<()> {
-    trial(3, |cluster| {
+fn stale_reads_do_not_go_backwards_after_crash_without_leader() -> Result<()> {
+    with_cluster(3, |cluster| {
         for value in ["first", "second", "last"] {
             ensure!(cluster.server(0).put("/v1/kv/shown", value)?.is_true());
         }
-        let shown = |cluster: &Cluster, number| -> Result<Response> {
+        let stale_read = |cluster: &Cluster, number| -> Result<Response> {
             cluster.server(number).get("/v1/kv/shown?stale")
         };
         let mut indexes = Vec::new();
         for number in 0..3 {
-            let answer = until("the last value to be visible", LONG, || {
-                let answer = shown(cluster, number)?;
-                Ok((answer.value()? == b"last").then_some(answer))
+            let response = wait_until("the last value to be visible", TIMEOUT, || {
+                let response = stale_read(cluster, number)?;
+                Ok((response.value()? == b"last").then_some(response))
             })?;
-            indexes.push(answer.index()?);
+            indexes.push(response.index()?);
         }
 
         for number in 0..3 {
@@ -82,15 +82,15 @@ fn a_server_that_was_killed_shows_no_less_than_before_though_nobody_leads() -> R
         for (number, index) in indexes.into_iter().enumerate() {
             cluster.server_mut(number).relaunch()?;
             // The HTTP listener opens shortly after the process starts.
-            let answer = until("the restarted server to respond", LONG, || {
-                Ok(shown(cluster, number).ok())
+            let response = wait_until("the restarted server to respond", TIMEOUT, || {
+                Ok(stale_read(cluster, number).ok())
             })?;
             ensure!(
-                answer.status == 200 && answer.value()? == b"last" && answer.index()? >= index,
+                response.status == 200 && response.value()? == b"last" && response.index()? >= index,
                 "{} {}: {}",
-                answer.status,
-                answer.text(),
-                answer.index()?
+                response.status,
+                response.text(),
+                response.index()?
             );
             cluster.server_mut(number).kill()?;
         }
@@ -99,42 +99,46 @@ fn a_server_that_was_killed_shows_no_less_than_before_though_nobody_leads() -> R
 }
 
 #[test]
-fn a_server_that_has_no_state_yet_does_not_say_that_there_is_nothing() -> Result<()> {
+fn server_without_state_fails_stale_reads_instead_of_returning_404() -> Result<()> {
     const NO_LEADER: (u16, &str) = (500, "No cluster leader");
-    trial(3, |cluster| {
+    with_cluster(3, |cluster| {
         ensure!(cluster.server(0).put("/v1/kv/there", "v")?.is_true());
-        let newcomer = cluster.add()?;
-        cluster.launch(newcomer)?;
-        until("the new server to receive the state", LONG, || {
-            let Ok(answer) = cluster.server(newcomer).get("/v1/kv/there?stale") else {
+        let new_server = cluster.add_server()?;
+        cluster.launch(new_server)?;
+        wait_until("the new server to receive the state", TIMEOUT, || {
+            let Ok(response) = cluster.server(new_server).get("/v1/kv/there?stale") else {
                 return Ok(None);
             };
-            let is_there = answer.status == 200;
+            let exists = response.status == 200;
             ensure!(
-                is_there || (answer.status, &*answer.text()) == NO_LEADER,
+                exists || (response.status, &*response.text()) == NO_LEADER,
                 "{} {}",
-                answer.status,
-                answer.text()
+                response.status,
+                response.text()
             );
-            Ok(is_there.then_some(()))
+            Ok(exists.then_some(()))
         })?;
         Ok(())
     })?;
-    let mut alone = Cluster::plan(3, 3)?;
+    let mut alone = Cluster::new(3, 3)?;
     alone.launch(0)?;
-    let answer = until("the server to respond", LONG, || {
+    let response = wait_until("the server to respond", TIMEOUT, || {
         Ok(alone.server(0).get("/v1/catalog/nodes?stale").ok())
     })?;
-    ensure!((answer.status, &*answer.text()) == NO_LEADER, "{}", answer.text());
+    ensure!(
+        (response.status, &*response.text()) == NO_LEADER,
+        "{}",
+        response.text()
+    );
     Ok(())
 }
 
 #[test]
-fn a_killed_follower_is_missed_by_nobody() -> Result<()> {
-    trial(3, |cluster| {
-        let leader = cluster.leader(&[0, 1, 2])?;
+fn follower_crash_fails_no_requests() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
         let follower = cluster.others(leader)[0];
-        let load = Load::crowd("load", &cluster.http(&cluster.others(follower)));
+        let load = Load::start_batching("load", &cluster.http_addrs(&cluster.others(follower)));
         load.await_more(400)?;
 
         cluster.server_mut(follower).kill()?;
@@ -143,43 +147,46 @@ fn a_killed_follower_is_missed_by_nobody() -> Result<()> {
         cluster.await_ready()?;
         load.await_more(400)?;
 
-        let told = load.stop()?;
-        settle(cluster, &[0, 1, 2], &told)?;
-        none_unclear(&told, "while a follower was down")
+        let histories = load.stop()?;
+        verify_histories(cluster, &[0, 1, 2], &histories)?;
+        ensure_no_failed_writes(&histories, "while a follower was down")
     })
 }
 
 /// On graceful shutdown a leader transfers leadership first, and returns a definite result for every request
 /// that it accepted.
 #[test]
-fn servers_restart_one_after_the_other_under_load_and_no_request_fails() -> Result<()> {
-    trial(3, |cluster| {
+fn rolling_restart_under_load_fails_no_requests() -> Result<()> {
+    with_cluster(3, |cluster| {
         let mut unplanned = 0;
         for round in 0..6 {
             // Stop the leader, or a follower in every third round.
-            let leader = cluster.leader(&[0, 1, 2])?;
-            let stops = if round % 3 == 2 {
+            let leader = cluster.await_leader(&[0, 1, 2])?;
+            let stopped = if round % 3 == 2 {
                 cluster.others(leader)[0]
             } else {
                 leader
             };
-            let term = super::term(cluster, leader)? + u64::from(stops == leader);
-            let load = Load::crowd(&format!("round/{round}"), &cluster.http(&cluster.others(stops)));
+            let term = super::term(cluster, leader)? + u64::from(stopped == leader);
+            let load = Load::start_batching(
+                &format!("round/{round}"),
+                &cluster.http_addrs(&cluster.others(stopped)),
+            );
             load.await_more(200)?;
 
-            cluster.server(stops).signal(Signal::INT)?;
-            let status = cluster.server_mut(stops).await_exit()?;
-            ensure!(status.success(), "server {stops} exited with {status}");
+            cluster.server(stopped).signal(Signal::INT)?;
+            let status = cluster.server_mut(stopped).await_exit()?;
+            ensure!(status.success(), "server {stopped} exited with {status}");
             load.await_more(200)?;
-            cluster.server_mut(stops).relaunch()?;
+            cluster.server_mut(stopped).relaunch()?;
             cluster.await_ready()?;
             load.await_more(100)?;
 
-            let told = load.stop()?;
-            settle(cluster, &[0, 1, 2], &told)?;
+            let histories = load.stop()?;
+            verify_histories(cluster, &[0, 1, 2], &histories)?;
             // A leader that is starved of CPU or disk is replaced. Tolerate one such unplanned election.
-            if super::term(cluster, stops)? == term {
-                none_unclear(&told, "while a server restarted")?;
+            if super::term(cluster, stopped)? == term {
+                ensure_no_failed_writes(&histories, "while a server restarted")?;
             } else {
                 unplanned += 1;
                 writeln!(std::io::stderr(), "round {round}: unplanned election")?;
@@ -194,42 +201,42 @@ fn servers_restart_one_after_the_other_under_load_and_no_request_fails() -> Resu
 }
 
 #[test]
-fn the_leadership_moves_under_load_and_no_request_fails() -> Result<()> {
-    trial(3, |cluster| {
+fn leadership_transfer_under_load_fails_no_requests() -> Result<()> {
+    with_cluster(3, |cluster| {
         // Include the leader's clients: the old leader responds to writes that its successor commits.
-        let load = Load::crowd("load", &cluster.http(&[0, 1, 2]));
-        let mut late = 0;
+        let load = Load::start_batching("load", &cluster.http_addrs(&[0, 1, 2]));
+        let mut timeouts = 0;
         for _ in 0..5 {
-            let leader = cluster.leader(&[0, 1, 2])?;
+            let leader = cluster.await_leader(&[0, 1, 2])?;
             load.await_more(200)?;
-            let moved = cluster.server(leader).client().call(
+            let response = cluster.server(leader).client().request(
                 "POST",
                 "/v1/operator/raft/transfer-leader",
                 &[],
                 b"",
             )?;
             // A target that is starved of CPU may miss the transfer. Tolerate one timeout.
-            let is_late = moved.text() == "leadership transfer timeout";
-            late += usize::from(is_late);
+            let timed_out = response.text() == "leadership transfer timeout";
+            timeouts += usize::from(timed_out);
             ensure!(
-                moved.status == 200 || is_late && late == 1,
+                response.status == 200 || timed_out && timeouts == 1,
                 "{} {}",
-                moved.status,
-                moved.text()
+                response.status,
+                response.text()
             );
             load.await_more(200)?;
         }
 
-        let told = load.stop()?;
-        settle(cluster, &[0, 1, 2], &told)?;
-        none_unclear(&told, "during leadership transfer")
+        let histories = load.stop()?;
+        verify_histories(cluster, &[0, 1, 2], &histories)?;
+        ensure_no_failed_writes(&histories, "during leadership transfer")
     })
 }
 
 /// A request sent to a paused server, which finds it in its socket on resuming. The response is read later.
-struct Asleep(TcpStream);
+struct PendingRequest(TcpStream);
 
-impl Asleep {
+impl PendingRequest {
     fn send(cluster: &lictor_tests::Cluster, number: usize, method: &str, target: &str) -> Result<Self> {
         let mut stream = cluster.server(number).client().connect()?;
         let mut request = String::new();
@@ -241,30 +248,30 @@ impl Asleep {
         Ok(Self(stream))
     }
 
-    fn answer(mut self) -> Result<Response> {
+    fn into_response(mut self) -> Result<Response> {
         exchange(&mut self.0, b"").context("failed to read the response from the resumed server")
     }
 }
 
 /// The old leader's lease has expired, even if it still considers itself the leader right after resuming.
 #[test]
-fn a_leader_that_slept_serves_nothing_old_and_grants_nothing() -> Result<()> {
-    trial(3, |cluster| {
+fn resumed_old_leader_serves_no_stale_reads_and_grants_no_locks() -> Result<()> {
+    with_cluster(3, |cluster| {
         for round in 0..3 {
-            let old = cluster.leader(&[0, 1, 2])?;
-            let awake = cluster.others(old);
-            let server = cluster.server(awake[0]);
+            let old = cluster.await_leader(&[0, 1, 2])?;
+            let running = cluster.others(old);
+            let server = cluster.server(running[0]);
             ensure!(server.put("/v1/kv/k", format!("old {round}"))?.is_true());
             let index = server.get("/v1/kv/k")?.entry()?["ModifyIndex"].clone();
             let [first, second] = [
-                server.session(r#"{"LockDelay":"0s"}"#)?,
-                server.session(r#"{"LockDelay":"0s"}"#)?,
+                server.create_session(r#"{"LockDelay":"0s"}"#)?,
+                server.create_session(r#"{"LockDelay":"0s"}"#)?,
             ];
             let lock = format!("lock/{round}");
 
             cluster.server(old).pause()?;
-            cluster.leader(&awake)?;
-            let server = cluster.server(awake[0]);
+            cluster.await_leader(&running)?;
+            let server = cluster.server(running[0]);
             let new = format!("new {round}");
             ensure!(server.put("/v1/kv/k", &new)?.is_true());
             ensure!(
@@ -276,26 +283,27 @@ fn a_leader_that_slept_serves_nothing_old_and_grants_nothing() -> Result<()> {
             let reads = (0..20)
                 .map(|n| {
                     let mode = if n % 2 == 0 { "default" } else { "consistent" };
-                    Asleep::send(cluster, old, "GET", &format!("/v1/kv/k?{mode}"))
+                    PendingRequest::send(cluster, old, "GET", &format!("/v1/kv/k?{mode}"))
                 })
                 .collect::<Result<Vec<_>>>()?;
-            let acquire = Asleep::send(cluster, old, "PUT", &format!("/v1/kv/{lock}?acquire={first}"))?;
-            let cas = Asleep::send(cluster, old, "PUT", &format!("/v1/kv/k?cas={index}"))?;
+            let acquire =
+                PendingRequest::send(cluster, old, "PUT", &format!("/v1/kv/{lock}?acquire={first}"))?;
+            let cas = PendingRequest::send(cluster, old, "PUT", &format!("/v1/kv/k?cas={index}"))?;
             cluster.server(old).signal(Signal::CONT)?;
 
             for read in reads {
-                let answer = read.answer()?;
+                let response = read.into_response()?;
                 ensure!(
-                    answer.status == 500 || answer.value()? == new.as_bytes(),
+                    response.status == 500 || response.value()? == new.as_bytes(),
                     "{} {}",
-                    answer.status,
-                    answer.text()
+                    response.status,
+                    response.text()
                 );
             }
-            for late in [acquire, cas] {
-                let answer = late.answer()?;
+            for request in [acquire, cas] {
+                let response = request.into_response()?;
                 ensure!(
-                    !answer.is_true(),
+                    !response.is_true(),
                     "the old leader applied a write based on stale state"
                 );
             }
@@ -304,8 +312,8 @@ fn a_leader_that_slept_serves_nothing_old_and_grants_nothing() -> Result<()> {
                 .get(&format!("/v1/kv/{lock}?consistent"))?
                 .entry()?;
             ensure!(holder["Session"] == second.as_str(), "{holder}");
-            cluster.leader(&[0, 1, 2])?;
-            cluster.same(&[0, 1, 2])?;
+            cluster.await_leader(&[0, 1, 2])?;
+            cluster.await_convergence(&[0, 1, 2])?;
         }
         Ok(())
     })

@@ -7,18 +7,18 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Client, Cluster, Response, Server, until};
+use lictor_tests::{Client, Cluster, Response, Server, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::{LONG, QUICK};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
-fn trial(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+fn with_fair_lock_cluster(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul has no fair locks");
     }
-    let hcl = format!("limits {{ http_max_conns_per_client = 5000 }}\n{QUICK}");
-    Cluster::plan(3, 3)?.with_hcl(&hcl).trial(|cluster| {
+    let hcl = format!("limits {{ http_max_conns_per_client = 5000 }}\n{FAST_PROMOTION_HCL}");
+    Cluster::new(3, 3)?.with_hcl(&hcl).run_test(|cluster| {
         cluster.start()?;
         test(cluster)
     })
@@ -28,11 +28,11 @@ fn client(address: SocketAddr) -> Client {
     Client::new(address).with_timeout(Duration::from_secs(600))
 }
 
-fn ask(server: &Server, method: &str, path: &str) -> Result<Response> {
-    client(server.http()).call(method, &format!("/mod/v2/lock/{path}"), &[], b"")
+fn lock_request(server: &Server, method: &str, path: &str) -> Result<Response> {
+    client(server.http_addr()).request(method, &format!("/mod/v2/lock/{path}"), &[], b"")
 }
 
-fn granted(response: &Response) -> Result<u64> {
+fn granted_index(response: &Response) -> Result<u64> {
     ensure!(response.status == 200, "{} {}", response.status, response.text());
     response
         .text()
@@ -41,17 +41,19 @@ fn granted(response: &Response) -> Result<u64> {
 }
 
 /// Sends a blocking acquire request from a background thread.
-fn waiting(server: &Server, path: &str) -> thread::JoinHandle<Result<Response>> {
-    let (mut client, target) = (client(server.http()), format!("/mod/v2/lock/{path}"));
-    thread::spawn(move || client.call("POST", &target, &[], b""))
+fn spawn_acquire(server: &Server, path: &str) -> thread::JoinHandle<Result<Response>> {
+    let (mut client, target) = (client(server.http_addr()), format!("/mod/v2/lock/{path}"));
+    thread::spawn(move || client.request("POST", &target, &[], b""))
 }
 
-fn answer(waits: thread::JoinHandle<Result<Response>>) -> Result<Response> {
-    waits.join().map_err(|_| anyhow!("the client thread panicked"))?
+fn join_request(pending: thread::JoinHandle<Result<Response>>) -> Result<Response> {
+    pending
+        .join()
+        .map_err(|_| anyhow!("the client thread panicked"))?
 }
 
 /// Returns the values of the holder and the waiters, in queue order.
-fn line(server: &Server) -> Result<Vec<String>> {
+fn lock_queue(server: &Server) -> Result<Vec<String>> {
     let entries = server.get("/v1/fair-locks")?.json()?;
     let entries = entries
         .as_array()
@@ -62,40 +64,40 @@ fn line(server: &Server) -> Result<Vec<String>> {
         .collect())
 }
 
-fn await_line(server: &Server, expected: &[&str]) -> Result<()> {
-    until(&format!("the lock queue to be {expected:?}"), LONG, || {
-        let found = line(server)?;
+fn await_lock_queue(server: &Server, expected: &[&str]) -> Result<()> {
+    wait_until(&format!("the lock queue to be {expected:?}"), TIMEOUT, || {
+        let found = lock_queue(server)?;
         ensure!(found == expected, "{found:?}");
         Ok(Some(()))
     })
 }
 
 #[test]
-fn every_server_serves_the_same_lock_and_shows_what_it_granted() -> Result<()> {
-    trial(|cluster| {
+fn all_servers_share_the_lock_and_report_their_grants() -> Result<()> {
+    with_fair_lock_cluster(|cluster| {
         let servers = [0, 1, 2].map(|number| cluster.server(number));
-        granted(&ask(servers[0], "POST", "l?ttl=60&value=0")?)?;
-        let mut line = Vec::new();
+        granted_index(&lock_request(servers[0], "POST", "l?ttl=60&value=0")?)?;
+        let mut waiters = Vec::new();
         for turn in 1..9 {
-            line.push((
+            waiters.push((
                 turn,
-                waiting(servers[turn % 3], &format!("l?ttl=60&value={turn}")),
+                spawn_acquire(servers[turn % 3], &format!("l?ttl=60&value={turn}")),
             ));
-            until("the next waiter to join the queue", LONG, || {
-                Ok((self::line(servers[0])?.len() == turn + 1).then_some(()))
+            wait_until("the next waiter to join the queue", TIMEOUT, || {
+                Ok((self::lock_queue(servers[0])?.len() == turn + 1).then_some(()))
             })?;
         }
 
-        for (turn, waits) in line {
+        for (turn, pending) in waiters {
             // Release through a server that serves neither the holder nor the next waiter.
             let other = servers[(turn + 1) % 3];
-            let released = ask(other, "DELETE", &format!("l?value={}", turn - 1))?;
+            let released = lock_request(other, "DELETE", &format!("l?value={}", turn - 1))?;
             ensure!(released.status == 200, "{} {}", released.status, released.text());
-            let index = granted(&answer(waits)?)?;
-            let shown = ask(servers[turn % 3], "GET", "l?field=index")?.text();
+            let index = granted_index(&join_request(pending)?)?;
+            let reported = lock_request(servers[turn % 3], "GET", "l?field=index")?.text();
             ensure!(
-                shown == index.to_string(),
-                "the server reports index {shown} after granting index {index}"
+                reported == index.to_string(),
+                "the server reports index {reported} after granting index {index}"
             );
         }
         Ok(())
@@ -103,51 +105,56 @@ fn every_server_serves_the_same_lock_and_shows_what_it_granted() -> Result<()> {
 }
 
 #[test]
-fn who_leaves_a_follower_leaves_the_line() -> Result<()> {
-    trial(|cluster| {
-        let leader = cluster.leader(&[0, 1, 2])?;
+fn waiter_is_removed_when_client_disconnects_from_follower() -> Result<()> {
+    with_fair_lock_cluster(|cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
         let follower = cluster.server(cluster.others(leader)[0]);
-        granted(&ask(follower, "POST", "l?ttl=600&value=holder")?)?;
-        let mut gone = follower.client().connect()?;
+        granted_index(&lock_request(follower, "POST", "l?ttl=600&value=holder")?)?;
+        let mut disconnecting = follower.client().connect()?;
         std::io::Write::write_all(
-            &mut gone,
+            &mut disconnecting,
             b"POST /mod/v2/lock/l?ttl=600&value=gone HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n",
         )?;
-        await_line(follower, &["holder", "gone"])?;
-        let twin = waiting(cluster.server(leader), "l?ttl=600&value=twin");
-        await_line(follower, &["holder", "gone", "twin"])?;
-        let closed = ask(follower, "POST", "l?ttl=600&value=twin&timeout=1")?;
-        ensure!(closed.status == 500, "{} {}", closed.status, closed.text());
-
-        drop(gone);
-
-        await_line(follower, &["holder", "twin"])?;
+        await_lock_queue(follower, &["holder", "gone"])?;
+        let shared_waiter = spawn_acquire(cluster.server(leader), "l?ttl=600&value=twin");
+        await_lock_queue(follower, &["holder", "gone", "twin"])?;
+        let timed_out = lock_request(follower, "POST", "l?ttl=600&value=twin&timeout=1")?;
         ensure!(
-            !twin.is_finished(),
+            timed_out.status == 500,
+            "{} {}",
+            timed_out.status,
+            timed_out.text()
+        );
+
+        drop(disconnecting);
+
+        await_lock_queue(follower, &["holder", "twin"])?;
+        ensure!(
+            !shared_waiter.is_finished(),
             "a waiter shared by two requests was removed when one timed out"
         );
-        ask(follower, "DELETE", "l?value=holder")?;
-        granted(&answer(twin)?)?;
+        lock_request(follower, "DELETE", "l?value=holder")?;
+        granted_index(&join_request(shared_waiter)?)?;
         Ok(())
     })
 }
 
 /// The follower keeps reporting its waiters to the current leader, which keeps them alive beyond their TTL.
 #[test]
-fn waits_at_a_follower_outlast_their_ttl_and_their_leader() -> Result<()> {
-    trial(|cluster| {
-        let leader = cluster.leader(&[0, 1, 2])?;
+fn waiters_on_follower_outlive_their_ttl_and_the_leader() -> Result<()> {
+    with_fair_lock_cluster(|cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
         let others = cluster.others(leader);
         let follower = cluster.server(others[0]);
-        granted(&ask(follower, "POST", "l?ttl=600&value=holder")?)?;
-        let waits = [
-            waiting(follower, "l?ttl=2&value=a"),
-            waiting(follower, "l?ttl=1&value=b"),
+        granted_index(&lock_request(follower, "POST", "l?ttl=600&value=holder")?)?;
+        let pending = [
+            spawn_acquire(follower, "l?ttl=2&value=a"),
+            spawn_acquire(follower, "l?ttl=1&value=b"),
         ];
-        until("two waiters to join the queue", LONG, || {
-            Ok((line(follower)?.len() == 3).then_some(()))
+        wait_until("two waiters to join the queue", TIMEOUT, || {
+            Ok((lock_queue(follower)?.len() == 3).then_some(()))
         })?;
-        let before = line(follower)?;
+        let before = lock_queue(follower)?;
         let index = follower.get("/v1/fair-locks")?.index()?;
 
         let changed = follower.get(&format!("/v1/fair-locks?index={index}&wait=4s"))?;
@@ -156,18 +163,18 @@ fn waits_at_a_follower_outlast_their_ttl_and_their_leader() -> Result<()> {
             "keeping waiters alive should not change the fair lock index"
         );
         cluster.server_mut(leader).kill()?;
-        cluster.leader(&others)?;
+        cluster.await_leader(&others)?;
         let follower = cluster.server(others[0]);
         let changed = follower.get(&format!("/v1/fair-locks?index={index}&wait=4s"))?;
         ensure!(
-            changed.index()? == index && line(follower)? == before,
+            changed.index()? == index && lock_queue(follower)? == before,
             "{:?}",
-            line(follower)?
+            lock_queue(follower)?
         );
 
-        ask(follower, "DELETE", "l?value=holder")?;
-        for waits in waits {
-            granted(&answer(waits)?)?;
+        lock_request(follower, "DELETE", "l?value=holder")?;
+        for pending in pending {
+            granted_index(&join_request(pending)?)?;
         }
         Ok(())
     })
@@ -175,19 +182,19 @@ fn waits_at_a_follower_outlast_their_ttl_and_their_leader() -> Result<()> {
 
 /// An acknowledged renewal survives a leader change. A lease that is not renewed expires, but never early.
 #[test]
-fn a_lock_outlives_its_leader_and_does_not_lapse_early() -> Result<()> {
+fn lock_survives_leader_crash_and_does_not_expire_early() -> Result<()> {
     const TTL: Duration = Duration::from_secs(3);
-    trial(|cluster| {
-        let leader = cluster.leader(&[0, 1, 2])?;
+    with_fair_lock_cluster(|cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
         let others = cluster.others(leader);
-        granted(&ask(cluster.server(leader), "POST", "l?ttl=3&value=a")?)?;
-        let next = waiting(cluster.server(others[1]), "l?ttl=60&value=b");
-        await_line(cluster.server(others[0]), &["a", "b"])?;
+        granted_index(&lock_request(cluster.server(leader), "POST", "l?ttl=3&value=a")?)?;
+        let next = spawn_acquire(cluster.server(others[1]), "l?ttl=60&value=b");
+        await_lock_queue(cluster.server(others[0]), &["a", "b"])?;
         let renewed = Instant::now();
-        ensure!(ask(cluster.server(others[0]), "PUT", "l?ttl=3&value=a")?.status == 200);
+        ensure!(lock_request(cluster.server(others[0]), "PUT", "l?ttl=3&value=a")?.status == 200);
 
         cluster.server_mut(leader).kill()?;
-        granted(&answer(next)?)?;
+        granted_index(&join_request(next)?)?;
 
         ensure!(
             renewed.elapsed() >= TTL,
@@ -200,33 +207,37 @@ fn a_lock_outlives_its_leader_and_does_not_lapse_early() -> Result<()> {
 
 /// A client that reconnects with the same value keeps its position. The other waiters expire.
 #[test]
-fn the_places_of_a_dead_servers_clients_are_kept_for_their_ttl() -> Result<()> {
-    trial(|cluster| {
-        let leader = cluster.leader(&[0, 1, 2])?;
+fn waiters_of_crashed_server_are_kept_for_their_ttl() -> Result<()> {
+    with_fair_lock_cluster(|cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
         let others = cluster.others(leader);
-        let (dies, lives) = (others[0], others[1]);
-        granted(&ask(cluster.server(lives), "POST", "l?ttl=600&value=holder")?)?;
+        let (crashed, survivor) = (others[0], others[1]);
+        granted_index(&lock_request(
+            cluster.server(survivor),
+            "POST",
+            "l?ttl=600&value=holder",
+        )?)?;
         let lost = [
-            waiting(cluster.server(dies), "l?ttl=600&value=back"),
-            waiting(cluster.server(dies), "l?ttl=5&value=gone"),
+            spawn_acquire(cluster.server(crashed), "l?ttl=600&value=back"),
+            spawn_acquire(cluster.server(crashed), "l?ttl=5&value=gone"),
         ];
-        until("two waiters to join the queue", LONG, || {
-            Ok((line(cluster.server(lives))?.len() == 3).then_some(()))
+        wait_until("two waiters to join the queue", TIMEOUT, || {
+            Ok((lock_queue(cluster.server(survivor))?.len() == 3).then_some(()))
         })?;
 
-        cluster.server_mut(dies).kill()?;
+        cluster.server_mut(crashed).kill()?;
         for lost in lost {
             ensure!(
-                answer(lost).is_err(),
+                join_request(lost).is_err(),
                 "the request should fail when its server crashes"
             );
         }
-        let server = cluster.server(lives);
-        let back = waiting(server, "l?ttl=600&value=back");
+        let server = cluster.server(survivor);
+        let reconnected = spawn_acquire(server, "l?ttl=600&value=back");
 
-        await_line(server, &["holder", "back"])?;
-        ask(server, "DELETE", "l?value=holder")?;
-        granted(&answer(back)?)?;
+        await_lock_queue(server, &["holder", "back"])?;
+        lock_request(server, "DELETE", "l?value=holder")?;
+        granted_index(&join_request(reconnected)?)?;
         Ok(())
     })
 }
@@ -235,24 +246,24 @@ const CLIENTS: usize = 1000;
 
 /// Observations shared by all client threads.
 #[derive(Default)]
-struct Seen {
+struct Observations {
     holders: AtomicUsize,
-    together: AtomicUsize,
+    overlaps: AtomicUsize,
     done: AtomicUsize,
     /// Lock index and client number of each holder, in grant order.
     order: Mutex<Vec<(u64, usize)>>,
-    tries: AtomicU64,
+    attempts: AtomicU64,
 }
 
-impl Seen {
+impl Observations {
     /// Acquires the lock, records the grant and releases the lock. Retries on the next server after a
     /// failure.
-    fn take_turn(&self, number: usize, servers: &[SocketAddr], deadline: Instant) -> Result<()> {
+    fn acquire_and_release(&self, number: usize, servers: &[SocketAddr], deadline: Instant) -> Result<()> {
         let mut at = number;
-        let mut ask = |method: &str, path: String| loop {
-            self.tries.fetch_add(1, Ordering::Relaxed);
+        let mut send = |method: &str, path: String| loop {
+            self.attempts.fetch_add(1, Ordering::Relaxed);
             let target = format!("/mod/v2/lock/{path}");
-            match client(servers[at % servers.len()]).call(method, &target, &[], b"") {
+            match client(servers[at % servers.len()]).request(method, &target, &[], b"") {
                 Ok(response) if response.status != 500 => return Ok(response),
                 // The server is down, or the cluster has not yet elected a new leader.
                 failed if Instant::now() >= deadline => return failed,
@@ -262,16 +273,16 @@ impl Seen {
                 }
             }
         };
-        let index = granted(&ask("POST", format!("l?ttl=600&value={number}"))?)?;
+        let index = granted_index(&send("POST", format!("l?ttl=600&value={number}"))?)?;
         if self.holders.fetch_add(1, Ordering::SeqCst) > 0 {
-            self.together.fetch_add(1, Ordering::SeqCst);
+            self.overlaps.fetch_add(1, Ordering::SeqCst);
         }
         self.order
             .lock()
             .map_err(|_| anyhow!("a client thread panicked"))?
             .push((index, number));
         self.holders.fetch_sub(1, Ordering::SeqCst);
-        let released = ask("DELETE", format!("l?value={number}"))?;
+        let released = send("DELETE", format!("l?value={number}"))?;
         // 404 means that an earlier attempt released the lock but its response was lost.
         ensure!(
             matches!(released.status, 200 | 404),
@@ -285,56 +296,60 @@ impl Seen {
 }
 
 #[test]
-fn a_thousand_in_line_keep_their_order_when_the_leader_dies() -> Result<()> {
-    trial(|cluster| {
-        let leader = cluster.leader(&[0, 1, 2])?;
-        let servers = cluster.http(&[0, 1, 2]);
-        let left = cluster.others(leader);
-        granted(&ask(cluster.server(left[0]), "POST", "l?ttl=600&value=first")?)?;
-        let seen = Seen::default();
-        let deadline = Instant::now() + 8 * LONG;
+fn thousand_waiters_keep_their_order_across_leader_crash() -> Result<()> {
+    with_fair_lock_cluster(|cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+        let servers = cluster.http_addrs(&[0, 1, 2]);
+        let followers = cluster.others(leader);
+        granted_index(&lock_request(
+            cluster.server(followers[0]),
+            "POST",
+            "l?ttl=600&value=first",
+        )?)?;
+        let observations = Observations::default();
+        let deadline = Instant::now() + 8 * TIMEOUT;
 
         thread::scope(|scope| -> Result<()> {
             let clients: Vec<_> = (0..CLIENTS)
                 .map(|number| {
-                    let (seen, servers) = (&seen, &servers);
-                    scope.spawn(move || seen.take_turn(number, servers, deadline))
+                    let (observations, servers) = (&observations, &servers);
+                    scope.spawn(move || observations.acquire_and_release(number, servers, deadline))
                 })
                 .collect();
-            let server = cluster.server(left[0]);
-            let order = until("all clients to join the queue", 4 * LONG, || {
+            let server = cluster.server(followers[0]);
+            let order = wait_until("all clients to join the queue", 4 * TIMEOUT, || {
                 let list = server.get("/v1/fair-locks")?.json()?;
                 let list = list.as_array().context("the response is not a JSON array")?;
                 Ok((list.len() == CLIENTS + 1).then(|| list.clone()))
             })?;
-            ensure!(ask(server, "DELETE", "l?value=first")?.status == 200);
-            until(
+            ensure!(lock_request(server, "DELETE", "l?value=first")?.status == 200);
+            wait_until(
                 "a third of the clients to acquire and release the lock",
-                4 * LONG,
-                || Ok((seen.done.load(Ordering::SeqCst) > CLIENTS / 3).then_some(())),
+                4 * TIMEOUT,
+                || Ok((observations.done.load(Ordering::SeqCst) > CLIENTS / 3).then_some(())),
             )?;
             cluster.server(leader).signal(rustix::process::Signal::KILL)?;
             for client in clients {
                 client.join().map_err(|_| anyhow!("a client thread panicked"))??;
             }
-            check(&seen, &order[1..])
+            check_grant_order(&observations, &order[1..])
         })
     })
 }
 
 /// Checks that every client held the lock, one at a time and in queue order.
-fn check(seen: &Seen, line: &[Value]) -> Result<()> {
-    let together = seen.together.load(Ordering::SeqCst);
+fn check_grant_order(observations: &Observations, waiters: &[Value]) -> Result<()> {
+    let overlaps = observations.overlaps.load(Ordering::SeqCst);
     ensure!(
-        together == 0,
-        "two clients held the lock simultaneously {together} times"
+        overlaps == 0,
+        "two clients held the lock simultaneously {overlaps} times"
     );
-    let had = seen
+    let grant_order = observations
         .order
         .lock()
         .map_err(|_| anyhow!("a client thread panicked"))?
         .clone();
-    let stood: Vec<(u64, usize)> = line
+    let queue_order: Vec<(u64, usize)> = waiters
         .iter()
         .map(|entry| {
             let number = entry["Value"].as_str().and_then(|value| value.parse().ok());
@@ -346,37 +361,41 @@ fn check(seen: &Seen, line: &[Value]) -> Result<()> {
             ))
         })
         .collect::<Result<_>>()?;
-    let differs = had.iter().zip(&stood).position(|(had, stood)| had != stood);
+    let first_mismatch = grant_order
+        .iter()
+        .zip(&queue_order)
+        .position(|(grant_order, queue_order)| grant_order != queue_order);
     ensure!(
-        had == stood,
-        "{} of {CLIENTS} clients held the lock; grant order differs from queue order at {differs:?}",
-        had.len()
+        grant_order == queue_order,
+        "{} of {CLIENTS} clients held the lock; grant order differs from queue order at \
+         {first_mismatch:?}",
+        grant_order.len()
     );
-    ensure!(had.is_sorted(), "the lock was not granted in index order");
+    ensure!(grant_order.is_sorted(), "the lock was not granted in index order");
     Ok(())
 }
 
 /// By the time a leader exists again, the client may rely on a lease that it has requested since.
 #[test]
-fn a_request_that_was_given_up_while_nobody_led_does_not_shorten_a_lease() -> Result<()> {
-    trial(|cluster| {
+fn request_abandoned_without_leader_does_not_shorten_lease() -> Result<()> {
+    with_fair_lock_cluster(|cluster| {
         let server = cluster.server(0);
-        granted(&ask(server, "POST", "l?ttl=600&value=holder")?)?;
+        granted_index(&lock_request(server, "POST", "l?ttl=600&value=holder")?)?;
         for number in [1, 2] {
             cluster.server(number).pause()?;
         }
-        until("the server to report no leader", LONG, || {
+        wait_until("the server to report no leader", TIMEOUT, || {
             Ok((server.get("/v1/status/leader")?.json()? == "").then_some(()))
         })?;
-        let refused = ask(server, "POST", "l?ttl=300&value=holder&timeout=1")?;
-        ensure!(refused.status == 500, "{}", refused.text());
+        let rejected = lock_request(server, "POST", "l?ttl=300&value=holder&timeout=1")?;
+        ensure!(rejected.status == 500, "{}", rejected.text());
 
         for number in [1, 2] {
             cluster.server(number).signal(Signal::CONT)?;
         }
 
         for _ in 0..10 {
-            until("a write to succeed", LONG, || {
+            wait_until("a write to succeed", TIMEOUT, || {
                 Ok(server.put("/v1/kv/k", "")?.is_true().then_some(()))
             })?;
         }
@@ -388,17 +407,17 @@ fn a_request_that_was_given_up_while_nobody_led_does_not_shorten_a_lease() -> Re
 
 /// A waiter with `ttl=0` whose client is gone would otherwise hold the lock forever.
 #[test]
-fn a_request_that_failed_in_a_long_outage_and_is_committed_after_it_leaves_the_line() -> Result<()> {
-    trial(|cluster| {
-        let leader = cluster.leader(&[0, 1, 2])?;
+fn failed_request_committed_after_long_outage_is_removed_from_queue() -> Result<()> {
+    with_fair_lock_cluster(|cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
         let others = cluster.others(leader);
         for &number in &others {
             cluster.server(number).pause()?;
         }
-        ensure!(ask(cluster.server(leader), "POST", "l?ttl=0")?.status == 500);
+        ensure!(lock_request(cluster.server(leader), "POST", "l?ttl=0")?.status == 500);
 
         cluster.server(others[0]).signal(Signal::CONT)?;
 
-        await_line(cluster.server(leader), &[])
+        await_lock_queue(cluster.server(leader), &[])
     })
 }

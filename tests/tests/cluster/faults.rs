@@ -8,41 +8,44 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Bank, Cluster, Load, until};
+use lictor_tests::{Bank, Cluster, Load, wait_until};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::shim::Shim;
-use crate::{LONG, QUICK, settle, skip, trial};
+use crate::preload_shim::Shim;
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, skip, verify_histories, with_cluster};
 
 /// Stops the bank workload and prints its statistics.
-fn close(bank: Bank) -> Result<()> {
-    let (transfers, sums) = bank.close()?;
-    writeln!(std::io::stderr(), "{transfers} transfers, {sums} balance checks")?;
+fn stop_bank(bank: Bank) -> Result<()> {
+    let (transfers, balance_checks) = bank.stop()?;
+    writeln!(
+        std::io::stderr(),
+        "{transfers} transfers, {balance_checks} balance checks"
+    )?;
     Ok(())
 }
 
 /// Each fault is injected while the cluster is still recovering from the previous one.
 #[test]
-fn money_neither_comes_nor_goes_while_one_fault_follows_the_other() -> Result<()> {
-    trial(3, |cluster| {
-        let bank = Bank::open(&cluster.http(&[0, 1, 2]))?;
+fn bank_total_is_constant_under_consecutive_faults() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let bank = Bank::start(&cluster.http_addrs(&[0, 1, 2]))?;
         bank.await_more(50)?;
         for round in 0..3 {
-            let first = cluster.leader(&[0, 1, 2])?;
+            let first = cluster.await_leader(&[0, 1, 2])?;
             cluster.server_mut(first).kill()?;
-            cluster.leader(&cluster.others(first))?;
+            cluster.await_leader(&cluster.others(first))?;
             bank.await_more(5)?;
             cluster.server_mut(first).relaunch()?;
 
             // As soon as the old leader is back, pause, stop or kill the current one.
             cluster.await_ready()?;
-            let second = cluster.leader(&[0, 1, 2])?;
+            let second = cluster.await_leader(&[0, 1, 2])?;
             match round {
                 0 => {
                     cluster.server(second).pause()?;
-                    cluster.leader(&cluster.others(second))?;
+                    cluster.await_leader(&cluster.others(second))?;
                     bank.await_more(5)?;
                     cluster.server(second).signal(Signal::CONT)?;
                 }
@@ -57,36 +60,36 @@ fn money_neither_comes_nor_goes_while_one_fault_follows_the_other() -> Result<()
                 }
             }
             cluster.await_ready()?;
-            cluster.leader(&[0, 1, 2])?;
+            cluster.await_leader(&[0, 1, 2])?;
             bank.await_more(20)?;
         }
 
-        close(bank)?;
-        cluster.same(&[0, 1, 2]).map(|_| ())
+        stop_bank(bank)?;
+        cluster.await_convergence(&[0, 1, 2]).map(|_| ())
     })
 }
 
 /// Ways in which a crash can tear the last record of a log file.
 #[derive(Debug, Clone, Copy)]
-enum Torn {
+enum TornWrite {
     /// The file ends in the middle of the record.
-    Cut,
+    Truncated,
     /// The record's last bytes are zero, because they never reached the disk.
-    Blank,
+    Zeroed,
     /// The record's last bytes are garbage.
-    Foreign,
+    Garbage,
     /// The record is complete, and a partial record follows it.
-    Begun,
+    PartialNextRecord,
 }
 
 /// Number of bytes to corrupt, less than the size of any record.
 const TORN_BYTES: usize = 9;
 
-impl Torn {
+impl TornWrite {
     fn tear(self, log: &Path) -> Result<()> {
-        let whole = fs::read(log)?;
+        let contents = fs::read(log)?;
         // The file may be preallocated, so find the last non-zero byte.
-        let end = whole
+        let end = contents
             .iter()
             .rposition(|byte| *byte != 0)
             .context("the Raft log file is empty")?
@@ -94,15 +97,15 @@ impl Torn {
         let from = end
             .checked_sub(TORN_BYTES)
             .context("the Raft log file is too short to tear")?;
-        let mut torn = whole;
+        let mut torn = contents;
         match self {
-            Self::Cut => torn.truncate(from),
-            Self::Blank => torn[from..end].fill(0),
-            Self::Foreign => torn[from..end].fill(0x5a),
-            Self::Begun => {
-                let begun = b"\x12\x34\x56\x78\x20\x00\x01rest of a record";
-                torn.resize(torn.len().max(end + begun.len()), 0);
-                torn[end..end + begun.len()].copy_from_slice(begun);
+            Self::Truncated => torn.truncate(from),
+            Self::Zeroed => torn[from..end].fill(0),
+            Self::Garbage => torn[from..end].fill(0x5a),
+            Self::PartialNextRecord => {
+                let partial_record = b"\x12\x34\x56\x78\x20\x00\x01rest of a record";
+                torn.resize(torn.len().max(end + partial_record.len()), 0);
+                torn[end..end + partial_record.len()].copy_from_slice(partial_record);
             }
         }
         Ok(fs::write(log, torn)?)
@@ -111,11 +114,19 @@ impl Torn {
 
 /// A follower discards its torn last record and gets the entry again from the other servers.
 #[test]
-fn a_server_whose_last_record_is_torn_comes_back() -> Result<()> {
-    trial(3, |cluster| {
-        for torn in [Torn::Cut, Torn::Blank, Torn::Foreign, Torn::Begun] {
-            let number = cluster.others(cluster.leader(&[0, 1, 2])?)[0];
-            let load = Load::start(&format!("torn/{torn:?}"), &cluster.http(&cluster.others(number)));
+fn follower_recovers_from_torn_last_record() -> Result<()> {
+    with_cluster(3, |cluster| {
+        for torn in [
+            TornWrite::Truncated,
+            TornWrite::Zeroed,
+            TornWrite::Garbage,
+            TornWrite::PartialNextRecord,
+        ] {
+            let number = cluster.others(cluster.await_leader(&[0, 1, 2])?)[0];
+            let load = Load::start(
+                &format!("torn/{torn:?}"),
+                &cluster.http_addrs(&cluster.others(number)),
+            );
             load.await_more(30)?;
             cluster.server_mut(number).kill()?;
             let newest = newest_log(&cluster.server(number).data_dir().join("raft"))?;
@@ -126,15 +137,15 @@ fn a_server_whose_last_record_is_torn_comes_back() -> Result<()> {
             cluster.server_mut(number).relaunch()?;
             cluster.await_ready()?;
 
-            settle(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
         }
         Ok(())
     })
 }
 
-fn newest_log(folder: &Path) -> Result<PathBuf> {
+fn newest_log(dir: &Path) -> Result<PathBuf> {
     let mut logs = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|end| end == "log") {
             logs.push((fs::metadata(&path)?.modified()?, path));
@@ -142,7 +153,7 @@ fn newest_log(folder: &Path) -> Result<PathBuf> {
     }
     let newest = logs.into_iter().max();
     Ok(newest
-        .with_context(|| format!("no log file in {}", folder.display()))?
+        .with_context(|| format!("no log file in {}", dir.display()))?
         .1)
 }
 
@@ -192,34 +203,36 @@ impl Drop for SmallDisk {
 }
 
 /// Runs a test on three servers, launching server 0 with customized options.
-fn special(
-    change: impl FnOnce(&mut lictor_tests::Options),
+fn with_custom_first_server(
+    customize: impl FnOnce(&mut lictor_tests::ServerOptions),
     test: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
-    Cluster::plan(3, 3)?.with_hcl(QUICK).trial(|cluster| {
-        cluster.launch_with(0, change)?;
-        cluster.start()?;
-        test(cluster)
-    })
+    Cluster::new(3, 3)?
+        .with_hcl(FAST_PROMOTION_HCL)
+        .run_test(|cluster| {
+            cluster.launch_with(0, customize)?;
+            cluster.start()?;
+            test(cluster)
+        })
 }
 
 /// Transfers leadership until server 0 is the leader, or until it is a follower if `should_lead` is false.
-pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
-    until("leadership to move to the required server", LONG, || {
-        let leader = cluster.leader(&[0, 1, 2])?;
-        if (leader == 0) == wanted {
+pub(crate) fn set_first_server_leadership(cluster: &Cluster, should_lead: bool) -> Result<()> {
+    wait_until("leadership to move to the required server", TIMEOUT, || {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+        if (leader == 0) == should_lead {
             return Ok(Some(()));
         }
         let mut client = cluster.server(leader).client();
         // Name the target, or the other two servers might pass leadership back and forth.
-        let to = if wanted {
-            let wanted =
+        let to = if should_lead {
+            let node_name =
                 cluster.server(0).client().get("/v1/agent/self")?.json()?["Config"]["NodeName"].clone();
             let members = client.get("/v1/operator/raft/configuration")?.json()?;
             let servers = members["Servers"]
                 .as_array()
                 .context("the response has no JSON array of servers")?;
-            let server = servers.iter().find(|server| server["Node"] == wanted);
+            let server = servers.iter().find(|server| server["Node"] == node_name);
             let id = server
                 .and_then(|server| server["ID"].as_str())
                 .context("server 0 is not in the Raft configuration")?;
@@ -227,13 +240,13 @@ pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
         } else {
             String::new()
         };
-        let moved = client.call(
+        let response = client.request(
             "POST",
             &format!("/v1/operator/raft/transfer-leader{to}"),
             &[],
             b"",
         )?;
-        ensure!(moved.status == 200, "{} {}", moved.status, moved.text());
+        ensure!(response.status == 200, "{} {}", response.status, response.text());
         Ok(None)
     })
 }
@@ -241,20 +254,20 @@ pub(crate) fn lead(cluster: &Cluster, wanted: bool) -> Result<()> {
 /// The other servers keep accepting writes whether the affected server is the leader or a follower. It
 /// catches up once space is freed.
 #[test]
-fn a_full_disk_on_one_server_stops_nobody_else() -> Result<()> {
+fn full_disk_on_one_server_does_not_block_the_cluster() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
-    for leads in [false, true] {
+    for is_leader in [false, true] {
         let Some(disk) = SmallDisk::mount()? else {
             return skip("mounting a tmpfs requires root");
         };
-        let folder = disk.0.path().join("data");
-        special(
-            |options| options.data_dir = Some(folder),
+        let dir = disk.0.path().join("data");
+        with_custom_first_server(
+            |options| options.data_dir = Some(dir),
             |cluster| {
-                lead(cluster, leads)?;
-                let load = Load::start("full", &cluster.http(&[1, 2]));
+                set_first_server_leadership(cluster, is_leader)?;
+                let load = Load::start("full", &cluster.http_addrs(&[1, 2]));
                 load.await_more(30)?;
 
                 disk.fill()?;
@@ -264,12 +277,12 @@ fn a_full_disk_on_one_server_stops_nobody_else() -> Result<()> {
 
                 disk.free()?;
                 ensure!(
-                    !cluster.server_mut(0).has_ended()?,
+                    !cluster.server_mut(0).has_exited()?,
                     "the server exited when its disk was full"
                 );
                 cluster.await_ready()?;
                 load.await_more(30)?;
-                settle(cluster, &[0, 1, 2], &load.stop()?)
+                verify_histories(cluster, &[0, 1, 2], &load.stop()?)
             },
         )?;
     }
@@ -277,7 +290,7 @@ fn a_full_disk_on_one_server_stops_nobody_else() -> Result<()> {
 }
 
 /// C source of a shim that makes `fsync` and `fdatasync` slow, hang or fail, controlled by flag files.
-const DISK: &str = r#"
+const DISK_FAULT_SHIM: &str = r#"
 static int act(const char *name, int fd) {
     if (is_on("slow")) usleep(3 * 1000 * 1000);
     while (is_on("still")) usleep(5 * 1000);
@@ -291,26 +304,26 @@ int fdatasync(int fd) { return act("fdatasync", fd); }
 "#;
 
 /// Duration of the disk stall. It exceeds the time after which a silent server is marked as failed.
-const STILL: Duration = Duration::from_secs(8);
+const STALL_DURATION: Duration = Duration::from_secs(8);
 
-fn with_disk(test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
+fn with_faulty_disk(test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
-    let Some(disk) = Shim::compile(DISK)? else {
+    let Some(disk) = Shim::compile(DISK_FAULT_SHIM)? else {
         return skip("the disk fault shim requires a C compiler");
     };
-    special(|options| options.env = disk.env(), |cluster| test(&disk, cluster))
+    with_custom_first_server(|options| options.env = disk.env(), |cluster| test(&disk, cluster))
 }
 
 /// A leader whose fsync stalls transfers leadership, because writes would otherwise hang while heartbeats
 /// continue. A follower with a slow disk is not needed for a quorum.
 #[test]
-fn a_slow_disk_on_one_server_slows_nobody_else() -> Result<()> {
-    with_disk(|disk, cluster| {
-        for leads in [true, false] {
-            lead(cluster, leads)?;
-            let load = Load::start(&format!("slow/{leads}"), &cluster.http(&[1, 2]));
+fn slow_disk_on_one_server_does_not_slow_the_cluster() -> Result<()> {
+    with_faulty_disk(|disk, cluster| {
+        for is_leader in [true, false] {
+            set_first_server_leadership(cluster, is_leader)?;
+            let load = Load::start(&format!("slow/{is_leader}"), &cluster.http_addrs(&[1, 2]));
             load.await_more(30)?;
 
             disk.set("slow", true)?;
@@ -319,7 +332,7 @@ fn a_slow_disk_on_one_server_slows_nobody_else() -> Result<()> {
             disk.set("slow", false)?;
 
             load.await_more(30)?;
-            settle(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
         }
         Ok(())
     })
@@ -328,19 +341,19 @@ fn a_slow_disk_on_one_server_slows_nobody_else() -> Result<()> {
 /// A server with a stalled disk is not marked as failed, whether leader or follower, so its clients keep
 /// their locks.
 #[test]
-fn a_server_whose_disk_stands_still_keeps_its_sessions() -> Result<()> {
-    with_disk(|disk, cluster| {
-        for leads in [false, true] {
-            lead(cluster, leads)?;
-            let load = Load::start(&format!("still/{leads}"), &cluster.http(&[1, 2]));
+fn server_with_stalled_disk_keeps_its_sessions() -> Result<()> {
+    with_faulty_disk(|disk, cluster| {
+        for is_leader in [false, true] {
+            set_first_server_leadership(cluster, is_leader)?;
+            let load = Load::start(&format!("still/{is_leader}"), &cluster.http_addrs(&[1, 2]));
             load.await_more(30)?;
-            let session = cluster.server(0).session(r#"{"LockDelay":"0s"}"#)?;
-            let lock = format!("/v1/kv/lock/{leads}?acquire={session}");
+            let session = cluster.server(0).create_session(r#"{"LockDelay":"0s"}"#)?;
+            let lock = format!("/v1/kv/lock/{is_leader}?acquire={session}");
             ensure!(cluster.server(0).put(&lock, "")?.is_true());
 
             disk.set("still", true)?;
             let from = Instant::now();
-            while from.elapsed() < STILL {
+            while from.elapsed() < STALL_DURATION {
                 load.await_more(30)?;
                 let checks = cluster.server(1).get("/v1/health/node/server-0")?;
                 ensure!(
@@ -352,10 +365,13 @@ fn a_server_whose_disk_stands_still_keeps_its_sessions() -> Result<()> {
             }
             disk.set("still", false)?;
 
-            let held = cluster.server(1).get(&format!("/v1/kv/lock/{leads}"))?.entry()?;
+            let held = cluster
+                .server(1)
+                .get(&format!("/v1/kv/lock/{is_leader}"))?
+                .entry()?;
             ensure!(held["Session"] == session, "{held}");
             load.await_more(30)?;
-            settle(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
         }
         Ok(())
     })
@@ -364,16 +380,16 @@ fn a_server_whose_disk_stands_still_keeps_its_sessions() -> Result<()> {
 /// After a failed fsync the disk's contents are unknown, so the server exits and recovers from the synced
 /// data.
 #[test]
-fn a_server_whose_sync_fails_ends_and_comes_back() -> Result<()> {
-    with_disk(|disk, cluster| {
-        for leads in [true, false] {
-            lead(cluster, leads)?;
-            let load = Load::start(&format!("fails/{leads}"), &cluster.http(&[1, 2]));
+fn server_exits_on_fsync_failure_and_recovers() -> Result<()> {
+    with_faulty_disk(|disk, cluster| {
+        for is_leader in [true, false] {
+            set_first_server_leadership(cluster, is_leader)?;
+            let load = Load::start(&format!("fails/{is_leader}"), &cluster.http_addrs(&[1, 2]));
             load.await_more(30)?;
 
             disk.set("fails", true)?;
-            until("the server to exit after the fsync failure", LONG, || {
-                Ok(cluster.server_mut(0).has_ended()?.then_some(()))
+            wait_until("the server to exit after the fsync failure", TIMEOUT, || {
+                Ok(cluster.server_mut(0).has_exited()?.then_some(()))
             })?;
             load.await_more(30)?;
             disk.set("fails", false)?;
@@ -381,7 +397,7 @@ fn a_server_whose_sync_fails_ends_and_comes_back() -> Result<()> {
             cluster.await_ready()?;
 
             load.await_more(30)?;
-            settle(cluster, &[0, 1, 2], &load.stop()?)?;
+            verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
         }
         Ok(())
     })
@@ -390,20 +406,20 @@ fn a_server_whose_sync_fails_ends_and_comes_back() -> Result<()> {
 /// Opens and abandons 100,000 blocking queries in batches over a Unix socket. They must not leak file
 /// descriptors or memory.
 #[test]
-fn queries_that_were_dropped_leave_nothing_behind() -> Result<()> {
+fn abandoned_blocking_queries_leak_no_resources() -> Result<()> {
     const QUERIES: usize = 100_000;
-    const AT_ONCE: usize = 2000;
+    const BATCH_SIZE: usize = 2000;
     if lictor_tests::is_consul()? {
         return skip("Consul keeps abandoned queries until their wait time elapses");
     }
-    let folder = tempfile::tempdir()?;
-    let socket = folder.path().join("http.sock");
+    let dir = tempfile::tempdir()?;
+    let socket = dir.path().join("http.sock");
     let hcl = format!(
-        "{QUICK}\naddresses {{ http = \"127.0.0.1 unix://{}\" }}\nlimits {{ http_max_conns_per_client = 0 }}",
+        "{FAST_PROMOTION_HCL}\naddresses {{ http = \"127.0.0.1 unix://{}\" }}\nlimits {{ http_max_conns_per_client = 0 }}",
         socket.display()
     );
-    trial(3, |cluster| {
-        let follower = cluster.others(cluster.leader(&[0, 1, 2])?)[0];
+    with_cluster(3, |cluster| {
+        let follower = cluster.others(cluster.await_leader(&[0, 1, 2])?)[0];
         cluster.server_mut(follower).kill()?;
         cluster.set_hcl(&hcl);
         let data_dir = cluster.server(follower).data_dir().to_owned();
@@ -413,12 +429,12 @@ fn queries_that_were_dropped_leave_nothing_behind() -> Result<()> {
         ensure!(cluster.server(follower).put("/v1/kv/k", "v")?.is_true());
         let index = cluster.server(follower).get("/v1/kv/k")?.index()?;
         let server = cluster.server(follower);
-        let before = server.descriptors()?;
+        let before = server.open_fds()?;
         let mut resident = Vec::new();
         let mut longest = Duration::ZERO;
-        for round in 0..QUERIES / AT_ONCE {
-            let mut polls = Vec::with_capacity(AT_ONCE);
-            for n in 0..AT_ONCE {
+        for round in 0..QUERIES / BATCH_SIZE {
+            let mut polls = Vec::with_capacity(BATCH_SIZE);
+            for n in 0..BATCH_SIZE {
                 let mut poll = UnixStream::connect(&socket)?;
                 let query = ["k?", "?recurse&", "k?stale&", "other?"][n % 4];
                 write!(
@@ -427,13 +443,13 @@ fn queries_that_were_dropped_leave_nothing_behind() -> Result<()> {
                 )?;
                 polls.push(poll);
             }
-            until("the server to accept the connections", LONG, || {
-                Ok((server.descriptors()? >= before + AT_ONCE).then_some(()))
+            wait_until("the server to accept the connections", TIMEOUT, || {
+                Ok((server.open_fds()? >= before + BATCH_SIZE).then_some(()))
             })?;
             let dropped = Instant::now();
             drop(polls);
-            until("the server to close the connections", LONG, || {
-                Ok((server.descriptors()? <= before + 5).then_some(()))
+            wait_until("the server to close the connections", TIMEOUT, || {
+                Ok((server.open_fds()? <= before + 5).then_some(()))
             })?;
             longest = longest.max(dropped.elapsed());
             resident.push(server.resident_kib()?);
@@ -450,7 +466,7 @@ fn queries_that_were_dropped_leave_nothing_behind() -> Result<()> {
         // The allocator retains a few tens of megabytes over time. A leak of 1 KB per query would add 100 MB.
         let (early, late) = (resident[2], resident[resident.len() - 1]);
         ensure!(late < 2 * early, "memory usage keeps growing: {resident:?}");
-        cluster.same(&[0, 1, 2])?;
+        cluster.await_convergence(&[0, 1, 2])?;
         Ok(fs::remove_dir_all(kept)?)
     })
 }

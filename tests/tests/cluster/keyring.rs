@@ -3,53 +3,55 @@
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use lictor_tests::{Cluster, Load, Response, Server, join_address, until};
+use lictor_tests::{Cluster, Load, Response, Server, join_address, wait_until};
 use serde_json::{Value, json};
 
-use crate::forming::{await_line, await_peers};
-use crate::{LONG, QUICK, none_unclear, settle, skip};
+use crate::bootstrap::{await_log_line, await_peers};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, skip, verify_histories};
 
-const PATH: &str = "/v1/operator/keyring";
+const KEYRING_PATH: &str = "/v1/operator/keyring";
 
 fn key(byte: u8) -> String {
     STANDARD.encode([byte; 32])
 }
 
 fn hcl(byte: u8) -> String {
-    format!("encrypt = \"{}\"\n{QUICK}", key(byte))
+    format!("encrypt = \"{}\"\n{FAST_PROMOTION_HCL}", key(byte))
 }
 
-fn order(server: &Server, method: &str, byte: u8) -> Result<Response> {
+fn keyring_request(server: &Server, method: &str, byte: u8) -> Result<Response> {
     let body = json!({ "Key": key(byte) }).to_string();
-    server.client().call(method, PATH, &[], body.as_bytes())
+    server
+        .client()
+        .request(method, KEYRING_PATH, &[], body.as_bytes())
 }
 
-fn done(answer: &Response) -> Result<()> {
-    ensure!(answer.status == 200, "{} {}", answer.status, answer.text());
+fn ensure_ok(response: &Response) -> Result<()> {
+    ensure!(response.status == 200, "{} {}", response.status, response.text());
     Ok(())
 }
 
 /// Returns the LAN keyring as reported by `server`.
-fn ring(server: &Server) -> Result<Value> {
-    let answer = server.get(PATH)?;
-    done(&answer)?;
-    let rings = answer.json()?;
+fn lan_keyring(server: &Server) -> Result<Value> {
+    let response = server.get(KEYRING_PATH)?;
+    ensure_ok(&response)?;
+    let keyrings = response.json()?;
     ensure!(
-        rings[0]["WAN"] == true && rings[1]["WAN"] == false,
-        "expected the WAN keyring followed by the LAN keyring: {rings}"
+        keyrings[0]["WAN"] == true && keyrings[1]["WAN"] == false,
+        "expected the WAN keyring followed by the LAN keyring: {keyrings}"
     );
-    Ok(rings[1].clone())
+    Ok(keyrings[1].clone())
 }
 
 /// Waits until all nodes, including client agents, have exactly `keys`, with the first as their primary key.
-fn await_ring(server: &Server, nodes: u64, keys: &[u8]) -> Result<()> {
-    let held: Value = keys.iter().map(|byte| (key(*byte), json!(nodes))).collect();
+fn await_keyring(server: &Server, nodes: u64, keys: &[u8]) -> Result<()> {
+    let installed: Value = keys.iter().map(|byte| (key(*byte), json!(nodes))).collect();
     let primary = json!({ key(keys[0]): nodes });
-    until("all nodes to have the expected keyring", LONG, || {
-        let ring = ring(server)?;
+    wait_until("all nodes to have the expected keyring", TIMEOUT, || {
+        let keyring = lan_keyring(server)?;
         ensure!(
-            ring["NumNodes"] == nodes && ring["Keys"] == held && ring["PrimaryKeys"] == primary,
-            "{ring}"
+            keyring["NumNodes"] == nodes && keyring["Keys"] == installed && keyring["PrimaryKeys"] == primary,
+            "{keyring}"
         );
         Ok(Some(()))
     })
@@ -58,41 +60,44 @@ fn await_ring(server: &Server, nodes: u64, keys: &[u8]) -> Result<()> {
 /// Writes go through the servers and a client agent during the rotation. Afterwards restarted agents keep the
 /// new key, and a server that has only the old key is rejected.
 #[test]
-fn the_cluster_key_is_changed_without_a_failed_write() -> Result<()> {
+fn key_rotation_fails_no_writes() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
-    Cluster::plan(5, 3)?.with_hcl(&hcl(1)).trial(|cluster| {
+    Cluster::new(5, 3)?.with_hcl(&hcl(1)).run_test(|cluster| {
         for number in 0..3 {
             cluster.launch(number)?;
         }
         cluster.await_ready()?;
-        let mut agent = cluster.client_agent("web-1")?;
-        let mut asked = cluster.http(&[0, 1, 2]);
-        asked.push(agent.http());
-        let load = Load::start("load", &asked);
+        let mut agent = cluster.start_client_agent("web-1")?;
+        let mut addrs = cluster.http_addrs(&[0, 1, 2]);
+        addrs.push(agent.http_addr());
+        let load = Load::start("load", &addrs);
         load.await_more(50)?;
-        await_ring(cluster.server(0), 4, &[1])?;
+        await_keyring(cluster.server(0), 4, &[1])?;
 
-        done(&order(cluster.server(1), "POST", 2)?)?;
-        await_ring(cluster.server(0), 4, &[1, 2])?;
+        ensure_ok(&keyring_request(cluster.server(1), "POST", 2)?)?;
+        await_keyring(cluster.server(0), 4, &[1, 2])?;
         load.await_more(50)?;
-        done(&order(&agent, "PUT", 2)?)?;
-        await_ring(cluster.server(2), 4, &[2, 1])?;
+        ensure_ok(&keyring_request(&agent, "PUT", 2)?)?;
+        await_keyring(cluster.server(2), 4, &[2, 1])?;
         load.await_more(50)?;
-        let refused = order(cluster.server(0), "DELETE", 2)?;
+        let rejected = keyring_request(cluster.server(0), "DELETE", 2)?;
         ensure!(
-            refused.status == 500 && refused.text().contains("Removing the primary key is not allowed"),
+            rejected.status == 500
+                && rejected
+                    .text()
+                    .contains("Removing the primary key is not allowed"),
             "{} {}",
-            refused.status,
-            refused.text()
+            rejected.status,
+            rejected.text()
         );
-        done(&order(cluster.server(2), "DELETE", 1)?)?;
-        await_ring(cluster.server(1), 4, &[2])?;
+        ensure_ok(&keyring_request(cluster.server(2), "DELETE", 1)?)?;
+        await_keyring(cluster.server(1), 4, &[2])?;
         load.await_more(50)?;
-        let told = load.stop()?;
-        none_unclear(&told, "during key rotation")?;
-        settle(cluster, &[0, 1, 2], &told)?;
+        let histories = load.stop()?;
+        ensure_no_failed_writes(&histories, "during key rotation")?;
+        verify_histories(cluster, &[0, 1, 2], &histories)?;
 
         // The keyring in the data directory takes precedence over the old key in the configuration.
         cluster.server_mut(0).kill()?;
@@ -101,52 +106,53 @@ fn the_cluster_key_is_changed_without_a_failed_write() -> Result<()> {
         agent.kill()?;
         agent.relaunch()?;
         agent.await_ready()?;
-        await_ring(cluster.server(0), 4, &[2])?;
+        await_keyring(cluster.server(0), 4, &[2])?;
 
-        let contact = join_address(cluster.server(0).seat());
-        let stranger = Cluster::of(vec![cluster.seat_mut(3).clone()]).with_hcl(&hcl(1));
-        stranger.trial(|stranger| {
-            stranger.seat_mut(0).join = vec![contact];
-            stranger.launch(0)?;
-            await_line(stranger.server(0), &["WARN", "no cluster yet", "key"]).map(|_| ())
+        let join_addr = join_address(cluster.server(0).node_config());
+        let outsider = Cluster::from_configs(vec![cluster.node_config_mut(3).clone()]).with_hcl(&hcl(1));
+        outsider.run_test(|outsider| {
+            outsider.node_config_mut(0).retry_join = vec![join_addr];
+            outsider.launch(0)?;
+            await_log_line(outsider.server(0), &["WARN", "no cluster yet", "key"]).map(|_| ())
         })?;
         await_peers(cluster.server(0), 3)?;
         cluster.set_hcl(&hcl(2));
         cluster.launch(4)?;
         cluster.await_ready()?;
         await_peers(cluster.server(0), 4)?;
-        await_ring(cluster.server(4), 5, &[2])
+        await_keyring(cluster.server(4), 5, &[2])
     })
 }
 
 #[test]
-fn a_server_that_does_not_answer_is_told_of() -> Result<()> {
+fn keyring_operation_reports_unresponsive_server() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
-    Cluster::plan(2, 2)?.with_hcl(&hcl(1)).trial(|cluster| {
+    Cluster::new(2, 2)?.with_hcl(&hcl(1)).run_test(|cluster| {
         cluster.start()?;
-        let leader = cluster.leader(&[0, 1])?;
+        let leader = cluster.await_leader(&[0, 1])?;
         let other = cluster.others(leader)[0];
         cluster.server(other).pause()?;
 
-        let answer = order(cluster.server(leader), "POST", 2)?;
+        let response = keyring_request(cluster.server(leader), "POST", 2)?;
 
         ensure!(
-            answer.status == 500 && answer.text().contains("1/2 nodes reported success"),
+            response.status == 500 && response.text().contains("1/2 nodes reported success"),
             "{} {}",
-            answer.status,
-            answer.text()
+            response.status,
+            response.text()
         );
         cluster.server(other).signal(rustix::process::Signal::CONT)?;
-        until("the key installation to succeed on both servers", LONG, || {
-            done(&order(cluster.server(leader), "POST", 2)?).map(Some)
+        wait_until("the key installation to succeed on both servers", TIMEOUT, || {
+            ensure_ok(&keyring_request(cluster.server(leader), "POST", 2)?).map(Some)
         })?;
         let file = cluster.server(other).data_dir().join("KEYRING");
-        let kept = std::fs::read_to_string(file).context("failed to read the other server's keyring file")?;
+        let persisted =
+            std::fs::read_to_string(file).context("failed to read the other server's keyring file")?;
         ensure!(
-            kept == format!("{}\n{}\n", "01".repeat(32), "02".repeat(32)),
-            "{kept}"
+            persisted == format!("{}\n{}\n", "01".repeat(32), "02".repeat(32)),
+            "{persisted}"
         );
         Ok(())
     })

@@ -3,78 +3,80 @@
 //! Every test starts its own servers and is repeatable. A failing test prints the end of each server's log,
 //! and the paths of the retained logs and data directories.
 
-mod agent_access;
-mod agent_crowds;
-mod agents;
 mod audit;
+mod bootstrap;
 mod catch_up;
-mod certificates;
-mod datacenters;
+mod client_agent_acl;
+mod client_agent_isolation;
+mod client_agents;
 mod failover;
 mod fair_locks;
 mod faults;
-mod forming;
 mod keyring;
-mod lines;
-mod members;
+mod lock_queues;
+mod maintenance;
+mod membership;
 mod metrics;
+mod mutual_tls;
 mod partitions;
-mod peer_port;
-mod readme;
+mod preload_shim;
+mod readme_cluster;
 mod recovery;
-mod serving;
+mod request_forwarding;
+mod rpc_port;
+mod security_guide;
 mod sessions;
-mod shim;
 mod stalls;
 mod upgrade;
-mod upkeep;
-mod walk;
+mod wan_membership;
 
 use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cluster, Told};
+use lictor_tests::{Cluster, WriteHistory};
 
 /// Timeout for conditions that may be slow on a loaded machine.
-const LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// HCL that makes autopilot promote new servers after 1 s.
-const QUICK: &str = "autopilot { server_stabilization_time = \"1s\" }";
+const FAST_PROMOTION_HCL: &str = "autopilot { server_stabilization_time = \"1s\" }";
 
 /// Prints the reason why a test cannot run, and lets the test pass.
-fn skip(why: &str) -> Result<()> {
-    writeln!(std::io::stderr(), "skipped: {why}")?;
+fn skip(reason: &str) -> Result<()> {
+    writeln!(std::io::stderr(), "skipped: {reason}")?;
     Ok(())
 }
 
 /// Runs a test on a bootstrapped cluster of `count` servers.
-fn trial(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+fn with_cluster(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
-    Cluster::plan(count, count)?.with_hcl(QUICK).trial(|cluster| {
-        cluster.start()?;
-        test(cluster)
-    })
+    Cluster::new(count, count)?
+        .with_hcl(FAST_PROMOTION_HCL)
+        .run_test(|cluster| {
+            cluster.start()?;
+            test(cluster)
+        })
 }
 
 /// Waits for the servers to converge, checks each worker's history against the stored keys, and prints
 /// statistics.
-fn settle(cluster: &Cluster, among: &[usize], told: &[Told]) -> Result<()> {
-    let stored = cluster.same(among)?;
-    for worker in told {
-        worker.check(&stored)?;
+fn verify_histories(cluster: &Cluster, among: &[usize], histories: &[WriteHistory]) -> Result<()> {
+    let stored = cluster.await_convergence(among)?;
+    for history in histories {
+        history.check(&stored)?;
         writeln!(
             std::io::stderr(),
             "{}: {} keys, register at {}, {} writes with unknown outcome (last error: {}), longest \
              gap {:?}",
-            worker.register,
-            worker.once.len(),
-            worker.acknowledged,
-            worker.unclear,
-            worker.last_unclear,
-            worker.longest_pause
+            history.register,
+            history.write_once.len(),
+            history.acknowledged,
+            history.indeterminate,
+            history.last_error,
+            history.longest_gap
         )?;
     }
     Ok(())
@@ -82,19 +84,19 @@ fn settle(cluster: &Cluster, among: &[usize], told: &[Told]) -> Result<()> {
 
 /// Returns the current Raft term of a server.
 fn term(cluster: &Cluster, number: usize) -> Result<u64> {
-    let about = cluster.server(number).get("/v1/agent/self")?.json()?;
-    let term = about["Stats"]["raft"]["term"]
+    let info = cluster.server(number).get("/v1/agent/self")?.json()?;
+    let term = info["Stats"]["raft"]["term"]
         .as_str()
         .context("the response has no Raft term")?;
     Ok(term.parse()?)
 }
 
 /// Checks that no write of a load failed or had an unknown outcome.
-fn none_unclear(told: &[Told], when: &str) -> Result<()> {
-    let unclear: u64 = told.iter().map(|worker| worker.unclear).sum();
-    let last = told.iter().map(|worker| worker.last_unclear.as_str());
-    let last: Vec<_> = last.filter(|words| !words.is_empty()).collect();
-    ensure!(unclear == 0, "{unclear} writes failed {when}: {last:?}");
+fn ensure_no_failed_writes(histories: &[WriteHistory], when: &str) -> Result<()> {
+    let failed: u64 = histories.iter().map(|history| history.indeterminate).sum();
+    let last = histories.iter().map(|history| history.last_error.as_str());
+    let last: Vec<_> = last.filter(|message| !message.is_empty()).collect();
+    ensure!(failed == 0, "{failed} writes failed {when}: {last:?}");
     Ok(())
 }
 
@@ -102,7 +104,7 @@ fn none_unclear(told: &[Told], when: &str) -> Result<()> {
 ///
 /// The scenario is retried once, because a leader that is starved of CPU or disk is replaced regardless of
 /// the scenario.
-fn under_one_leader(mut attempt: impl FnMut(&str) -> Result<bool>) -> Result<()> {
+fn without_election(mut attempt: impl FnMut(&str) -> Result<bool>) -> Result<()> {
     if !attempt("first")? {
         writeln!(
             std::io::stderr(),

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use lictor_tests::{Client, Cluster, Load, seat};
+use lictor_tests::{Client, Cluster, Load, node_config};
 
-use crate::{QUICK, none_unclear, settle, skip, under_one_leader};
+use crate::{FAST_PROMOTION_HCL, ensure_no_failed_writes, skip, verify_histories, without_election};
 
 /// Number of addresses per test network. The first four belong to the link between the test and the router.
-const BLOCK: u8 = 64;
+const SUBNET_SIZE: u8 = 64;
 
 /// A router namespace with a link to each server and one to the test. Deleted on drop.
 struct Network {
@@ -40,10 +40,10 @@ impl Network {
         let [.., high, low] = std::process::id().to_be_bytes();
         let network = Self {
             tag: format!("lt{:x}{count}", std::process::id()),
-            base: (64 + high % 128, low, (count % 4) * BLOCK),
+            base: (64 + high % 128, low, (count % 4) * SUBNET_SIZE),
             servers,
         };
-        if ip(&format!("netns add {}", network.hub())).is_err() {
+        if ip(&format!("netns add {}", network.router())).is_err() {
             return Ok(None);
         }
         network.build()?;
@@ -51,16 +51,16 @@ impl Network {
     }
 
     fn build(&self) -> Result<()> {
-        let hub = self.hub();
-        ip(&format!("netns exec {hub} sysctl -qw net.ipv4.ip_forward=1"))?;
+        let router = self.router();
+        ip(&format!("netns exec {router} sysctl -qw net.ipv4.ip_forward=1"))?;
         ip(&format!(
-            "link add {} type veth peer name test netns {hub}",
+            "link add {} type veth peer name test netns {router}",
             self.tag
         ))?;
         ip(&format!("addr add {}/30 dev {}", self.address(1), self.tag))?;
         ip(&format!("link set {} up", self.tag))?;
-        ip(&format!("-n {hub} addr add {}/30 dev test", self.address(2)))?;
-        ip(&format!("-n {hub} link set test up"))?;
+        ip(&format!("-n {router} addr add {}/30 dev test", self.address(2)))?;
+        ip(&format!("-n {router} link set test up"))?;
         ip(&format!(
             "route add {}/26 via {}",
             self.address(0),
@@ -70,10 +70,10 @@ impl Network {
             let (namespace, gateway) = (self.namespace(server), self.address(4 * server + 5));
             ip(&format!("netns add {namespace}"))?;
             ip(&format!(
-                "-n {hub} link add s{server} type veth peer name eth0 netns {namespace}"
+                "-n {router} link add s{server} type veth peer name eth0 netns {namespace}"
             ))?;
-            ip(&format!("-n {hub} addr add {gateway}/30 dev s{server}"))?;
-            ip(&format!("-n {hub} link set s{server} up"))?;
+            ip(&format!("-n {router} addr add {gateway}/30 dev s{server}"))?;
+            ip(&format!("-n {router} link set s{server} up"))?;
             ip(&format!(
                 "-n {namespace} addr add {}/30 dev eth0",
                 self.server(server)
@@ -85,7 +85,7 @@ impl Network {
         Ok(())
     }
 
-    fn hub(&self) -> String {
+    fn router(&self) -> String {
         format!("{}hub", self.tag)
     }
 
@@ -102,23 +102,23 @@ impl Network {
     }
 
     /// Adds or deletes (`verb` is `add` or `del`) a rule that drops packets from one server to another.
-    fn one_way(&self, verb: &str, from: usize, to: usize) -> Result<()> {
+    fn drop_rule(&self, verb: &str, from: usize, to: usize) -> Result<()> {
         let to = self.server(u8::try_from(to)?);
         ip(&format!(
             "-n {} rule {verb} iif s{from} to {to} blackhole",
-            self.hub()
+            self.router()
         ))
     }
 
     fn cluster(&self) -> Result<Cluster> {
-        let seats = (0..self.servers)
+        let node_configs = (0..self.servers)
             .map(|number| {
-                let mut seat = seat(number.into(), self.server(number), self.servers.into())?;
-                seat.namespace = Some(self.namespace(number));
-                Ok(seat)
+                let mut node_config = node_config(number.into(), self.server(number), self.servers.into())?;
+                node_config.namespace = Some(self.namespace(number));
+                Ok(node_config)
             })
             .collect::<Result<Vec<_>>>()?;
-        Ok(Cluster::of(seats).with_hcl(QUICK))
+        Ok(Cluster::from_configs(node_configs).with_hcl(FAST_PROMOTION_HCL))
     }
 }
 
@@ -128,18 +128,18 @@ impl Drop for Network {
         for server in 0..self.servers {
             let _ = ip(&format!("netns del {}", self.namespace(server)));
         }
-        let _ = ip(&format!("netns del {}", self.hub()));
+        let _ = ip(&format!("netns del {}", self.router()));
     }
 }
 
-fn trial(test: impl FnOnce(&Network, &mut Cluster) -> Result<()>) -> Result<()> {
+fn with_network(test: impl FnOnce(&Network, &mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
     let Some(network) = Network::new(3)? else {
         return skip("network namespaces require root");
     };
-    network.cluster()?.trial(|cluster| {
+    network.cluster()?.run_test(|cluster| {
         cluster.start()?;
         test(&network, cluster)
     })
@@ -147,21 +147,27 @@ fn trial(test: impl FnOnce(&Network, &mut Cluster) -> Result<()>) -> Result<()> 
 
 /// Direction of the traffic that is dropped between one server and all others.
 #[derive(Debug, Clone, Copy)]
-enum Cut {
+enum Direction {
     Both,
     /// The server's outgoing packets are dropped.
-    Out,
+    Outgoing,
     /// The server's incoming packets are dropped.
-    In,
+    Incoming,
 }
 
-fn cut(network: &Network, verb: &str, which: Cut, server: usize, others: &[usize]) -> Result<()> {
+fn partition(
+    network: &Network,
+    verb: &str,
+    direction: Direction,
+    server: usize,
+    others: &[usize],
+) -> Result<()> {
     for &other in others {
-        if matches!(which, Cut::Both | Cut::Out) {
-            network.one_way(verb, server, other)?;
+        if matches!(direction, Direction::Both | Direction::Outgoing) {
+            network.drop_rule(verb, server, other)?;
         }
-        if matches!(which, Cut::Both | Cut::In) {
-            network.one_way(verb, other, server)?;
+        if matches!(direction, Direction::Both | Direction::Incoming) {
+            network.drop_rule(verb, other, server)?;
         }
     }
     Ok(())
@@ -169,78 +175,78 @@ fn cut(network: &Network, verb: &str, which: Cut, server: usize, others: &[usize
 
 /// Partitions the leader. Checks that a new leader takes over, that no acknowledged write is lost, and that
 /// the old leader serves no stale reads.
-fn leader_behind(which: Cut) -> Result<()> {
-    trial(|network, cluster| {
-        let old = cluster.leader(&[0, 1, 2])?;
+fn partition_leader(direction: Direction) -> Result<()> {
+    with_network(|network, cluster| {
+        let old = cluster.await_leader(&[0, 1, 2])?;
         let others = cluster.others(old);
         ensure!(cluster.server(old).put("/v1/kv/k", "old")?.is_true());
-        let load = Load::start("load", &cluster.http(&others));
+        let load = Load::start("load", &cluster.http_addrs(&others));
         load.await_more(50)?;
 
-        cut(network, "add", which, old, &others)?;
+        partition(network, "add", direction, old, &others)?;
         // A server that still hears from the old leader may keep reporting it, so wait for writes instead of
         // for a new leader.
         load.await_more(150)?;
         ensure!(cluster.server(others[0]).put("/v1/kv/k", "new")?.is_true());
-        let mut behind: Client = cluster.server(old).client().with_timeout(Duration::from_secs(30));
+        let mut old_leader: Client = cluster.server(old).client().with_timeout(Duration::from_secs(30));
         for mode in ["default", "consistent"] {
-            let seen = behind.get(&format!("/v1/kv/k?{mode}"))?;
-            if seen.status == 200 && seen.value()? != b"new" {
+            let response = old_leader.get(&format!("/v1/kv/k?{mode}"))?;
+            if response.status == 200 && response.value()? != b"new" {
                 bail!(
                     "the partitioned leader served a stale {mode} read: {}",
-                    seen.text()
+                    response.text()
                 );
             }
         }
-        cut(network, "del", which, old, &others)?;
+        partition(network, "del", direction, old, &others)?;
 
         load.await_more(50)?;
-        cluster.leader(&[0, 1, 2])?;
-        settle(cluster, &[0, 1, 2], &load.stop()?)
+        cluster.await_leader(&[0, 1, 2])?;
+        verify_histories(cluster, &[0, 1, 2], &load.stop()?)
     })
 }
 
 #[test]
-fn a_leader_cut_off_both_ways_is_replaced() -> Result<()> {
-    leader_behind(Cut::Both)
+fn fully_partitioned_leader_is_replaced() -> Result<()> {
+    partition_leader(Direction::Both)
 }
 
 #[test]
-fn a_leader_that_nobody_hears_is_replaced() -> Result<()> {
-    leader_behind(Cut::Out)
+fn leader_that_cannot_send_is_replaced() -> Result<()> {
+    partition_leader(Direction::Outgoing)
 }
 
 #[test]
-fn a_leader_that_hears_nobody_is_replaced() -> Result<()> {
-    leader_behind(Cut::In)
+fn leader_that_cannot_receive_is_replaced() -> Result<()> {
+    partition_leader(Direction::Incoming)
 }
 
 /// The follower must not force an election during a one-way partition or when the partition heals.
 #[test]
-fn a_follower_behind_a_cut_disturbs_nobody() -> Result<()> {
-    trial(|network, cluster| under_one_leader(|load| a_follower_is_cut_off(network, cluster, load)))
+fn partitioned_follower_does_not_disrupt_the_leader() -> Result<()> {
+    with_network(|network, cluster| without_election(|load| partition_follower(network, cluster, load)))
 }
 
 /// Returns whether the term stayed the same. If it did, no write may have failed.
-fn a_follower_is_cut_off(network: &Network, cluster: &Cluster, load: &str) -> Result<bool> {
-    let leader = cluster.leader(&[0, 1, 2])?;
+fn partition_follower(network: &Network, cluster: &Cluster, load: &str) -> Result<bool> {
+    let leader = cluster.await_leader(&[0, 1, 2])?;
     let term = crate::term(cluster, leader)?;
     let follower = cluster.others(leader)[0];
     let others = cluster.others(follower);
-    let load = Load::start(load, &cluster.http(&others));
-    for which in [Cut::Both, Cut::In, Cut::Out] {
-        cut(network, "add", which, follower, &others)?;
+    let load = Load::start(load, &cluster.http_addrs(&others));
+    for direction in [Direction::Both, Direction::Incoming, Direction::Outgoing] {
+        partition(network, "add", direction, follower, &others)?;
         load.await_more(200)?;
-        cut(network, "del", which, follower, &others)?;
+        partition(network, "del", direction, follower, &others)?;
         load.await_more(50)?;
-        cluster.leader(&[0, 1, 2])?;
+        cluster.await_leader(&[0, 1, 2])?;
     }
 
-    let told = load.stop()?;
-    settle(cluster, &[0, 1, 2], &told)?;
-    let is_same_term = crate::term(cluster, cluster.leader(&[0, 1, 2])?)? == term;
-    if is_same_term {
-        none_unclear(&told, "while a follower was partitioned")?;
+    let histories = load.stop()?;
+    verify_histories(cluster, &[0, 1, 2], &histories)?;
+    let term_unchanged = crate::term(cluster, cluster.await_leader(&[0, 1, 2])?)? == term;
+    if term_unchanged {
+        ensure_no_failed_writes(&histories, "while a follower was partitioned")?;
     }
-    Ok(is_same_term)
+    Ok(term_unchanged)
 }

@@ -4,132 +4,135 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Load, run, until, wipe};
+use lictor_tests::{Cluster, Load, run_binary, wait_until, wipe_data_dir};
 
-use crate::upkeep::{await_release, await_voters, await_words, grown, hold_by_health, voters};
-use crate::{LONG, settle, trial};
+use crate::maintenance::{
+    acquire_health_checked_lock, await_log_text, await_release, await_voters, voters, with_expanded_cluster,
+};
+use crate::{TIMEOUT, verify_histories, with_cluster};
 
 fn recover(arguments: &[&str]) -> Result<(Output, String)> {
-    let output = run(&[&["recover"], arguments].concat())?;
-    let said = [&output.stdout[..], &output.stderr].concat();
-    Ok((output, String::from_utf8(said)?))
+    let output = run_binary(&[&["recover"], arguments].concat())?;
+    let text = [&output.stdout[..], &output.stderr].concat();
+    Ok((output, String::from_utf8(text)?))
 }
 
 /// Returns the index of the last entry in a server's Raft log.
-fn last_entry(cluster: &Cluster, at: usize) -> Result<String> {
-    let about = cluster.server(at).get("/v1/agent/self")?.json()?;
-    Ok(about["Stats"]["raft"]["last_log_index"].to_string())
+fn last_log_index(cluster: &Cluster, at: usize) -> Result<String> {
+    let info = cluster.server(at).get("/v1/agent/self")?.json()?;
+    Ok(info["Stats"]["raft"]["last_log_index"].to_string())
 }
 
 #[test]
-fn a_cluster_goes_on_from_the_one_server_that_is_left_with_all_that_its_log_holds() -> Result<()> {
-    trial(3, |cluster| {
-        let load = Load::start("load", &cluster.http(&[0, 1, 2]));
+fn recovery_from_one_survivor_keeps_its_whole_log() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let load = Load::start("load", &cluster.http_addrs(&[0, 1, 2]));
         load.await_more(500)?;
-        let told = load.stop()?;
-        let leader = cluster.leader(&[0, 1, 2])?;
-        let (left, lost) = (cluster.others(leader)[0], [leader, cluster.others(leader)[1]]);
-        let of_lost = cluster.server(leader).session("{}")?;
-        until("the survivor's log to match the leader's", LONG, || {
-            Ok((last_entry(cluster, leader)? == last_entry(cluster, left)?).then_some(()))
+        let histories = load.stop()?;
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+        let (survivor, lost) = (cluster.others(leader)[0], [leader, cluster.others(leader)[1]]);
+        let lost_session = cluster.server(leader).create_session("{}")?;
+        wait_until("the survivor's log to match the leader's", TIMEOUT, || {
+            Ok((last_log_index(cluster, leader)? == last_log_index(cluster, survivor)?).then_some(()))
         })?;
         for number in lost {
             cluster.server_mut(number).kill()?;
         }
-        let dir = cluster.server(left).data_dir().display().to_string();
-        let (refused, said) = recover(&[&dir])?;
+        let dir = cluster.server(survivor).data_dir().display().to_string();
+        let (rejected, text) = recover(&[&dir])?;
         ensure!(
-            refused.status.code() == Some(1) && said.contains("in use"),
-            "{said}"
+            rejected.status.code() == Some(1) && text.contains("in use"),
+            "{text}"
         );
-        cluster.server_mut(left).kill()?;
+        cluster.server_mut(survivor).kill()?;
 
-        let (looked, said) = recover(&["-dry-run", &dir])?;
+        let (dry_run, text) = recover(&["-dry-run", &dir])?;
         ensure!(
-            looked.status.success() && said.contains("Nothing was changed"),
-            "{said}"
+            dry_run.status.success() && text.contains("Nothing was changed"),
+            "{text}"
         );
         let name = cluster.server(leader).node();
         ensure!(
-            said.contains(name) && said.contains("are missing if only"),
-            "{said}"
+            text.contains(name) && text.contains("are missing if only"),
+            "{text}"
         );
-        let (done, said) = recover(&[&dir])?;
-        ensure!(done.status.success(), "{said}");
+        let (output, text) = recover(&[&dir])?;
+        ensure!(output.status.success(), "{text}");
 
-        cluster.server_mut(left).relaunch()?;
-        cluster.server_mut(left).await_ready()?;
-        settle(cluster, &[left], &told)?;
-        let session = format!("/v1/session/info/{of_lost}");
+        cluster.server_mut(survivor).relaunch()?;
+        cluster.server_mut(survivor).await_ready()?;
+        verify_histories(cluster, &[survivor], &histories)?;
+        let session = format!("/v1/session/info/{lost_session}");
         ensure!(
-            cluster.server(left).get(&session)?.text() == "[]",
+            cluster.server(survivor).get(&session)?.text() == "[]",
             "the session of a lost server should be invalidated"
         );
         for number in lost {
-            wipe(cluster.server(number))?;
+            wipe_data_dir(cluster.server(number))?;
             cluster.server_mut(number).relaunch()?;
         }
         cluster.await_ready()?;
         await_voters(cluster, &[0, 1, 2])?;
-        settle(cluster, &[0, 1, 2], &told)
+        verify_histories(cluster, &[0, 1, 2], &histories)
     })
 }
 
 /// The checkpoint lags up to 30 s behind the log, so only the log has the new members.
 #[test]
-fn a_recovery_knows_of_servers_that_had_only_just_joined() -> Result<()> {
-    grown(|cluster| {
-        hold_by_health(cluster.server(2))?;
-        cluster.same(&[0, 1, 2])?;
+fn recovery_accounts_for_recently_joined_servers() -> Result<()> {
+    with_expanded_cluster(|cluster| {
+        acquire_health_checked_lock(cluster.server(2))?;
+        cluster.await_convergence(&[0, 1, 2])?;
         for number in [0, 1, 2] {
             cluster.server_mut(number).kill()?;
         }
 
-        let (_, said) = recover(&[&cluster.server(0).data_dir().display().to_string()])?;
+        let (_, text) = recover(&[&cluster.server(0).data_dir().display().to_string()])?;
 
-        ensure!(said.contains("are missing if only"), "{said}");
+        ensure!(text.contains("are missing if only"), "{text}");
         cluster.server_mut(0).relaunch()?;
-        await_release(cluster.server(0), LONG / 3)
+        await_release(cluster.server(0), TIMEOUT / 3)
     })
 }
 
 #[test]
-fn no_write_is_lost_by_a_recovery_from_two_of_three_that_died_under_load() -> Result<()> {
-    trial(3, |cluster| {
-        let left = cluster.others(cluster.leader(&[0, 1, 2])?);
-        let load = Load::start("load", &cluster.http(&[0, 1, 2]));
+fn recovery_from_two_of_three_directories_loses_no_writes() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let survivors = cluster.others(cluster.await_leader(&[0, 1, 2])?);
+        let load = Load::start("load", &cluster.http_addrs(&[0, 1, 2]));
         load.await_more(500)?;
         for number in [0, 1, 2] {
             cluster.server_mut(number).kill()?;
         }
-        let told = load.stop()?;
-        let [one, other] = [0, 1].map(|at| cluster.server(left[at]).data_dir().display().to_string());
+        let histories = load.stop()?;
+        let [one, other] = [0, 1].map(|at| cluster.server(survivors[at]).data_dir().display().to_string());
 
-        let (_, said) = recover(&[&one, &other])?;
+        let (_, text) = recover(&[&one, &other])?;
 
-        ensure!(said.contains("No write is missing"), "{said}");
-        let most = left[usize::from(said.contains(&format!("server-{} has the most", left[1])))];
-        cluster.server_mut(most).relaunch()?;
-        cluster.server_mut(most).await_ready()?;
-        settle(cluster, &[most], &told)
+        ensure!(text.contains("No write is missing"), "{text}");
+        let most_recent =
+            survivors[usize::from(text.contains(&format!("server-{} has the most", survivors[1])))];
+        cluster.server_mut(most_recent).relaunch()?;
+        cluster.server_mut(most_recent).await_ready()?;
+        verify_histories(cluster, &[most_recent], &histories)
     })
 }
 
 /// Consul's manual recovery procedure.
 #[test]
-fn a_server_goes_on_alone_if_peers_json_says_so() -> Result<()> {
-    trial(3, |cluster| {
+fn peers_json_recovers_a_single_server() -> Result<()> {
+    with_cluster(3, |cluster| {
         ensure!(cluster.server(0).put("/v1/kv/k", "v")?.is_true());
-        cluster.same(&[0, 1, 2])?;
+        cluster.await_convergence(&[0, 1, 2])?;
         for number in [0, 1, 2] {
             cluster.server_mut(number).kill()?;
         }
-        let address = format!("127.0.0.1:{}", cluster.server(0).seat().server);
+        let address = format!("127.0.0.1:{}", cluster.server(0).node_config().server_port);
         let file = cluster.server(0).data_dir().join("raft/peers.json");
         std::fs::write(&file, format!("[{address:?}, \"127.0.0.1:1\"]"))?;
         cluster.server_mut(0).relaunch()?;
         cluster.server_mut(0).await_exit()?;
-        await_words(cluster, 0, "a cluster goes on from one server")?;
+        await_log_text(cluster, 0, "a cluster goes on from one server")?;
 
         std::fs::write(
             &file,
@@ -144,17 +147,17 @@ fn a_server_goes_on_alone_if_peers_json_says_so() -> Result<()> {
     })
 }
 
-fn write(cluster: &Cluster, through: usize, name: &str) -> Result<()> {
+fn write(cluster: &Cluster, via: usize, name: &str) -> Result<()> {
     (0..50).try_for_each(|number| {
         let target = format!("/v1/kv/{name}/{number}");
-        until("a write to succeed", LONG, || {
-            Ok(cluster.server(through).put(&target, "v")?.is_true().then_some(()))
+        wait_until("a write to succeed", TIMEOUT, || {
+            Ok(cluster.server(via).put(&target, "v")?.is_true().then_some(()))
         })
     })
 }
 
 /// Stops a server, copies its data directory, and restarts it.
-fn copy(cluster: &mut Cluster, number: usize) -> Result<()> {
+fn copy_data_dir(cluster: &mut Cluster, number: usize) -> Result<()> {
     cluster.server_mut(number).kill()?;
     let dir = cluster.server(number).data_dir();
     ensure!(
@@ -170,49 +173,49 @@ fn copy(cluster: &mut Cluster, number: usize) -> Result<()> {
 
 /// Copies a server's data directory, then writes until every server knows that it has acknowledged later
 /// entries.
-fn back_up(cluster: &mut Cluster, number: usize) -> Result<()> {
-    copy(cluster, number)?;
+fn make_stale_copy(cluster: &mut Cluster, number: usize) -> Result<()> {
+    copy_data_dir(cluster, number)?;
     write(cluster, number, "later")?;
     // Acknowledged positions spread with the heartbeats. No API shows when they have arrived, so sleep.
     for _ in 0..10 {
         std::thread::sleep(Duration::from_millis(100));
-        until("a write to succeed", LONG, || {
+        wait_until("a write to succeed", TIMEOUT, || {
             Ok(cluster
                 .server(number)
                 .put("/v1/kv/k", "v")?
                 .is_true()
                 .then_some(()))
         })?;
-        cluster.same(&[0, 1, 2])?;
+        cluster.await_convergence(&[0, 1, 2])?;
     }
     Ok(())
 }
 
 /// Stops a server and replaces its data directory with the copy, as when a virtual machine is restored from a
 /// backup.
-fn put_back(cluster: &mut Cluster, number: usize) -> Result<()> {
+fn restore_stale_copy(cluster: &mut Cluster, number: usize) -> Result<()> {
     cluster.server_mut(number).kill()?;
-    wipe(cluster.server(number))?;
+    wipe_data_dir(cluster.server(number))?;
     let dir = cluster.server(number).data_dir();
     Ok(std::fs::rename(dir.with_file_name("copy"), dir)?)
 }
 
 #[test]
-fn a_server_with_an_old_copy_of_its_data_votes_again_once_it_has_caught_up() -> Result<()> {
-    trial(3, |cluster| {
+fn server_with_stale_data_dir_is_demoted_until_caught_up() -> Result<()> {
+    with_cluster(3, |cluster| {
         // Test both under the leader that received the server's acknowledgements, and under a later leader.
         for (restored, restarted) in [
-            (cluster.others(cluster.leader(&[0, 1, 2])?)[0], false),
-            (cluster.leader(&[0, 1, 2])?, true),
+            (cluster.others(cluster.await_leader(&[0, 1, 2])?)[0], false),
+            (cluster.await_leader(&[0, 1, 2])?, true),
         ] {
-            back_up(cluster, restored)?;
-            put_back(cluster, restored)?;
+            make_stale_copy(cluster, restored)?;
+            restore_stale_copy(cluster, restored)?;
             let others = cluster.others(restored);
             for &number in others.iter().filter(|_| restarted) {
                 cluster.server_mut(number).kill()?;
                 cluster.server_mut(number).relaunch()?;
             }
-            cluster.leader(&others)?;
+            cluster.await_leader(&others)?;
             let demotions = |cluster: &Cluster| -> usize {
                 let logs = others.iter().map(|&number| cluster.server(number).log());
                 logs.map(|log| log.matches("it votes again once it has caught up").count())
@@ -222,61 +225,61 @@ fn a_server_with_an_old_copy_of_its_data_votes_again_once_it_has_caught_up() -> 
 
             cluster.server_mut(restored).relaunch()?;
 
-            await_words(cluster, restored, "server's data directory is an old copy")?;
-            until("the restored server to be demoted", LONG, || {
+            await_log_text(cluster, restored, "server's data directory is an old copy")?;
+            wait_until("the restored server to be demoted", TIMEOUT, || {
                 Ok((demotions(cluster) > before).then_some(()))
             })?;
             write(cluster, restored, "behind")?;
             await_voters(cluster, &[0, 1, 2])?;
-            cluster.same(&[0, 1, 2])?;
+            cluster.await_convergence(&[0, 1, 2])?;
         }
         Ok(())
     })
 }
 
 #[test]
-fn a_restored_server_and_one_that_was_away_wait_for_the_server_that_has_all_writes() -> Result<()> {
-    trial(3, |cluster| {
-        let [whole, away, restored] = [0, 1, 2];
-        back_up(cluster, restored)?;
-        cluster.server_mut(away).kill()?;
-        write(cluster, whole, "last")?;
-        cluster.server_mut(whole).kill()?;
-        put_back(cluster, restored)?;
+fn stale_and_lagging_servers_wait_for_the_up_to_date_server() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let [up_to_date, lagging, restored] = [0, 1, 2];
+        make_stale_copy(cluster, restored)?;
+        cluster.server_mut(lagging).kill()?;
+        write(cluster, up_to_date, "last")?;
+        cluster.server_mut(up_to_date).kill()?;
+        restore_stale_copy(cluster, restored)?;
         let [one, other] =
-            [away, restored].map(|number| cluster.server(number).data_dir().display().to_string());
-        let (_, said) = recover(&["-dry-run", &one, &other])?;
+            [lagging, restored].map(|number| cluster.server(number).data_dir().display().to_string());
+        let (_, text) = recover(&["-dry-run", &one, &other])?;
 
-        for number in [away, restored] {
+        for number in [lagging, restored] {
             cluster.server_mut(number).relaunch()?;
         }
 
-        let read = until("the server to respond", LONG, || {
-            cluster.server(away).get("/v1/kv/last/49").map(Some)
+        let read = wait_until("the server to respond", TIMEOUT, || {
+            cluster.server(lagging).get("/v1/kv/last/49").map(Some)
         })?;
         ensure!(read.status == 500, "{} {}", read.status, read.text());
-        await_words(cluster, restored, "data directory is an old copy")?;
+        await_log_text(cluster, restored, "data directory is an old copy")?;
         ensure!(
-            said.contains("server-2 is an old copy") && said.contains("are missing if only"),
-            "{said}"
+            text.contains("server-2 is an old copy") && text.contains("are missing if only"),
+            "{text}"
         );
-        cluster.server_mut(whole).relaunch()?;
-        ensure!(cluster.same(&[0, 1, 2])?.contains_key("last/49"));
+        cluster.server_mut(up_to_date).relaunch()?;
+        ensure!(cluster.await_convergence(&[0, 1, 2])?.contains_key("last/49"));
         await_voters(cluster, &[0, 1, 2])
     })
 }
 
 #[test]
-fn a_follower_that_is_left_alone_serves_its_first_stale_read() -> Result<()> {
-    trial(3, |cluster| {
-        let left = cluster.others(cluster.leader(&[0, 1, 2])?)[0];
-        write(cluster, left, "k")?;
+fn last_running_follower_serves_its_first_stale_read() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let survivor = cluster.others(cluster.await_leader(&[0, 1, 2])?)[0];
+        write(cluster, survivor, "k")?;
 
-        for number in cluster.others(left) {
+        for number in cluster.others(survivor) {
             cluster.server_mut(number).kill()?;
         }
 
-        let read = cluster.server(left).get("/v1/kv/k/49?raw&stale")?.text();
+        let read = cluster.server(survivor).get("/v1/kv/k/49?raw&stale")?.text();
         ensure!(read == "v", "{read}");
         Ok(())
     })
@@ -285,29 +288,29 @@ fn a_follower_that_is_left_alone_serves_its_first_stale_read() -> Result<()> {
 /// According to the copy, the server is the only voter. It could elect itself and grant the same locks as the
 /// real leader.
 #[test]
-fn a_copy_from_when_a_server_was_alone_does_not_lead_beside_its_cluster() -> Result<()> {
-    trial(1, |cluster| {
-        copy(cluster, 0)?;
+fn stale_single_node_data_dir_does_not_cause_split_brain() -> Result<()> {
+    with_cluster(1, |cluster| {
+        copy_data_dir(cluster, 0)?;
         for _ in 0..2 {
-            let new = cluster.add()?;
-            cluster.seat_mut(new).expect = 0;
+            let new = cluster.add_server()?;
+            cluster.node_config_mut(new).bootstrap_expect = 0;
         }
         cluster.start()?;
         await_voters(cluster, &[0, 1, 2])?;
         write(cluster, 0, "later")?;
-        put_back(cluster, 0)?;
-        cluster.leader(&[1, 2])?;
+        restore_stale_copy(cluster, 0)?;
+        cluster.await_leader(&[1, 2])?;
 
         cluster.server_mut(0).relaunch()?;
 
-        until("the server to detect its stale data directory", LONG, || {
+        wait_until("the server to detect its stale data directory", TIMEOUT, || {
             Ok(cluster.server(0).log().contains("old cop").then_some(()))
         })?;
         ensure!(
             !cluster
                 .server(0)
                 .put("/v1/kv/k", "v")
-                .is_ok_and(|answer| answer.is_true())
+                .is_ok_and(|response| response.is_true())
                 || cluster.server(1).get("/v1/kv/k")?.status == 200
         );
         Ok(())
@@ -316,15 +319,15 @@ fn a_copy_from_when_a_server_was_alone_does_not_lead_beside_its_cluster() -> Res
 
 /// The server's checkpoint still lists it as the only member.
 #[test]
-fn the_first_server_waits_for_others_that_had_only_just_joined() -> Result<()> {
-    grown(|cluster| {
+fn first_server_waits_for_recently_joined_members() -> Result<()> {
+    with_expanded_cluster(|cluster| {
         for number in [0, 1, 2] {
             cluster.server_mut(number).kill()?;
         }
 
         cluster.server_mut(0).relaunch()?;
 
-        until("the restarted server to respond", LONG, || {
+        wait_until("the restarted server to respond", TIMEOUT, || {
             cluster.server(0).get("/v1/status/leader").map(Some)
         })
         .map(drop)
@@ -332,26 +335,26 @@ fn the_first_server_waits_for_others_that_had_only_just_joined() -> Result<()> {
 }
 
 #[test]
-fn a_cluster_can_go_on_from_a_server_that_knows_it_is_an_old_copy() -> Result<()> {
-    trial(3, |cluster| {
-        back_up(cluster, 2)?;
+fn recovery_accepts_data_dir_known_to_be_stale() -> Result<()> {
+    with_cluster(3, |cluster| {
+        make_stale_copy(cluster, 2)?;
         cluster.server_mut(0).kill()?;
-        put_back(cluster, 2)?;
+        restore_stale_copy(cluster, 2)?;
         cluster.server_mut(1).kill()?;
         for number in [1, 2] {
             cluster.server_mut(number).relaunch()?;
         }
-        await_words(cluster, 2, "data directory is an old copy")?;
+        await_log_text(cluster, 2, "data directory is an old copy")?;
         // The read returns after the wait for a leader times out. By then the server has persisted the log
         // reversion.
-        until("the server to respond", LONG, || {
+        wait_until("the server to respond", TIMEOUT, || {
             cluster.server(2).get("/v1/kv/k").map(Some)
         })?;
         cluster.server_mut(2).kill()?;
 
-        let (_, said) = recover(&[&cluster.server(2).data_dir().display().to_string()])?;
+        let (_, text) = recover(&[&cluster.server(2).data_dir().display().to_string()])?;
 
-        ensure!(said.contains("is an old copy"), "{said}");
+        ensure!(text.contains("is an old copy"), "{text}");
         cluster.server_mut(2).relaunch()?;
         cluster.server_mut(2).await_ready()
     })

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use lictor_tests::{Cluster, Server, exchange, until};
+use lictor_tests::{Cluster, Server, exchange, wait_until};
 use rustix::process::Signal;
 
-use crate::faults::lead;
-use crate::shim::Shim;
-use crate::upkeep::{await_words, voters};
-use crate::{LONG, skip};
+use crate::faults::set_first_server_leadership;
+use crate::maintenance::{await_log_text, voters};
+use crate::preload_shim::Shim;
+use crate::{TIMEOUT, skip};
 
 /// C source of the stall shim. A thread blocks at its next clock read while a flag with its name is set.
 /// While the `suspended` flag is set, the monotonic clock excludes process pauses, as on a suspended machine.
-const STALLS: &str = r#"
+const STALL_SHIM: &str = r#"
 #include <pthread.h>
 #include <sys/prctl.h>
 #include <sys/syscall.h>
@@ -42,59 +42,59 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 
 /// A request with no response after this time is treated as blocked. If it was only slow, the test checks
 /// less but still passes.
-const WAITS: Duration = Duration::from_secs(1);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 const VALUE_BYTES: usize = 500_000;
 
-fn with_stalls(plan: Cluster, test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
+fn with_stalls(planned: Cluster, test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
-    let Some(shim) = Shim::compile(STALLS)? else {
+    let Some(shim) = Shim::compile(STALL_SHIM)? else {
         return skip("the thread stall shim requires a C compiler");
     };
-    plan.trial(|cluster| test(&shim, cluster))
+    planned.run_test(|cluster| test(&shim, cluster))
 }
 
 /// Returns a cluster in which server 0 is the only voter, and therefore always the leader. Server 1 stays a
 /// learner.
 pub(crate) fn voter_and_learner() -> Result<Cluster> {
-    let mut plan = Cluster::plan(2, 0)?.with_hcl("autopilot { server_stabilization_time = \"1h\" }");
-    plan.seat_mut(0).expect = 1;
-    Ok(plan)
+    let mut cluster = Cluster::new(2, 0)?.with_hcl("autopilot { server_stabilization_time = \"1h\" }");
+    cluster.node_config_mut(0).bootstrap_expect = 1;
+    Ok(cluster)
 }
 
-fn large(number: usize) -> String {
+fn large_value(number: usize) -> String {
     format!("{number:<4}").repeat(VALUE_BYTES / 4)
 }
 
 /// Returns whether a stale read of the key on `server` returns `value`.
-fn shows(server: &Server, value: &str) -> Result<bool> {
+fn has_value(server: &Server, value: &str) -> Result<bool> {
     Ok(server.get("/v1/kv/k?raw&stale")?.body == value.as_bytes())
 }
 
 fn await_value(server: &Server, value: &str) -> Result<()> {
-    until("the write to be visible on the server", LONG, || {
-        Ok(shows(server, value)?.then_some(()))
+    wait_until("the write to be visible on the server", TIMEOUT, || {
+        Ok(has_value(server, value)?.then_some(()))
     })
 }
 
 /// Writes the key, retrying across elections.
 fn write(server: &Server, value: &str) -> Result<()> {
-    until("a write to succeed", LONG, || {
+    wait_until("a write to succeed", TIMEOUT, || {
         Ok(server.put("/v1/kv/k", value)?.is_true().then_some(()))
     })
 }
 
 /// Reads the key on a stalled server. The read may block or fail, but must not return anything other than
 /// `value`.
-fn answers_nothing_but(server: &Server, value: &str) -> Result<()> {
+fn ensure_no_stale_read(server: &Server, value: &str) -> Result<()> {
     for mode in ["default", "consistent"] {
-        if let Ok(answer) = server
+        if let Ok(response) = server
             .client()
-            .with_timeout(WAITS)
+            .with_timeout(BLOCKED_TIMEOUT)
             .get(&format!("/v1/kv/k?raw&{mode}"))
         {
-            let (status, text) = (answer.status, answer.text());
+            let (status, text) = (response.status, response.text());
             ensure!(
                 status >= 500 || text == value,
                 "{mode} read returned {status} {text:.3}, expected {value:.3}"
@@ -105,31 +105,31 @@ fn answers_nothing_but(server: &Server, value: &str) -> Result<()> {
 }
 
 /// Retries a read until it succeeds, and checks that it returns `value`.
-fn answers_in_the_end(server: &Server, value: &str) -> Result<()> {
-    let answer = until("a read to succeed", LONG, || {
-        Ok(Some(server.get("/v1/kv/k?raw")?).filter(|answer| answer.status < 500))
+fn await_read(server: &Server, value: &str) -> Result<()> {
+    let response = wait_until("a read to succeed", TIMEOUT, || {
+        Ok(Some(server.get("/v1/kv/k?raw")?).filter(|response| response.status < 500))
     })?;
     ensure!(
-        answer.text() == value,
+        response.text() == value,
         "the read returned {:.3}, expected {value:.3}",
-        answer.text()
+        response.text()
     );
     Ok(())
 }
 
 /// Writes until the learner has applied a value that the leader has not, and returns that value.
-fn outrun(leader: &Server, learner: &Server) -> Result<String> {
+fn write_until_leader_lags(leader: &Server, learner: &Server) -> Result<String> {
     // Write far more than the checkpoint queue can hold.
     for n in 0..400 {
-        let value = large(n);
+        let value = large_value(n);
         let request =
             format!("PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: {VALUE_BYTES}\r\n\r\n{value}");
         // Keep the connection open, so that the write is not cancelled.
         let mut stream = leader.client().connect()?;
-        stream.set_read_timeout(Some(WAITS))?;
+        stream.set_read_timeout(Some(BLOCKED_TIMEOUT))?;
         if exchange(&mut stream, request.as_bytes()).is_err() {
             await_value(learner, &value)?;
-            if !shows(leader, &value)? {
+            if !has_value(leader, &value)? {
                 return Ok(value);
             }
         }
@@ -139,7 +139,7 @@ fn outrun(leader: &Server, learner: &Server) -> Result<String> {
 
 /// The apply stage blocks when too many rows are waiting to be checkpointed.
 #[test]
-fn a_read_at_a_leader_that_is_behind_its_learner_answers_nothing_old() -> Result<()> {
+fn leader_that_lags_behind_its_learner_serves_no_stale_reads() -> Result<()> {
     with_stalls(voter_and_learner()?, |shim, cluster| {
         shim.set("checkpoint", true)?;
         cluster.launch_with(0, |options| options.env = shim.env())?;
@@ -147,38 +147,38 @@ fn a_read_at_a_leader_that_is_behind_its_learner_answers_nothing_old() -> Result
         ensure!(voters(cluster, 1)? == [0]);
         let (leader, learner) = (cluster.server(0), cluster.server(1));
 
-        let new = outrun(leader, learner)?;
+        let new = write_until_leader_lags(leader, learner)?;
 
-        answers_nothing_but(leader, &new)?;
+        ensure_no_stale_read(leader, &new)?;
         shim.set("checkpoint", false)?;
-        answers_in_the_end(leader, &new)
+        await_read(leader, &new)
     })
 }
 
 /// The snapshot installation is stalled, as it would be with a large state, while more than 1 GiB is written.
 #[test]
-fn a_server_that_is_added_under_heavy_writes_catches_up_with_one_snapshot() -> Result<()> {
-    const FETCHED: &str = "fetched a snapshot";
+fn server_added_under_heavy_writes_needs_only_one_snapshot() -> Result<()> {
+    const SNAPSHOT_FETCHED_LOG: &str = "fetched a snapshot";
     with_stalls(voter_and_learner()?, |shim, cluster| {
         shim.set("checkpoint", true)?;
         cluster.launch(0)?;
         cluster.await_ready()?;
         cluster.launch_with(1, |options| options.env = shim.env())?;
-        await_words(cluster, 1, FETCHED)?;
+        await_log_text(cluster, 1, SNAPSHOT_FETCHED_LOG)?;
         let (leader, new) = (cluster.server(0), cluster.server(1));
 
         // Rewriting the same value grows only the log. The last values differ, so that the checkpoint is
         // flushed and the log can be compacted.
         for n in 0..2250 {
-            write(leader, &large(n.max(2150)))?;
+            write(leader, &large_value(n.max(2150)))?;
         }
         write(leader, "last")?;
         shim.set("checkpoint", false)?;
 
-        until("the new server to catch up", 5 * LONG, || {
-            Ok(shows(new, "last")?.then_some(()))
+        wait_until("the new server to catch up", 5 * TIMEOUT, || {
+            Ok(has_value(new, "last")?.then_some(()))
         })?;
-        let fetched = new.log().matches(FETCHED).count();
+        let fetched = new.log().matches(SNAPSHOT_FETCHED_LOG).count();
         ensure!(
             fetched == 1,
             "the new server fetched {fetched} Raft snapshots, expected 1"
@@ -188,26 +188,26 @@ fn a_server_that_is_added_under_heavy_writes_catches_up_with_one_snapshot() -> R
 }
 
 #[test]
-fn a_leader_whose_machine_was_suspended_answers_nothing_old() -> Result<()> {
-    with_stalls(Cluster::plan(3, 3)?, |shim, cluster| {
+fn leader_serves_no_stale_reads_after_machine_suspend() -> Result<()> {
+    with_stalls(Cluster::new(3, 3)?, |shim, cluster| {
         cluster.launch_with(0, |options| options.env = shim.env())?;
         cluster.start()?;
-        lead(cluster, true)?;
-        let sleeper = cluster.server(0);
-        write(sleeper, "old")?;
-        answers_in_the_end(sleeper, "old")?;
+        set_first_server_leadership(cluster, true)?;
+        let suspended = cluster.server(0);
+        write(suspended, "old")?;
+        await_read(suspended, "old")?;
 
-        sleeper.pause()?;
+        suspended.pause()?;
         shim.set("suspended", true)?;
-        write(cluster.server(cluster.leader(&[1, 2])?), "new")?;
+        write(cluster.server(cluster.await_leader(&[1, 2])?), "new")?;
         // Stall the Raft thread, so that reads arrive before the server learns of the election. Only its
         // clock can show that the lease has expired.
         shim.set("raft", true)?;
-        sleeper.signal(Signal::CONT)?;
+        suspended.signal(Signal::CONT)?;
 
-        answers_nothing_but(sleeper, "new")?;
+        ensure_no_stale_read(suspended, "new")?;
         shim.set("suspended", false)?;
         shim.set("raft", false)?;
-        answers_in_the_end(sleeper, "new")
+        await_read(suspended, "new")
     })
 }

@@ -6,35 +6,35 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Options, Server, until};
+use lictor_tests::{Server, ServerOptions, wait_until};
 use serde_json::{Value, json};
 
-use crate::access::{Guarded, MANAGEMENT};
-use crate::disk_full::{SmallDisk, fill};
+use crate::acl::{AclServer, MANAGEMENT_TOKEN};
+use crate::disk_full::{SmallDisk, fill_disk};
 use crate::skip;
 
-const LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const VALUE: &str = "a-value-of-somebody";
 /// Secret ID of a token that does not exist.
-const UNKNOWN: &str = "0badc0de-1111-4222-8333-444444444444";
+const UNKNOWN_TOKEN: &str = "0badc0de-1111-4222-8333-444444444444";
 
-fn audit(path: &Path, more: &str, sink: &str) -> String {
+fn audit_hcl(path: &Path, extra: &str, sink: &str) -> String {
     let path = path.display();
-    format!("audit {{ enabled = true {more} sink \"test\" {{ path = \"{path}\" {sink} }} }}\n")
+    format!("audit {{ enabled = true {extra} sink \"test\" {{ path = \"{path}\" {sink} }} }}\n")
 }
 
-fn with(hcl: String) -> Options {
-    Options {
+fn options_with_hcl(hcl: String) -> ServerOptions {
+    ServerOptions {
         hcl,
-        ..Options::default()
+        ..ServerOptions::default()
     }
 }
 
 /// Returns the payloads of the complete lines in the audit log.
-fn lines(path: &Path) -> Result<Vec<Value>> {
+fn read_records(path: &Path) -> Result<Vec<Value>> {
     let text = fs::read_to_string(path)?;
-    let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
-    let lines = whole.lines().map(|line| {
+    let complete = text.rsplit_once('\n').map_or("", |(complete, _)| complete);
+    let lines = complete.lines().map(|line| {
         let line: Value = serde_json::from_str(line).with_context(|| line.to_owned())?;
         Ok(line["payload"].clone())
     });
@@ -42,27 +42,27 @@ fn lines(path: &Path) -> Result<Vec<Value>> {
 }
 
 /// Waits until the log has a record for the endpoint `last`, then returns the records of one token.
-fn told(path: &Path, accessor: &str, last: &str) -> Result<Vec<Value>> {
-    until("the last audit record to be written", LONG, || {
-        let lines = lines(path)?;
+fn await_records(path: &Path, accessor: &str, last: &str) -> Result<Vec<Value>> {
+    wait_until("the last audit record to be written", TIMEOUT, || {
+        let lines = read_records(path)?;
         let is_last = |line: &Value| line["request"]["endpoint"] == last;
         Ok(lines.iter().any(is_last).then_some(()))
     })?;
-    let of_token = lines(path)?
+    let token_records = read_records(path)?
         .into_iter()
         .filter(|line| line["auth"]["accessor_id"] == accessor);
-    Ok(of_token.collect())
+    Ok(token_records.collect())
 }
 
 #[test]
-fn each_write_and_each_refusal_is_told_with_who_it_was() -> Result<()> {
+fn writes_and_denied_requests_are_recorded_with_accessor() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("audit logging requires Consul Enterprise");
     }
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("audit.json");
-    let mut guarded = Guarded::with(&audit(&log, "", ""))?;
-    let (token, accessor) = guarded.token("app", r#"key_prefix "app/" { policy = "write" }"#)?;
+    let mut acl_server = AclServer::start_with(&audit_hcl(&log, "", ""))?;
+    let (token, accessor) = acl_server.create_token("app", r#"key_prefix "app/" { policy = "write" }"#)?;
     let txn = json!([{"KV": {"Verb": "set", "Key": "app/b", "Value": "eA=="}}]).to_string();
 
     for (method, target, body, status) in [
@@ -74,19 +74,19 @@ fn each_write_and_each_refusal_is_told_with_who_it_was() -> Result<()> {
         ("DELETE", "/v1/kv/app/a", "", 200),
         ("PUT", "/v1/txn", &txn, 200),
     ] {
-        let answer = guarded.call(&token, method, target, body)?;
-        ensure!(answer.status == status, "{method} {target}: {}", answer.text());
+        let reply = acl_server.request(&token, method, target, body)?;
+        ensure!(reply.status == status, "{method} {target}: {}", reply.text());
     }
 
-    let told = told(&log, &accessor, "/v1/txn")?;
-    let short = |line: &Value| {
+    let records = await_records(&log, &accessor, "/v1/txn")?;
+    let summarize = |line: &Value| {
         let (request, response) = (&line["request"], &line["response"]);
         let texts = [&request["operation"], &request["endpoint"], &response["status"]];
         let texts = texts.map(|text| text.as_str().unwrap_or_default());
         (texts.join(" "), response["index"].is_u64())
     };
-    let told_short: Vec<_> = told.iter().map(short).collect();
-    let wanted = [
+    let summaries: Vec<_> = records.iter().map(summarize).collect();
+    let expected = [
         ("PUT /v1/kv/app/a?cas=0 200", true),
         // The failed CAS changed nothing, so its record has no index.
         ("PUT /v1/kv/app/a?cas=0 200", false),
@@ -95,18 +95,22 @@ fn each_write_and_each_refusal_is_told_with_who_it_was() -> Result<()> {
         ("DELETE /v1/kv/app/a 200", true),
         ("PUT /v1/txn 200", true),
     ];
-    assert_eq!(told_short, wanted.map(|(text, wrote)| (text.to_owned(), wrote)));
+    assert_eq!(
+        summaries,
+        expected.map(|(text, write_response)| (text.to_owned(), write_response))
+    );
     assert!(
-        told.iter()
+        records
+            .iter()
             .all(|line| line["request"]["remote_addr"] == "127.0.0.1")
     );
-    let row = guarded.call(&token, "GET", "/v1/kv/app/b", "")?.entry()?;
-    assert_eq!(row["ModifyIndex"], told[5]["response"]["index"]);
+    let row = acl_server.request(&token, "GET", "/v1/kv/app/b", "")?.entry()?;
+    assert_eq!(row["ModifyIndex"], records[5]["response"]["index"]);
     Ok(())
 }
 
 #[test]
-fn neither_secrets_nor_values_are_told() -> Result<()> {
+fn secrets_and_values_are_not_recorded() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("audit logging requires Consul Enterprise");
     }
@@ -114,29 +118,29 @@ fn neither_secrets_nor_values_are_told() -> Result<()> {
     let log = dir.path().join("audit.json");
     let hcl = format!(
         "acl {{ enabled = true default_policy = \"allow\" }}\n{}",
-        audit(&log, "reads = true", "")
+        audit_hcl(&log, "reads = true", "")
     );
-    let server = Server::with(with(hcl))?;
+    let server = Server::start_with(options_with_hcl(hcl))?;
     let mut client = server.client();
     let first = client.put("/v1/acl/bootstrap", "")?.json()?;
     let first = first["SecretID"]
         .as_str()
         .context("the bootstrap response has no SecretID")?
         .to_owned();
-    let made = client
+    let created = client
         .put(&format!("/v1/acl/token?token={first}"), "{}")?
         .json()?;
-    let (made, accessor) = (made["SecretID"].as_str(), made["AccessorID"].as_str());
-    let (made, accessor) = (
-        made.context("the new token has no SecretID")?,
+    let (created, accessor) = (created["SecretID"].as_str(), created["AccessorID"].as_str());
+    let (created, accessor) = (
+        created.context("the new token has no SecretID")?,
         accessor.context("the new token has no AccessorID")?,
     );
 
     for (method, target) in [
-        ("GET", format!("/v1/acl/token/{made}")),
-        ("DELETE", format!("/v1/acl/token/{made}")),
-        ("PUT", format!("/v1/acl/token/{made}/clone")),
-        ("PUT", format!("/v1//acl/destroy/{made}")),
+        ("GET", format!("/v1/acl/token/{created}")),
+        ("DELETE", format!("/v1/acl/token/{created}")),
+        ("PUT", format!("/v1/acl/token/{created}/clone")),
+        ("PUT", format!("/v1//acl/destroy/{created}")),
         ("GET", format!("/v1/acl/token/{accessor}")),
         ("GET", "/v1/acl/tokens".to_owned()),
         ("GET", "/v1/acl/token/self".to_owned()),
@@ -146,24 +150,24 @@ fn neither_secrets_nor_values_are_told() -> Result<()> {
         ("PUT", "/v1/session/create".to_owned()),
         ("PUT", "/v1/nothing/here".to_owned()),
     ] {
-        for token in [&first, UNKNOWN] {
+        for token in [&first, UNKNOWN_TOKEN] {
             let bearer = format!("Bearer {token}");
-            client.call(method, &target, &[("X-Consul-Token", token)], VALUE.as_bytes())?;
-            client.call(method, &target, &[("Authorization", &bearer)], VALUE.as_bytes())?;
-            let between = if target.contains('?') { '&' } else { '?' };
-            let with_token = format!("{target}{between}token={token}");
-            client.call(method, &with_token, &[], VALUE.as_bytes())?;
+            client.request(method, &target, &[("X-Consul-Token", token)], VALUE.as_bytes())?;
+            client.request(method, &target, &[("Authorization", &bearer)], VALUE.as_bytes())?;
+            let separator = if target.contains('?') { '&' } else { '?' };
+            let with_token = format!("{target}{separator}token={token}");
+            client.request(method, &with_token, &[], VALUE.as_bytes())?;
         }
     }
     client.get("/v1/kv/the-last")?;
 
-    let told = told(&log, accessor, "/v1/kv/the-last")?;
+    let records = await_records(&log, accessor, "/v1/kv/the-last")?;
     assert!(
-        told.is_empty(),
-        "the unused token should have no audit records: {told:?}"
+        records.is_empty(),
+        "the unused token should have no audit records: {records:?}"
     );
     let text = fs::read_to_string(&log)?;
-    for secret in [&first, made, UNKNOWN, VALUE] {
+    for secret in [&first, created, UNKNOWN_TOKEN, VALUE] {
         let line = text.lines().find(|line| line.contains(secret));
         assert_eq!(line, None, "the audit log contains the secret {secret}");
     }
@@ -172,14 +176,14 @@ fn neither_secrets_nor_values_are_told() -> Result<()> {
 }
 
 #[test]
-fn a_full_file_is_put_aside() -> Result<()> {
+fn audit_log_is_rotated_by_size() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("audit logging requires Consul Enterprise");
     }
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("audit.json");
     let sink = "rotate_bytes = 2000 rotate_max_files = 2 delivery_guarantee = \"enforced\"";
-    let server = Server::with(with(audit(&log, "", sink)))?;
+    let server = Server::start_with(options_with_hcl(audit_hcl(&log, "", sink)))?;
     let mut client = server.client();
 
     for n in 0..40 {
@@ -190,12 +194,12 @@ fn a_full_file_is_put_aside() -> Result<()> {
     let files: Vec<PathBuf> = files.collect::<Result<_>>()?;
     assert_eq!(files.len(), 3, "{files:?}");
     for file in &files {
-        assert!(!lines(file)?.is_empty());
+        assert!(!read_records(file)?.is_empty());
         let metadata = fs::metadata(file)?;
         assert!(metadata.len() <= 2000);
         assert_eq!(metadata.permissions().mode() & 0o777, 0o600);
     }
-    let last = lines(&log)?
+    let last = read_records(&log)?
         .pop()
         .context("the current audit log file is empty")?;
     assert_eq!(last["request"]["endpoint"], "/v1/kv/39");
@@ -203,7 +207,7 @@ fn a_full_file_is_put_aside() -> Result<()> {
 }
 
 #[test]
-fn a_full_disk_drops_lines_or_refuses_their_requests() -> Result<()> {
+fn full_disk_drops_records_or_fails_requests_per_delivery_guarantee() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("audit logging requires Consul Enterprise");
     }
@@ -213,13 +217,13 @@ fn a_full_disk_drops_lines_or_refuses_their_requests() -> Result<()> {
         };
         let log = disk.path("audit.json");
         let sink = format!("delivery_guarantee = \"{guarantee}\"");
-        let server = Server::with(with(audit(&log, "", &sink)))?;
+        let server = Server::start_with(options_with_hcl(audit_hcl(&log, "", &sink)))?;
         let mut client = server.client();
         ensure!(client.put("/v1/kv/before", "x")?.is_true());
 
-        fill(&disk.path("ballast"), 0)?;
+        fill_disk(&disk.path("ballast"), 0)?;
         // A few more records still fit in the file's last page.
-        until("audit log writes to start failing", LONG, || {
+        wait_until("audit log writes to start failing", TIMEOUT, || {
             client.put("/v1/kv/filler", "x")?;
             Ok(server
                 .log()
@@ -227,41 +231,43 @@ fn a_full_disk_drops_lines_or_refuses_their_requests() -> Result<()> {
                 .then_some(()))
         })?;
         for _ in 0..3 {
-            let answer = client.put("/v1/kv/full", "x")?;
+            let response = client.put("/v1/kv/full", "x")?;
             let read = client.get("/v1/kv/full")?;
             if guarantee == "enforced" {
-                assert_eq!((answer.status, read.status), (500, 404), "{}", answer.text());
+                assert_eq!((response.status, read.status), (500, 404), "{}", response.text());
             } else {
-                assert!(answer.is_true() && read.status == 200, "{}", answer.text());
+                assert!(response.is_true() && read.status == 200, "{}", response.text());
             }
         }
 
         fs::remove_file(disk.path("ballast"))?;
         ensure!(client.put("/v1/kv/after", "x")?.is_true());
         // Parsing fails here if the log contains a partial line.
-        told(&log, "", "/v1/kv/after")?;
+        await_records(&log, "", "/v1/kv/after")?;
     }
     Ok(())
 }
 
 #[test]
-fn a_log_that_cannot_be_written_ends_the_start() -> Result<()> {
+fn unwritable_audit_log_fails_startup() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("audit logging requires Consul Enterprise");
     }
     let dir = tempfile::tempdir()?;
-    for (path, why) in [
+    for (path, reason) in [
         (dir.path().join("no/folder.json"), "No such file or directory"),
         (dir.path().to_owned(), "it is no file"),
     ] {
-        let mut server = Server::launch(with(audit(&path, "", "")))?;
+        let mut server = Server::launch(options_with_hcl(audit_hcl(&path, "", "")))?;
 
         assert_eq!(server.await_exit()?.code(), Some(1));
 
         let log = server.log();
-        let said: Vec<_> = log.lines().filter(|line| line.starts_with("==>")).collect();
+        let errors: Vec<_> = log.lines().filter(|line| line.starts_with("==>")).collect();
         assert!(
-            said.len() == 1 && said[0].contains("audit.sink.path: cannot write") && said[0].contains(why),
+            errors.len() == 1
+                && errors[0].contains("audit.sink.path: cannot write")
+                && errors[0].contains(reason),
             "{log}"
         );
         assert!(fs::read_dir(server.data_dir())?.next().is_none());
@@ -270,18 +276,18 @@ fn a_log_that_cannot_be_written_ends_the_start() -> Result<()> {
 }
 
 #[test]
-fn lines_may_go_to_standard_output() -> Result<()> {
+fn audit_log_can_write_to_stdout() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("audit logging requires Consul Enterprise");
     }
     let hcl =
         "audit { enabled = true sink \"test\" { type = \"stdout\" delivery_guarantee = \"enforced\" } }";
-    let server = Server::with(with(hcl.to_owned()))?;
+    let server = Server::start_with(options_with_hcl(hcl.to_owned()))?;
 
-    ensure!(server.put("/v1/kv/a", MANAGEMENT)?.is_true());
+    ensure!(server.put("/v1/kv/a", MANAGEMENT_TOKEN)?.is_true());
 
     let log = server.log();
-    let told = log.lines().filter(|line| line.contains("\"/v1/kv/a\"")).count();
-    assert_eq!(told, 2, "{log}");
+    let count = log.lines().filter(|line| line.contains("\"/v1/kv/a\"")).count();
+    assert_eq!(count, 2, "{log}");
     Ok(())
 }

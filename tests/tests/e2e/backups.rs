@@ -8,19 +8,19 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, Store, binary, free_port, until};
+use lictor_tests::{FakeS3, Server, binary, free_port, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::data_dir::files;
-use crate::disk_full::{SmallDisk, fill};
+use crate::data_dir::read_files;
+use crate::disk_full::{SmallDisk, fill_disk};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a `lictor snapshot` command that targets `server`.
-fn snapshot(server: &Server, arguments: &[&str]) -> Result<Command> {
+fn snapshot_command(server: &Server, arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary()?);
     command.arg("snapshot").args(arguments);
-    command.env("CONSUL_HTTP_ADDR", server.http().to_string());
+    command.env("CONSUL_HTTP_ADDR", server.http_addr().to_string());
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("AWS_")) {
         command.env_remove(name);
     }
@@ -44,9 +44,9 @@ fn run(command: &mut Command) -> Result<Result<String, String>> {
 }
 
 /// A snapshot agent process, killed on drop.
-struct Agent(Child);
+struct SnapshotAgent(Child);
 
-impl Agent {
+impl SnapshotAgent {
     fn start(mut command: Command) -> Result<Self> {
         Ok(Self(command.stdout(Stdio::null()).spawn()?))
     }
@@ -59,7 +59,7 @@ impl Agent {
     }
 }
 
-impl Drop for Agent {
+impl Drop for SnapshotAgent {
     fn drop(&mut self) {
         // Ignore errors, because a passing test may have stopped the agent already.
         let _ = self.0.kill();
@@ -68,15 +68,15 @@ impl Drop for Agent {
 }
 
 /// Returns the names of the files in `dir` that end with `suffix`, oldest first.
-fn names(folder: &Path, end: &str) -> Result<Vec<String>> {
+fn file_names(dir: &Path, suffix: &str) -> Result<Vec<String>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         found.extend(
             entry?
                 .file_name()
                 .into_string()
                 .ok()
-                .filter(|name| name.ends_with(end)),
+                .filter(|name| name.ends_with(suffix)),
         );
     }
     found.sort();
@@ -84,9 +84,9 @@ fn names(folder: &Path, end: &str) -> Result<Vec<String>> {
 }
 
 /// Returns `Some` if a backed-up log file in `dir` contains `text`.
-fn is_logged(folder: &Path, text: &str) -> Result<Option<()>> {
-    for name in names(folder, ".log")? {
-        let log = fs::read(folder.join(name))?;
+fn is_logged(dir: &Path, text: &str) -> Result<Option<()>> {
+    for name in file_names(dir, ".log")? {
+        let log = fs::read(dir.join(name))?;
         if log.windows(text.len()).any(|found| found == text.as_bytes()) {
             return Ok(Some(()));
         }
@@ -95,10 +95,10 @@ fn is_logged(folder: &Path, text: &str) -> Result<Option<()>> {
 }
 
 /// Writes the test key, waits until the backed-up log contains the value, and returns the key's index.
-fn write_logged(server: &Server, folder: &Path, value: &str) -> Result<u64> {
+fn write_logged(server: &Server, dir: &Path, value: &str) -> Result<u64> {
     let index = write(server, value)?;
-    until("the write to appear in the backed-up log", LIMIT, || {
-        is_logged(folder, value)
+    wait_until("the write to appear in the backed-up log", TIMEOUT, || {
+        is_logged(dir, value)
     })?;
     Ok(index)
 }
@@ -126,44 +126,46 @@ fn now() -> Result<String> {
 }
 
 #[test]
-fn an_agent_does_not_wait_behind_its_own_lock_after_an_outage() -> Result<()> {
-    let (mut server, folder) = (Server::start()?, tempfile::tempdir()?);
-    let (path, said) = (
-        format!("-local-path={}", folder.path().display()),
+fn snapshot_agent_does_not_wait_for_its_own_lock_after_outage() -> Result<()> {
+    let (mut server, dir) = (Server::start()?, tempfile::tempdir()?);
+    let (path, output_path) = (
+        format!("-local-path={}", dir.path().display()),
         server.temp_dir().join("said"),
     );
-    let file = fs::File::create(&said)?;
-    let _agent = Agent(
-        snapshot(&server, &["agent", &path])?
+    let file = fs::File::create(&output_path)?;
+    let _agent = SnapshotAgent(
+        snapshot_command(&server, &["agent", &path])?
             .stdout(file.try_clone()?)
             .stderr(file)
             .spawn()?,
     );
-    let has = |count| Ok((names(folder.path(), ".snap")?.len() >= count).then_some(()));
-    until("the first snapshot to be saved", LIMIT, || has(1))?;
+    let has_snapshots = |count| Ok((file_names(dir.path(), ".snap")?.len() >= count).then_some(()));
+    wait_until("the first snapshot to be saved", TIMEOUT, || has_snapshots(1))?;
     server.kill()?;
-    until("the snapshot agent to lose its lock", LIMIT, || {
-        Ok(fs::read_to_string(&said)?.contains("is lost").then_some(()))
+    wait_until("the snapshot agent to lose its lock", TIMEOUT, || {
+        Ok(fs::read_to_string(&output_path)?
+            .contains("is lost")
+            .then_some(()))
     })?;
 
     server.relaunch()?;
     server.await_ready()?;
 
     // The timeout is shorter than the 45 s that the old session and its lock-delay would last.
-    until("the next snapshot to be saved", LIMIT / 2, || has(2))
+    wait_until("the next snapshot to be saved", TIMEOUT / 2, || has_snapshots(2))
 }
 
 /// The thread that saves snapshots also writes to stdout, so a full pipe stalls it like a slow disk.
 #[test]
-fn an_agent_that_stands_still_keeps_its_lock() -> Result<()> {
+fn stalled_snapshot_agent_keeps_its_lock() -> Result<()> {
     let server = Server::start()?;
     let (_reader, mut writer) = std::io::pipe()?;
     // Fill the pipe buffer.
     writer.write_all(&vec![0; 64 * 1024])?;
     let path = format!("-local-path={}", server.temp_dir().display());
-    let mut command = snapshot(&server, &["agent", &path])?;
-    let _agent = Agent(command.stdout(writer).spawn()?);
-    let session = until("the snapshot agent to create its session", LIMIT, || {
+    let mut command = snapshot_command(&server, &["agent", &path])?;
+    let _agent = SnapshotAgent(command.stdout(writer).spawn()?);
+    let session = wait_until("the snapshot agent to create its session", TIMEOUT, || {
         let sessions = server.get("/v1/session/list")?.json()?;
         Ok(sessions[0]["ID"].as_str().map(str::to_owned))
     })?;
@@ -176,16 +178,16 @@ fn an_agent_that_stands_still_keeps_its_lock() -> Result<()> {
             .context("the snapshot agent's session has expired")
     };
 
-    let mut least_ms = left_ms()?;
-    until("the snapshot agent to renew its session", LIMIT, || {
-        let before_ms = std::mem::replace(&mut least_ms, left_ms()?);
-        Ok((least_ms > before_ms).then_some(()))
+    let mut last_ms = left_ms()?;
+    wait_until("the snapshot agent to renew its session", TIMEOUT, || {
+        let before_ms = std::mem::replace(&mut last_ms, left_ms()?);
+        Ok((last_ms > before_ms).then_some(()))
     })
 }
 
 #[test]
-fn snapshots_go_to_a_store_in_parts_and_come_back() -> Result<()> {
-    let (server, store) = (Server::start()?, Store::start()?);
+fn snapshot_is_saved_to_s3_in_parts_and_restored() -> Result<()> {
+    let (server, store) = (Server::start()?, FakeS3::start()?);
     // Write more than one upload part of incompressible data.
     let mut seed = 1_u64;
     for n in 0..40 {
@@ -211,31 +213,34 @@ fn snapshots_go_to_a_store_in_parts_and_come_back() -> Result<()> {
 
     let mut saved = Vec::new();
     for _ in 0..4 {
-        let said = run(snapshot(&server, &save)?.envs(store.env()))?.map_err(anyhow::Error::msg)?;
-        let place = said
+        let output = run(snapshot_command(&server, &save)?.envs(store.env()))?.map_err(anyhow::Error::msg)?;
+        let location = output
             .strip_prefix("Saved and verified ")
             .and_then(|rest| rest.split(' ').next());
-        saved.push(place.context(said.clone())?.to_owned());
+        saved.push(location.context(output.clone())?.to_owned());
     }
 
     assert!(store.parts_seen() >= 8, "{}", store.parts_seen());
-    let left: Vec<_> = store
+    let retained: Vec<_> = store
         .keys()
         .iter()
         .map(|key| format!("s3://backups/{key}"))
         .collect();
-    assert_eq!(left, saved[2..]);
-    assert!(left[0].starts_with("s3://backups/lictor/a/lictor-"), "{left:?}");
+    assert_eq!(retained, saved[2..]);
+    assert!(
+        retained[0].starts_with("s3://backups/lictor/a/lictor-"),
+        "{retained:?}"
+    );
     write(&server, "red")?;
     server.delete("/v1/kv/large?recurse")?;
-    let inspected = run(snapshot(&server, &["inspect", &left[1]])?.envs(store.env()))?;
+    let inspected = run(snapshot_command(&server, &["inspect", &retained[1]])?.envs(store.env()))?;
     let inspected = inspected.map_err(anyhow::Error::msg)?;
     let keys = inspected.lines().find_map(|line| line.trim().strip_prefix("KVS"));
     assert!(
         keys.is_some_and(|keys| keys.trim().starts_with("41 ")),
         "{inspected}"
     );
-    let restored = run(snapshot(&server, &["restore", &left[1]])?.envs(store.env()))?;
+    let restored = run(snapshot_command(&server, &["restore", &retained[1]])?.envs(store.env()))?;
     assert_eq!(restored, Ok("Restored snapshot\n".to_owned()));
     assert_eq!(value(&server)?, "blue");
     assert_eq!(server.get("/v1/kv/app/color")?.index()?, index);
@@ -244,10 +249,10 @@ fn snapshots_go_to_a_store_in_parts_and_come_back() -> Result<()> {
 }
 
 #[test]
-fn a_store_that_does_not_take_it_is_told_in_one_line_that_helps() -> Result<()> {
-    let (server, store) = (Server::start()?, Store::start()?);
+fn s3_errors_are_reported_in_one_actionable_line() -> Result<()> {
+    let (server, store) = (Server::start()?, FakeS3::start()?);
     write(&server, "blue")?;
-    let nobody = format!("-aws-s3-endpoint=http://127.0.0.1:{}", free_port()?);
+    let unreachable = format!("-aws-s3-endpoint=http://127.0.0.1:{}", free_port()?);
     let bucket = "-aws-s3-bucket=backups";
     for (flags, expected) in [
         (
@@ -262,23 +267,27 @@ fn a_store_that_does_not_take_it_is_told_in_one_line_that_helps() -> Result<()> 
             vec!["-aws-s3-bucket=elsewhere"],
             "there is no bucket \"elsewhere\" at http://127.0.0.1:",
         ),
-        (vec![bucket, &nobody], "connection refused"),
+        (vec![bucket, &unreachable], "connection refused"),
         (vec![bucket, "-aws-s3-endpoint=ftp://x"], "is not an address"),
         (
             vec![bucket, "-local-scratch-path=/no/such"],
             "Error writing to /no/such (-local-scratch-path): no such file",
         ),
     ] {
-        let mut command = snapshot(&server, &["agent", "-interval=0"])?;
-        let said = run(command.args(&flags).envs(store.env()))?.expect_err("the upload should fail");
+        let mut command = snapshot_command(&server, &["agent", "-interval=0"])?;
+        let output = run(command.args(&flags).envs(store.env()))?.expect_err("the upload should fail");
 
-        assert!(said.contains(expected), "{flags:?}: {said}");
-        assert_eq!(said.lines().count(), 1, "{said}");
-        assert!(!said.contains(Store::SECRET) && !said.contains("X-Amz"), "{said}");
+        assert!(output.contains(expected), "{flags:?}: {output}");
+        assert_eq!(output.lines().count(), 1, "{output}");
+        assert!(
+            !output.contains(FakeS3::SECRET) && !output.contains("X-Amz"),
+            "{output}"
+        );
     }
-    let said = run(snapshot(&server, &["agent", "-interval=0", bucket])?.env("AWS_REGION", "r"))?;
+    let output = run(snapshot_command(&server, &["agent", "-interval=0", bucket])?.env("AWS_REGION", "r"))?;
     assert!(
-        said.expect_err("the upload should fail without credentials")
+        output
+            .expect_err("the upload should fail without credentials")
             .starts_with("No credentials for the store: set AWS_ACCESS_KEY_ID")
     );
     assert_eq!(store.keys().len(), 0);
@@ -286,32 +295,38 @@ fn a_store_that_does_not_take_it_is_told_in_one_line_that_helps() -> Result<()> 
 }
 
 #[test]
-fn any_moment_between_two_archives_is_restored_by_index_and_by_time() -> Result<()> {
+fn point_in_time_restore_works_by_index_and_by_time() -> Result<()> {
     let server = Server::start()?;
-    let folder = server.temp_dir().join("backups");
-    fs::create_dir(&folder)?;
-    let place = folder.to_string_lossy().into_owned();
-    let path = format!("-local-path={place}");
-    let agent = Agent::start(snapshot(&server, &["agent", "-log", "-interval=2s", &path])?)?;
-    until("the first snapshot to be saved", LIMIT, || {
-        Ok(names(&folder, ".snap")?.pop())
+    let dir = server.temp_dir().join("backups");
+    fs::create_dir(&dir)?;
+    let location = dir.to_string_lossy().into_owned();
+    let path = format!("-local-path={location}");
+    let agent = SnapshotAgent::start(snapshot_command(
+        &server,
+        &["agent", "-log", "-interval=2s", &path],
+    )?)?;
+    wait_until("the first snapshot to be saved", TIMEOUT, || {
+        Ok(file_names(&dir, ".snap")?.pop())
     })?;
 
-    let mut moments = Vec::new();
+    let mut restore_points = Vec::new();
     for n in 0..8 {
         let color = format!("color-{n}");
-        let index = write_logged(&server, &folder, &color)?;
-        moments.push((index, now()?, color));
+        let index = write_logged(&server, &dir, &color)?;
+        restore_points.push((index, now()?, color));
     }
-    until("a third snapshot to be saved", LIMIT, || {
-        Ok(names(&folder, ".snap")?.get(2).cloned())
+    wait_until("a third snapshot to be saved", TIMEOUT, || {
+        Ok(file_names(&dir, ".snap")?.get(2).cloned())
     })?;
-    write_logged(&server, &folder, "later")?;
+    write_logged(&server, &dir, "later")?;
     agent.stop()?;
 
-    for (index, time, color) in &moments {
+    for (index, time, color) in &restore_points {
         for at in [&index.to_string(), time] {
-            let restored = run(&mut snapshot(&server, &["restore", "-at", at, &place])?)?;
+            let restored = run(&mut snapshot_command(
+                &server,
+                &["restore", "-at", at, &location],
+            )?)?;
 
             assert!(
                 restored
@@ -323,7 +338,7 @@ fn any_moment_between_two_archives_is_restored_by_index_and_by_time() -> Result<
             assert_eq!(server.get("/v1/kv/app/color")?.index()?, *index);
         }
     }
-    let (first, last) = (&moments[0].2, value(&server)?);
+    let (first, last) = (&restore_points[0].2, value(&server)?);
     for (at, expected) in [
         ("1", "1 is not held: what is held begins with index "),
         ("9999999", "9999999 is not held: what is held ends with index "),
@@ -337,11 +352,14 @@ fn any_moment_between_two_archives_is_restored_by_index_and_by_time() -> Result<
         ),
         ("yesterday", "-at=yesterday is neither an index nor a time"),
     ] {
-        let refused = run(&mut snapshot(&server, &["restore", "-at", at, &place])?)?
-            .expect_err("a restore point outside the backups should be rejected");
+        let rejected = run(&mut snapshot_command(
+            &server,
+            &["restore", "-at", at, &location],
+        )?)?
+        .expect_err("a restore point outside the backups should be rejected");
         assert!(
-            refused.contains(expected) && refused.lines().count() == 1,
-            "{refused}"
+            rejected.contains(expected) && rejected.lines().count() == 1,
+            "{rejected}"
         );
         assert_eq!(value(&server)?, last);
     }
@@ -350,43 +368,46 @@ fn any_moment_between_two_archives_is_restored_by_index_and_by_time() -> Result<
 }
 
 #[test]
-fn the_log_goes_on_when_the_server_was_killed_and_begins_anew_after_a_restore() -> Result<()> {
+fn log_backup_resumes_after_crash_and_restarts_after_restore() -> Result<()> {
     let mut server = Server::start()?;
-    let folder = server.temp_dir().join("backups");
-    fs::create_dir(&folder)?;
-    let place = folder.to_string_lossy().into_owned();
-    let path = format!("-local-path={place}");
-    let agent = Agent::start(snapshot(&server, &["agent", "-log", "-interval=1h", &path])?)?;
-    let archive = until("the first snapshot to be saved", LIMIT, || {
-        Ok(names(&folder, ".snap")?.pop())
+    let dir = server.temp_dir().join("backups");
+    fs::create_dir(&dir)?;
+    let location = dir.to_string_lossy().into_owned();
+    let path = format!("-local-path={location}");
+    let agent = SnapshotAgent::start(snapshot_command(
+        &server,
+        &["agent", "-log", "-interval=1h", &path],
+    )?)?;
+    let snapshot_file = wait_until("the first snapshot to be saved", TIMEOUT, || {
+        Ok(file_names(&dir, ".snap")?.pop())
     })?;
     write(&server, "before")?;
-    until("the write to appear in the backed-up log", LIMIT, || {
-        is_logged(&folder, "before")
+    wait_until("the write to appear in the backed-up log", TIMEOUT, || {
+        is_logged(&dir, "before")
     })?;
 
     server.crash_and_restart()?;
     let after = write(&server, "after")?;
-    until(
+    wait_until(
         "the write after the crash to appear in the backed-up log",
-        LIMIT,
-        || is_logged(&folder, "after"),
+        TIMEOUT,
+        || is_logged(&dir, "after"),
     )?;
-    assert_eq!(names(&folder, ".snap")?.len(), 1);
+    assert_eq!(file_names(&dir, ".snap")?.len(), 1);
 
-    let archive = folder.join(archive).to_string_lossy().into_owned();
-    assert!(run(&mut snapshot(&server, &["restore", &archive])?)?.is_ok());
-    until("a new snapshot to be saved after the restore", LIMIT, || {
-        Ok(names(&folder, ".snap")?.get(1).cloned())
+    let snapshot_file = dir.join(snapshot_file).to_string_lossy().into_owned();
+    assert!(run(&mut snapshot_command(&server, &["restore", &snapshot_file])?)?.is_ok());
+    wait_until("a new snapshot to be saved after the restore", TIMEOUT, || {
+        Ok(file_names(&dir, ".snap")?.get(1).cloned())
     })?;
     write(&server, "anew")?;
-    until("the write to appear in the backed-up log", LIMIT, || {
-        is_logged(&folder, "anew")
+    wait_until("the write to appear in the backed-up log", TIMEOUT, || {
+        is_logged(&dir, "anew")
     })?;
     agent.stop()?;
-    let restored = run(&mut snapshot(
+    let restored = run(&mut snapshot_command(
         &server,
-        &["restore", "-at", &after.to_string(), &place],
+        &["restore", "-at", &after.to_string(), &location],
     )?)?;
     assert!(restored.is_ok(), "{restored:?}");
     assert_eq!(value(&server)?, "after");
@@ -394,23 +415,27 @@ fn the_log_goes_on_when_the_server_was_killed_and_begins_anew_after_a_restore() 
 }
 
 #[test]
-fn a_store_keeps_the_log_too() -> Result<()> {
-    let (server, store) = (Server::start()?, Store::start()?);
-    let mut command = snapshot(&server, &["agent", "-log", "-aws-s3-bucket=backups"])?;
+fn point_in_time_restore_works_from_s3() -> Result<()> {
+    let (server, store) = (Server::start()?, FakeS3::start()?);
+    let mut command = snapshot_command(&server, &["agent", "-log", "-aws-s3-bucket=backups"])?;
     command.envs(store.env());
-    let agent = Agent::start(command)?;
-    until("the first snapshot to be saved", LIMIT, || Ok(store.keys().pop()))?;
+    let agent = SnapshotAgent::start(command)?;
+    wait_until("the first snapshot to be saved", TIMEOUT, || {
+        Ok(store.keys().pop())
+    })?;
     let blue = write(&server, "blue")?;
     write(&server, "red")?;
-    until("a log file to be uploaded", LIMIT, || {
+    wait_until("a log file to be uploaded", TIMEOUT, || {
         Ok(store.keys().into_iter().find(|key| key.contains(".log")))
     })?;
     write(&server, "green")?;
     agent.stop()?;
 
     let at = blue.to_string();
-    let restored =
-        run(snapshot(&server, &["restore", "-at", &at, "s3://backups/lictor-snapshot"])?.envs(store.env()))?;
+    let restored = run(
+        snapshot_command(&server, &["restore", "-at", &at, "s3://backups/lictor-snapshot"])?
+            .envs(store.env()),
+    )?;
 
     assert!(restored.is_ok(), "{restored:?}");
     assert_eq!(value(&server)?, "blue");
@@ -418,50 +443,57 @@ fn a_store_keeps_the_log_too() -> Result<()> {
 }
 
 #[test]
-fn an_agent_whose_first_archive_fails_ends_at_once() -> Result<()> {
+fn snapshot_agent_exits_if_first_snapshot_fails() -> Result<()> {
     let server = Server::start()?;
-    let folder = format!("-local-path={}", server.temp_dir().join("missing").display());
+    let path_flag = format!("-local-path={}", server.temp_dir().join("missing").display());
 
-    let ran = snapshot(&server, &["agent", "-interval=2s", &folder])?.output()?;
+    let result = snapshot_command(&server, &["agent", "-interval=2s", &path_flag])?.output()?;
 
-    let said = String::from_utf8(ran.stderr)?;
-    assert_eq!((ran.status.code(), said.lines().count()), (Some(1), 1), "{said}");
+    let output = String::from_utf8(result.stderr)?;
+    assert_eq!(
+        (result.status.code(), output.lines().count()),
+        (Some(1), 1),
+        "{output}"
+    );
     Ok(())
 }
 
 #[test]
-fn a_full_backup_folder_is_told_in_one_line_and_keeps_what_it_has() -> Result<()> {
+fn full_backup_directory_is_reported_and_keeps_existing_snapshots() -> Result<()> {
     let Some(disk) = SmallDisk::mount(1 << 20)? else {
         return crate::skip("mounting a tmpfs requires root");
     };
-    let (server, folder) = (Server::start()?, disk.path("backups"));
-    fs::create_dir(&folder)?;
-    let place = folder.display().to_string();
-    let mut save = snapshot(
+    let (server, dir) = (Server::start()?, disk.path("backups"));
+    fs::create_dir(&dir)?;
+    let location = dir.display().to_string();
+    let mut save = snapshot_command(
         &server,
-        &["agent", "-interval=0", "-retain=1", "-local-path", &place],
+        &["agent", "-interval=0", "-retain=1", "-local-path", &location],
     )?;
     run(&mut save)?.map_err(anyhow::Error::msg)?;
     write(&server, "blue")?;
-    fill(&disk.path("ballast"), 0)?;
-    let before = files(&folder)?;
+    fill_disk(&disk.path("ballast"), 0)?;
+    let before = read_files(&dir)?;
 
-    let said = run(&mut save)?.expect_err("saving to a full disk should fail");
+    let output = run(&mut save)?.expect_err("saving to a full disk should fail");
 
-    assert!(said.contains(&place) && said.contains("no space left"), "{said}");
-    assert_eq!(said.lines().count(), 1, "{said}");
-    assert_eq!(files(&folder)?, before);
+    assert!(
+        output.contains(&location) && output.contains("no space left"),
+        "{output}"
+    );
+    assert_eq!(output.lines().count(), 1, "{output}");
+    assert_eq!(read_files(&dir)?, before);
     Ok(())
 }
 
 #[test]
-fn an_archive_of_a_clock_that_was_ahead_does_not_push_out_the_new_one() -> Result<()> {
-    let (server, folder) = (Server::start()?, tempfile::tempdir()?);
-    std::fs::write(folder.path().join(format!("lictor-{}.snap", u64::MAX)), "")?;
-    let path = format!("-local-path={}", folder.path().display());
+fn future_dated_snapshot_does_not_evict_the_new_one() -> Result<()> {
+    let (server, dir) = (Server::start()?, tempfile::tempdir()?);
+    std::fs::write(dir.path().join(format!("lictor-{}.snap", u64::MAX)), "")?;
+    let path = format!("-local-path={}", dir.path().display());
 
-    snapshot(&server, &["agent", "-interval=0", "-retain=1", &path])?.output()?;
+    snapshot_command(&server, &["agent", "-interval=0", "-retain=1", &path])?.output()?;
 
-    assert_eq!(names(folder.path(), ".snap")?.len(), 2);
+    assert_eq!(file_names(dir.path(), ".snap")?.len(), 2);
     Ok(())
 }

@@ -4,14 +4,14 @@ use std::io::{Read as _, Write as _};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result};
-use lictor_tests::{Server, binary, run};
+use lictor_tests::{Server, binary, run_binary};
 use serde_json::json;
 
 /// Runs a CLI command against `server`, with `input` on stdin.
 fn command(server: &Server, args: &[&str], input: &str) -> Result<Output> {
     let mut child = Command::new(binary()?)
         .args(args)
-        .env("CONSUL_HTTP_ADDR", server.http().to_string())
+        .env("CONSUL_HTTP_ADDR", server.http_addr().to_string())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -68,7 +68,7 @@ fn kv_put_get_delete() -> Result<()> {
 }
 
 #[test]
-fn kv_put_reads_standard_input_and_obeys_cas() -> Result<()> {
+fn kv_put_reads_stdin_and_honours_cas() -> Result<()> {
     let server = Server::start()?;
 
     assert!(
@@ -101,7 +101,7 @@ fn kv_put_reads_standard_input_and_obeys_cas() -> Result<()> {
 }
 
 #[test]
-fn an_export_imported_elsewhere_is_the_same() -> Result<()> {
+fn kv_export_and_import_round_trip() -> Result<()> {
     let (from, to) = (Server::start()?, Server::start()?);
     for n in 0..5 {
         from.put(&format!("/v1/kv/tree/{n}?flags={n}"), format!("v{n}"))?;
@@ -121,13 +121,13 @@ fn an_export_imported_elsewhere_is_the_same() -> Result<()> {
 }
 
 #[test]
-fn a_reader_that_leaves_early_is_no_error() -> Result<()> {
+fn closed_stdout_pipe_exits_silently() -> Result<()> {
     let server = Server::start()?;
     // The value is larger than the pipe buffer.
     server.put("/v1/kv/large", vec![b'x'; 300_000])?;
     let mut child = Command::new(binary()?)
         .args(["kv", "export", "large"])
-        .env("CONSUL_HTTP_ADDR", server.http().to_string())
+        .env("CONSUL_HTTP_ADDR", server.http_addr().to_string())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
@@ -146,7 +146,7 @@ fn a_reader_that_leaves_early_is_no_error() -> Result<()> {
 }
 
 #[test]
-fn sessions_are_made_shown_and_ended() -> Result<()> {
+fn session_create_list_renew_destroy() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul has no session command");
     }
@@ -170,21 +170,21 @@ fn sessions_are_made_shown_and_ended() -> Result<()> {
 }
 
 #[test]
-fn a_server_that_is_not_there_is_an_error_and_no_panic() -> Result<()> {
-    let output = run(&["kv", "get", "-http-addr=127.0.0.1:1", "k"])?;
+fn unreachable_server_is_an_error_not_a_panic() -> Result<()> {
+    let output = run_binary(&["kv", "get", "-http-addr=127.0.0.1:1", "k"])?;
 
     assert_eq!(output.status.code(), Some(1));
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!said.is_empty() && !said.contains("panicked"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!stderr.is_empty() && !stderr.contains("panicked"), "{stderr}");
     Ok(())
 }
 
 #[test]
-fn the_version_is_told_as_text_and_as_json() -> Result<()> {
-    let text = run(&["version"])?;
+fn version_prints_text_and_json() -> Result<()> {
+    let text = run_binary(&["version"])?;
     assert!(text.status.success() && !text.stdout.is_empty());
 
-    let json = run(&["version", "-format=json"])?;
+    let json = run_binary(&["version", "-format=json"])?;
     let version: serde_json::Value = serde_json::from_slice(&json.stdout)?;
     let parts = version["Version"]
         .as_str()

@@ -4,14 +4,14 @@ use std::fs;
 use std::process::Output;
 
 use anyhow::{Context, Result};
-use lictor_tests::{Options, Server, free_port, run};
+use lictor_tests::{Server, ServerOptions, free_port, run_binary};
 
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
 /// Runs an agent that must fail to start, and returns its output.
-fn refused(args: &[&str]) -> Result<String> {
+fn startup_error(args: &[&str]) -> Result<String> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
     let data = data.to_str().context("the path is not valid UTF-8")?;
@@ -28,22 +28,22 @@ fn refused(args: &[&str]) -> Result<String> {
         &port,
     ];
     all.extend(args);
-    let output = run(&all)?;
-    let said = said(&output);
-    assert_eq!(output.status.code(), Some(1), "{args:?}: {said}");
-    assert!(!said.contains("panicked"), "{said}");
-    Ok(said)
+    let output = run_binary(&all)?;
+    let message = combined_output(&output);
+    assert_eq!(output.status.code(), Some(1), "{args:?}: {message}");
+    assert!(!message.contains("panicked"), "{message}");
+    Ok(message)
 }
 
 #[test]
-fn an_unknown_key_is_named() -> Result<()> {
-    assert!(refused(&["-hcl", "no_such_key = 1"])?.contains("no_such_key"));
-    assert!(refused(&["-hcl", "ports {\n htttp = 1\n}"])?.contains("htttp"));
+fn unknown_key_is_named_in_the_error() -> Result<()> {
+    assert!(startup_error(&["-hcl", "no_such_key = 1"])?.contains("no_such_key"));
+    assert!(startup_error(&["-hcl", "ports {\n htttp = 1\n}"])?.contains("htttp"));
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("c.json");
     fs::write(&file, r#"{"datacentre": "dc1"}"#)?;
     assert!(
-        refused(&[
+        startup_error(&[
             "-config-file",
             file.to_str().context("the path is not valid UTF-8")?
         ])?
@@ -53,27 +53,27 @@ fn an_unknown_key_is_named() -> Result<()> {
 }
 
 #[test]
-fn what_does_not_parse_names_the_file() -> Result<()> {
+fn unreadable_or_invalid_file_is_named_in_the_error() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("broken.json");
     fs::write(&file, "{\"ports\": ")?;
 
     assert!(
-        refused(&[
+        startup_error(&[
             "-config-file",
             file.to_str().context("the path is not valid UTF-8")?
         ])?
         .contains("broken.json")
     );
-    assert!(refused(&["-config-file", "/nonexistent/here.json"])?.contains("/nonexistent/here.json"));
+    assert!(startup_error(&["-config-file", "/nonexistent/here.json"])?.contains("/nonexistent/here.json"));
     Ok(())
 }
 
 #[test]
-fn definitions_are_read_before_anything_is_touched() -> Result<()> {
+fn invalid_service_definition_fails_before_data_dir_is_created() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (file, data) = (dir.path().join("web.json"), dir.path().join("data"));
-    for (definition, wanted) in [
+    for (definition, expected) in [
         (r#""prot": 1"#, "unknown configuration key \"service.prot\""),
         (
             r#""port": "80""#,
@@ -101,13 +101,13 @@ fn definitions_are_read_before_anything_is_touched() -> Result<()> {
         let path = file.to_str().context("the path is not valid UTF-8")?;
 
         for args in [&["validate", path][..], &["agent", "-config-file", path]] {
-            let output = run(args)?;
+            let output = run_binary(args)?;
 
-            let said = said(&output);
-            assert_eq!(output.status.code(), Some(1), "{args:?}: {said}");
+            let message = combined_output(&output);
+            assert_eq!(output.status.code(), Some(1), "{args:?}: {message}");
             assert!(
-                said.contains("web.json: line 2, column ") && said.contains(wanted),
-                "{said}"
+                message.contains("web.json: line 2, column ") && message.contains(expected),
+                "{message}"
             );
         }
         assert!(!data.exists());
@@ -116,23 +116,23 @@ fn definitions_are_read_before_anything_is_touched() -> Result<()> {
 }
 
 #[test]
-fn values_of_the_wrong_kind_are_refused() -> Result<()> {
+fn values_of_wrong_type_are_rejected() -> Result<()> {
     for hcl in [
         "ports {\n http = \"many\"\n}",
         "limits {\n http_max_conns_per_client = \"x\"\n}",
         "server = 7",
     ] {
-        refused(&["-hcl", hcl])?;
+        startup_error(&["-hcl", hcl])?;
     }
     Ok(())
 }
 
 #[test]
-fn what_would_be_unsafe_to_overlook_ends_the_start() -> Result<()> {
+fn invalid_or_unsupported_security_settings_fail_startup() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul supports some of these security settings");
     }
-    for (hcl, wanted) in [
+    for (hcl, expected) in [
         (
             "acl { enabled = true default_policy = \"closed\" }",
             "acl.default_policy: \"closed\" is neither",
@@ -144,43 +144,55 @@ fn what_would_be_unsafe_to_overlook_ends_the_start() -> Result<()> {
         ),
         ("auto_config { enabled = true }", "auto_config.enabled: "),
     ] {
-        assert!(refused(&["-hcl", hcl])?.contains(wanted), "{hcl}");
-        let development = run(&["agent", "-dev", "-hcl", hcl])?;
+        assert!(startup_error(&["-hcl", hcl])?.contains(expected), "{hcl}");
+        let development = run_binary(&["agent", "-dev", "-hcl", hcl])?;
         assert_eq!(development.status.code(), Some(1), "{hcl}");
-        assert!(said(&development).contains(wanted), "{}", said(&development));
+        assert!(
+            combined_output(&development).contains(expected),
+            "{}",
+            combined_output(&development)
+        );
     }
     Ok(())
 }
 
 #[test]
-fn an_unknown_flag_is_named() -> Result<()> {
-    let output = run(&["agent", "-no-such-flag"])?;
+fn unknown_flag_is_named_in_the_error() -> Result<()> {
+    let output = run_binary(&["agent", "-no-such-flag"])?;
 
     assert_ne!(output.status.code(), Some(0));
-    assert!(said(&output).contains("no-such-flag"), "{}", said(&output));
+    assert!(
+        combined_output(&output).contains("no-such-flag"),
+        "{}",
+        combined_output(&output)
+    );
     Ok(())
 }
 
 #[test]
-fn an_agent_without_a_data_directory_is_refused() -> Result<()> {
-    let output = run(&["agent", "-server", "-bootstrap-expect=1", "-bind", "127.0.0.1"])?;
+fn agent_without_data_dir_is_rejected() -> Result<()> {
+    let output = run_binary(&["agent", "-server", "-bootstrap-expect=1", "-bind", "127.0.0.1"])?;
 
     assert_eq!(output.status.code(), Some(1));
-    assert!(said(&output).contains("data"), "{}", said(&output));
+    assert!(
+        combined_output(&output).contains("data"),
+        "{}",
+        combined_output(&output)
+    );
     Ok(())
 }
 
 #[test]
-fn a_port_in_use_is_named() -> Result<()> {
-    let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
-    let port = taken.local_addr()?.port().to_string();
+fn port_in_use_is_named_in_the_error() -> Result<()> {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let port = listener.local_addr()?.port().to_string();
 
-    assert!(refused(&["-http-port", &port])?.contains(&port));
+    assert!(startup_error(&["-http-port", &port])?.contains(&port));
     Ok(())
 }
 
 #[test]
-fn later_sources_win_and_directories_are_read_in_order() -> Result<()> {
+fn config_dir_is_read_in_order_and_later_files_win() -> Result<()> {
     let dir = tempfile::tempdir()?;
     fs::write(
         dir.path().join("1.json"),
@@ -190,27 +202,27 @@ fn later_sources_win_and_directories_are_read_in_order() -> Result<()> {
     fs::write(dir.path().join("ignored.txt"), "nonsense")?;
 
     let args = vec!["-config-dir".to_owned(), dir.path().display().to_string()];
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         args,
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
-    let this = server.get("/v1/agent/self")?.json()?;
-    assert_eq!(this["Config"]["Datacenter"], serde_json::json!("dc-two"));
+    let info = server.get("/v1/agent/self")?.json()?;
+    assert_eq!(info["Config"]["Datacenter"], serde_json::json!("dc-two"));
     Ok(())
 }
 
 #[test]
-fn definitions_may_be_as_loose_as_consul_reads_them() -> Result<()> {
+fn definitions_are_parsed_as_leniently_as_in_consul() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let text = r#"{
         "check": [{"id": "only-an-id", "ttl": "60s"}],
         "service": {"name": "web", "port": 80.0, "address": "0.0.0.0", "check": [{"ttl": "60s"}],
             "weights": [{"passing": 3}]}}"#;
     fs::write(dir.path().join("web.json"), text)?;
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         args: vec!["-config-dir".to_owned(), dir.path().display().to_string()],
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
     let web = &server.get("/v1/agent/services")?.json()?["web"];
@@ -227,20 +239,20 @@ fn definitions_may_be_as_loose_as_consul_reads_them() -> Result<()> {
 }
 
 #[test]
-fn the_log_is_written_into_a_folder_and_makes_room() -> Result<()> {
+fn log_file_is_written_to_directory_and_rotated() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let folder = format!("{}/", dir.path().display());
+    let log_dir = format!("{}/", dir.path().display());
     let args = [
         "-log-file",
-        &folder,
+        &log_dir,
         "-log-rotate-bytes",
         "150",
         "-log-rotate-max-files",
         "2",
     ];
-    let mut server = Server::with(Options {
+    let mut server = Server::start_with(ServerOptions {
         args: args.map(str::to_owned).to_vec(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
     server.kill()?;
 
@@ -257,12 +269,12 @@ fn the_log_is_written_into_a_folder_and_makes_room() -> Result<()> {
 }
 
 #[test]
-fn keys_with_control_characters_are_reached_where_that_is_allowed() -> Result<()> {
+fn control_characters_in_keys_require_disabling_the_filter() -> Result<()> {
     let strict = Server::start()?;
     assert_eq!(strict.put("/v1/kv/a%01b", "1")?.status, 400);
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         hcl: "disable_http_unprintable_char_filter = true\n".to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
     assert!(server.put("/v1/kv/a%01b", "1")?.is_true());
@@ -274,15 +286,15 @@ fn keys_with_control_characters_are_reached_where_that_is_allowed() -> Result<()
 }
 
 #[test]
-fn flags_may_have_one_dash_or_two() -> Result<()> {
+fn flags_accept_one_or_two_dashes() -> Result<()> {
     let args = vec![
         "--datacenter".to_owned(),
         "dc7".to_owned(),
         "--log-level=info".to_owned(),
     ];
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         args,
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
     assert_eq!(
@@ -293,24 +305,24 @@ fn flags_may_have_one_dash_or_two() -> Result<()> {
 }
 
 #[test]
-fn networks_of_ipv4_alone_are_refused_where_others_could_join_over_ipv6() -> Result<()> {
+fn ipv4_only_allowed_cidrs_are_rejected_with_ipv6_bind_address() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul enforces serf_lan_allowed_cidrs");
     }
     let file = tempfile::Builder::new().suffix(".hcl").tempfile()?;
-    for (bind, more, is_valid) in [
+    for (bind, extra_cidr, is_valid) in [
         ("127.0.0.1", "", true),
         ("::1", "", false),
         ("::1", r#""::/0""#, true),
     ] {
         let keys = format!(
-            r#"server = true data_dir = "d" bind_addr = "{bind}" serf_lan_allowed_cidrs = ["0.0.0.0/0", {more}]"#
+            r#"server = true data_dir = "d" bind_addr = "{bind}" serf_lan_allowed_cidrs = ["0.0.0.0/0", {extra_cidr}]"#
         );
         std::fs::write(&file, &keys)?;
 
-        let ran = lictor_tests::run(&["validate", &file.path().to_string_lossy()])?;
+        let output = lictor_tests::run_binary(&["validate", &file.path().to_string_lossy()])?;
 
-        assert_eq!(ran.status.success(), is_valid, "{keys}: {ran:?}");
+        assert_eq!(output.status.success(), is_valid, "{keys}: {output:?}");
     }
     Ok(())
 }

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Options, Server, until};
+use lictor_tests::{Server, ServerOptions, wait_until};
 
 /// Returns all files under `dir` with their contents, excluding `LOG*` and `LOCK*` files.
-pub(crate) fn files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+pub(crate) fn read_files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut found = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
@@ -32,26 +32,26 @@ pub(crate) fn files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 }
 
 /// Starts a server that must exit with code 1 on this data directory, and returns its log.
-fn refused(data_dir: &Path) -> Result<String> {
-    let mut server = Server::launch(Options {
+fn startup_error(data_dir: &Path) -> Result<String> {
+    let mut server = Server::launch(ServerOptions {
         data_dir: Some(data_dir.to_owned()),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
     let status = server.await_exit()?;
-    let said = server.log();
-    assert_eq!(status.code(), Some(1), "{said}");
-    assert!(!said.contains("panicked"), "{said}");
-    Ok(said)
+    let log = server.log();
+    assert_eq!(status.code(), Some(1), "{log}");
+    assert!(!log.contains("panicked"), "{log}");
+    Ok(log)
 }
 
 /// Returns a temporary directory whose `data` subdirectory holds 200 keys and is not in use.
-pub(crate) fn filled() -> Result<tempfile::TempDir> {
+pub(crate) fn populated_data_dir() -> Result<tempfile::TempDir> {
     let dir = tempfile::tempdir()?;
-    let options = Options {
+    let options = ServerOptions {
         data_dir: Some(dir.path().join("data")),
-        ..Options::default()
+        ..ServerOptions::default()
     };
-    let mut server = Server::with(options)?;
+    let mut server = Server::start_with(options)?;
     for n in 0..200 {
         server.put(&format!("/v1/kv/k/{n}"), "x".repeat(1000))?;
     }
@@ -60,7 +60,7 @@ pub(crate) fn filled() -> Result<tempfile::TempDir> {
 }
 
 /// Returns the paths under `dir`, including `dir`, that have group or other permission bits set.
-fn open_to_others(dir: &Path) -> Result<Vec<PathBuf>> {
+fn accessible_to_others(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     let mut paths = vec![dir.to_owned()];
     while let Some(path) = paths.pop() {
@@ -78,7 +78,7 @@ fn open_to_others(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 #[test]
-fn what_is_stored_is_the_owners_alone() -> Result<()> {
+fn data_files_are_accessible_only_to_the_owner() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul makes most of its files world-readable");
     }
@@ -86,7 +86,7 @@ fn what_is_stored_is_the_owners_alone() -> Result<()> {
     server.put("/v1/kv/k", "v")?;
     let service = r#"{"Name": "web", "Check": {"TTL": "60s"}}"#;
     server.put("/v1/agent/service/register", service)?;
-    let open = open_to_others(server.data_dir())?;
+    let open = accessible_to_others(server.data_dir())?;
     assert!(open.is_empty(), "{open:?}");
 
     // Simulate the permissions that an older build left.
@@ -98,30 +98,32 @@ fn what_is_stored_is_the_owners_alone() -> Result<()> {
     server.relaunch()?;
     server.await_ready()?;
 
-    let open = open_to_others(&data)?;
+    let open = accessible_to_others(&data)?;
     assert!(open.is_empty(), "{open:?}");
     assert_eq!(server.get("/v1/kv/k?raw")?.text(), "v");
     Ok(())
 }
 
 #[test]
-fn sockets_and_files_of_checks_have_the_rights_that_they_are_given() -> Result<()> {
+fn socket_uses_configured_mode_and_script_checks_inherit_umask() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (socket, made) = (dir.path().join("s"), dir.path().join("made"));
+    let (socket, umask_file) = (dir.path().join("s"), dir.path().join("made"));
     let hcl = format!(
         "addresses {{ http = \"127.0.0.1 unix://{}\" }}\nunix_sockets {{ mode = \"0620\" }}\nenable_script_checks = true\n\
          check {{ id = \"c\" name = \"c\" interval = \"1s\" args = [\"/bin/sh\", \"-c\", \"umask > {}\"] }}",
         socket.display(),
-        made.display(),
+        umask_file.display(),
     );
-    let _server = Server::with(Options {
+    let _server = Server::start_with(ServerOptions {
         hcl,
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
     assert_eq!(fs::symlink_metadata(&socket)?.permissions().mode() & 0o777, 0o620);
-    let mask = until("the script check to run", Duration::from_secs(20), || {
-        Ok(fs::read_to_string(&made).ok().filter(|text| !text.is_empty()))
+    let mask = wait_until("the script check to run", Duration::from_secs(20), || {
+        Ok(fs::read_to_string(&umask_file)
+            .ok()
+            .filter(|text| !text.is_empty()))
     })?;
     let own = std::process::Command::new("/bin/sh")
         .args(["-c", "umask"])
@@ -131,24 +133,24 @@ fn sockets_and_files_of_checks_have_the_rights_that_they_are_given() -> Result<(
 }
 
 #[test]
-fn a_directory_in_use_is_refused_and_its_owner_serves_on() -> Result<()> {
+fn data_dir_in_use_is_rejected_and_owner_keeps_serving() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul blocks on the data directory lock instead of exiting");
     }
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
 
-    let said = refused(server.data_dir())?;
+    let log = startup_error(server.data_dir())?;
 
     assert!(
-        said.contains("in use")
-            && said.contains(
+        log.contains("in use")
+            && log.contains(
                 server
                     .data_dir()
                     .to_str()
                     .context("the path is not valid UTF-8")?
             ),
-        "{said}"
+        "{log}"
     );
     assert_eq!(server.get("/v1/kv/k?raw")?.text(), "v");
     assert!(server.put("/v1/kv/k", "w")?.is_true());
@@ -156,61 +158,61 @@ fn a_directory_in_use_is_refused_and_its_owner_serves_on() -> Result<()> {
 }
 
 #[test]
-fn a_file_in_the_directorys_place_is_refused() -> Result<()> {
+fn data_dir_that_is_a_file_is_rejected() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("data");
     fs::write(&file, "not a directory")?;
 
-    let said = refused(&file)?;
+    let log = startup_error(&file)?;
 
     assert!(
-        said.contains(file.to_str().context("the path is not valid UTF-8")?),
-        "{said}"
+        log.contains(file.to_str().context("the path is not valid UTF-8")?),
+        "{log}"
     );
     assert_eq!(fs::read(&file)?, b"not a directory");
     Ok(())
 }
 
 #[test]
-fn a_directory_that_may_not_be_written_is_refused() -> Result<()> {
+fn unwritable_data_dir_is_rejected() -> Result<()> {
     if rustix::process::geteuid().is_root() {
         return crate::skip("file permissions do not apply to root");
     }
-    let dir = filled()?;
+    let dir = populated_data_dir()?;
     let data = dir.path().join("data");
     fs::set_permissions(&data, fs::Permissions::from_mode(0o000))?;
 
-    let said = refused(&data);
+    let log = startup_error(&data);
 
     fs::set_permissions(&data, fs::Permissions::from_mode(0o700))?;
-    assert!(said?.contains(data.to_str().context("the path is not valid UTF-8")?));
+    assert!(log?.contains(data.to_str().context("the path is not valid UTF-8")?));
     Ok(())
 }
 
 #[test]
-fn a_directory_of_another_version_is_refused_and_left_alone() -> Result<()> {
+fn unknown_format_version_is_rejected_without_changes() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul's data directory has no format version");
     }
-    let dir = filled()?;
+    let dir = populated_data_dir()?;
     let data = dir.path().join("data");
     let format = data.join("FORMAT");
     let text = fs::read_to_string(&format)?;
     assert!(text.contains("format=1\n"), "{text}");
     fs::write(&format, text.replace("format=1\n", "format=99\n"))?;
-    let before = files(&data)?;
+    let before = read_files(&data)?;
 
-    let said = refused(&data)?;
+    let log = startup_error(&data)?;
 
     assert!(
-        said.contains("99") && said.contains(data.to_str().context("the path is not valid UTF-8")?),
-        "{said}"
+        log.contains("99") && log.contains(data.to_str().context("the path is not valid UTF-8")?),
+        "{log}"
     );
-    assert_eq!(files(&data)?, before);
+    assert_eq!(read_files(&data)?, before);
     fs::write(&format, text)?;
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         data_dir: Some(data),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
     assert_eq!(
         server.get("/v1/kv/k/0?raw")?.body.len(),
@@ -222,7 +224,7 @@ fn a_directory_of_another_version_is_refused_and_left_alone() -> Result<()> {
 
 /// Adds a column family to the checkpoint, as a newer release might, by appending a record to RocksDB's
 /// manifest.
-fn add_table(state: &Path) -> Result<()> {
+fn add_column_family(state: &Path) -> Result<()> {
     // A full record (type 1), with tags for the comparator (1), log number (2), column family ID (200) and
     // column family name (201).
     let record = b"\x01\x01\x1aleveldb.BytewiseComparator\x02\x00\xc8\x01\x63\xc9\x01\x08tomorrow";
@@ -236,45 +238,45 @@ fn add_table(state: &Path) -> Result<()> {
 }
 
 #[test]
-fn an_older_release_on_a_newer_directory_names_the_release_to_use_and_touches_nothing() -> Result<()> {
+fn data_dir_from_newer_release_is_rejected_with_required_release() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul's data directory has no format version");
     }
-    let dir = filled()?;
+    let dir = populated_data_dir()?;
     let data = dir.path().join("data");
-    add_table(&data.join("state"))?;
+    add_column_family(&data.join("state"))?;
     fs::write(data.join("RELEASE"), "99.1.0\n")?;
-    let before = files(&data)?;
+    let before = read_files(&data)?;
 
-    let said = refused(&data)?;
+    let log = startup_error(&data)?;
 
-    let ours = env!("CARGO_PKG_VERSION");
+    let version = env!("CARGO_PKG_VERSION");
     let advice =
-        format!("written by release 99.1.0; this is release {ours}: use that release or a newer one");
-    ensure!(said.contains(&advice) && !said.contains("damaged"), "{said}");
+        format!("written by release 99.1.0; this is release {version}: use that release or a newer one");
+    ensure!(log.contains(&advice) && !log.contains("damaged"), "{log}");
     // Ignore regular log lines, which start with a timestamp and level.
     ensure!(
-        said.lines().filter(|line| !line.contains("Z [")).count() == 1,
-        "{said}"
+        log.lines().filter(|line| !line.contains("Z [")).count() == 1,
+        "{log}"
     );
     ensure!(
-        files(&data)? == before,
+        read_files(&data)? == before,
         "the server modified the rejected data directory"
     );
     Ok(())
 }
 
 #[test]
-fn a_directory_with_something_else_in_it_is_refused_and_left_alone() -> Result<()> {
+fn directory_with_foreign_files_is_rejected_without_changes() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul accepts a data directory that contains other files");
     }
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("thesis.tex"), "years of work")?;
 
-    let said = refused(dir.path())?;
+    let log = startup_error(dir.path())?;
 
-    assert!(said.contains("thesis.tex"), "{said}");
+    assert!(log.contains("thesis.tex"), "{log}");
     assert_eq!(fs::read_dir(dir.path())?.count(), 1);
     Ok(())
 }
@@ -282,13 +284,13 @@ fn a_directory_with_something_else_in_it_is_refused_and_left_alone() -> Result<(
 /// Garbage after the last synced record is a torn write, not corruption. A power loss must never prevent a
 /// restart.
 #[test]
-fn r7_a_torn_write_at_the_end_of_the_log_is_cut_off() -> Result<()> {
+fn torn_write_at_end_of_log_is_truncated() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul stores its Raft log in a different format");
     }
-    let dir = filled()?;
+    let dir = populated_data_dir()?;
     let data = dir.path().join("data");
-    let mut logs: Vec<PathBuf> = files(&data.join("raft"))?.into_keys().collect();
+    let mut logs: Vec<PathBuf> = read_files(&data.join("raft"))?.into_keys().collect();
     logs.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
     logs.sort();
     let newest = logs.last().context("the Raft log directory has no .log file")?;
@@ -296,9 +298,9 @@ fn r7_a_torn_write_at_the_end_of_the_log_is_cut_off() -> Result<()> {
     bytes.extend((0..777_u16).map(|n| n.wrapping_mul(37).to_le_bytes()[0]));
     fs::write(newest, bytes)?;
 
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         data_dir: Some(data),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
     for n in 0..200 {
@@ -313,7 +315,7 @@ fn r7_a_torn_write_at_the_end_of_the_log_is_cut_off() -> Result<()> {
 }
 
 /// Checks that the server returns all 200 keys with their original values.
-fn serves_all(server: &Server) -> Result<()> {
+fn ensure_all_keys(server: &Server) -> Result<()> {
     for n in 0..200 {
         let value = server.get(&format!("/v1/kv/k/{n}?raw"))?.body;
         ensure!(
@@ -328,63 +330,63 @@ fn serves_all(server: &Server) -> Result<()> {
 ///
 /// A server that does not need the corrupt bytes must serve all keys. Otherwise it must exit with an error
 /// and leave the file unchanged, so that restoring the original bytes recovers all keys.
-fn damage(data: &Path, path: &Path, bytes: &[u8]) -> Result<bool> {
-    let options = Options {
+fn corrupt_and_start(data: &Path, path: &Path, bytes: &[u8]) -> Result<bool> {
+    let options = ServerOptions {
         data_dir: Some(data.to_owned()),
-        ..Options::default()
+        ..ServerOptions::default()
     };
-    let mut damaged = bytes.to_vec();
-    let middle = damaged.len() / 3;
-    damaged[middle..middle + 32]
+    let mut corrupted = bytes.to_vec();
+    let middle = corrupted.len() / 3;
+    corrupted[middle..middle + 32]
         .iter_mut()
         .for_each(|byte| *byte ^= 0x5a);
-    fs::write(path, &damaged)?;
+    fs::write(path, &corrupted)?;
     let mut server = Server::launch(options.clone())?;
     if server.await_ready().is_ok() {
-        serves_all(&server)?;
+        ensure_all_keys(&server)?;
         return Ok(false);
     }
     let status = server.await_exit()?;
-    let said = server.log();
+    let log = server.log();
     ensure!(
-        status.code() == Some(1) && !said.contains("panicked"),
-        "the server exited with {status}: {said}"
+        status.code() == Some(1) && !log.contains("panicked"),
+        "the server exited with {status}: {log}"
     );
     ensure!(
-        said.contains(data.to_str().context("the path is not valid UTF-8")?),
-        "the error does not name the data directory: {said}"
+        log.contains(data.to_str().context("the path is not valid UTF-8")?),
+        "the error does not name the data directory: {log}"
     );
-    let left = fs::read(path).with_context(|| format!("the server removed the corrupt file: {said}"))?;
-    ensure!(left == damaged, "the server modified the corrupt file: {said}");
+    let after = fs::read(path).with_context(|| format!("the server removed the corrupt file: {log}"))?;
+    ensure!(after == corrupted, "the server modified the corrupt file: {log}");
     fs::write(path, bytes)?;
-    serves_all(&Server::with(options)?)?;
+    ensure_all_keys(&Server::start_with(options)?)?;
     Ok(true)
 }
 
 #[test]
-fn damage_is_reported_and_never_served() -> Result<()> {
+fn corruption_is_reported_and_never_served() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul handles corrupt files differently");
     }
-    let dir = filled()?;
+    let dir = populated_data_dir()?;
     let data = dir.path().join("data");
-    let original = files(&data)?;
-    let mut refusals = 0;
-    let mut complaints = Vec::new();
+    let original = read_files(&data)?;
+    let mut detections = 0;
+    let mut failures = Vec::new();
     for (path, bytes) in original.iter().filter(|(_, bytes)| bytes.len() > 64) {
-        match damage(&data, path, bytes) {
-            Ok(refused) => refusals += usize::from(refused),
-            Err(error) => complaints.push(format!("{}: {error:#}", path.display())),
+        match corrupt_and_start(&data, path, bytes) {
+            Ok(rejected) => detections += usize::from(rejected),
+            Err(error) => failures.push(format!("{}: {error:#}", path.display())),
         }
         restore(&data, &original)?;
     }
-    assert!(complaints.is_empty(), "{}", complaints.join("\n"));
-    assert!(refusals > 0, "the server detected no corruption in any file");
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(detections > 0, "the server detected no corruption in any file");
     Ok(())
 }
 
 fn restore(dir: &Path, original: &BTreeMap<PathBuf, Vec<u8>>) -> Result<()> {
-    for path in files(dir)?
+    for path in read_files(dir)?
         .into_keys()
         .filter(|path| !original.contains_key(path))
     {
@@ -397,18 +399,18 @@ fn restore(dir: &Path, original: &BTreeMap<PathBuf, Vec<u8>>) -> Result<()> {
 }
 
 #[test]
-fn a_directory_freed_by_a_kill_is_taken_at_once() -> Result<()> {
+fn data_dir_is_usable_immediately_after_sigkill() -> Result<()> {
     let mut server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
     server.kill()?;
 
-    let options = Options {
+    let options = ServerOptions {
         data_dir: Some(server.data_dir().to_owned()),
-        ..Options::default()
+        ..ServerOptions::default()
     };
-    let next = Server::with(options)?;
+    let next = Server::start_with(options)?;
 
-    until(
+    wait_until(
         "the value to be readable after the restart",
         Duration::from_secs(10),
         || Ok((next.get("/v1/kv/k?raw")?.text() == "v").then_some(())),
@@ -417,18 +419,18 @@ fn a_directory_freed_by_a_kill_is_taken_at_once() -> Result<()> {
 
 /// A log cleanup job might delete the write-ahead log files, because they end in `.log`.
 #[test]
-fn a_directory_whose_log_files_were_removed_is_refused() -> Result<()> {
-    let dir = filled()?;
+fn data_dir_with_deleted_wal_files_is_rejected() -> Result<()> {
+    let dir = populated_data_dir()?;
     let data = dir.path().join("data");
-    for path in files(&data)?
+    for path in read_files(&data)?
         .keys()
         .filter(|path| path.extension().is_some_and(|kind| kind == "log"))
     {
         fs::remove_file(path)?;
     }
 
-    let said = refused(&data)?;
+    let log = startup_error(&data)?;
 
-    assert!(said.contains("are gone, and the newest entries"), "{said}");
+    assert!(log.contains("are gone, and the newest entries"), "{log}");
     Ok(())
 }

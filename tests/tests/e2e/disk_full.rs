@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Client, Options, Server, until};
+use lictor_tests::{Client, Server, ServerOptions, wait_until};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
@@ -48,7 +48,7 @@ impl Drop for SmallDisk {
 }
 
 /// Fills the file system with a file at `path`, leaving `free_bytes` free.
-pub(crate) fn fill(path: &Path, but_for: u64) -> Result<()> {
+pub(crate) fn fill_disk(path: &Path, free_bytes: u64) -> Result<()> {
     let mut file = File::create(path)?;
     let block = vec![0; 1 << 20];
     for size in [block.len(), 4096, 1] {
@@ -60,8 +60,8 @@ pub(crate) fn fill(path: &Path, but_for: u64) -> Result<()> {
             }
         }
     }
-    let all = file.metadata()?.len();
-    file.set_len(all.saturating_sub(but_for))?;
+    let len = file.metadata()?.len();
+    file.set_len(len.saturating_sub(free_bytes))?;
     Ok(())
 }
 
@@ -81,7 +81,7 @@ fn write(client: &mut Client, n: usize) -> Result<bool> {
     Ok(response.is_true())
 }
 
-fn all_there(server: &Server, acknowledged: &BTreeSet<usize>) -> Result<()> {
+fn ensure_all_stored(server: &Server, acknowledged: &BTreeSet<usize>) -> Result<()> {
     for &n in acknowledged {
         let stored = server.get(&format!("/v1/kv/full/{n}?raw&consistent"))?.body;
         ensure!(
@@ -93,16 +93,16 @@ fn all_there(server: &Server, acknowledged: &BTreeSet<usize>) -> Result<()> {
 }
 
 #[test]
-fn a_full_disk_stops_writes_alone_and_only_while_it_is_full() -> Result<()> {
+fn full_disk_fails_only_writes_until_space_is_freed() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul does not survive a full disk");
     }
     let Some(disk) = SmallDisk::mount(DISK_BYTES)? else {
         return crate::skip("mounting a tmpfs requires root");
     };
-    let mut server = Server::with(Options {
+    let mut server = Server::start_with(ServerOptions {
         data_dir: Some(disk.path("data")),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
     let mut client = server.client();
     let mut acknowledged = BTreeSet::new();
@@ -111,15 +111,15 @@ fn a_full_disk_stops_writes_alone_and_only_while_it_is_full() -> Result<()> {
         acknowledged.insert(n);
     }
 
-    fill(&disk.path("ballast"), 0)?;
+    fill_disk(&disk.path("ballast"), 0)?;
     let mut next = 20;
-    until("writes to fail", Duration::from_secs(60), || {
+    wait_until("writes to fail", Duration::from_secs(60), || {
         next += 1;
-        let done = write(&mut client, next)?;
-        if done {
+        let succeeded = write(&mut client, next)?;
+        if succeeded {
             acknowledged.insert(next);
         }
-        Ok((!done).then_some(()))
+        Ok((!succeeded).then_some(()))
     })?;
     for _ in 0..5 {
         next += 1;
@@ -127,34 +127,34 @@ fn a_full_disk_stops_writes_alone_and_only_while_it_is_full() -> Result<()> {
             !write(&mut client, next)?,
             "a write was acknowledged on a full disk"
         );
-        all_there(&server, &acknowledged)?;
+        ensure_all_stored(&server, &acknowledged)?;
     }
 
     fs::remove_file(disk.path("ballast"))?;
-    until("writes to resume", Duration::from_secs(60), || {
+    wait_until("writes to resume", Duration::from_secs(60), || {
         next += 1;
-        let done = write(&mut client, next)?;
-        if done {
+        let succeeded = write(&mut client, next)?;
+        if succeeded {
             acknowledged.insert(next);
         }
-        Ok(done.then_some(()))
+        Ok(succeeded.then_some(()))
     })?;
-    all_there(&server, &acknowledged)?;
+    ensure_all_stored(&server, &acknowledged)?;
     server.crash_and_restart()?;
-    all_there(&server, &acknowledged)
+    ensure_all_stored(&server, &acknowledged)
 }
 
 #[test]
-fn a_server_starts_where_hardly_any_room_is_left() -> Result<()> {
+fn server_starts_on_nearly_full_disk() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul does not survive a full disk");
     }
     let Some(disk) = SmallDisk::mount(DISK_BYTES)? else {
         return crate::skip("mounting a tmpfs requires root");
     };
-    let mut server = Server::with(Options {
+    let mut server = Server::start_with(ServerOptions {
         data_dir: Some(disk.path("data")),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
     let acknowledged = BTreeSet::from([0, 1, 2]);
     for &n in &acknowledged {
@@ -166,13 +166,13 @@ fn a_server_starts_where_hardly_any_room_is_left() -> Result<()> {
 
     server.kill()?;
     // Leave space for little more than RocksDB's manifests.
-    fill(&disk.path("ballast"), 4 << 20)?;
+    fill_disk(&disk.path("ballast"), 4 << 20)?;
     server.relaunch()?;
     server.await_ready()?;
 
-    all_there(&server, &acknowledged)?;
+    ensure_all_stored(&server, &acknowledged)?;
     fs::remove_file(disk.path("ballast"))?;
-    until("writes to resume", Duration::from_secs(60), || {
+    wait_until("writes to resume", Duration::from_secs(60), || {
         Ok(write(&mut server.client(), 3)?.then_some(()))
     })
 }

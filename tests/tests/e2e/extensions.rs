@@ -6,30 +6,30 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Options, Server};
+use lictor_tests::{Server, ServerOptions};
 use serde_json::json;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/extensions.md");
+const EXTENSIONS_DOC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/extensions.md");
 
 /// Extracts the shell examples of a Markdown page, as pairs of script and expected output.
 fn examples(page: &str) -> Result<Vec<(String, String)>> {
     let mut examples = Vec::new();
     for block in page.split("```sh\n").skip(1) {
         let block = block.split("```").next().unwrap_or_default();
-        let (mut script, mut printed) = (String::new(), String::new());
+        let (mut script, mut expected) = (String::new(), String::new());
         for line in block.lines() {
             match line.strip_prefix("# ") {
-                Some(line) => writeln!(printed, "{line}")?,
+                Some(line) => writeln!(expected, "{line}")?,
                 None => writeln!(script, "{line}")?,
             }
         }
-        examples.push((script, printed));
+        examples.push((script, expected));
     }
     Ok(examples)
 }
 
 /// Trims trailing whitespace and replaces every index with `N`, because indexes vary between runs.
-fn normal(text: &str) -> String {
+fn normalize(text: &str) -> String {
     let mut out = String::new();
     let mut digits = String::new();
     for c in text.trim_end().chars().chain(['\n']) {
@@ -53,18 +53,18 @@ fn normal(text: &str) -> String {
 }
 
 #[test]
-fn the_page_s_examples_print_what_it_says() -> Result<()> {
+fn documented_examples_print_documented_output() -> Result<()> {
     let server = Server::start()?;
     // Redirect curl to the test server, so that the commands can run unmodified.
     fs::write(
         server.temp_dir().join(".curlrc"),
-        format!("connect-to = \"localhost:8500:{}\"\n", server.http()),
+        format!("connect-to = \"localhost:8500:{}\"\n", server.http_addr()),
     )?;
-    let page = fs::read_to_string(PAGE)?;
+    let page = fs::read_to_string(EXTENSIONS_DOC)?;
     let examples = examples(&page)?;
     ensure!(examples.len() >= 8, "docs/extensions.md has too few examples");
 
-    for (script, printed) in examples {
+    for (script, expected) in examples {
         // Add a newline to responses that lack one.
         let script_lines: String = script
             .lines()
@@ -76,24 +76,24 @@ fn the_page_s_examples_print_what_it_says() -> Result<()> {
                 }
             })
             .collect();
-        let ran = Command::new("sh")
+        let output = Command::new("sh")
             .args(["-c", &script_lines])
             .env("CURL_HOME", server.temp_dir())
             .output()
             .context("failed to run sh")?;
-        let out = String::from_utf8_lossy(&ran.stdout).into_owned();
-        let error = String::from_utf8_lossy(&ran.stderr).into_owned();
-        assert_eq!(normal(&out), normal(&printed), "{script}{error}");
+        let out = String::from_utf8_lossy(&output.stdout).into_owned();
+        let error = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(normalize(&out), normalize(&expected), "{script}{error}");
     }
     Ok(())
 }
 
 #[test]
-fn nothing_is_added_for_who_does_not_ask() -> Result<()> {
+fn extension_headers_are_absent_unless_requested() -> Result<()> {
     let server = Server::start()?;
     let mut client = server.client();
 
-    let answers = [
+    let responses = [
         client.put("/v1/kv/a", "1")?,
         client.put("/v1/kv/a?cas=0", "2")?,
         client.get("/v1/kv/a")?,
@@ -102,24 +102,24 @@ fn nothing_is_added_for_who_does_not_ask() -> Result<()> {
         client.delete("/v1/kv/a")?,
     ];
 
-    for answer in answers {
+    for response in responses {
         assert!(
-            !answer
+            !response
                 .headers
                 .iter()
                 .any(|(name, _)| name.to_lowercase().contains("lictor")),
             "{:?}",
-            answer.headers
+            response.headers
         );
     }
     Ok(())
 }
 
 #[test]
-fn limits_are_settings_and_named_where_they_refuse() -> Result<()> {
-    let server = Server::with(Options {
+fn limits_are_configurable_and_named_in_errors() -> Result<()> {
+    let server = Server::start_with(ServerOptions {
         hcl: "limits {\n kv_max_value_size = 1000\n txn_max_req_len = 2000\n txn_max_ops = 3\n}\n".to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
     let value = server.put("/v1/kv/a", vec![b'x'; 1001])?;
@@ -146,13 +146,13 @@ fn limits_are_settings_and_named_where_they_refuse() -> Result<()> {
 }
 
 #[test]
-fn an_import_says_how_far_it_came_and_keeps_that() -> Result<()> {
+fn failed_import_reports_and_keeps_its_progress() -> Result<()> {
     let server = Server::start()?;
     let entry = |key: usize| json!({"key": format!("{key:04}"), "flags": key, "value": "dg=="});
     let mut all: Vec<_> = (0..1000).map(entry).collect();
 
-    let done = server.put("/v1/kv/good/?import", json!(all).to_string())?;
-    assert_eq!(done.text(), r#"{"Imported":1000}"#);
+    let response = server.put("/v1/kv/good/?import", json!(all).to_string())?;
+    assert_eq!(response.text(), r#"{"Imported":1000}"#);
     all[300] = json!({"key": "bad", "value": "not base64"});
     let failed = server.put("/v1/kv/part/?import", json!(all).to_string())?;
 
@@ -178,11 +178,11 @@ fn an_import_says_how_far_it_came_and_keeps_that() -> Result<()> {
 }
 
 #[test]
-fn a_recursive_delete_of_many_keys_is_one_small_step() -> Result<()> {
+fn large_recursive_delete_uses_little_memory() -> Result<()> {
     const KEYS: usize = 50_000;
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         dev: true,
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
     let mut body = String::from("[");
     for key in 0..KEYS {
@@ -206,7 +206,7 @@ fn a_recursive_delete_of_many_keys_is_one_small_step() -> Result<()> {
 }
 
 #[test]
-fn a_key_with_a_ttl_goes_by_itself_after_a_restart_too() -> Result<()> {
+fn key_with_ttl_expires_after_restart() -> Result<()> {
     let mut server = Server::start()?;
     assert!(server.put("/v1/kv/brief?ttl=10s", "1")?.is_true());
     assert!(server.put("/v1/kv/kept?ttl=1s", "1")?.is_true());
@@ -223,8 +223,8 @@ fn a_key_with_a_ttl_goes_by_itself_after_a_restart_too() -> Result<()> {
 
     let found = server.get("/v1/kv/brief")?;
     assert_eq!(found.status, 200, "a restart should reset the key's TTL");
-    let gone = server.get(&format!("/v1/kv/brief?index={}&wait=60s", found.index()?))?;
-    assert_eq!(gone.status, 404);
+    let expired = server.get(&format!("/v1/kv/brief?index={}&wait=60s", found.index()?))?;
+    assert_eq!(expired.status, 404);
     assert_eq!(
         server.get("/v1/kv/kept")?.value()?,
         b"2",
@@ -234,22 +234,19 @@ fn a_key_with_a_ttl_goes_by_itself_after_a_restart_too() -> Result<()> {
 }
 
 #[test]
-fn an_exact_session_of_a_second_ends_after_a_second() -> Result<()> {
-    let server = Server::with(Options {
+fn ttl_exact_session_expires_after_its_ttl() -> Result<()> {
+    let server = Server::start_with(ServerOptions {
         hcl: "session_ttl_min = \"1s\"\n".to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
-    let begun = Instant::now();
-    let id = server.session(r#"{"TTL":"1s","TTLExact":true}"#)?;
-    let shown = server.get(&format!("/v1/session/info/{id}"))?;
-    assert_eq!(shown.entry()?["TTLExact"], json!(true));
+    let start = Instant::now();
+    let id = server.create_session(r#"{"TTL":"1s","TTLExact":true}"#)?;
+    let info = server.get(&format!("/v1/session/info/{id}"))?;
+    assert_eq!(info.entry()?["TTLExact"], json!(true));
 
-    let gone = server.get(&format!(
-        "/v1/session/info/{id}?index={}&wait=60s",
-        shown.index()?
-    ))?;
+    let expired = server.get(&format!("/v1/session/info/{id}?index={}&wait=60s", info.index()?))?;
 
-    assert_eq!(gone.text(), "[]");
-    assert!(begun.elapsed() >= Duration::from_secs(1));
+    assert_eq!(expired.text(), "[]");
+    assert!(start.elapsed() >= Duration::from_secs(1));
     Ok(())
 }

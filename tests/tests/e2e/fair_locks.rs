@@ -7,38 +7,38 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Options, Response, Server, is_consul, until};
+use lictor_tests::{Response, Server, ServerOptions, is_consul, wait_until};
 use serde_json::{Value, json};
 
 use crate::skip;
 
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const FORM: (&str, &str) = ("Content-Type", "application/x-www-form-urlencoded");
 
 /// Runs a test on a new server. Skips it for Consul, which has no fair locks.
-fn trial(test: impl FnOnce(&mut Server) -> Result<()>) -> Result<()> {
+fn with_server(test: impl FnOnce(&mut Server) -> Result<()>) -> Result<()> {
     if is_consul()? {
         return skip("Consul has no fair locks");
     }
-    let options = Options {
+    let options = ServerOptions {
         hcl: "limits { http_max_conns_per_client = 5000 }".to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     };
-    test(&mut Server::with(options)?)
+    test(&mut Server::start_with(options)?)
 }
 
 /// Sends a request under `/mod/v2/` with a form body, like `curl -X METHOD URL -d FORM`.
-fn ask(server: &Server, method: &str, path: &str, form: &str) -> Result<Response> {
+fn mod_request(server: &Server, method: &str, path: &str, form: &str) -> Result<Response> {
     let mut client = server.client().with_timeout(Duration::from_secs(120));
-    client.call(method, &format!("/mod/v2/{path}"), &[FORM], form.as_bytes())
+    client.request(method, &format!("/mod/v2/{path}"), &[FORM], form.as_bytes())
 }
 
 fn acquire(server: &Server, path: &str, form: &str) -> Result<Response> {
-    ask(server, "POST", &format!("lock/{path}"), form)
+    mod_request(server, "POST", &format!("lock/{path}"), form)
 }
 
 /// Returns the lock index from a successful acquire response.
-fn granted(response: &Response) -> Result<u64> {
+fn granted_index(response: &Response) -> Result<u64> {
     ensure!(response.status == 200, "{} {}", response.status, response.text());
     let index = response
         .text()
@@ -49,30 +49,30 @@ fn granted(response: &Response) -> Result<u64> {
 }
 
 /// A blocking request that runs on a background thread.
-struct Waiting(JoinHandle<Result<Response>>);
+struct PendingRequest(JoinHandle<Result<Response>>);
 
-impl Waiting {
-    fn ask(server: &Server, method: &'static str, path: &str, form: &str) -> Self {
+impl PendingRequest {
+    fn spawn(server: &Server, method: &'static str, path: &str, form: &str) -> Self {
         let mut client = server.client().with_timeout(Duration::from_secs(300));
         let (path, form) = (format!("/mod/v2/{path}"), form.to_owned());
         Self(thread::spawn(move || {
-            client.call(method, &path, &[FORM], form.as_bytes())
+            client.request(method, &path, &[FORM], form.as_bytes())
         }))
     }
 
     /// Sends an acquire request, and returns once the server lists it as a waiter.
-    fn in_line(server: &Server, path: &str, form: &str) -> Result<Self> {
-        let before = waiting(server)?;
-        let waits = Self::ask(server, "POST", &format!("lock/{path}"), form);
-        await_waiting(server, before + 1)?;
-        Ok(waits)
+    fn enqueue(server: &Server, path: &str, form: &str) -> Result<Self> {
+        let before = waiter_count(server)?;
+        let pending = Self::spawn(server, "POST", &format!("lock/{path}"), form);
+        await_waiter_count(server, before + 1)?;
+        Ok(pending)
     }
 
-    fn answer(self) -> Result<Response> {
+    fn join(self) -> Result<Response> {
         self.0.join().map_err(|_| anyhow!("the client thread panicked"))?
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 }
@@ -86,24 +86,24 @@ fn entries(server: &Server) -> Result<Vec<Value>> {
 }
 
 /// Returns the number of waiters across all fair locks.
-fn waiting(server: &Server) -> Result<usize> {
+fn waiter_count(server: &Server) -> Result<usize> {
     let entries = entries(server)?;
     Ok(entries.iter().filter(|entry| entry["Holds"] == false).count())
 }
 
-fn await_waiting(server: &Server, count: usize) -> Result<()> {
-    until(&format!("the number of waiters to be {count}"), SOON, || {
-        Ok((waiting(server)? == count).then_some(()))
+fn await_waiter_count(server: &Server, count: usize) -> Result<()> {
+    wait_until(&format!("the number of waiters to be {count}"), TIMEOUT, || {
+        Ok((waiter_count(server)? == count).then_some(()))
     })
 }
 
 fn holder(server: &Server, name: &str) -> Result<String> {
-    let response = ask(server, "GET", &format!("lock/{name}"), "")?;
+    let response = mod_request(server, "GET", &format!("lock/{name}"), "")?;
     ensure!(response.status == 200, "{} {}", response.status, response.text());
     Ok(response.text())
 }
 
-fn is_error(response: &Response, status: u16, code: u64, cause: &str) -> Result<()> {
+fn ensure_etcd_error(response: &Response, status: u16, code: u64, cause: &str) -> Result<()> {
     let error = response.json()?;
     ensure!(
         response.status == status && error["errorCode"] == code && error["cause"] == cause,
@@ -121,23 +121,23 @@ fn is_error(response: &Response, status: u16, code: u64, cause: &str) -> Result<
 }
 
 #[test]
-fn a_lock_is_taken_shown_renewed_and_released_by_its_index() -> Result<()> {
-    trial(|server| {
-        let taken = acquire(server, "customer1?ttl=60", "")?;
-        let index = granted(&taken)?;
-        assert_eq!(taken.header("Content-Type"), Some("text/plain; charset=utf-8"));
+fn lock_is_acquired_read_renewed_and_released_by_index() -> Result<()> {
+    with_server(|server| {
+        let acquired = acquire(server, "customer1?ttl=60", "")?;
+        let index = granted_index(&acquired)?;
+        assert_eq!(acquired.header("Content-Type"), Some("text/plain; charset=utf-8"));
 
         assert_eq!(holder(server, "customer1")?, "-");
         assert_eq!(holder(server, "customer1?field=value")?, "-");
         assert_eq!(holder(server, "customer1?field=index")?, index.to_string());
-        let renewed = ask(server, "PUT", "lock/customer1?ttl=60", &format!("index={index}"))?;
+        let renewed = mod_request(server, "PUT", "lock/customer1?ttl=60", &format!("index={index}"))?;
         assert_eq!((renewed.status, renewed.text().as_str()), (200, ""));
         assert_eq!(
             holder(server, "customer1")?,
             "-",
             "a renewal should keep the value"
         );
-        let released = ask(server, "DELETE", &format!("lock/customer1?index={index}"), "")?;
+        let released = mod_request(server, "DELETE", &format!("lock/customer1?index={index}"), "")?;
         assert_eq!((released.status, released.text().as_str()), (200, ""));
 
         assert_eq!(holder(server, "customer1")?, "");
@@ -147,12 +147,15 @@ fn a_lock_is_taken_shown_renewed_and_released_by_its_index() -> Result<()> {
 }
 
 #[test]
-fn a_lock_is_taken_shown_renewed_and_released_by_its_value() -> Result<()> {
-    trial(|server| {
-        let first = granted(&acquire(server, "l?ttl=60", "value=bar")?)?;
+fn lock_is_acquired_read_renewed_and_released_by_value() -> Result<()> {
+    with_server(|server| {
+        let first = granted_index(&acquire(server, "l?ttl=60", "value=bar")?)?;
         assert_eq!(holder(server, "l")?, "bar");
-        assert_eq!(ask(server, "PUT", "lock/l?ttl=60", "value=bar")?.status, 200);
-        let renamed = ask(
+        assert_eq!(
+            mod_request(server, "PUT", "lock/l?ttl=60", "value=bar")?.status,
+            200
+        );
+        let renamed = mod_request(
             server,
             "PUT",
             "lock/l?ttl=60",
@@ -160,9 +163,9 @@ fn a_lock_is_taken_shown_renewed_and_released_by_its_value() -> Result<()> {
         )?;
         assert_eq!(renamed.status, 200);
         assert_eq!(holder(server, "l")?, "baz");
-        assert_eq!(ask(server, "DELETE", "lock/l?value=baz", "")?.status, 200);
+        assert_eq!(mod_request(server, "DELETE", "lock/l?value=baz", "")?.status, 200);
 
-        let second = granted(&acquire(server, "l?ttl=60", "value=bar")?)?;
+        let second = granted_index(&acquire(server, "l?ttl=60", "value=bar")?)?;
 
         assert!(
             second > first,
@@ -173,8 +176,8 @@ fn a_lock_is_taken_shown_renewed_and_released_by_its_value() -> Result<()> {
 }
 
 #[test]
-fn parameters_stand_in_the_query_or_in_a_form_which_goes_first() -> Result<()> {
-    trial(|server| {
+fn form_parameters_take_precedence_over_query() -> Result<()> {
+    with_server(|server| {
         for (query, form, value) in [
             ("?ttl=60&value=q", "value=f", "f"),
             ("", "ttl=60&value=f&timeout=2", "f"),
@@ -182,43 +185,43 @@ fn parameters_stand_in_the_query_or_in_a_form_which_goes_first() -> Result<()> {
             ("?ttl=60&value=q+%26%2F", "unknown=1", "q &/"),
             ("?ttl=60&Value=q", "", "-"),
         ] {
-            let index = granted(&acquire(server, &format!("l{query}"), form)?)?;
+            let index = granted_index(&acquire(server, &format!("l{query}"), form)?)?;
             assert_eq!(holder(server, "l")?, value, "{query} {form}");
-            ask(server, "DELETE", &format!("lock/l?index={index}"), "")?;
+            mod_request(server, "DELETE", &format!("lock/l?index={index}"), "")?;
         }
         let mut client = server.client();
         let json = ("Content-Type", "application/json");
-        let index = granted(&client.call("POST", "/mod/v2/lock/l?ttl=60", &[json], b"value=no")?)?;
+        let index = granted_index(&client.request("POST", "/mod/v2/lock/l?ttl=60", &[json], b"value=no")?)?;
         assert_eq!(
             holder(server, "l")?,
             "-",
             "a body that is not a form should be ignored"
         );
-        ask(server, "DELETE", &format!("lock/l?index={index}"), "")?;
+        mod_request(server, "DELETE", &format!("lock/l?index={index}"), "")?;
         let multipart = ("Content-Type", "multipart/form-data; boundary=xyz");
         let body = "--xyz\r\nContent-Disposition: form-data; name=\"value\"\r\n\r\nparts\r\n--xyz--\r\n";
-        granted(&client.call("POST", "/mod/v2/lock/l?ttl=60", &[multipart], body.as_bytes())?)?;
+        granted_index(&client.request("POST", "/mod/v2/lock/l?ttl=60", &[multipart], body.as_bytes())?)?;
         assert_eq!(holder(server, "l")?, "parts");
         Ok(())
     })
 }
 
 #[test]
-fn locks_pass_on_in_the_order_of_arrival_one_at_a_time() -> Result<()> {
-    trial(|server| {
-        let mut held = granted(&acquire(server, "l?ttl=60", "")?)?;
-        let mut line = Vec::new();
+fn lock_is_granted_in_fifo_order_to_one_waiter_at_a_time() -> Result<()> {
+    with_server(|server| {
+        let mut held = granted_index(&acquire(server, "l?ttl=60", "")?)?;
+        let mut waiters = Vec::new();
         for _ in 0..6 {
-            line.push(Waiting::in_line(server, "l?ttl=60", "")?);
+            waiters.push(PendingRequest::enqueue(server, "l?ttl=60", "")?);
         }
 
-        for next in 0..line.len() {
+        for next in 0..waiters.len() {
             assert!(
-                line.iter().all(|waits| !waits.is_over()),
+                waiters.iter().all(|pending| !pending.is_finished()),
                 "no waiter should be granted the lock while it is held"
             );
-            ask(server, "DELETE", &format!("lock/l?index={held}"), "")?;
-            let index = granted(&line.remove(0).answer()?)?;
+            mod_request(server, "DELETE", &format!("lock/l?index={held}"), "")?;
+            let index = granted_index(&waiters.remove(0).join()?)?;
             assert!(
                 index > held,
                 "lock index {index} should be above the previous index {held}"
@@ -229,7 +232,7 @@ fn locks_pass_on_in_the_order_of_arrival_one_at_a_time() -> Result<()> {
                 "wrong lock holder in round {next}"
             );
             held = index;
-            if line.is_empty() {
+            if waiters.is_empty() {
                 break;
             }
         }
@@ -240,10 +243,10 @@ fn locks_pass_on_in_the_order_of_arrival_one_at_a_time() -> Result<()> {
 /// The applied index shows how many log entries the release wrote, and the readable sockets show how many
 /// waiters it woke.
 #[test]
-fn a_thousand_wait_and_a_release_wakes_one_for_one_log_entry() -> Result<()> {
+fn release_wakes_one_of_thousand_waiters_with_one_log_entry() -> Result<()> {
     const CLIENTS: usize = 1000;
-    trial(|server| {
-        let held = granted(&acquire(server, "l?ttl=60", "")?)?;
+    with_server(|server| {
+        let held = granted_index(&acquire(server, "l?ttl=60", "")?)?;
         let mut streams = Vec::with_capacity(CLIENTS);
         for _ in 0..CLIENTS {
             let mut stream = server.client().connect()?;
@@ -251,7 +254,7 @@ fn a_thousand_wait_and_a_release_wakes_one_for_one_log_entry() -> Result<()> {
                 .write_all(b"POST /mod/v2/lock/l?ttl=600 HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")?;
             streams.push(stream);
         }
-        await_waiting(server, CLIENTS)?;
+        await_waiter_count(server, CLIENTS)?;
         let mut order: Vec<u64> = entries(server)?
             .iter()
             .filter_map(|e| e["Index"].as_u64())
@@ -260,7 +263,7 @@ fn a_thousand_wait_and_a_release_wakes_one_for_one_log_entry() -> Result<()> {
         order.remove(0);
 
         let before = server.get("/v1/agent/self")?.json()?["Stats"]["raft"]["applied_index"].clone();
-        ask(server, "DELETE", &format!("lock/l?index={held}"), "")?;
+        mod_request(server, "DELETE", &format!("lock/l?index={held}"), "")?;
         assert_eq!(holder(server, "l?field=index")?, order[0].to_string());
         let after = server.get("/v1/agent/self")?.json()?["Stats"]["raft"]["applied_index"].clone();
         let number = |value: &Value| value.as_str().and_then(|text| text.parse::<u64>().ok());
@@ -268,16 +271,21 @@ fn a_thousand_wait_and_a_release_wakes_one_for_one_log_entry() -> Result<()> {
             number(&after).context("the response has no applied_index field")?,
             number(&before).context("the response has no applied_index field")? + 1
         );
-        assert_eq!(waiting(server)?, CLIENTS - 1);
+        assert_eq!(waiter_count(server)?, CLIENTS - 1);
         // Exactly one connection has a response to read.
-        let answered = |stream: &std::net::TcpStream| -> Result<bool> {
+        let has_response = |stream: &std::net::TcpStream| -> Result<bool> {
             stream.set_nonblocking(true)?;
             let peeked = stream.peek(&mut [0; 1]);
             stream.set_nonblocking(false)?;
             Ok(peeked.is_ok())
         };
-        let count = || streams.iter().filter(|s| answered(s).unwrap_or(false)).count();
-        until("the next waiter to receive a response", SOON, || {
+        let count = || {
+            streams
+                .iter()
+                .filter(|s| has_response(s).unwrap_or(false))
+                .count()
+        };
+        wait_until("the next waiter to receive a response", TIMEOUT, || {
             Ok((count() > 0).then_some(()))
         })?;
         assert_eq!(count(), 1);
@@ -286,48 +294,51 @@ fn a_thousand_wait_and_a_release_wakes_one_for_one_log_entry() -> Result<()> {
 }
 
 #[test]
-fn one_value_has_one_place_and_all_that_wait_with_it_are_told() -> Result<()> {
-    trial(|server| {
-        granted(&acquire(server, "l?ttl=60", "value=holder")?)?;
-        let twin = Waiting::in_line(server, "l?ttl=60", "value=twin")?;
-        let behind = Waiting::in_line(server, "l?ttl=60", "value=behind")?;
+fn requests_with_same_value_share_one_waiter() -> Result<()> {
+    with_server(|server| {
+        granted_index(&acquire(server, "l?ttl=60", "value=holder")?)?;
+        let shared = PendingRequest::enqueue(server, "l?ttl=60", "value=twin")?;
+        let behind = PendingRequest::enqueue(server, "l?ttl=60", "value=behind")?;
         let before = server.open_connections()?;
-        let late_twin = Waiting::ask(server, "POST", "lock/l?ttl=60", "value=twin");
+        let shared_late = PendingRequest::spawn(server, "POST", "lock/l?ttl=60", "value=twin");
         server.await_open_connections(before + 1)?;
-        let refused = acquire(server, "l?ttl=60&timeout=0", "value=twin")?;
+        let rejected = acquire(server, "l?ttl=60&timeout=0", "value=twin")?;
         assert_eq!(
-            (refused.status, refused.text().as_str()),
+            (rejected.status, rejected.text().as_str()),
             (500, "failed to acquire lock\n")
         );
         assert_eq!(
-            waiting(server)?,
+            waiter_count(server)?,
             2,
             "a failed try-acquire should not remove the shared waiter"
         );
 
-        ask(server, "DELETE", "lock/l?value=holder", "")?;
-        let (one, other) = (granted(&twin.answer()?)?, granted(&late_twin.answer()?)?);
+        mod_request(server, "DELETE", "lock/l?value=holder", "")?;
+        let (first, other) = (
+            granted_index(&shared.join()?)?,
+            granted_index(&shared_late.join()?)?,
+        );
 
-        assert_eq!(one, other);
-        assert!(!behind.is_over());
-        ask(server, "DELETE", "lock/l?value=twin", "")?;
-        assert!(granted(&behind.answer()?)? > one);
+        assert_eq!(first, other);
+        assert!(!behind.is_finished());
+        mod_request(server, "DELETE", "lock/l?value=twin", "")?;
+        assert!(granted_index(&behind.join()?)? > first);
         Ok(())
     })
 }
 
 #[test]
-fn the_holders_value_renews_at_once_and_a_dash_is_a_value_of_its_own() -> Result<()> {
-    trial(|server| {
-        let index = granted(&acquire(server, "l?ttl=60", "value=me")?)?;
+fn holder_value_renews_immediately_and_dash_is_a_distinct_value() -> Result<()> {
+    with_server(|server| {
+        let index = granted_index(&acquire(server, "l?ttl=60", "value=me")?)?;
         for timeout in ["", "&timeout=0", "&timeout=5"] {
             assert_eq!(
-                granted(&acquire(server, &format!("l?ttl=60{timeout}"), "value=me")?)?,
+                granted_index(&acquire(server, &format!("l?ttl=60{timeout}"), "value=me")?)?,
                 index
             );
         }
 
-        granted(&acquire(server, "anonymous?ttl=60", "")?)?;
+        granted_index(&acquire(server, "anonymous?ttl=60", "")?)?;
         let dash = acquire(server, "anonymous?ttl=60&timeout=0", "value=-")?;
         assert_eq!(
             dash.status,
@@ -340,39 +351,39 @@ fn the_holders_value_renews_at_once_and_a_dash_is_a_value_of_its_own() -> Result
 }
 
 #[test]
-fn whoever_does_not_want_to_wait_is_told_at_once_and_leaves_nothing_behind() -> Result<()> {
-    trial(|server| {
-        let index = granted(&acquire(server, "l?ttl=60&timeout=0", "value=first")?)?;
+fn zero_timeout_fails_immediately_and_leaves_no_waiter() -> Result<()> {
+    with_server(|server| {
+        let index = granted_index(&acquire(server, "l?ttl=60&timeout=0", "value=first")?)?;
 
-        let refused = acquire(server, "l?ttl=60&timeout=0", "value=second")?;
+        let rejected = acquire(server, "l?ttl=60&timeout=0", "value=second")?;
         assert_eq!(
-            (refused.status, refused.text().as_str()),
+            (rejected.status, rejected.text().as_str()),
             (500, "failed to acquire lock\n")
         );
-        assert_eq!(refused.header("Content-Type"), Some("text/plain; charset=utf-8"));
+        assert_eq!(rejected.header("Content-Type"), Some("text/plain; charset=utf-8"));
 
         assert_eq!(entries(server)?.len(), 1);
-        ask(server, "DELETE", &format!("lock/l?index={index}"), "")?;
+        mod_request(server, "DELETE", &format!("lock/l?index={index}"), "")?;
         assert_eq!(holder(server, "l")?, "");
         Ok(())
     })
 }
 
 #[test]
-fn a_timeout_ends_the_wait_and_the_place_is_gone_when_the_client_hears_of_it() -> Result<()> {
-    trial(|server| {
-        granted(&acquire(server, "l?ttl=60", "value=holder")?)?;
+fn timed_out_waiter_is_removed_before_the_response() -> Result<()> {
+    with_server(|server| {
+        granted_index(&acquire(server, "l?ttl=60", "value=holder")?)?;
         let last = {
-            let middle = Waiting::ask(server, "POST", "lock/l?ttl=60&timeout=5", "value=middle");
-            await_waiting(server, 1)?;
-            let last = Waiting::in_line(server, "l?ttl=60", "value=last")?;
-            let begun = Instant::now();
-            let closed = middle.answer()?;
+            let middle = PendingRequest::spawn(server, "POST", "lock/l?ttl=60&timeout=5", "value=middle");
+            await_waiter_count(server, 1)?;
+            let last = PendingRequest::enqueue(server, "l?ttl=60", "value=last")?;
+            let start = Instant::now();
+            let closed = middle.join()?;
             assert_eq!(
                 (closed.status, closed.text().as_str()),
                 (500, "lock watch closed\n")
             );
-            assert!(begun.elapsed() < SOON);
+            assert!(start.elapsed() < TIMEOUT);
             last
         };
         let values: Vec<_> = entries(server)?
@@ -381,21 +392,21 @@ fn a_timeout_ends_the_wait_and_the_place_is_gone_when_the_client_hears_of_it() -
             .collect();
         assert_eq!(values, [json!("holder"), json!("last")]);
         assert!(
-            !last.is_over(),
+            !last.is_finished(),
             "removing a waiter should not grant the lock to the next one"
         );
 
-        ask(server, "DELETE", "lock/l?value=holder", "")?;
+        mod_request(server, "DELETE", "lock/l?value=holder", "")?;
 
-        granted(&last.answer()?)?;
+        granted_index(&last.join()?)?;
         Ok(())
     })
 }
 
 #[test]
-fn a_client_that_goes_away_leaves_the_line() -> Result<()> {
-    trial(|server| {
-        granted(&acquire(server, "l?ttl=60", "value=holder")?)?;
+fn waiter_is_removed_when_client_disconnects() -> Result<()> {
+    with_server(|server| {
+        granted_index(&acquire(server, "l?ttl=60", "value=holder")?)?;
         for form in ["value=gone", ""] {
             let mut stream = server.client().connect()?;
             let head = format!(
@@ -404,91 +415,94 @@ fn a_client_that_goes_away_leaves_the_line() -> Result<()> {
                 form.len()
             );
             stream.write_all(head.as_bytes())?;
-            await_waiting(server, 1)?;
+            await_waiter_count(server, 1)?;
             drop(stream);
-            await_waiting(server, 0)?;
+            await_waiter_count(server, 0)?;
         }
 
-        let next = Waiting::in_line(server, "l?ttl=60", "value=next")?;
-        ask(server, "DELETE", "lock/l?value=holder", "")?;
+        let next = PendingRequest::enqueue(server, "l?ttl=60", "value=next")?;
+        mod_request(server, "DELETE", "lock/l?value=holder", "")?;
 
-        granted(&next.answer()?)?;
+        granted_index(&next.join()?)?;
         assert_eq!(holder(server, "l")?, "next");
         Ok(())
     })
 }
 
 #[test]
-fn a_place_shared_by_two_is_kept_when_one_of_them_goes() -> Result<()> {
-    trial(|server| {
-        granted(&acquire(server, "l?ttl=60", "value=holder")?)?;
-        let stays = Waiting::in_line(server, "l?ttl=60", "value=twin")?;
-        let goes = acquire(server, "l?ttl=60&timeout=1", "value=twin")?;
-        assert_eq!((goes.status, goes.text().as_str()), (500, "lock watch closed\n"));
-        assert_eq!(waiting(server)?, 1);
+fn shared_waiter_is_kept_when_one_request_times_out() -> Result<()> {
+    with_server(|server| {
+        granted_index(&acquire(server, "l?ttl=60", "value=holder")?)?;
+        let remaining = PendingRequest::enqueue(server, "l?ttl=60", "value=twin")?;
+        let timed_out = acquire(server, "l?ttl=60&timeout=1", "value=twin")?;
+        assert_eq!(
+            (timed_out.status, timed_out.text().as_str()),
+            (500, "lock watch closed\n")
+        );
+        assert_eq!(waiter_count(server)?, 1);
 
-        ask(server, "DELETE", "lock/l?value=holder", "")?;
+        mod_request(server, "DELETE", "lock/l?value=holder", "")?;
 
-        granted(&stays.answer()?)?;
+        granted_index(&remaining.join()?)?;
         Ok(())
     })
 }
 
 #[test]
-fn a_lock_lapses_after_its_ttl_and_the_next_has_its_own_in_full() -> Result<()> {
-    trial(|server| {
-        let begun = Instant::now();
-        let first = granted(&acquire(server, "l?ttl=5", "value=a")?)?;
-        let next = Waiting::in_line(server, "l?ttl=3", "value=b")?;
-        granted(&next.answer()?)?;
-        let taken_over = begun.elapsed();
-        assert!(taken_over >= Duration::from_secs(5), "{taken_over:?}");
-        is_error(
-            &ask(server, "PUT", "lock/l?ttl=5", &format!("index={first}"))?,
+fn lock_expires_after_ttl_and_next_holder_gets_full_ttl() -> Result<()> {
+    with_server(|server| {
+        let start = Instant::now();
+        let first = granted_index(&acquire(server, "l?ttl=5", "value=a")?)?;
+        let next = PendingRequest::enqueue(server, "l?ttl=3", "value=b")?;
+        granted_index(&next.join()?)?;
+        let handover_time = start.elapsed();
+        assert!(handover_time >= Duration::from_secs(5), "{handover_time:?}");
+        ensure_etcd_error(
+            &mod_request(server, "PUT", "lock/l?ttl=5", &format!("index={first}"))?,
             404,
             100,
             "/mod/v2/lock/l",
         )?;
 
-        until("the second holder's lock to expire", SOON, || {
+        wait_until("the second holder's lock to expire", TIMEOUT, || {
             Ok(holder(server, "l")?.is_empty().then_some(()))
         })?;
 
-        let both = begun.elapsed();
-        assert!(both >= Duration::from_secs(8), "{both:?}");
+        let total_time = start.elapsed();
+        assert!(total_time >= Duration::from_secs(8), "{total_time:?}");
         Ok(())
     })
 }
 
 /// etcd's implementation passed the lock on at any event on the preceding entry, including a renewal.
 #[test]
-fn renewals_keep_the_lock_and_let_nobody_in() -> Result<()> {
-    trial(|server| {
-        granted(&acquire(server, "l?ttl=2", "value=a")?)?;
-        let next = Waiting::in_line(server, "l?ttl=60", "value=b")?;
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_secs(5) {
-            let renewed = ask(server, "PUT", "lock/l?ttl=2", "value=a")?;
+fn renewal_does_not_grant_lock_to_next_waiter() -> Result<()> {
+    with_server(|server| {
+        granted_index(&acquire(server, "l?ttl=2", "value=a")?)?;
+        let next = PendingRequest::enqueue(server, "l?ttl=60", "value=b")?;
+        let start = Instant::now();
+        while start.elapsed() < Duration::from_secs(5) {
+            let renewed = mod_request(server, "PUT", "lock/l?ttl=2", "value=a")?;
             ensure!(renewed.status == 200, "{} {}", renewed.status, renewed.text());
             ensure!(
-                !next.is_over() && holder(server, "l")? == "a",
+                !next.is_finished() && holder(server, "l")? == "a",
                 "a renewal granted the lock to the next waiter"
             );
             thread::sleep(Duration::from_millis(200));
         }
 
-        granted(&next.answer()?)?;
+        granted_index(&next.join()?)?;
         Ok(())
     })
 }
 
 /// etcd's implementation refreshed the directory instead of the entry, and turned a 1 s TTL into a busy loop.
 #[test]
-fn a_wait_may_last_longer_than_its_ttl_and_costs_nothing() -> Result<()> {
-    trial(|server| {
-        granted(&acquire(server, "l?ttl=60", "value=a")?)?;
-        let next = Waiting::in_line(server, "l?ttl=1", "value=b")?;
-        let forever = Waiting::in_line(server, "l?ttl=0", "value=c")?;
+fn waiter_outlives_its_ttl_without_log_writes() -> Result<()> {
+    with_server(|server| {
+        granted_index(&acquire(server, "l?ttl=60", "value=a")?)?;
+        let next = PendingRequest::enqueue(server, "l?ttl=1", "value=b")?;
+        let forever = PendingRequest::enqueue(server, "l?ttl=0", "value=c")?;
         let index = server.get("/v1/fair-locks")?.index()?;
         let changed = server.get(&format!("/v1/fair-locks?index={index}&wait=4s"))?;
         assert_eq!(
@@ -496,68 +510,86 @@ fn a_wait_may_last_longer_than_its_ttl_and_costs_nothing() -> Result<()> {
             index,
             "keeping waiters alive should not change the fair lock index"
         );
-        assert!(!next.is_over());
+        assert!(!next.is_finished());
 
-        ask(server, "DELETE", "lock/l?value=a", "")?;
-        granted(&next.answer()?)?;
+        mod_request(server, "DELETE", "lock/l?value=a", "")?;
+        granted_index(&next.join()?)?;
 
-        granted(&forever.answer()?)?;
+        granted_index(&forever.join()?)?;
         assert_eq!(holder(server, "l")?, "c");
         Ok(())
     })
 }
 
 #[test]
-fn an_entry_in_line_is_renewed_and_taken_out_like_the_holder() -> Result<()> {
-    trial(|server| {
-        granted(&acquire(server, "l?ttl=60", "value=a")?)?;
-        let next = Waiting::in_line(server, "l?ttl=60", "value=b")?;
-        let last = Waiting::in_line(server, "l?ttl=60", "value=c")?;
-        assert_eq!(ask(server, "PUT", "lock/l?ttl=60", "value=b")?.status, 200);
-        assert!(!next.is_over());
+fn waiter_can_be_renewed_and_removed_like_the_holder() -> Result<()> {
+    with_server(|server| {
+        granted_index(&acquire(server, "l?ttl=60", "value=a")?)?;
+        let next = PendingRequest::enqueue(server, "l?ttl=60", "value=b")?;
+        let last = PendingRequest::enqueue(server, "l?ttl=60", "value=c")?;
+        assert_eq!(
+            mod_request(server, "PUT", "lock/l?ttl=60", "value=b")?.status,
+            200
+        );
+        assert!(!next.is_finished());
 
-        assert_eq!(ask(server, "DELETE", "lock/l?value=b", "")?.status, 200);
-        let closed = next.answer()?;
+        assert_eq!(mod_request(server, "DELETE", "lock/l?value=b", "")?.status, 200);
+        let closed = next.join()?;
         assert_eq!(
             (closed.status, closed.text().as_str()),
             (500, "lock watch closed\n")
         );
 
         assert!(
-            !last.is_over() && holder(server, "l")? == "a",
+            !last.is_finished() && holder(server, "l")? == "a",
             "removing a waiter granted the lock to another one"
         );
-        ask(server, "DELETE", "lock/l?value=a", "")?;
-        granted(&last.answer()?)?;
+        mod_request(server, "DELETE", "lock/l?value=a", "")?;
+        granted_index(&last.join()?)?;
         Ok(())
     })
 }
 
 #[test]
-fn mistakes_are_told_in_etcds_codes() -> Result<()> {
-    trial(|server| {
+fn invalid_requests_return_etcd_error_codes() -> Result<()> {
+    with_server(|server| {
         for ttl in ["", "?ttl=abc", "?ttl=60s", "?ttl=1.5", "?ttl=", "?ttl=-1"] {
-            is_error(&acquire(server, &format!("l{ttl}"), "")?, 400, 202, "Acquire")?;
-            is_error(
-                &ask(server, "PUT", &format!("lock/l{ttl}"), "index=2")?,
+            ensure_etcd_error(&acquire(server, &format!("l{ttl}"), "")?, 400, 202, "Acquire")?;
+            ensure_etcd_error(
+                &mod_request(server, "PUT", &format!("lock/l{ttl}"), "index=2")?,
                 400,
                 202,
                 "Renew",
             )?;
         }
-        is_error(&acquire(server, "l?ttl=60", "timeout=abc")?, 400, 205, "Acquire")?;
-        is_error(&acquire(server, "l?timeout=abc", "")?, 400, 205, "Acquire")?;
-        is_error(&ask(server, "PUT", "lock/l?ttl=60", "")?, 400, 207, "Renew")?;
-        is_error(&ask(server, "DELETE", "lock/l", "value=a")?, 400, 207, "Release")?;
-        is_error(
-            &ask(server, "DELETE", "lock/l?index=2&value=a", "")?,
+        ensure_etcd_error(&acquire(server, "l?ttl=60", "timeout=abc")?, 400, 205, "Acquire")?;
+        ensure_etcd_error(&acquire(server, "l?timeout=abc", "")?, 400, 205, "Acquire")?;
+        ensure_etcd_error(
+            &mod_request(server, "PUT", "lock/l?ttl=60", "")?,
+            400,
+            207,
+            "Renew",
+        )?;
+        ensure_etcd_error(
+            &mod_request(server, "DELETE", "lock/l", "value=a")?,
+            400,
+            207,
+            "Release",
+        )?;
+        ensure_etcd_error(
+            &mod_request(server, "DELETE", "lock/l?index=2&value=a", "")?,
             400,
             208,
             "Release",
         )?;
-        is_error(&ask(server, "GET", "lock/l", "")?, 404, 100, "/mod/v2/lock/l")?;
+        ensure_etcd_error(
+            &mod_request(server, "GET", "lock/l", "")?,
+            404,
+            100,
+            "/mod/v2/lock/l",
+        )?;
         for method in ["POST", "PUT", "DELETE", "GET"] {
-            let empty = ask(server, method, "lock/?ttl=60", "")?;
+            let empty = mod_request(server, method, "lock/?ttl=60", "")?;
             ensure!(
                 empty.status == 400 && empty.json()?["errorCode"] == 206,
                 "{}",
@@ -565,23 +597,33 @@ fn mistakes_are_told_in_etcds_codes() -> Result<()> {
             );
         }
 
-        granted(&acquire(server, "l?ttl=60", "value=me")?)?;
-        is_error(&ask(server, "GET", "lock/l?field=bogus", "")?, 400, 209, "Get")?;
-        is_error(
-            &ask(server, "PUT", "lock/l?ttl=60", "value=x")?,
+        granted_index(&acquire(server, "l?ttl=60", "value=me")?)?;
+        ensure_etcd_error(
+            &mod_request(server, "GET", "lock/l?field=bogus", "")?,
+            400,
+            209,
+            "Get",
+        )?;
+        ensure_etcd_error(
+            &mod_request(server, "PUT", "lock/l?ttl=60", "value=x")?,
             404,
             100,
             "Renew",
         )?;
-        is_error(&ask(server, "DELETE", "lock/l?value=x", "")?, 404, 100, "Release")?;
+        ensure_etcd_error(
+            &mod_request(server, "DELETE", "lock/l?value=x", "")?,
+            404,
+            100,
+            "Release",
+        )?;
         for index in ["999999999", "abc", "-1"] {
-            let missing = ask(server, "DELETE", &format!("lock/l?index={index}"), "")?;
-            is_error(&missing, 404, 100, "/mod/v2/lock/l")?;
+            let missing = mod_request(server, "DELETE", &format!("lock/l?index={index}"), "")?;
+            ensure_etcd_error(&missing, 404, 100, "/mod/v2/lock/l")?;
             ensure!(missing.json()?["index"].as_u64() > Some(0), "{}", missing.text());
         }
-        let refused = ask(server, "PATCH", "lock/l?ttl=60", "")?;
-        ensure!(refused.status == 405, "{}", refused.status);
-        assert_eq!(refused.header("Allow"), Some("OPTIONS,GET,PUT,POST,DELETE"));
+        let rejected = mod_request(server, "PATCH", "lock/l?ttl=60", "")?;
+        ensure!(rejected.status == 405, "{}", rejected.status);
+        assert_eq!(rejected.header("Allow"), Some("OPTIONS,GET,PUT,POST,DELETE"));
         let large = "x".repeat(100_000);
         assert_eq!(
             acquire(server, "l?ttl=60", &format!("value={large}"))?.status,
@@ -597,11 +639,11 @@ fn mistakes_are_told_in_etcds_codes() -> Result<()> {
 }
 
 #[test]
-fn names_with_slashes_are_locks_of_their_own_and_none_shows_among_the_keys() -> Result<()> {
-    trial(|server| {
+fn names_with_slashes_are_separate_locks_and_not_kv_keys() -> Result<()> {
+    with_server(|server| {
         let mut indexes = BTreeSet::new();
         for name in ["team/a", "team/a/b", "team", "team%2Fb", "Team"] {
-            indexes.insert(granted(&acquire(
+            indexes.insert(granted_index(&acquire(
                 server,
                 &format!("{name}?ttl=60&timeout=0"),
                 "",
@@ -625,88 +667,93 @@ fn names_with_slashes_are_locks_of_their_own_and_none_shows_among_the_keys() -> 
 }
 
 #[test]
-fn a_leader_is_elected_by_name_and_is_the_holder_of_that_lock() -> Result<()> {
-    trial(|server| {
+fn elected_leader_is_holder_of_lock_with_same_name() -> Result<()> {
+    with_server(|server| {
         let path = "leader/order_processing";
-        is_error(
-            &ask(server, "PUT", &format!("{path}?ttl=60"), "")?,
+        ensure_etcd_error(
+            &mod_request(server, "PUT", &format!("{path}?ttl=60"), "")?,
             400,
             206,
             "Set",
         )?;
-        is_error(&ask(server, "DELETE", path, "name=a")?, 400, 206, "Delete")?;
-        is_error(&ask(server, "PUT", path, "name=a")?, 400, 202, "Acquire")?;
-        is_error(
-            &ask(server, "GET", path, "")?,
+        ensure_etcd_error(
+            &mod_request(server, "DELETE", path, "name=a")?,
+            400,
+            206,
+            "Delete",
+        )?;
+        ensure_etcd_error(&mod_request(server, "PUT", path, "name=a")?, 400, 202, "Acquire")?;
+        ensure_etcd_error(
+            &mod_request(server, "GET", path, "")?,
             404,
             100,
             "/mod/v2/lock/order_processing",
         )?;
 
-        let elected = ask(server, "PUT", &format!("{path}?ttl=60"), "name=myserver1.foo.com")?;
-        let index = granted(&elected)?;
-        assert_eq!(ask(server, "GET", path, "")?.text(), "myserver1.foo.com");
+        let elected = mod_request(server, "PUT", &format!("{path}?ttl=60"), "name=myserver1.foo.com")?;
+        let index = granted_index(&elected)?;
+        assert_eq!(mod_request(server, "GET", path, "")?.text(), "myserver1.foo.com");
         assert_eq!(holder(server, "order_processing")?, "myserver1.foo.com");
         assert_eq!(holder(server, "order_processing?field=index")?, index.to_string());
-        let again = ask(server, "PUT", &format!("{path}?ttl=60"), "name=myserver1.foo.com")?;
-        assert_eq!(granted(&again)?, index);
+        let again = mod_request(server, "PUT", &format!("{path}?ttl=60"), "name=myserver1.foo.com")?;
+        assert_eq!(granted_index(&again)?, index);
 
-        is_error(
-            &ask(server, "DELETE", &format!("{path}?name=other"), "")?,
+        ensure_etcd_error(
+            &mod_request(server, "DELETE", &format!("{path}?name=other"), "")?,
             404,
             100,
             "Release",
         )?;
-        let gone = ask(server, "DELETE", &format!("{path}?name=myserver1.foo.com"), "")?;
-        assert_eq!((gone.status, gone.text().as_str()), (200, ""));
-        let nobody = ask(server, "GET", path, "")?;
-        assert_eq!((nobody.status, nobody.text().as_str()), (200, ""));
-        assert_eq!(ask(server, "POST", path, "")?.status, 405);
+        let deleted = mod_request(server, "DELETE", &format!("{path}?name=myserver1.foo.com"), "")?;
+        assert_eq!((deleted.status, deleted.text().as_str()), (200, ""));
+        let no_leader = mod_request(server, "GET", path, "")?;
+        assert_eq!((no_leader.status, no_leader.text().as_str()), (200, ""));
+        assert_eq!(mod_request(server, "POST", path, "")?.status, 405);
         Ok(())
     })
 }
 
 #[test]
-fn one_candidate_leads_and_the_next_follows_when_it_is_deleted_or_lapses() -> Result<()> {
-    trial(|server| {
+fn next_candidate_is_elected_when_leader_is_deleted_or_expires() -> Result<()> {
+    with_server(|server| {
         let path = "leader/l?ttl=60";
-        granted(&ask(server, "PUT", "leader/l?ttl=8", "name=one")?)?;
-        let two = Waiting::ask(server, "PUT", path, "name=two");
-        await_waiting(server, 1)?;
+        granted_index(&mod_request(server, "PUT", "leader/l?ttl=8", "name=one")?)?;
+        let two = PendingRequest::spawn(server, "PUT", path, "name=two");
+        await_waiter_count(server, 1)?;
         let before = server.open_connections()?;
-        let two_too = Waiting::ask(server, "PUT", path, "name=two");
+        let two_again = PendingRequest::spawn(server, "PUT", path, "name=two");
         server.await_open_connections(before + 1)?;
-        let three = Waiting::ask(server, "PUT", path, "name=three");
-        await_waiting(server, 2)?;
-        let impatient = ask(server, "PUT", &format!("{path}&timeout=0"), "name=four")?;
-        assert_eq!(impatient.status, 500, "{}", impatient.text());
+        let three = PendingRequest::spawn(server, "PUT", path, "name=three");
+        await_waiter_count(server, 2)?;
+        let try_acquire = mod_request(server, "PUT", &format!("{path}&timeout=0"), "name=four")?;
+        assert_eq!(try_acquire.status, 500, "{}", try_acquire.text());
 
-        assert_eq!(granted(&two.answer()?)?, granted(&two_too.answer()?)?);
-        assert!(!three.is_over());
-        assert_eq!(ask(server, "GET", "leader/l", "")?.text(), "two");
-        ask(server, "DELETE", "leader/l?name=two", "")?;
-        granted(&three.answer()?)?;
+        assert_eq!(granted_index(&two.join()?)?, granted_index(&two_again.join()?)?);
+        assert!(!three.is_finished());
+        assert_eq!(mod_request(server, "GET", "leader/l", "")?.text(), "two");
+        mod_request(server, "DELETE", "leader/l?name=two", "")?;
+        granted_index(&three.join()?)?;
 
-        assert_eq!(ask(server, "GET", "leader/l", "")?.text(), "three");
+        assert_eq!(mod_request(server, "GET", "leader/l", "")?.text(), "three");
         Ok(())
     })
 }
 
 #[test]
-fn holders_places_and_order_survive_a_crash() -> Result<()> {
-    trial(|server| {
-        let first = granted(&acquire(server, "l?ttl=600", "value=a")?)?;
-        let line = ["b", "c", "d"].map(|value| {
-            let waits = Waiting::in_line(server, "l?ttl=600", &format!("value={value}"));
-            waits.map(|waits| (value, waits))
+fn holder_waiters_and_order_survive_crash() -> Result<()> {
+    with_server(|server| {
+        let first = granted_index(&acquire(server, "l?ttl=600", "value=a")?)?;
+        let waiters = ["b", "c", "d"].map(|value| {
+            let pending = PendingRequest::enqueue(server, "l?ttl=600", &format!("value={value}"));
+            pending.map(|pending| (value, pending))
         });
-        let line = line.into_iter().collect::<Result<Vec<_>>>()?;
+        let waiters = waiters.into_iter().collect::<Result<Vec<_>>>()?;
         let before = entries(server)?;
 
         server.crash_and_restart()?;
-        for (_, waits) in line {
+        for (_, pending) in waiters {
             ensure!(
-                waits.answer().is_err(),
+                pending.join().is_err(),
                 "the request should fail when the server crashes"
             );
         }
@@ -714,35 +761,35 @@ fn holders_places_and_order_survive_a_crash() -> Result<()> {
         assert_eq!(holder(server, "l?field=index")?, first.to_string());
         // Each client gets its old position back, regardless of the order in which they reconnect.
         let again = ["d", "b", "c"]
-            .map(|value| Waiting::ask(server, "POST", "lock/l?ttl=600", &format!("value={value}")));
+            .map(|value| PendingRequest::spawn(server, "POST", "lock/l?ttl=600", &format!("value={value}")));
         for value in ["a", "b", "c"] {
             assert_eq!(
-                ask(server, "DELETE", &format!("lock/l?value={value}"), "")?.status,
+                mod_request(server, "DELETE", &format!("lock/l?value={value}"), "")?.status,
                 200
             );
         }
 
         assert_eq!(holder(server, "l")?, "d");
         let [d, _, _] = again;
-        granted(&d.answer()?)?;
+        granted_index(&d.join()?)?;
         Ok(())
     })
 }
 
 /// A waiter whose client does not reconnect after a crash expires after its TTL.
 #[test]
-fn places_that_nobody_comes_back_for_lapse() -> Result<()> {
-    trial(|server| {
-        granted(&acquire(server, "l?ttl=600", "value=a")?)?;
-        let lost = Waiting::in_line(server, "l?ttl=2", "value=b")?;
+fn abandoned_waiter_expires_after_restart() -> Result<()> {
+    with_server(|server| {
+        granted_index(&acquire(server, "l?ttl=600", "value=a")?)?;
+        let lost = PendingRequest::enqueue(server, "l?ttl=2", "value=b")?;
 
         server.crash_and_restart()?;
         ensure!(
-            lost.answer().is_err(),
+            lost.join().is_err(),
             "the request should fail when the server crashes"
         );
 
-        await_waiting(server, 0)?;
+        await_waiter_count(server, 0)?;
         assert_eq!(holder(server, "l")?, "a");
         Ok(())
     })
@@ -750,14 +797,14 @@ fn places_that_nobody_comes_back_for_lapse() -> Result<()> {
 
 /// A graceful shutdown must not cost a waiter its position.
 #[test]
-fn a_server_that_stops_answers_those_who_wait_and_keeps_their_places() -> Result<()> {
-    trial(|server| {
-        granted(&acquire(server, "l?ttl=600", "value=a")?)?;
-        let waits = Waiting::in_line(server, "l?ttl=600", "value=b")?;
+fn shutdown_fails_pending_requests_but_keeps_waiters() -> Result<()> {
+    with_server(|server| {
+        granted_index(&acquire(server, "l?ttl=600", "value=a")?)?;
+        let pending = PendingRequest::enqueue(server, "l?ttl=600", "value=b")?;
 
         server.signal(rustix::process::Signal::INT)?;
-        let answer = waits.answer()?;
-        ensure!(answer.status == 500, "{} {}", answer.status, answer.text());
+        let response = pending.join()?;
+        ensure!(response.status == 500, "{} {}", response.status, response.text());
         server.await_exit()?;
         server.relaunch()?;
         server.await_ready()?;

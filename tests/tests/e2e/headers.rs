@@ -6,7 +6,7 @@ use anyhow::Result;
 use lictor_tests::Server;
 
 #[test]
-fn names_are_cased_as_consul_cases_them() -> Result<()> {
+fn header_names_use_consul_casing() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
 
@@ -28,18 +28,18 @@ fn names_are_cased_as_consul_cases_them() -> Result<()> {
 }
 
 #[test]
-fn long_answers_are_compressed_for_those_who_ask() -> Result<()> {
+fn large_responses_are_gzipped_on_request() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/long", "x".repeat(4000))?;
     server.put("/v1/kv/short", "x")?;
     let mut client = server.client();
     let mut get =
-        |target: &str, accept: &str| client.call("GET", target, &[("Accept-Encoding", accept)], b"");
+        |target: &str, accept: &str| client.request("GET", target, &[("Accept-Encoding", accept)], b"");
 
-    let packed = get("/v1/kv/long", "gzip")?;
-    assert_eq!(packed.header("Content-Encoding"), Some("gzip"));
-    assert!(packed.body.starts_with(&[0x1f, 0x8b]) && packed.body.len() < 1000);
-    assert!(packed.header("X-Consul-Index").is_some());
+    let compressed = get("/v1/kv/long", "gzip")?;
+    assert_eq!(compressed.header("Content-Encoding"), Some("gzip"));
+    assert!(compressed.body.starts_with(&[0x1f, 0x8b]) && compressed.body.len() < 1000);
+    assert!(compressed.header("X-Consul-Index").is_some());
     for (target, accept) in [
         ("/v1/kv/short", "gzip"),
         ("/v1/kv/long", "identity"),
@@ -55,22 +55,22 @@ fn long_answers_are_compressed_for_those_who_ask() -> Result<()> {
 }
 
 #[test]
-fn wrong_methods_are_405_and_name_the_right_ones() -> Result<()> {
+fn wrong_method_returns_405_with_allow_header() -> Result<()> {
     let server = Server::start()?;
     let mut client = server.client();
 
-    let post = client.call("POST", "/v1/kv/k", &[], b"x")?;
+    let post = client.request("POST", "/v1/kv/k", &[], b"x")?;
     assert_eq!(
         (post.status, post.header("Allow")),
         (405, Some("OPTIONS,GET,PUT,DELETE"))
     );
     assert!(post.text().contains("method POST not allowed"), "{}", post.text());
-    let options = client.call("OPTIONS", "/v1/kv/k", &[], b"")?;
+    let options = client.request("OPTIONS", "/v1/kv/k", &[], b"")?;
     assert_eq!(
         (options.status, options.header("Allow")),
         (200, Some("OPTIONS,GET,PUT,DELETE"))
     );
-    let head = client.call("HEAD", "/v1/kv/k", &[], b"")?;
+    let head = client.request("HEAD", "/v1/kv/k", &[], b"")?;
     assert_eq!((head.status, head.body.len()), (405, 0));
     assert_eq!(client.get("/v1/session/create")?.status, 405);
     assert_eq!(client.get("/v1/txn")?.status, 405);
@@ -78,7 +78,7 @@ fn wrong_methods_are_405_and_name_the_right_ones() -> Result<()> {
 }
 
 #[test]
-fn unknown_paths_are_404_with_a_hint() -> Result<()> {
+fn unknown_path_returns_404_with_hint() -> Result<()> {
     let server = Server::start()?;
 
     let inside = server.get("/v1/nothing/here")?;
@@ -97,7 +97,7 @@ fn unknown_paths_are_404_with_a_hint() -> Result<()> {
 }
 
 #[test]
-fn pretty_indents_by_four_blanks() -> Result<()> {
+fn pretty_indents_by_four_spaces() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
 
@@ -111,7 +111,7 @@ fn pretty_indents_by_four_blanks() -> Result<()> {
 }
 
 #[test]
-fn one_connection_carries_many_requests_also_pipelined() -> Result<()> {
+fn pipelined_requests_are_served_in_order() -> Result<()> {
     let server = Server::start()?;
     let mut stream = server.client().connect()?;
 
@@ -124,16 +124,16 @@ fn one_connection_carries_many_requests_also_pipelined() -> Result<()> {
     let all: String = (0..20).map(put).collect();
     stream.write_all(all.as_bytes())?;
     stream.write_all(b"GET /v1/kv/p/19?raw HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
-    let mut answers = String::new();
-    stream.read_to_string(&mut answers)?;
+    let mut responses = String::new();
+    stream.read_to_string(&mut responses)?;
 
-    assert_eq!(answers.matches("HTTP/1.1 200 OK\r\n").count(), 21);
-    assert!(answers.ends_with("\r\n\r\n9"), "{answers}");
+    assert_eq!(responses.matches("HTTP/1.1 200 OK\r\n").count(), 21);
+    assert!(responses.ends_with("\r\n\r\n9"), "{responses}");
     Ok(())
 }
 
 #[test]
-fn status_names_the_leader_and_its_peers() -> Result<()> {
+fn status_reports_leader_and_peers() -> Result<()> {
     let server = Server::start()?;
 
     let leader = server.get("/v1/status/leader")?.json()?;

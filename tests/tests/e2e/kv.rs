@@ -5,7 +5,7 @@ use lictor_tests::Server;
 use serde_json::json;
 
 #[test]
-fn a_value_comes_back_in_base64_with_indexes_and_flags() -> Result<()> {
+fn get_returns_base64_value_with_indexes_and_flags() -> Result<()> {
     let server = Server::start()?;
 
     assert!(server.put("/v1/kv/a/b?flags=42", "value")?.is_true());
@@ -23,11 +23,11 @@ fn a_value_comes_back_in_base64_with_indexes_and_flags() -> Result<()> {
         entry["ModifyIndex"].as_u64().unwrap_or_default()
     );
     let text = response.text();
-    let places: Vec<_> = ["LockIndex", "Key", "Flags", "Value", "CreateIndex", "ModifyIndex"]
+    let positions: Vec<_> = ["LockIndex", "Key", "Flags", "Value", "CreateIndex", "ModifyIndex"]
         .map(|name| text.find(&format!("\"{name}\"")))
         .into();
     assert!(
-        places.is_sorted() && places[0].is_some(),
+        positions.is_sorted() && positions[0].is_some(),
         "the fields should be in Consul's order: {text}"
     );
     assert!(entry.get("Session").is_none());
@@ -35,7 +35,7 @@ fn a_value_comes_back_in_base64_with_indexes_and_flags() -> Result<()> {
 }
 
 #[test]
-fn a_missing_key_is_404_without_a_body_but_with_the_table_index() -> Result<()> {
+fn missing_key_returns_empty_404_with_table_index() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/other", "x")?;
 
@@ -48,7 +48,7 @@ fn a_missing_key_is_404_without_a_body_but_with_the_table_index() -> Result<()> 
 }
 
 #[test]
-fn raw_answers_the_bytes_themselves() -> Result<()> {
+fn raw_returns_the_unencoded_value() -> Result<()> {
     let server = Server::start()?;
     let value: Vec<u8> = (0..=255).collect();
     server.put("/v1/kv/bytes", &value)?;
@@ -72,7 +72,7 @@ fn raw_answers_the_bytes_themselves() -> Result<()> {
 }
 
 #[test]
-fn an_empty_value_is_null() -> Result<()> {
+fn empty_value_is_null() -> Result<()> {
     let server = Server::start()?;
 
     server.put("/v1/kv/empty", "")?;
@@ -83,7 +83,7 @@ fn an_empty_value_is_null() -> Result<()> {
 }
 
 #[test]
-fn writing_what_is_there_changes_no_index_and_a_new_value_does() -> Result<()> {
+fn identical_write_keeps_index_and_changed_flags_raise_it() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/k?flags=1", "v")?;
     let first = server.get("/v1/kv/k")?.index()?;
@@ -105,7 +105,7 @@ fn writing_what_is_there_changes_no_index_and_a_new_value_does() -> Result<()> {
 }
 
 #[test]
-fn cas_writes_only_over_the_index_it_names() -> Result<()> {
+fn cas_succeeds_only_with_current_index() -> Result<()> {
     let server = Server::start()?;
 
     assert!(
@@ -128,17 +128,17 @@ fn cas_writes_only_over_the_index_it_names() -> Result<()> {
 }
 
 #[test]
-fn of_many_cas_on_one_index_exactly_one_wins() -> Result<()> {
+fn exactly_one_concurrent_cas_succeeds() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/k", "start")?;
     let index = server.get("/v1/kv/k")?.index()?;
 
     let wins: usize = std::thread::scope(|scope| {
         let server = &server;
-        let tries: Vec<_> = (0..16)
+        let attempts: Vec<_> = (0..16)
             .map(|n| scope.spawn(move || server.put(&format!("/v1/kv/k?cas={index}"), n.to_string())))
             .collect();
-        tries
+        attempts
             .into_iter()
             .filter_map(|t| t.join().ok()?.ok())
             .filter(lictor_tests::Response::is_true)
@@ -150,7 +150,7 @@ fn of_many_cas_on_one_index_exactly_one_wins() -> Result<()> {
 }
 
 #[test]
-fn delete_answers_true_for_what_is_not_there_and_obeys_cas() -> Result<()> {
+fn delete_succeeds_for_missing_key_and_honours_cas() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
     let index = server.get("/v1/kv/k")?.index()?;
@@ -166,7 +166,7 @@ fn delete_answers_true_for_what_is_not_there_and_obeys_cas() -> Result<()> {
 }
 
 #[test]
-fn conflicting_verbs_are_named() -> Result<()> {
+fn conflicting_flags_are_named_in_the_error() -> Result<()> {
     let server = Server::start()?;
 
     let response = server.put("/v1/kv/k?release=b&cas=1", "x")?;
@@ -181,7 +181,7 @@ fn conflicting_verbs_are_named() -> Result<()> {
 }
 
 #[test]
-fn junk_in_numbers_is_refused_as_go_words_it() -> Result<()> {
+fn invalid_numbers_return_go_parse_errors() -> Result<()> {
     let server = Server::start()?;
 
     for target in ["/v1/kv/k?cas=abc", "/v1/kv/k?flags=abc"] {
@@ -201,23 +201,23 @@ fn junk_in_numbers_is_refused_as_go_words_it() -> Result<()> {
 }
 
 #[test]
-fn the_largest_value_is_taken_and_one_byte_more_is_413() -> Result<()> {
+fn max_size_value_is_accepted_and_larger_gets_413() -> Result<()> {
     let server = Server::start()?;
     let mut value = vec![b'x'; 512 * 1024];
 
     assert!(server.put("/v1/kv/big", &value)?.is_true());
     assert_eq!(server.get("/v1/kv/big?raw")?.body, value);
     value.push(b'x');
-    let refused = server.put("/v1/kv/bigger", &value)?;
+    let rejected = server.put("/v1/kv/bigger", &value)?;
 
-    assert_eq!(refused.status, 413);
-    assert!(refused.text().contains("524288"), "{}", refused.text());
+    assert_eq!(rejected.status, 413);
+    assert!(rejected.text().contains("524288"), "{}", rejected.text());
     assert_eq!(server.get("/v1/kv/bigger")?.status, 404);
     Ok(())
 }
 
 #[test]
-fn keys_may_hold_any_text() -> Result<()> {
+fn keys_may_contain_any_unicode_text() -> Result<()> {
     let server = Server::start()?;
     let path = "/v1/kv/%E5%88%86%E5%B8%83/a%20b%3F%26%23%25";
 
@@ -228,7 +228,7 @@ fn keys_may_hold_any_text() -> Result<()> {
 }
 
 #[test]
-fn another_datacenter_is_refused_on_reads_and_writes() -> Result<()> {
+fn unknown_datacenter_is_rejected_on_reads_and_writes() -> Result<()> {
     let server = Server::start()?;
 
     for response in [
@@ -247,7 +247,7 @@ fn another_datacenter_is_refused_on_reads_and_writes() -> Result<()> {
 }
 
 #[test]
-fn all_consistency_modes_read_ones_own_writes() -> Result<()> {
+fn all_consistency_modes_read_own_writes() -> Result<()> {
     let server = Server::start()?;
     let mut client = server.client();
     for n in 0..50 {

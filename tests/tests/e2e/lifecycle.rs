@@ -5,11 +5,11 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use lictor_tests::{Options, Server, until};
+use lictor_tests::{Server, ServerOptions, wait_until};
 use rustix::process::Signal;
 
 #[test]
-fn a_stopping_server_answers_the_queries_that_wait() -> Result<()> {
+fn shutdown_responds_to_blocking_queries() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul drops blocking queries on shutdown");
     }
@@ -18,16 +18,16 @@ fn a_stopping_server_answers_the_queries_that_wait() -> Result<()> {
         server.put("/v1/kv/k", "v")?;
         let index = server.get("/v1/kv/k")?.index()?;
         let watches: Vec<_> = (0..10)
-            .map(|_| server.watch(format!("/v1/kv/k?index={index}&wait=5m")))
+            .map(|_| server.spawn_get(format!("/v1/kv/k?index={index}&wait=5m")))
             .collect();
-        server.await_waiting_queries(10)?;
-        let begun = Instant::now();
+        server.await_blocking_queries(10)?;
+        let start = Instant::now();
 
         server.signal(signal)?;
         let status = server.await_exit()?;
 
         assert!(status.success(), "{signal:?}: {status}");
-        assert!(begun.elapsed() < Duration::from_secs(10));
+        assert!(start.elapsed() < Duration::from_secs(10));
         for watch in watches {
             let response = watch.join().map_err(|_| anyhow!("a client thread panicked"))??;
             assert!(
@@ -42,52 +42,52 @@ fn a_stopping_server_answers_the_queries_that_wait() -> Result<()> {
 
 /// The server releases a blocking query's resources when its client disconnects.
 #[test]
-fn abandoned_polls_vanish() -> Result<()> {
+fn abandoned_blocking_queries_release_their_connections() -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul keeps abandoned queries until their wait time elapses");
     }
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
     let index = server.get("/v1/kv/k")?.index()?;
-    let before = server.descriptors()?;
+    let before = server.open_fds()?;
 
     let mut polls = Vec::new();
     for n in 0..100 {
         let mut stream = server.client().connect()?;
         let path = if n % 2 == 0 { "k" } else { "?recurse" };
-        let mark = if n % 2 == 0 { '?' } else { '&' };
+        let separator = if n % 2 == 0 { '?' } else { '&' };
         write!(
             stream,
-            "GET /v1/kv/{path}{mark}index={index}&wait=10m HTTP/1.1\r\nHost: x\r\n\r\n"
+            "GET /v1/kv/{path}{separator}index={index}&wait=10m HTTP/1.1\r\nHost: x\r\n\r\n"
         )?;
         polls.push(stream);
     }
     // Allow for earlier connections that close in the meantime.
-    until(
+    wait_until(
         "the server to accept the connections",
         Duration::from_secs(10),
-        || Ok((server.descriptors()? >= before + 90).then_some(())),
+        || Ok((server.open_fds()? >= before + 90).then_some(())),
     )?;
     drop(polls);
 
-    until(
+    wait_until(
         "the server to close the connections",
         Duration::from_secs(10),
-        || Ok((server.descriptors()? <= before + 2).then_some(())),
+        || Ok((server.open_fds()? <= before + 2).then_some(())),
     )
 }
 
 #[test]
-fn the_pid_file_names_the_process_and_goes_with_it() -> Result<()> {
+fn pid_file_is_written_and_removed_on_exit() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("pid");
     let args = vec!["-pid-file".to_owned(), file.display().to_string()];
-    let mut server = Server::with(Options {
+    let mut server = Server::start_with(ServerOptions {
         args,
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
-    assert_eq!(fs::read_to_string(&file)?.trim(), server.id().to_string());
+    assert_eq!(fs::read_to_string(&file)?.trim(), server.pid().to_string());
     server.signal(Signal::INT)?;
     server.await_exit()?;
 
@@ -96,34 +96,34 @@ fn the_pid_file_names_the_process_and_goes_with_it() -> Result<()> {
 }
 
 #[test]
-fn the_log_has_the_form_that_collectors_of_consuls_know() -> Result<()> {
+fn log_format_matches_consul() -> Result<()> {
     let plain = Server::start()?.log();
-    let is_known = |line: &str| {
+    let has_consul_format = |line: &str| {
         let (time, rest) = line.split_once(' ').unwrap_or_default();
         time.len() == 24 && time.ends_with('Z') && rest.starts_with("[INFO]  agent: ")
     };
-    assert!(plain.lines().any(is_known), "{plain}");
+    assert!(plain.lines().any(has_consul_format), "{plain}");
 
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         args: vec!["-log-json".to_owned()],
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
     let log = server.log();
     let mut objects = log.lines().filter_map(|line| serde_json::from_str(line).ok());
 
-    let is_known = |line: serde_json::Value| {
+    let has_consul_format = |line: serde_json::Value| {
         let names = ["@level", "@message", "@module", "@timestamp"];
         names.iter().all(|name| line[name].is_string())
     };
-    assert!(objects.any(is_known), "{log}");
+    assert!(objects.any(has_consul_format), "{log}");
     Ok(())
 }
 
 #[test]
-fn http_answers_before_there_is_a_leader_or_soon_has_one() -> Result<()> {
-    let server = Server::launch(Options::default())?;
+fn http_api_responds_soon_after_start() -> Result<()> {
+    let server = Server::launch(ServerOptions::default())?;
 
-    let response = until("the server to respond", Duration::from_secs(20), || {
+    let response = wait_until("the server to respond", Duration::from_secs(20), || {
         Ok(Some(server.get("/v1/status/leader")?))
     })?;
 
@@ -132,10 +132,10 @@ fn http_answers_before_there_is_a_leader_or_soon_has_one() -> Result<()> {
 }
 
 #[test]
-fn what_the_go_test_harness_polls_for_answers() -> Result<()> {
+fn endpoints_polled_by_consul_test_harness_respond() -> Result<()> {
     let server = Server::start()?;
 
-    let roots = until(
+    let roots = wait_until(
         "a Connect CA root to be available",
         Duration::from_secs(20),
         || {
@@ -147,38 +147,38 @@ fn what_the_go_test_harness_polls_for_answers() -> Result<()> {
         },
     )?;
     assert!(roots["ActiveRootID"].as_str().is_some_and(|id| !id.is_empty()));
-    let this = server.get("/v1/agent/self")?.json()?;
-    assert_eq!(this["Config"]["NodeName"], serde_json::json!(server.node()));
+    let info = server.get("/v1/agent/self")?.json()?;
+    assert_eq!(info["Config"]["NodeName"], serde_json::json!(server.node()));
     Ok(())
 }
 
 #[test]
-fn dev_mode_says_where_it_is_and_leaves_nothing_behind() -> Result<()> {
-    let mut server = Server::with(Options {
+fn dev_mode_prints_its_address_and_leaves_no_files() -> Result<()> {
+    let mut server = Server::start_with(ServerOptions {
         dev: true,
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
     assert!(server.put("/v1/kv/k", "v")?.is_true());
     assert!(
-        server.log().contains(&server.http().port().to_string()),
+        server.log().contains(&server.http_addr().port().to_string()),
         "{}",
         server.log()
     );
     if !lictor_tests::is_consul()? {
-        let page = format!("http://{}/ui/", server.http());
-        until(
+        let ui_url = format!("http://{}/ui/", server.http_addr());
+        wait_until(
             "the startup banner to be printed",
             Duration::from_secs(10),
-            || Ok(server.log().contains(&page).then_some(())),
+            || Ok(server.log().contains(&ui_url).then_some(())),
         )?;
     }
     server.signal(Signal::INT)?;
     server.await_exit()?;
 
-    let left: Vec<_> = fs::read_dir(server.temp_dir())?
+    let remaining: Vec<_> = fs::read_dir(server.temp_dir())?
         .filter_map(|entry| Some(entry.ok()?.file_name()))
         .collect();
-    assert_eq!(left, ["log"]);
+    assert_eq!(remaining, ["log"]);
     Ok(())
 }

@@ -3,15 +3,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use lictor_tests::{Server, until};
+use lictor_tests::{Server, wait_until};
 use serde_json::json;
 
 const NO_DELAY: &str = r#"{"LockDelay":"0s"}"#;
 
 #[test]
-fn a_lock_has_one_holder_until_it_is_released() -> Result<()> {
+fn lock_has_one_holder_until_released() -> Result<()> {
     let server = Server::start()?;
-    let (a, b) = (server.session(NO_DELAY)?, server.session(NO_DELAY)?);
+    let (a, b) = (server.create_session(NO_DELAY)?, server.create_session(NO_DELAY)?);
 
     assert!(server.put(&format!("/v1/kv/l?acquire={a}"), "a")?.is_true());
     assert!(server.put(&format!("/v1/kv/l?acquire={b}"), "b")?.is_false());
@@ -34,9 +34,9 @@ fn a_lock_has_one_holder_until_it_is_released() -> Result<()> {
 }
 
 #[test]
-fn acquiring_again_keeps_the_lock_index_and_may_change_the_value() -> Result<()> {
+fn reacquire_keeps_lock_index_and_can_change_value() -> Result<()> {
     let server = Server::start()?;
-    let session = server.session(NO_DELAY)?;
+    let session = server.create_session(NO_DELAY)?;
     let acquire = format!("/v1/kv/l?acquire={session}");
 
     assert!(server.put(&acquire, "one")?.is_true());
@@ -58,15 +58,15 @@ fn acquiring_again_keeps_the_lock_index_and_may_change_the_value() -> Result<()>
 }
 
 #[test]
-fn acquire_needs_a_living_session_and_says_so_as_consul_does() -> Result<()> {
+fn acquire_with_invalid_session_returns_consul_error() -> Result<()> {
     let server = Server::start()?;
-    let ended = server.session(NO_DELAY)?;
-    server.put(&format!("/v1/session/destroy/{ended}"), "")?;
+    let destroyed = server.create_session(NO_DELAY)?;
+    server.put(&format!("/v1/session/destroy/{destroyed}"), "")?;
 
     for (session, text) in [
         (
-            ended.as_str(),
-            format!("raft apply failed: invalid session \"{ended}\""),
+            destroyed.as_str(),
+            format!("raft apply failed: invalid session \"{destroyed}\""),
         ),
         ("junk", "raft apply failed: invalid session \"junk\"".to_owned()),
         ("", "raft apply failed: missing session".to_owned()),
@@ -75,15 +75,19 @@ fn acquire_needs_a_living_session_and_says_so_as_consul_does() -> Result<()> {
         assert_eq!(response.status, 500);
         assert!(response.text().contains(&text), "{}", response.text());
     }
-    assert!(server.put(&format!("/v1/kv/l?release={ended}"), "x")?.is_false());
+    assert!(
+        server
+            .put(&format!("/v1/kv/l?release={destroyed}"), "x")?
+            .is_false()
+    );
     assert_eq!(server.get("/v1/kv/l")?.status, 404);
     Ok(())
 }
 
 #[test]
-fn a_plain_write_over_a_locked_key_keeps_the_holder() -> Result<()> {
+fn plain_write_to_locked_key_keeps_the_holder() -> Result<()> {
     let server = Server::start()?;
-    let session = server.session(NO_DELAY)?;
+    let session = server.create_session(NO_DELAY)?;
     server.put(&format!("/v1/kv/l?acquire={session}"), "mine")?;
 
     assert!(server.put("/v1/kv/l", "theirs")?.is_true());
@@ -100,18 +104,18 @@ fn a_plain_write_over_a_locked_key_keeps_the_holder() -> Result<()> {
 /// As in Consul, session lookup is case-insensitive, but a key stores the ID as the client wrote it, and a
 /// release must match it exactly.
 #[test]
-fn r13_a_session_is_found_in_any_case_and_stored_as_written() -> Result<()> {
+fn session_id_is_looked_up_in_any_case_and_stored_verbatim() -> Result<()> {
     let server = Server::start()?;
-    let session = server.session(NO_DELAY)?;
-    let capitals = session.to_uppercase();
+    let session = server.create_session(NO_DELAY)?;
+    let uppercase = session.to_uppercase();
 
     assert!(
         server
-            .put(&format!("/v1/kv/l?acquire={capitals}"), "x")?
+            .put(&format!("/v1/kv/l?acquire={uppercase}"), "x")?
             .is_true()
     );
 
-    assert_eq!(server.get("/v1/kv/l")?.entry()?["Session"], json!(capitals));
+    assert_eq!(server.get("/v1/kv/l")?.entry()?["Session"], json!(uppercase));
     assert!(
         server
             .put(&format!("/v1/kv/l?release={session}"), "x")?
@@ -119,34 +123,34 @@ fn r13_a_session_is_found_in_any_case_and_stored_as_written() -> Result<()> {
     );
     assert!(
         server
-            .put(&format!("/v1/kv/l?release={capitals}"), "x")?
+            .put(&format!("/v1/kv/l?release={uppercase}"), "x")?
             .is_true()
     );
     Ok(())
 }
 
 #[test]
-fn lock_delay_refuses_locks_and_nothing_else_until_it_is_over() -> Result<()> {
+fn lock_delay_blocks_only_acquires_until_it_expires() -> Result<()> {
     let server = Server::start()?;
     let (old, new) = (
-        server.session(r#"{"LockDelay":"2s"}"#)?,
-        server.session(NO_DELAY)?,
+        server.create_session(r#"{"LockDelay":"2s"}"#)?,
+        server.create_session(NO_DELAY)?,
     );
     server.put(&format!("/v1/kv/l?acquire={old}"), "old")?;
 
     server.put(&format!("/v1/session/destroy/{old}"), "")?;
-    let ended = Instant::now();
+    let destroyed_at = Instant::now();
     let acquire = format!("/v1/kv/l?acquire={new}");
     assert!(server.put(&acquire, "new")?.is_false());
     assert!(server.put("/v1/kv/l", "plain")?.is_true());
     let txn = json!([{"KV": {"Verb": "lock", "Key": "l", "Value": "dg==", "Session": new}}]).to_string();
-    let refused = server.put("/v1/txn", txn)?;
-    assert_ne!(refused.status, 200, "{}", refused.text());
-    until("the lock-delay to expire", Duration::from_secs(10), || {
+    let rejected = server.put("/v1/txn", txn)?;
+    assert_ne!(rejected.status, 200, "{}", rejected.text());
+    wait_until("the lock-delay to expire", Duration::from_secs(10), || {
         Ok(server.put(&acquire, "new")?.is_true().then_some(()))
     })?;
 
-    let took = ended.elapsed();
+    let took = destroyed_at.elapsed();
     assert!(
         took >= Duration::from_millis(1_900) && took < Duration::from_secs(4),
         "{took:?}"
@@ -155,9 +159,9 @@ fn lock_delay_refuses_locks_and_nothing_else_until_it_is_over() -> Result<()> {
 }
 
 #[test]
-fn there_is_no_lock_delay_after_an_orderly_release() -> Result<()> {
+fn explicit_release_starts_no_lock_delay() -> Result<()> {
     let server = Server::start()?;
-    let (a, b) = (server.session("")?, server.session("")?);
+    let (a, b) = (server.create_session("")?, server.create_session("")?);
     server.put(&format!("/v1/kv/l?acquire={a}"), "a")?;
 
     server.put(&format!("/v1/kv/l?release={a}"), "a")?;
@@ -168,9 +172,9 @@ fn there_is_no_lock_delay_after_an_orderly_release() -> Result<()> {
 }
 
 #[test]
-fn deleting_a_locked_key_frees_it_without_a_session() -> Result<()> {
+fn deleting_locked_key_releases_the_lock() -> Result<()> {
     let server = Server::start()?;
-    let (a, b) = (server.session("")?, server.session("")?);
+    let (a, b) = (server.create_session("")?, server.create_session("")?);
     server.put(&format!("/v1/kv/l?acquire={a}"), "a")?;
 
     assert!(server.delete("/v1/kv/l")?.is_true());
@@ -181,15 +185,15 @@ fn deleting_a_locked_key_frees_it_without_a_session() -> Result<()> {
 }
 
 #[test]
-fn of_many_that_acquire_at_once_exactly_one_holds() -> Result<()> {
+fn exactly_one_concurrent_acquire_succeeds() -> Result<()> {
     let server = Server::start()?;
     let sessions = (0..16)
-        .map(|_| server.session(NO_DELAY))
+        .map(|_| server.create_session(NO_DELAY))
         .collect::<Result<Vec<_>>>()?;
 
     let winners: Vec<&String> = std::thread::scope(|scope| {
         let server = &server;
-        let tries: Vec<_> = sessions
+        let attempts: Vec<_> = sessions
             .iter()
             .map(|id| {
                 (
@@ -198,7 +202,7 @@ fn of_many_that_acquire_at_once_exactly_one_holds() -> Result<()> {
                 )
             })
             .collect();
-        tries
+        attempts
             .into_iter()
             .filter_map(|(id, t)| t.join().ok()?.ok()?.is_true().then_some(id))
             .collect()

@@ -1,39 +1,39 @@
 //! End-to-end tests of the real binary, grouped by feature. Each test starts its own server.
 
-mod access;
+mod acl;
+mod acl_enforcement;
+mod acl_model;
+mod acl_revocation;
 mod audit;
-mod authors;
+mod auth_methods;
 mod backups;
-mod bad_input;
-mod blocking;
-mod checks;
+mod blocking_queries;
 mod cli;
+mod client_isolation;
 mod commands;
 mod config;
+mod config_reload;
+mod consul_migration;
+mod cors;
 mod data_dir;
-mod demo;
 mod disk_full;
-mod doors;
 mod durability;
-mod election;
 mod extensions;
 mod fair_locks;
-mod fairness;
 mod headers;
 mod kv;
+mod kv_lists;
+mod leader_election;
 mod lifecycle;
-mod lines;
-mod lists;
+mod lock_queues;
 mod locks;
-mod logins;
-mod moving;
+mod malformed_requests;
+mod modified_by;
 mod observability;
-mod origins;
-mod prepared;
+mod prepared_queries;
+mod raft_kv_demo;
 mod recover;
-mod reload;
-mod revoked;
-mod rights;
+mod session_checks;
 mod sessions;
 mod snapshots;
 mod tls;
@@ -44,7 +44,7 @@ use std::io::Write as _;
 use anyhow::Result;
 
 /// Prints the reason why a test cannot run, and lets the test pass.
-fn skip(why: &str) -> Result<()> {
-    writeln!(std::io::stderr(), "skipped: {why}")?;
+fn skip(reason: &str) -> Result<()> {
+    writeln!(std::io::stderr(), "skipped: {reason}")?;
     Ok(())
 }

@@ -6,34 +6,34 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Options, Server, until};
+use lictor_tests::{Server, ServerOptions, wait_until};
 use serde_json::Value;
 
-const LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const PROMETHEUS: &str = "/v1/agent/metrics?format=prometheus";
 
 /// A parsed and validated response in the Prometheus text format.
 #[derive(Debug, Default)]
-struct Page {
+struct Metrics {
     /// Type and help text of each metric family.
     families: BTreeMap<String, (String, String)>,
     /// Value of each series, keyed by its name and labels as printed.
     series: BTreeMap<String, f64>,
 }
 
-impl Page {
-    fn of(server: &Server) -> Result<Self> {
-        let answer = server.get(PROMETHEUS)?;
+impl Metrics {
+    fn scrape(server: &Server) -> Result<Self> {
+        let response = server.get(PROMETHEUS)?;
         ensure!(
-            answer.header("Content-Type") == Some("text/plain; version=0.0.4; charset=utf-8"),
+            response.header("Content-Type") == Some("text/plain; version=0.0.4; charset=utf-8"),
             "{:?}",
-            answer.header("Content-Type")
+            response.header("Content-Type")
         );
-        Self::parse(&answer.text())
+        Self::parse(&response.text())
     }
 
     fn parse(text: &str) -> Result<Self> {
-        let mut page = Self::default();
+        let mut scraped = Self::default();
         let mut helps = BTreeMap::new();
         let mut current = String::new();
         for line in text.lines() {
@@ -54,7 +54,7 @@ impl Page {
                     .with_context(|| format!("no HELP line before {line}"))?;
                 let described = (kind.to_owned(), (*help).to_owned());
                 ensure!(
-                    page.families.insert(name.to_owned(), described).is_none(),
+                    scraped.families.insert(name.to_owned(), described).is_none(),
                     "duplicate TYPE line: {line}"
                 );
                 name.clone_into(&mut current);
@@ -64,18 +64,18 @@ impl Page {
                     .with_context(|| format!("malformed sample line: {line:?}"))?;
                 let (name, _) = series.split_once('{').unwrap_or((series, ""));
                 ensure!(
-                    page.family_of(name).is_some_and(|family| family == current),
+                    scraped.family_of(name).is_some_and(|family| family == current),
                     "sample {line} does not belong to the current metric {current}"
                 );
                 let value = value.parse().with_context(|| line.to_owned())?;
                 ensure!(
-                    page.series.insert(series.to_owned(), value).is_none(),
+                    scraped.series.insert(series.to_owned(), value).is_none(),
                     "duplicate series: {series}"
                 );
             }
         }
-        page.check_histograms()?;
-        Ok(page)
+        scraped.check_histograms()?;
+        Ok(scraped)
     }
 
     /// Returns the metric family that a series belongs to.
@@ -87,11 +87,13 @@ impl Page {
             ("histogram", &["_bucket", "_sum", "_count"]),
             ("summary", &["_sum", "_count"]),
         ];
-        parts.iter().find_map(|(kind, ends)| {
-            let names = ends.iter().filter_map(|end| series.strip_suffix(end));
-            names
-                .into_iter()
-                .find(|name| self.families.get(*name).is_some_and(|(of, _)| of == kind))
+        parts.iter().find_map(|(kind, suffixes)| {
+            let names = suffixes.iter().filter_map(|suffix| series.strip_suffix(suffix));
+            names.into_iter().find(|name| {
+                self.families
+                    .get(*name)
+                    .is_some_and(|(family_kind, _)| family_kind == kind)
+            })
         })
     }
 
@@ -108,31 +110,34 @@ impl Page {
             let bound = bound.trim_end_matches("\"}");
             let bound = bound.parse().with_context(|| series.clone())?;
             let others = others.trim_end_matches(',');
-            let of = if others.is_empty() {
+            let histogram = if others.is_empty() {
                 name.to_owned()
             } else {
                 format!("{name}{{{others}}}")
             };
-            buckets.entry(of).or_default().push((bound, *count));
+            buckets.entry(histogram).or_default().push((bound, *count));
         }
         ensure!(!buckets.is_empty(), "the metrics contain no histogram");
-        for (of, mut buckets) in buckets {
+        for (histogram, mut buckets) in buckets {
             buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
-            ensure!(buckets.is_sorted_by(|a, b| a.1 <= b.1), "{of}: {buckets:?}");
+            ensure!(
+                buckets.is_sorted_by(|a, b| a.1 <= b.1),
+                "{histogram}: {buckets:?}"
+            );
             let (bound, all) = buckets.pop().context("a histogram has no buckets")?;
-            let (name, labels) = of
+            let (name, labels) = histogram
                 .split_once('{')
-                .map_or((of.as_str(), String::new()), |(name, labels)| {
+                .map_or((histogram.as_str(), String::new()), |(name, labels)| {
                     (name, format!("{{{labels}"))
                 });
             let count = self.series.get(&format!("{name}_count{labels}"));
             ensure!(
                 bound.is_infinite() && count == Some(&all),
-                "histogram {of} has the count {count:?}, but its last bucket has {all}"
+                "histogram {histogram} has the count {count:?}, but its last bucket has {all}"
             );
             ensure!(
                 self.series.contains_key(&format!("{name}_sum{labels}")),
-                "histogram {of} has no _sum series"
+                "histogram {histogram} has no _sum series"
             );
         }
         Ok(())
@@ -144,12 +149,12 @@ impl Page {
     }
 }
 
-fn requests(method: &str, route: &str, status: &str) -> String {
+fn request_series(method: &str, route: &str, status: &str) -> String {
     format!("lictor_http_requests_total{{method=\"{method}\",route=\"{route}\",status=\"{status}\"}}")
 }
 
 /// Reports a skip and returns `true` if the binary under test is Consul, which has other metric names.
-fn skips() -> Result<bool> {
+fn skip_on_consul() -> Result<bool> {
     let is_consul = lictor_tests::is_consul()?;
     if is_consul {
         crate::skip("this test is specific to Lictor's metrics and logs")?;
@@ -159,11 +164,11 @@ fn skips() -> Result<bool> {
 
 #[test]
 fn requests_are_counted_by_route_and_status() -> Result<()> {
-    if skips()? {
+    if skip_on_consul()? {
         return Ok(());
     }
     let server = Server::start()?;
-    let before = Page::of(&server)?;
+    let before = Metrics::scrape(&server)?;
 
     for key in ["a", "b", "c"] {
         assert!(server.put(&format!("/v1/kv/{key}"), "v")?.is_true());
@@ -174,25 +179,25 @@ fn requests_are_counted_by_route_and_status() -> Result<()> {
     for _ in 0..2 {
         assert_eq!(server.get("/v1/kv/none?raw")?.status, 404);
     }
-    assert_eq!(server.client().call("POST", "/v1/kv/a", &[], b"")?.status, 405);
+    assert_eq!(server.client().request("POST", "/v1/kv/a", &[], b"")?.status, 405);
     assert_eq!(server.put("/v1/session/create", "{")?.status, 400);
     assert_eq!(server.get("/v1/no-such-path")?.status, 404);
 
-    let after = Page::of(&server)?;
-    let moved = |series: &str| after.value(series) - before.value(series);
+    let after = Metrics::scrape(&server)?;
+    let delta = |series: &str| after.value(series) - before.value(series);
     for (series, count) in [
-        (requests("PUT", "/v1/kv/", "2xx"), 3.0),
-        (requests("GET", "/v1/kv/", "2xx"), 20.0),
-        (requests("GET", "/v1/kv/", "4xx"), 2.0),
-        (requests("POST", "/v1/kv/", "4xx"), 1.0),
-        (requests("PUT", "/v1/session/create", "4xx"), 1.0),
-        (requests("GET", "other", "4xx"), 1.0),
-        (requests("GET", "/v1/agent/metrics", "2xx"), 1.0),
+        (request_series("PUT", "/v1/kv/", "2xx"), 3.0),
+        (request_series("GET", "/v1/kv/", "2xx"), 20.0),
+        (request_series("GET", "/v1/kv/", "4xx"), 2.0),
+        (request_series("POST", "/v1/kv/", "4xx"), 1.0),
+        (request_series("PUT", "/v1/session/create", "4xx"), 1.0),
+        (request_series("GET", "other", "4xx"), 1.0),
+        (request_series("GET", "/v1/agent/metrics", "2xx"), 1.0),
     ] {
         assert!(
-            (moved(&series) - count).abs() < 0.5,
+            (delta(&series) - count).abs() < 0.5,
             "{series}: {}",
-            moved(&series)
+            delta(&series)
         );
     }
     for (series, count) in [
@@ -208,7 +213,7 @@ fn requests_are_counted_by_route_and_status() -> Result<()> {
         ("lictor_apply_commands_total{kind=\"kv_set\"}", 3.0),
         ("lictor_sessions_created_total", 0.0),
     ] {
-        assert!((moved(series) - count).abs() < 0.5, "{series}: {}", moved(series));
+        assert!((delta(series) - count).abs() < 0.5, "{series}: {}", delta(series));
     }
     for series in [
         "consul_raft_apply",
@@ -218,7 +223,7 @@ fn requests_are_counted_by_route_and_status() -> Result<()> {
         "lictor_http_received_bytes_total",
         "lictor_http_sent_bytes_total",
     ] {
-        assert!(moved(series) > 0.0, "{series}");
+        assert!(delta(series) > 0.0, "{series}");
     }
     assert!(after.value("process_resident_memory_bytes") > 1e6);
     assert!(after.value("lictor_queue_capacity{queue=\"proposals\"}") > 0.0);
@@ -227,27 +232,27 @@ fn requests_are_counted_by_route_and_status() -> Result<()> {
 
 #[test]
 fn sessions_and_watches_are_counted() -> Result<()> {
-    if skips()? {
+    if skip_on_consul()? {
         return Ok(());
     }
     let server = Server::start()?;
     server.put("/v1/kv/w", "1")?;
-    let before = Page::of(&server)?;
+    let before = Metrics::scrape(&server)?;
 
-    let session = server.session("{\"TTL\": \"10s\"}")?;
+    let session = server.create_session("{\"TTL\": \"10s\"}")?;
     server.put(&format!("/v1/session/renew/{session}"), "")?;
-    let active = Page::of(&server)?.value("consul_session_ttl_active");
+    let active = Metrics::scrape(&server)?.value("consul_session_ttl_active");
     server.put(&format!("/v1/session/destroy/{session}"), "")?;
     let index = server.get("/v1/kv/w")?.index()?;
-    let watch = server.watch(format!("/v1/kv/w?index={index}&wait=60s"));
-    server.await_waiting_queries(1)?;
+    let watch = server.spawn_get(format!("/v1/kv/w?index={index}&wait=60s"));
+    server.await_blocking_queries(1)?;
     server.put("/v1/kv/w", "2")?;
     assert_eq!(
         watch.join().expect("the watcher thread should not panic")?.status,
         200
     );
 
-    let after = Page::of(&server)?;
+    let after = Metrics::scrape(&server)?;
     assert!((active - 1.0).abs() < 0.5);
     for series in [
         "lictor_sessions_created_total",
@@ -256,65 +261,65 @@ fn sessions_and_watches_are_counted() -> Result<()> {
         "lictor_watches_woken_total",
         "lictor_watches_registered_total",
     ] {
-        let moved = after.value(series) - before.value(series);
-        assert!((moved - 1.0).abs() < 0.5, "{series}: {moved}");
+        let delta = after.value(series) - before.value(series);
+        assert!((delta - 1.0).abs() < 0.5, "{series}: {delta}");
     }
     Ok(())
 }
 
 #[test]
-fn connections_that_are_refused_are_counted() -> Result<()> {
-    if skips()? {
+fn rejected_connections_are_counted() -> Result<()> {
+    if skip_on_consul()? {
         return Ok(());
     }
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         hcl: "limits { http_max_conns_per_client = 3 }".to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
-    let (mut held, mut refused) = (Vec::new(), 0_u32);
+    let (mut held, mut rejected) = (Vec::new(), 0_u32);
     for _ in 0..6 {
         let mut client = server.client();
         // A rejected client may see the connection close before it reads the response.
-        let is_in = client
+        let is_accepted = client
             .get("/v1/status/leader")
-            .is_ok_and(|answer| answer.status == 200);
-        if is_in {
+            .is_ok_and(|response| response.status == 200);
+        if is_accepted {
             held.push(client);
         } else {
-            refused += 1;
+            rejected += 1;
         }
     }
     assert!(
-        refused > 0,
+        rejected > 0,
         "all {} connections were accepted despite the limit",
         held.len()
     );
     drop(held);
 
     // The connection slots are freed once the server notices the disconnects.
-    let page = until("a new connection to be accepted", LONG, || {
-        let page = Page::of(&server).ok();
-        refused += u32::from(page.is_none());
-        Ok(page)
+    let scraped = wait_until("a new connection to be accepted", TIMEOUT, || {
+        let scraped = Metrics::scrape(&server).ok();
+        rejected += u32::from(scraped.is_none());
+        Ok(scraped)
     })?;
-    let counted = page.value("lictor_http_connections_refused_total");
+    let counted = scraped.value("lictor_http_connections_refused_total");
     assert!(
-        (counted - f64::from(refused)).abs() < 0.5,
-        "the metric counts {counted} rejected connections, but the test saw {refused}"
+        (counted - f64::from(rejected)).abs() < 0.5,
+        "the metric counts {counted} rejected connections, but the test saw {rejected}"
     );
     Ok(())
 }
 
 #[test]
-fn the_json_has_the_shape_of_consuls() -> Result<()> {
+fn json_metrics_match_consul_schema() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/a", "v")?;
     // Consul reports the last complete 10 s interval, so the sample appears with a delay.
-    until("the consul.kvs.apply sample to appear", LONG, || {
+    wait_until("the consul.kvs.apply sample to appear", TIMEOUT, || {
         let metrics = server.get("/v1/agent/metrics")?.json()?;
         let samples = metrics["Samples"].as_array().cloned().unwrap_or_default();
-        let is_there = samples.iter().any(|sample| sample["Name"] == "consul.kvs.apply");
-        Ok(is_there.then_some(()))
+        let is_present = samples.iter().any(|sample| sample["Name"] == "consul.kvs.apply");
+        Ok(is_present.then_some(()))
     })?;
 
     let metrics = server.get("/v1/agent/metrics")?.json()?;
@@ -346,17 +351,17 @@ fn the_json_has_the_shape_of_consuls() -> Result<()> {
 }
 
 #[test]
-fn what_is_slow_is_told_within_bounds() -> Result<()> {
-    if skips()? {
+fn slow_operations_are_logged_with_rate_limit() -> Result<()> {
+    if skip_on_consul()? {
         return Ok(());
     }
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         hcl: "slow_operation_threshold = \"1us\"".to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
     // The slow request log is rate-limited, so keep writing until a line appears.
-    until("the request to be logged as slow", LONG, || {
+    wait_until("the request to be logged as slow", TIMEOUT, || {
         server.put("/v1/kv/slow/%22key", "v")?;
         Ok(server.log().contains("slow/").then_some(()))
     })?;
@@ -364,16 +369,16 @@ fn what_is_slow_is_told_within_bounds() -> Result<()> {
         server.put(&format!("/v1/kv/storm/{number}"), "v")?;
     }
 
-    let slow = |what: &str| {
+    let slow = |needle: &str| {
         let log = server.log();
         log.lines()
-            .filter(|line| line.contains(what))
+            .filter(|line| line.contains(needle))
             .map(str::to_owned)
             .collect::<Vec<_>>()
     };
     let requests = slow("a slow request");
-    let told = requests.iter().find(|line| line.contains("slow/"));
-    let told = told.with_context(|| format!("{requests:?}"))?;
+    let logged = requests.iter().find(|line| line.contains("slow/"));
+    let logged = logged.with_context(|| format!("{requests:?}"))?;
     // The quote in the key is escaped twice, so match the parts around it separately.
     for part in [
         "WARN",
@@ -386,27 +391,31 @@ fn what_is_slow_is_told_within_bounds() -> Result<()> {
         "log_sync=",
         "apply=",
     ] {
-        assert!(told.contains(part), "{part}: {told}");
+        assert!(logged.contains(part), "{part}: {logged}");
     }
     // The limit is 10 lines per kind in 10 s. A slow machine may need several intervals.
     assert!((1..=100).contains(&requests.len()), "{}", requests.len());
     assert!(!slow("a slow sync of the raft log").is_empty());
     assert!(!slow("a slow apply of entries").is_empty());
-    let page = Page::of(&server)?;
-    let counted = |of: &str| page.value(&format!("lictor_slow_operations_total{{operation=\"{of}\"}}"));
+    let scraped = Metrics::scrape(&server)?;
+    let counted = |operation: &str| {
+        scraped.value(&format!(
+            "lictor_slow_operations_total{{operation=\"{operation}\"}}"
+        ))
+    };
     assert!(counted("request") >= 201.0, "{}", counted("request"));
     assert!(counted("log_sync") >= 1.0 && counted("apply") >= 1.0);
     Ok(())
 }
 
 #[test]
-fn a_query_that_waits_is_not_slow() -> Result<()> {
-    if skips()? {
+fn blocking_query_wait_does_not_count_as_slow() -> Result<()> {
+    if skip_on_consul()? {
         return Ok(());
     }
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         hcl: "slow_operation_threshold = \"3s\"".to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
     server.put("/v1/kv/patient", "v")?;
     let index = server.get("/v1/kv/patient")?.index()?;
@@ -419,20 +428,20 @@ fn a_query_that_waits_is_not_slow() -> Result<()> {
     );
 
     assert!(!server.log().contains("a slow request"), "{}", server.log_tail());
-    let page = Page::of(&server)?;
-    let spent = page.value("lictor_http_request_duration_seconds_sum{method=\"GET\",route=\"/v1/kv/\"}");
+    let scraped = Metrics::scrape(&server)?;
+    let spent = scraped.value("lictor_http_request_duration_seconds_sum{method=\"GET\",route=\"/v1/kv/\"}");
     assert!(spent < 3.0, "{spent}");
     Ok(())
 }
 
 #[test]
-fn the_finest_log_shows_the_way_of_a_write() -> Result<()> {
-    if skips()? {
+fn trace_log_shows_each_stage_of_a_write() -> Result<()> {
+    if skip_on_consul()? {
         return Ok(());
     }
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         args: vec!["-log-level=trace".to_owned(), "-log-json".to_owned()],
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
 
     server.put("/v1/kv/traced", "v")?;
@@ -442,15 +451,15 @@ fn the_finest_log_shows_the_way_of_a_write() -> Result<()> {
         .lines()
         .filter_map(|line| serde_json::from_str(line).ok())
         .collect();
-    let answered = lines
+    let response_line = lines
         .iter()
         .find(|line| line["@message"] == "answered" && line["key"] == "traced");
-    let answered = answered.context("the trace log has no line for the response")?;
-    assert_eq!(answered["method"], "PUT");
-    assert_eq!(answered["route"], "/v1/kv/");
-    let spent = answered["spent"].as_str().unwrap_or_default();
+    let response_line = response_line.context("the trace log has no line for the response")?;
+    assert_eq!(response_line["method"], "PUT");
+    assert_eq!(response_line["route"], "/v1/kv/");
+    let spent = response_line["spent"].as_str().unwrap_or_default();
     assert!(spent.contains("log_sync=") && spent.contains("apply="), "{spent}");
-    let index = answered["index"]
+    let index = response_line["index"]
         .as_u64()
         .context("the index is missing or not a number")?;
     for message in [
@@ -475,12 +484,12 @@ fn document(name: &str) -> Result<String> {
 }
 
 #[test]
-fn the_documentation_lists_every_metric() -> Result<()> {
-    if skips()? {
+fn documentation_lists_every_metric() -> Result<()> {
+    if skip_on_consul()? {
         return Ok(());
     }
-    let page = Page::of(&Server::start()?)?;
-    let rows = page.families.iter();
+    let scraped = Metrics::scrape(&Server::start()?)?;
+    let rows = scraped.families.iter();
     let rows: Vec<_> = rows
         .map(|(name, (kind, help))| format!("| `{name}` | {kind} | {help} |"))
         .collect();
@@ -498,38 +507,38 @@ fn the_documentation_lists_every_metric() -> Result<()> {
 }
 
 #[test]
-fn the_dashboard_and_the_alerts_ask_for_metrics_that_are_there() -> Result<()> {
-    if skips()? {
+fn dashboard_and_alerts_use_only_existing_metrics() -> Result<()> {
+    if skip_on_consul()? {
         return Ok(());
     }
-    let page = Page::of(&Server::start()?)?;
+    let scraped = Metrics::scrape(&Server::start()?)?;
     let dashboard: Value = serde_json::from_str(&document("grafana.json")?)?;
-    let mut asked = BTreeSet::new();
-    expressions(&dashboard, &mut asked);
+    let mut queries = BTreeSet::new();
+    expressions(&dashboard, &mut queries);
     let document = document("observability.md")?;
     let alerts = document
         .lines()
         .filter_map(|line| line.trim().strip_prefix("expr: "));
     let alerts: Vec<_> = alerts.map(str::to_owned).collect();
     ensure!(
-        !alerts.is_empty() && asked.len() > 20,
+        !alerts.is_empty() && queries.len() > 20,
         "found no alerts or too few dashboard expressions: {}",
-        asked.len()
+        queries.len()
     );
-    asked.extend(alerts);
+    queries.extend(alerts);
 
-    for expression in &asked {
-        let words = expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'));
-        let names = words.filter(|word| {
+    for expression in &queries {
+        let tokens = expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'));
+        let names = tokens.filter(|token| {
             ["lictor_", "consul_", "process_"]
                 .iter()
-                .any(|begin| word.starts_with(begin))
+                .any(|prefix| token.starts_with(prefix))
         });
         let names: Vec<_> = names.collect();
         assert!(!names.is_empty(), "{expression}");
         for name in names {
             assert!(
-                page.family_of(name).is_some(),
+                scraped.family_of(name).is_some(),
                 "unknown metric {name} in the expression {expression}"
             );
         }
@@ -556,9 +565,9 @@ fn expressions(value: &Value, found: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn a_page_that_breaks_a_rule_is_noticed() {
-    let good = "# HELP a A.\n# TYPE a histogram\na_bucket{le=\"1\"} 1\na_bucket{le=\"+Inf\"} 2\na_sum 3\na_count 2\n";
-    Page::parse(good).expect("the unmodified sample is valid");
+fn parser_rejects_invalid_prometheus_text() {
+    let valid = "# HELP a A.\n# TYPE a histogram\na_bucket{le=\"1\"} 1\na_bucket{le=\"+Inf\"} 2\na_sum 3\na_count 2\n";
+    Metrics::parse(valid).expect("the unmodified sample is valid");
     for (from, to) in [
         ("a_count 2", "a_count 3"),
         ("le=\"1\"} 1", "le=\"1\"} 3"),
@@ -568,7 +577,7 @@ fn a_page_that_breaks_a_rule_is_noticed() {
         ("a_sum 3", "b_sum 3"),
     ] {
         assert!(
-            Page::parse(&good.replace(from, to)).is_err(),
+            Metrics::parse(&valid.replace(from, to)).is_err(),
             "replacing {from} with {to:?} should make the sample invalid"
         );
     }

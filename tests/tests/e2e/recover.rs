@@ -8,33 +8,39 @@ use anyhow::{Context, Result, ensure};
 use lictor_tests::{Server, binary};
 use rustix::process::Signal;
 
-use crate::data_dir::{files, filled};
+use crate::data_dir::{populated_data_dir, read_files};
 
 /// Runs `lictor recover` on `dirs`, and checks that it fails with an error that contains `expected`.
-fn refused(dirs: &[&Path], words: &str) -> Result<()> {
+fn ensure_rejected(dirs: &[&Path], expected: &str) -> Result<()> {
     if lictor_tests::is_consul()? {
         return crate::skip("Consul has no recover command");
     }
-    let held = || dirs.iter().map(|dir| files(dir)).collect::<Result<Vec<_>>>();
-    let before = held()?;
+    let read_dirs = || dirs.iter().map(|dir| read_files(dir)).collect::<Result<Vec<_>>>();
+    let before = read_dirs()?;
 
-    let ran = Command::new(binary()?).arg("recover").args(dirs).output()?;
+    let output = Command::new(binary()?).arg("recover").args(dirs).output()?;
 
-    let said = String::from_utf8(ran.stderr)?;
-    ensure!(ran.status.code() == Some(1), "{}: {said}", ran.status);
-    ensure!(said.contains(words) && said.lines().count() == 1, "{said}");
-    ensure!(!said.contains("start empty"), "{said}");
-    ensure!(held()? == before, "the failed recovery modified files: {said}");
+    let stderr = String::from_utf8(output.stderr)?;
+    ensure!(output.status.code() == Some(1), "{}: {stderr}", output.status);
+    ensure!(
+        stderr.contains(expected) && stderr.lines().count() == 1,
+        "{stderr}"
+    );
+    ensure!(!stderr.contains("start empty"), "{stderr}");
+    ensure!(
+        read_dirs()? == before,
+        "the failed recovery modified files: {stderr}"
+    );
     Ok(())
 }
 
 #[test]
-fn a_recovery_of_a_running_server_is_refused() -> Result<()> {
+fn recover_rejects_running_server() -> Result<()> {
     let server = Server::start()?;
     // Pause the server, so that it does not modify any file itself.
     server.pause()?;
 
-    refused(&[server.data_dir()], "in use")?;
+    ensure_rejected(&[server.data_dir()], "in use")?;
 
     server.signal(Signal::CONT)?;
     ensure!(server.put("/v1/kv/k", "v")?.is_true());
@@ -42,42 +48,42 @@ fn a_recovery_of_a_running_server_is_refused() -> Result<()> {
 }
 
 #[test]
-fn a_recovery_from_servers_of_different_clusters_is_refused() -> Result<()> {
-    let (one, other) = (filled()?, filled()?);
+fn recover_rejects_directories_from_different_clusters() -> Result<()> {
+    let (one, other) = (populated_data_dir()?, populated_data_dir()?);
 
-    refused(
+    ensure_rejected(
         &[&one.path().join("data"), &other.path().join("data")],
         "different clusters",
     )
 }
 
 #[test]
-fn a_recovery_from_a_directory_that_is_named_twice_is_refused() -> Result<()> {
-    let dir = filled()?;
+fn recover_rejects_duplicate_directory() -> Result<()> {
+    let dir = populated_data_dir()?;
     let data = dir.path().join("data");
 
-    refused(&[&data, &data.join(".")], "named twice")
+    ensure_rejected(&[&data, &data.join(".")], "named twice")
 }
 
 #[test]
-fn a_recovery_from_a_directory_of_no_server_is_refused() -> Result<()> {
-    let (dir, empty) = (filled()?, tempfile::tempdir()?);
+fn recover_rejects_empty_directory() -> Result<()> {
+    let (dir, empty) = (populated_data_dir()?, tempfile::tempdir()?);
 
-    refused(
+    ensure_rejected(
         &[&dir.path().join("data"), empty.path()],
         &empty.path().to_string_lossy(),
     )
 }
 
 #[test]
-fn a_recovery_from_a_damaged_directory_is_refused() -> Result<()> {
+fn recover_rejects_corrupt_directory() -> Result<()> {
     const TEXT: &[u8] = b"QWERTZUIOP";
     if lictor_tests::is_consul()? {
         return crate::skip("Consul's data directory has a different layout");
     }
     // After `SIGKILL` the write is only in the Raft log. A graceful shutdown also writes it to the
     // checkpoint.
-    for (signal, place) in [(Signal::KILL, "raft"), (Signal::TERM, "state")] {
+    for (signal, subdir) in [(Signal::KILL, "raft"), (Signal::TERM, "state")] {
         let mut server = Server::start()?;
         // Write more records after it, because corruption in the last record would be treated as a torn
         // write.
@@ -87,14 +93,14 @@ fn a_recovery_from_a_damaged_directory_is_refused() -> Result<()> {
         server.signal(signal)?;
         server.await_exit()?;
         let data = server.data_dir();
-        for (path, mut bytes) in files(&data.join(place))? {
+        for (path, mut bytes) in read_files(&data.join(subdir))? {
             if let Some(at) = bytes.windows(TEXT.len()).position(|part| part == TEXT) {
                 bytes[at] ^= 0x5a;
                 fs::write(path, bytes)?;
             }
         }
 
-        refused(&[data], "damaged").context(place)?;
+        ensure_rejected(&[data], "damaged").context(subdir)?;
     }
     Ok(())
 }

@@ -7,11 +7,11 @@ use lictor_tests::Server;
 use serde_json::json;
 
 #[test]
-fn no_body_and_an_empty_object_give_the_defaults() -> Result<()> {
+fn empty_body_creates_session_with_defaults() -> Result<()> {
     let server = Server::start()?;
 
     for body in ["", "{}", "null"] {
-        let id = server.session(body)?;
+        let id = server.create_session(body)?;
         let session = server.get(&format!("/v1/session/info/{id}"))?.entry()?;
         assert_eq!(session["ID"], json!(id));
         assert_eq!(session["LockDelay"], json!(15_000_000_000_u64));
@@ -28,7 +28,7 @@ fn no_body_and_an_empty_object_give_the_defaults() -> Result<()> {
 }
 
 #[test]
-fn a_chunked_body_is_read_when_its_type_is_named() -> Result<()> {
+fn chunked_body_is_read_only_with_content_type() -> Result<()> {
     let server = Server::start()?;
     let body = r#"{"Name":"mine","TTL":"20s","Behavior":"delete"}"#;
 
@@ -43,8 +43,8 @@ fn a_chunked_body_is_read_when_its_type_is_named() -> Result<()> {
              {:x}\r\n{body}\r\n0\r\n\r\n",
             body.len()
         );
-        let made = server.client().raw(request.as_bytes())?.json()?;
-        let id = made["ID"].as_str().ok_or_else(|| anyhow!("{made}"))?;
+        let created = server.client().send_raw(request.as_bytes())?.json()?;
+        let id = created["ID"].as_str().ok_or_else(|| anyhow!("{created}"))?;
         let session = server.get(&format!("/v1/session/info/{id}"))?.entry()?;
         assert_eq!(
             (&session["Name"], &session["TTL"]),
@@ -56,28 +56,28 @@ fn a_chunked_body_is_read_when_its_type_is_named() -> Result<()> {
 }
 
 #[test]
-fn lock_delay_is_shown_as_it_was_given_also_over_a_minute() -> Result<()> {
+fn lock_delay_is_returned_as_given_even_above_one_minute() -> Result<()> {
     let server = Server::start()?;
 
-    for (given, shown) in [
+    for (input, expected_nanos) in [
         (json!("100s"), 100_000_000_000_u64),
         (json!("1m40s"), 100_000_000_000),
         (json!(20), 20_000_000_000),
         (json!(1000), 1000),
         (json!("0s"), 0),
     ] {
-        let id = server.session(&json!({"LockDelay": given}).to_string())?;
+        let id = server.create_session(&json!({"LockDelay": input}).to_string())?;
         assert_eq!(
             server.get(&format!("/v1/session/info/{id}"))?.entry()?["LockDelay"],
-            json!(shown),
-            "{given}"
+            json!(expected_nanos),
+            "{input}"
         );
     }
     Ok(())
 }
 
 #[test]
-fn bad_sessions_are_refused_in_consuls_words() -> Result<()> {
+fn invalid_session_returns_consul_error() -> Result<()> {
     let server = Server::start()?;
 
     for (body, status, text) in [
@@ -107,9 +107,9 @@ fn bad_sessions_are_refused_in_consuls_words() -> Result<()> {
 }
 
 #[test]
-fn sessions_are_listed_and_gone_once_destroyed() -> Result<()> {
+fn sessions_are_listed_until_destroyed() -> Result<()> {
     let server = Server::start()?;
-    let (a, b) = (server.session("")?, server.session("")?);
+    let (a, b) = (server.create_session("")?, server.create_session("")?);
     let ids = |target: &str| -> Result<Vec<String>> {
         let list = server.get(target)?.json()?;
         let mut ids: Vec<String> = list
@@ -144,10 +144,10 @@ fn sessions_are_listed_and_gone_once_destroyed() -> Result<()> {
 }
 
 #[test]
-fn the_end_of_a_session_frees_or_deletes_its_keys_at_one_index() -> Result<()> {
+fn session_destroy_releases_or_deletes_keys_at_one_index() -> Result<()> {
     let server = Server::start()?;
-    let release = server.session(r#"{"LockDelay":0}"#)?;
-    let delete = server.session(r#"{"LockDelay":0,"Behavior":"delete"}"#)?;
+    let release = server.create_session(r#"{"LockDelay":0}"#)?;
+    let delete = server.create_session(r#"{"LockDelay":0,"Behavior":"delete"}"#)?;
     for key in ["r/1", "r/2", "r/3"] {
         server.put(&format!("/v1/kv/{key}?acquire={release}&flags=5"), "kept")?;
     }
@@ -178,34 +178,34 @@ fn the_end_of_a_session_frees_or_deletes_its_keys_at_one_index() -> Result<()> {
 /// A session expires after twice its TTL, and never before its TTL. A renewal extends the deadline, and
 /// expiry wakes blocking queries.
 #[test]
-fn a_session_that_is_not_renewed_expires_and_wakes_watchers() -> Result<()> {
+fn unrenewed_session_expires_and_wakes_queries() -> Result<()> {
     let server = Server::start()?;
     let body = r#"{"TTL":"10s","LockDelay":"0s","Behavior":"delete"}"#;
-    let (left, renewed) = (server.session(body)?, server.session(body)?);
-    let begun = Instant::now();
-    server.put(&format!("/v1/kv/left?acquire={left}"), "x")?;
+    let (abandoned, renewed) = (server.create_session(body)?, server.create_session(body)?);
+    let start = Instant::now();
+    server.put(&format!("/v1/kv/left?acquire={abandoned}"), "x")?;
     server.put(&format!("/v1/kv/renewed?acquire={renewed}"), "x")?;
     let index = server.get("/v1/kv/left")?.index()?;
-    let watch = server.watch(format!("/v1/kv/left?index={index}&wait=60s"));
+    let watch = server.spawn_get(format!("/v1/kv/left?index={index}&wait=60s"));
 
     let mut client = server.client();
     while !watch.is_finished() {
-        let answer = client.put(&format!("/v1/session/renew/{renewed}"), "")?;
-        assert_eq!(answer.status, 200);
+        let response = client.put(&format!("/v1/session/renew/{renewed}"), "")?;
+        assert_eq!(response.status, 200);
         // This interval is well within the 10 s TTL.
         std::thread::park_timeout(Duration::from_millis(200));
     }
 
-    let took = begun.elapsed();
-    let woken = watch.join().map_err(|_| anyhow!("a client thread panicked"))??;
-    assert_eq!(woken.status, 404);
-    assert!(woken.index()? > index);
+    let took = start.elapsed();
+    let query_response = watch.join().map_err(|_| anyhow!("a client thread panicked"))??;
+    assert_eq!(query_response.status, 404);
+    assert!(query_response.index()? > index);
     assert!(
         took >= Duration::from_secs(10) && took <= Duration::from_secs(30),
         "the session expired after {took:?}, expected 10 s to 30 s"
     );
     assert_eq!(
-        server.get(&format!("/v1/session/info/{left}"))?.json()?,
+        server.get(&format!("/v1/session/info/{abandoned}"))?.json()?,
         json!([])
     );
     assert_eq!(server.get("/v1/kv/renewed")?.entry()?["Session"], json!(renewed));

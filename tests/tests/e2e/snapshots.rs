@@ -7,7 +7,7 @@ use lictor_tests::{Server, binary};
 use serde_json::{Value, json};
 
 /// Returns all keys and sessions that a client can read, with their indexes.
-fn picture(server: &Server) -> Result<Value> {
+fn visible_state(server: &Server) -> Result<Value> {
     let rows = server.get("/v1/kv/?recurse")?;
     let sessions = server.get("/v1/session/list")?;
     Ok(json!([rows.json()?, rows.index()?, sessions.json()?]))
@@ -18,60 +18,60 @@ fn fill(server: &Server) -> Result<()> {
         server.put(&format!("/v1/kv/then/{n:03}?flags={n}"), format!("value {n}"))?;
     }
     server.delete("/v1/kv/then/499")?;
-    let session = server.session(r#"{"Name":"holder","TTL":"60s","LockDelay":"0s"}"#)?;
+    let session = server.create_session(r#"{"Name":"holder","TTL":"60s","LockDelay":"0s"}"#)?;
     server.put(&format!("/v1/kv/then/held?acquire={session}"), "mine")?;
     Ok(())
 }
 
 #[test]
-fn a_restore_survives_kill_9_and_indexes_go_on() -> Result<()> {
+fn restore_survives_sigkill_and_indexes_keep_increasing() -> Result<()> {
     let mut server = Server::start()?;
     fill(&server)?;
-    let then = picture(&server)?;
-    let archive = server.get("/v1/snapshot")?.body;
+    let before = visible_state(&server)?;
+    let snapshot = server.get("/v1/snapshot")?.body;
     server.put("/v1/kv/then/001", "changed")?;
     server.put("/v1/kv/new", "1")?;
     let last = server.get("/v1/kv/new")?.index()?;
 
-    assert_eq!(server.put("/v1/snapshot", &archive)?.status, 200);
+    assert_eq!(server.put("/v1/snapshot", &snapshot)?.status, 200);
 
-    assert_eq!(picture(&server)?, then);
+    assert_eq!(visible_state(&server)?, before);
     server.put("/v1/kv/after", "1")?;
     server.crash_and_restart()?;
     assert!(server.get("/v1/kv/after")?.index()? > last);
     server.delete("/v1/kv/after")?;
-    let now = picture(&server)?;
-    assert_eq!((&now[0], &now[2]), (&then[0], &then[2]));
+    let after = visible_state(&server)?;
+    assert_eq!((&after[0], &after[2]), (&before[0], &before[2]));
     Ok(())
 }
 
 #[test]
-fn a_snapshot_fills_another_server() -> Result<()> {
+fn snapshot_restores_to_another_server() -> Result<()> {
     let (one, other) = (Server::start()?, Server::start()?);
     fill(&one)?;
-    let archive = one.get("/v1/snapshot")?.body;
+    let snapshot = one.get("/v1/snapshot")?.body;
     other.put("/v1/kv/other", "1")?;
 
-    assert_eq!(other.put("/v1/snapshot", &archive)?.status, 200);
+    assert_eq!(other.put("/v1/snapshot", &snapshot)?.status, 200);
 
-    assert_eq!(picture(&other)?, picture(&one)?);
+    assert_eq!(visible_state(&other)?, visible_state(&one)?);
     other.put("/v1/kv/then/001", "later")?;
-    let then = one.get("/v1/kv/?recurse")?.index()?;
-    assert!(other.get("/v1/kv/then/001")?.index()? > then);
+    let before = one.get("/v1/kv/?recurse")?.index()?;
+    assert!(other.get("/v1/kv/then/001")?.index()? > before);
     Ok(())
 }
 
 #[test]
-fn the_command_line_saves_inspects_and_restores() -> Result<()> {
+fn cli_saves_inspects_and_restores_snapshot() -> Result<()> {
     let server = Server::start()?;
     fill(&server)?;
-    let then = picture(&server)?;
+    let before = visible_state(&server)?;
     let file = server.temp_dir().join("backup.snap");
     let run = |name: &str, arguments: &[&str]| -> Result<(bool, String)> {
         let mut command = Command::new(binary()?);
         command.arg("snapshot").arg(name).args(arguments).arg(&file);
         let output = command
-            .env("CONSUL_HTTP_ADDR", server.http().to_string())
+            .env("CONSUL_HTTP_ADDR", server.http_addr().to_string())
             .output()?;
         let text = [output.stdout, output.stderr].concat();
         Ok((output.status.success(), String::from_utf8(text)?))
@@ -99,25 +99,25 @@ fn the_command_line_saves_inspects_and_restores() -> Result<()> {
     server.delete("/v1/kv/?recurse")?;
     assert_eq!(run("restore", &[])?, (true, "Restored snapshot\n".to_owned()));
 
-    assert_eq!(picture(&server)?, then);
+    assert_eq!(visible_state(&server)?, before);
     std::fs::write(&file, "junk")?;
-    let refused = "Error restoring snapshot: Unexpected response code: 500 \
+    let rejected = "Error restoring snapshot: Unexpected response code: 500 \
                    (failed to decompress snapshot: unexpected EOF)\n";
-    assert_eq!(run("restore", &[])?, (false, refused.to_owned()));
-    assert_eq!(picture(&server)?, then);
+    assert_eq!(run("restore", &[])?, (false, rejected.to_owned()));
+    assert_eq!(visible_state(&server)?, before);
     Ok(())
 }
 
 /// A migration saves a snapshot on Consul and restores it on Lictor. Clients must see the same state
 /// afterwards.
 #[test]
-fn a_snapshot_of_a_real_consul_is_restored() -> Result<()> {
-    let Some(consul) = lictor_tests::consul()? else {
+fn consul_snapshot_can_be_restored() -> Result<()> {
+    let Some(consul) = lictor_tests::consul_binary()? else {
         return crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH");
     };
-    let old = Server::with(lictor_tests::Options {
+    let old = Server::start_with(lictor_tests::ServerOptions {
         program: Some(consul.clone()),
-        ..lictor_tests::Options::default()
+        ..lictor_tests::ServerOptions::default()
     })?;
     fill(&old)?;
     let node = r#"{"Node":"web-1","Address":"192.0.2.1","NodeMeta":{"rack":"7"},
@@ -125,18 +125,18 @@ fn a_snapshot_of_a_real_consul_is_restored() -> Result<()> {
         "Check":{"CheckID":"c","Name":"c","Status":"warning","ServiceID":"w1"}}"#;
     assert_eq!(old.put("/v1/catalog/register", node)?.status, 200);
     let lists = ["/v1/health/service/web", "/v1/catalog/node/web-1"];
-    let known = |server: &Server| -> Result<Value> {
-        let found = lists.map(|list| server.get(list).and_then(|answer| answer.json()));
+    let state_with_catalog = |server: &Server| -> Result<Value> {
+        let found = lists.map(|list| server.get(list).and_then(|response| response.json()));
         let [health, node] = found;
-        Ok(json!([picture(server)?, health?, node?]))
+        Ok(json!([visible_state(server)?, health?, node?]))
     };
-    let then = known(&old)?;
+    let before = state_with_catalog(&old)?;
     let file = old.temp_dir().join("consul.snap");
     let run = |program: &std::path::Path, name: &str, server: &Server| -> Result<String> {
         let mut command = Command::new(program);
         command.args(["snapshot", name]).arg(&file);
         let output = command
-            .env("CONSUL_HTTP_ADDR", server.http().to_string())
+            .env("CONSUL_HTTP_ADDR", server.http_addr().to_string())
             .output()?;
         anyhow::ensure!(
             output.status.success(),
@@ -152,7 +152,7 @@ fn a_snapshot_of_a_real_consul_is_restored() -> Result<()> {
         let new = Server::start()?;
         assert_eq!(run(&program, "restore", &new)?, "Restored snapshot\n");
 
-        assert_eq!(known(&new)?, then);
+        assert_eq!(state_with_catalog(&new)?, before);
         new.put("/v1/kv/after", "1")?;
         assert!(new.get("/v1/kv/after")?.index()? > last);
         let held = new.get("/v1/kv/then/held")?.entry()?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use lictor_tests::{Options, Response, Server, exchange, free_port};
+use lictor_tests::{Response, Server, ServerOptions, exchange, free_port};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -21,9 +21,9 @@ struct Identity {
     key: String,
 }
 
-struct Authority(CertifiedIssuer<'static, KeyPair>);
+struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
-impl Authority {
+impl TestCa {
     fn new() -> Result<Self> {
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -49,20 +49,20 @@ impl Authority {
     }
 }
 
-struct Secure {
+struct TlsServer {
     server: Server,
     port: u16,
-    authority: Authority,
+    ca: TestCa,
     files: TempDir,
 }
 
-fn start(verify_incoming: bool) -> Result<Secure> {
+fn start(verify_incoming: bool) -> Result<TlsServer> {
     start_with(&format!("verify_incoming = {verify_incoming}\n"))
 }
 
-fn start_with(more: &str) -> Result<Secure> {
-    let authority = Authority::new()?;
-    let identity = authority.issue()?;
+fn start_with(extra_hcl: &str) -> Result<TlsServer> {
+    let ca = TestCa::new()?;
+    let identity = ca.issue()?;
     let files = tempfile::tempdir()?;
     let write = |name: &str, text: &str| -> Result<String> {
         let path = files.path().join(name);
@@ -73,43 +73,43 @@ fn start_with(more: &str) -> Result<Secure> {
     };
     let port = free_port()?;
     let hcl = format!(
-        "ports {{\n https = {port}\n}}\nca_file = \"{}\"\ncert_file = \"{}\"\nkey_file = \"{}\"\n{more}",
-        write("ca.pem", &authority.pem())?,
+        "ports {{\n https = {port}\n}}\nca_file = \"{}\"\ncert_file = \"{}\"\nkey_file = \"{}\"\n{extra_hcl}",
+        write("ca.pem", &ca.pem())?,
         write("cert.pem", &identity.cert)?,
         write("key.pem", &identity.key)?,
     );
-    let server = Server::with(Options {
+    let server = Server::start_with(ServerOptions {
         hcl,
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
-    Ok(Secure {
+    Ok(TlsServer {
         server,
         port,
-        authority,
+        ca,
         files,
     })
 }
 
-impl Secure {
+impl TlsServer {
     /// Sends a GET over TLS, trusting the server's CA and presenting `client_cert` if given.
-    fn get(&self, target: &str, own: Option<&Identity>) -> Result<Response> {
-        self.get_over(rustls::ALL_VERSIONS, target, own)
+    fn get(&self, target: &str, client_cert: Option<&Identity>) -> Result<Response> {
+        self.get_with_versions(rustls::ALL_VERSIONS, target, client_cert)
     }
 
     /// Like `get`, but offers only the given TLS versions.
-    fn get_over(
+    fn get_with_versions(
         &self,
         versions: &[&'static SupportedProtocolVersion],
         target: &str,
-        own: Option<&Identity>,
+        client_cert: Option<&Identity>,
     ) -> Result<Response> {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.authority.pem().as_bytes())?)?;
+        roots.add(CertificateDer::from_pem_slice(self.ca.pem().as_bytes())?)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)?
             .with_root_certificates(roots);
-        let config = match own {
+        let config = match client_cert {
             Some(identity) => config.with_client_auth_cert(
                 vec![CertificateDer::from_pem_slice(identity.cert.as_bytes())?],
                 PrivateKeyDer::from_pem_slice(identity.key.as_bytes())?,
@@ -125,7 +125,7 @@ impl Secure {
 }
 
 #[test]
-fn https_serves_what_http_serves() -> Result<()> {
+fn https_returns_same_data_as_http() -> Result<()> {
     let secure = start(false)?;
     secure.server.put("/v1/kv/k", "v")?;
 
@@ -137,30 +137,37 @@ fn https_serves_what_http_serves() -> Result<()> {
 }
 
 #[test]
-fn clients_that_speak_no_tls_that_is_new_enough_are_refused() -> Result<()> {
+fn tls_min_version_is_enforced() -> Result<()> {
     let status = "/v1/status/leader";
     let any = start(false)?;
-    assert_eq!(any.get_over(&[&TLS12], status, None)?.status, 200);
+    assert_eq!(any.get_with_versions(&[&TLS12], status, None)?.status, 200);
 
     for key in ["defaults", "https"] {
         let secure = start_with(&format!("tls {{ {key} {{ tls_min_version = \"TLSv1_3\" }} }}\n"))?;
 
-        assert!(secure.get_over(&[&TLS12], status, None).is_err(), "{key}");
-        assert_eq!(secure.get_over(&[&TLS13], status, None)?.status, 200, "{key}");
+        assert!(
+            secure.get_with_versions(&[&TLS12], status, None).is_err(),
+            "{key}"
+        );
+        assert_eq!(
+            secure.get_with_versions(&[&TLS13], status, None)?.status,
+            200,
+            "{key}"
+        );
     }
     Ok(())
 }
 
 #[test]
-fn a_reload_takes_over_a_renewed_certificate() -> Result<()> {
+fn reload_applies_renewed_certificate() -> Result<()> {
     let mut secure = start(false)?;
-    let renewed = Authority::new()?;
+    let renewed = TestCa::new()?;
     let identity = renewed.issue()?;
     fs::write(secure.files.path().join("cert.pem"), &identity.cert)?;
 
-    let half = secure.server.put("/v1/agent/reload", "")?;
+    let without_key = secure.server.put("/v1/agent/reload", "")?;
     assert_eq!(
-        half.status, 500,
+        without_key.status, 500,
         "reloading a certificate without its key should fail"
     );
     assert_eq!(secure.get("/v1/status/leader", None)?.status, 200);
@@ -172,33 +179,31 @@ fn a_reload_takes_over_a_renewed_certificate() -> Result<()> {
         secure.get("/v1/status/leader", None).is_err(),
         "a client that trusts only the old CA should fail to connect"
     );
-    secure.authority = renewed;
+    secure.ca = renewed;
     assert_eq!(secure.get("/v1/status/leader", None)?.status, 200);
     Ok(())
 }
 
 #[test]
-fn with_verify_incoming_only_certificates_of_the_authority_get_in() -> Result<()> {
+fn verify_incoming_requires_certificate_from_the_ca() -> Result<()> {
     let secure = start(true)?;
     secure.server.put("/v1/kv/k", "v")?;
 
-    let known = secure.get("/v1/kv/k?raw", Some(&secure.authority.issue()?))?;
-    assert_eq!(known.text(), "v");
+    let trusted = secure.get("/v1/kv/k?raw", Some(&secure.ca.issue()?))?;
+    assert_eq!(trusted.text(), "v");
     assert!(
         secure.get("/v1/kv/k?raw", None).is_err(),
         "a client without a certificate should be rejected"
     );
     assert!(
         secure
-            .get("/v1/kv/k?raw", Some(&Authority::new()?.issue()?))
+            .get("/v1/kv/k?raw", Some(&TestCa::new()?.issue()?))
             .is_err(),
         "a certificate from another CA should be rejected"
     );
 
     assert_eq!(
-        secure
-            .get("/v1/kv/k?raw", Some(&secure.authority.issue()?))?
-            .text(),
+        secure.get("/v1/kv/k?raw", Some(&secure.ca.issue()?))?.text(),
         "v",
         "the server should keep serving after rejected handshakes"
     );
@@ -206,13 +211,13 @@ fn with_verify_incoming_only_certificates_of_the_authority_get_in() -> Result<()
 }
 
 #[test]
-fn plain_http_on_the_https_port_is_no_way_in() -> Result<()> {
+fn plain_http_on_https_port_is_rejected() -> Result<()> {
     let secure = start(true)?;
 
     let mut socket = TcpStream::connect(("127.0.0.1", secure.port))?;
     socket.set_read_timeout(Some(Duration::from_secs(10)))?;
-    let answer = exchange(&mut socket, b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n");
+    let reply = exchange(&mut socket, b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n");
 
-    assert!(answer.is_err() || answer.is_ok_and(|response| response.status == 400));
+    assert!(reply.is_err() || reply.is_ok_and(|response| response.status == 400));
     Ok(())
 }

@@ -10,7 +10,7 @@ fn set(key: &str, value: &str) -> Value {
 }
 
 #[test]
-fn all_writes_happen_at_one_index() -> Result<()> {
+fn transaction_writes_share_one_index() -> Result<()> {
     let server = Server::start()?;
 
     let response = server.put("/v1/txn", json!([set("t/a", "1"), set("t/b", "2")]).to_string())?;
@@ -32,7 +32,7 @@ fn all_writes_happen_at_one_index() -> Result<()> {
 }
 
 #[test]
-fn one_failed_operation_undoes_all_and_is_named() -> Result<()> {
+fn failed_operation_rolls_back_transaction_and_is_reported() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/t/a", "before")?;
     let index = server.get("/v1/kv/t/a")?.index()?;
@@ -57,7 +57,7 @@ fn one_failed_operation_undoes_all_and_is_named() -> Result<()> {
 
 /// Every read of several keys uses one snapshot of the state, so it never sees part of a transaction.
 #[test]
-fn r4_a_reading_transaction_never_sees_half_of_a_writing_one() -> Result<()> {
+fn read_transaction_never_sees_partial_write() -> Result<()> {
     let server = Server::start()?;
     let write = |n: usize| json!([set("pair/a", &n.to_string()), set("pair/b", &n.to_string())]).to_string();
     assert_eq!(server.put("/v1/txn", write(0))?.status, 200);
@@ -91,7 +91,7 @@ fn r4_a_reading_transaction_never_sees_half_of_a_writing_one() -> Result<()> {
 }
 
 #[test]
-fn a_reading_transaction_has_no_index_header() -> Result<()> {
+fn read_only_transaction_has_no_index_header() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
 
@@ -109,9 +109,9 @@ fn a_reading_transaction_has_no_index_header() -> Result<()> {
 }
 
 #[test]
-fn locks_in_transactions_obey_the_session() -> Result<()> {
+fn transaction_lock_verbs_check_the_session() -> Result<()> {
     let server = Server::start()?;
-    let (a, b) = (server.session("")?, server.session("")?);
+    let (a, b) = (server.create_session("")?, server.create_session("")?);
     let verb = |verb: &str, session: &str| {
         json!([{"KV": {"Verb": verb, "Key": "l", "Value": "dg==", "Session": session}}]).to_string()
     };
@@ -128,7 +128,7 @@ fn locks_in_transactions_obey_the_session() -> Result<()> {
 }
 
 #[test]
-fn too_many_operations_and_too_long_bodies_are_413() -> Result<()> {
+fn too_many_operations_or_oversized_body_returns_413() -> Result<()> {
     let server = Server::start()?;
     let many = |count: usize| {
         json!(
@@ -155,7 +155,7 @@ fn too_many_operations_and_too_long_bodies_are_413() -> Result<()> {
 }
 
 #[test]
-fn what_does_not_decode_is_400() -> Result<()> {
+fn malformed_transaction_returns_400() -> Result<()> {
     let server = Server::start()?;
 
     for body in [

@@ -2,12 +2,12 @@ use serde_json::json;
 
 use super::*;
 
-fn refusal(value: Value) -> String {
+fn error_message(value: Value) -> String {
     ServiceDefinition::from_json(value).unwrap_err().to_string()
 }
 
 #[test]
-fn a_name_is_enough() {
+fn service_requires_only_a_name() {
     let service = ServiceDefinition::from_json(json!({"Name": "web"})).unwrap();
 
     assert_eq!(service.id, "web");
@@ -17,7 +17,7 @@ fn a_name_is_enough() {
 }
 
 #[test]
-fn an_ip_address_becomes_tagged_addresses_unless_they_are_given() {
+fn ip_address_provides_default_tagged_addresses() {
     let service = ServiceDefinition::from_json(json!({
         "Name": "web", "Port": 80, "Address": "192.0.2.3",
         "TaggedAddresses": {"wan_ipv4": {"Address": "198.51.100.1", "Port": 8080}}
@@ -42,7 +42,7 @@ fn an_ip_address_becomes_tagged_addresses_unless_they_are_given() {
 }
 
 #[test]
-fn what_several_clients_send_means_the_same() {
+fn field_spellings_of_different_clients_are_equivalent() {
     let check = json!({"CheckID": null, "Args": null, "Interval": null, "TTL": "60s"});
     for body in [
         json!({"name": "web", "id": "w1", "port": 1, "tags": ["t"], "checks": [{"ttl": "60s"}]}),
@@ -59,7 +59,7 @@ fn what_several_clients_send_means_the_same() {
 }
 
 #[test]
-fn several_checks_are_numbered() {
+fn multiple_checks_get_numbered_ids() {
     let checks = json!([{"TTL": "30s"}, {"TTL": "40s", "Name": "second"}]);
     let service = ServiceDefinition::from_json(json!({"Name": "web", "Checks": checks})).unwrap();
 
@@ -79,7 +79,7 @@ fn several_checks_are_numbered() {
 }
 
 #[test]
-fn named_ports_and_what_else_is_new_are_kept_and_old_clients_see_the_default_port() {
+fn named_ports_and_ai_are_stored_and_port_defaults_from_named_ports() {
     let port = |body: Value| {
         let service = ServiceDefinition::from_json(body).unwrap();
         service.to_row("n1").port
@@ -102,7 +102,7 @@ fn named_ports_and_what_else_is_new_are_kept_and_old_clients_see_the_default_por
 }
 
 #[test]
-fn files_may_leave_out_the_name_of_a_check_and_give_any_address() {
+fn config_files_allow_unnamed_checks_and_wildcard_addresses() {
     let check = CheckDefinition::from_file(json!({"id": "c", "ttl": "10s"})).unwrap();
     assert_eq!((check.id.as_str(), check.name.as_str()), ("c", ""));
     assert!(CheckDefinition::from_file(json!({"ttl": "10s"})).is_err());
@@ -112,48 +112,57 @@ fn files_may_leave_out_the_name_of_a_check_and_give_any_address() {
 }
 
 #[test]
-fn durations_of_checks_that_were_registered_alone_are_shown_though_they_are_zero() {
+fn standalone_checks_report_zero_durations() {
     let service = ServiceDefinition::from_json(json!({"Name": "w", "Check": {"TTL": "9s"}})).unwrap();
     let row = service.to_row("n1");
-    let alone = CheckDefinition::from_json(json!({"Name": "c", "ServiceID": "w", "TTL": "9s"})).unwrap();
+    let standalone = CheckDefinition::from_json(json!({"Name": "c", "ServiceID": "w", "TTL": "9s"})).unwrap();
 
-    for (check, shown) in [(&service.checks[0], ""), (&alone, "0s")] {
+    for (check, expected) in [(&service.checks[0], ""), (&standalone, "0s")] {
         let check = check.to_row("n1", Some(&row), Health::Passing, "");
-        assert_eq!((check.interval.as_str(), check.timeout.as_str()), (shown, shown));
+        assert_eq!(
+            (check.interval.as_str(), check.timeout.as_str()),
+            (expected, expected)
+        );
     }
 }
 
 #[test]
-fn services_are_refused_with_consuls_words() {
-    assert_eq!(refusal(json!({})), "Missing service name");
+fn invalid_services_get_consul_error_messages() {
+    assert_eq!(error_message(json!({})), "Missing service name");
     assert_eq!(
-        refusal(json!({"Name": "w", "Foo": 1})),
+        error_message(json!({"Name": "w", "Foo": 1})),
         "Request decode failed: json: unknown field \"Foo\""
     );
     let ttl = "Invalid check: TTL must be > 0 for TTL checks";
-    assert_eq!(refusal(json!({"Name": "w", "Check": {"Name": "x"}})), ttl);
+    assert_eq!(error_message(json!({"Name": "w", "Check": {"Name": "x"}})), ttl);
     let duration = "Request decode failed: time: invalid duration \"junk\"";
-    assert_eq!(refusal(json!({"Name": "w", "Check": {"TTL": "junk"}})), duration);
-    assert!(refusal(json!({"Name": "w", "Port": "x"})).starts_with("Request decode failed: "));
     assert_eq!(
-        refusal(json!({"Name": "w", "Address": "0.0.0.0"})),
+        error_message(json!({"Name": "w", "Check": {"TTL": "junk"}})),
+        duration
+    );
+    assert!(error_message(json!({"Name": "w", "Port": "x"})).starts_with("Request decode failed: "));
+    assert_eq!(
+        error_message(json!({"Name": "w", "Address": "0.0.0.0"})),
         "Invalid service address"
     );
     let weights = "Invalid Weights: Passing must be greater than 0";
     assert_eq!(
-        refusal(json!({"Name": "w", "Weights": {"Passing": 0, "Warning": 1}})),
+        error_message(json!({"Name": "w", "Weights": {"Passing": 0, "Warning": 1}})),
         weights
     );
     let meta =
         "Invalid Service Meta: Couldn't load metadata pair ('a b', 'c'): Key contains invalid characters";
-    assert_eq!(refusal(json!({"Name": "w", "Meta": {"a b": "c"}})), meta);
+    assert_eq!(error_message(json!({"Name": "w", "Meta": {"a b": "c"}})), meta);
     let reserved = "Invalid Service Meta: Couldn't load metadata pair ('consul-a', 'c'): \
                     Key prefix 'consul-' is reserved for internal use";
-    assert_eq!(refusal(json!({"Name": "w", "Meta": {"consul-a": "c"}})), reserved);
+    assert_eq!(
+        error_message(json!({"Name": "w", "Meta": {"consul-a": "c"}})),
+        reserved
+    );
 }
 
 #[test]
-fn checks_are_refused_with_consuls_words() {
+fn invalid_checks_get_consul_error_messages() {
     for (body, text) in [
         (json!({}), "Missing check name"),
         (
@@ -182,8 +191,8 @@ fn checks_are_refused_with_consuls_words() {
 }
 
 #[test]
-fn every_kind_of_check_is_told_by_its_fields() {
-    let target = |address: &str, use_tls| Target {
+fn check_kind_is_inferred_from_fields() {
+    let target = |address: &str, use_tls| CheckTarget {
         address: address.to_owned(),
         use_tls,
         tls_server_name: "n".to_owned(),

@@ -24,8 +24,8 @@ fn http(id: &str) -> CheckDefinition {
     }
 }
 
-fn with(definition: CheckDefinition, now: Instant) -> Local {
-    let mut local = Local::new("n1", OUTPUT_MAX_BYTES, Scripts::default());
+fn state_with(definition: CheckDefinition, now: Instant) -> LocalState {
+    let mut local = LocalState::new("n1", OUTPUT_MAX_BYTES, ScriptPolicy::default());
     local
         .put_check(definition, Source::Api, None, SECOND, now)
         .unwrap();
@@ -33,12 +33,12 @@ fn with(definition: CheckDefinition, now: Instant) -> Local {
     local
 }
 
-fn health(local: &Local, id: &str) -> (Health, String) {
+fn health(local: &LocalState, id: &str) -> (Health, String) {
     (local.checks()[id].health(), local.checks()[id].row.output.clone())
 }
 
-fn run(local: &mut Local, id: &str, now: Instant) -> u64 {
-    match local.due(now, 10).pop() {
+fn run(local: &mut LocalState, id: &str, now: Instant) -> u64 {
+    match local.fire_timers(now, 10).pop() {
         Some(Action::Run {
             id: due, generation, ..
         }) if due == id => generation,
@@ -47,55 +47,55 @@ fn run(local: &mut Local, id: &str, now: Instant) -> u64 {
 }
 
 #[test]
-fn a_ttl_check_begins_critical_and_lapses_when_it_is_not_fed() {
+fn ttl_check_starts_critical_and_expires_without_updates() {
     let now = Instant::now();
-    let mut local = with(ttl("c", SECOND, None), now);
+    let mut local = state_with(ttl("c", SECOND, None), now);
 
     assert_eq!(health(&local, "c").0, Health::Critical);
-    local.report("c", Health::Passing, "", now).unwrap();
-    assert!(local.due(now + SECOND / 2, 10).is_empty());
+    local.update_ttl("c", Health::Passing, "", now).unwrap();
+    assert!(local.fire_timers(now + SECOND / 2, 10).is_empty());
     assert_eq!(health(&local, "c").0, Health::Passing);
-    local.due(now + SECOND, 10);
+    local.fire_timers(now + SECOND, 10);
 
     assert_eq!(health(&local, "c"), (Health::Critical, "TTL expired".into()));
     assert!(local.take_pending().checks.contains("c"));
 }
 
 #[test]
-fn feeding_moves_the_deadline_without_growing_the_heap() {
+fn ttl_updates_extend_deadline_without_growing_heap() {
     let now = Instant::now();
-    let mut local = with(ttl("c", 10 * SECOND, Some(Health::Passing)), now);
+    let mut local = state_with(ttl("c", 10 * SECOND, Some(Health::Passing)), now);
 
     for second in 0..1000 {
         let now = now + second * SECOND;
-        local.report("c", Health::Passing, "", now).unwrap();
-        local.due(now, 10);
+        local.update_ttl("c", Health::Passing, "", now).unwrap();
+        local.fire_timers(now, 10);
         assert_eq!(local.timers.len(), 1);
     }
 
     assert_eq!(health(&local, "c").0, Health::Passing);
-    local.due(now + 1009 * SECOND, 10);
+    local.fire_timers(now + 1009 * SECOND, 10);
     assert_eq!(health(&local, "c").0, Health::Critical);
 }
 
 #[test]
-fn a_check_that_was_never_fed_says_so() {
+fn ttl_check_without_any_update_reports_expiry() {
     let now = Instant::now();
-    let mut local = with(ttl("c", SECOND, None), now);
+    let mut local = state_with(ttl("c", SECOND, None), now);
 
     assert_eq!(health(&local, "c"), (Health::Critical, String::new()));
-    local.due(now + SECOND, 10);
+    local.fire_timers(now + SECOND, 10);
 
     assert_eq!(health(&local, "c"), (Health::Critical, "TTL expired".into()));
 }
 
 #[test]
-fn a_lapsed_check_tells_its_last_words() {
+fn expired_check_includes_its_last_output() {
     let now = Instant::now();
-    let mut local = with(ttl("c", SECOND, None), now);
+    let mut local = state_with(ttl("c", SECOND, None), now);
 
-    local.report("c", Health::Warning, "slow", now).unwrap();
-    local.due(now + SECOND, 10);
+    local.update_ttl("c", Health::Warning, "slow", now).unwrap();
+    local.fire_timers(now + SECOND, 10);
 
     assert_eq!(
         health(&local, "c").1,
@@ -106,11 +106,11 @@ fn a_lapsed_check_tells_its_last_words() {
 /// Matches observed Consul behaviour: output from before a re-registration is not quoted in the expiry
 /// message.
 #[test]
-fn a_check_that_is_registered_again_has_said_nothing_yet() {
+fn reregistered_check_expires_without_previous_output() {
     let now = Instant::now();
-    let mut local = with(ttl("c", SECOND, None), now);
-    local.report("c", Health::Passing, "slow", now).unwrap();
-    let restored = Restored {
+    let mut local = state_with(ttl("c", SECOND, None), now);
+    local.update_ttl("c", Health::Passing, "slow", now).unwrap();
+    let restored = RestoredStatus {
         health: Health::Passing,
         output: "slow".into(),
         age: Duration::ZERO,
@@ -126,67 +126,67 @@ fn a_check_that_is_registered_again_has_said_nothing_yet() {
         .unwrap();
 
     assert_eq!(health(&local, "c"), (Health::Passing, "slow".into()));
-    local.due(now + SECOND, 10);
+    local.fire_timers(now + SECOND, 10);
 
     assert_eq!(health(&local, "c"), (Health::Critical, "TTL expired".into()));
 }
 
 #[test]
-fn the_same_report_again_is_no_change() {
+fn identical_ttl_update_is_a_no_op() {
     let now = Instant::now();
-    let mut local = with(ttl("c", SECOND, Some(Health::Passing)), now);
+    let mut local = state_with(ttl("c", SECOND, Some(Health::Passing)), now);
 
-    local.report("c", Health::Passing, "", now).unwrap();
+    local.update_ttl("c", Health::Passing, "", now).unwrap();
 
     assert!(!local.has_pending());
     assert!(!local.has_unsaved());
 }
 
 #[test]
-fn another_output_alone_reaches_the_catalog_later() {
+fn output_only_change_is_synced_after_a_delay() {
     let now = Instant::now();
-    let mut local = with(ttl("c", 10 * OUTPUT_SYNC_DELAY, Some(Health::Passing)), now);
+    let mut local = state_with(ttl("c", 10 * OUTPUT_SYNC_DELAY, Some(Health::Passing)), now);
 
-    local.report("c", Health::Passing, "1", now).unwrap();
-    local.report("c", Health::Passing, "2", now).unwrap();
+    local.update_ttl("c", Health::Passing, "1", now).unwrap();
+    local.update_ttl("c", Health::Passing, "2", now).unwrap();
 
     assert!(!local.has_pending());
     assert!(local.checks()["c"].output_is_deferred());
-    local.due(now + OUTPUT_SYNC_DELAY, 10);
+    local.fire_timers(now + OUTPUT_SYNC_DELAY, 10);
     assert!(local.take_pending().checks.contains("c"));
     assert!(!local.checks()["c"].output_is_deferred());
 }
 
 #[test]
-fn how_much_output_is_kept_is_a_setting_and_a_check_may_want_less() {
+fn output_limit_is_minimum_of_agent_and_check_limits() {
     let now = Instant::now();
-    for (of_agent, of_check, kept) in [(3, 0, "yyy"), (3, 2, "yy"), (3, 9, "yyy")] {
-        let mut local = Local::new("n1", of_agent, Scripts::default());
+    for (agent_limit, check_limit, expected) in [(3, 0, "yyy"), (3, 2, "yy"), (3, 9, "yyy")] {
+        let mut local = LocalState::new("n1", agent_limit, ScriptPolicy::default());
         let definition = CheckDefinition {
-            output_max_size: of_check,
+            output_max_size: check_limit,
             ..ttl("c", SECOND, None)
         };
         local
             .put_check(definition, Source::Api, None, SECOND, now)
             .unwrap();
 
-        local.report("c", Health::Passing, "yyyy", now).unwrap();
+        local.update_ttl("c", Health::Passing, "yyyy", now).unwrap();
 
         assert!(
             health(&local, "c")
                 .1
-                .starts_with(&format!("{kept} ... (captured"))
+                .starts_with(&format!("{expected} ... (captured"))
         );
     }
 }
 
 #[test]
-fn long_reports_are_cut() {
+fn long_output_is_truncated() {
     let now = Instant::now();
-    let mut local = with(ttl("c", SECOND, None), now);
+    let mut local = state_with(ttl("c", SECOND, None), now);
 
     local
-        .report("c", Health::Passing, &"y".repeat(5000), now)
+        .update_ttl("c", Health::Passing, &"y".repeat(5000), now)
         .unwrap();
 
     let output = health(&local, "c").1;
@@ -194,34 +194,34 @@ fn long_reports_are_cut() {
         output,
         format!("{} ... (captured 4096 of 5000 bytes)", "y".repeat(4096))
     );
-    assert_eq!(cut("aé", 2), "a ... (captured 2 of 3 bytes)");
+    assert_eq!(truncate_output("aé", 2), "a ... (captured 2 of 3 bytes)");
 }
 
 #[test]
-fn a_running_check_runs_again_after_its_interval() {
+fn periodic_check_runs_again_after_its_interval() {
     let now = Instant::now();
-    let mut local = with(http("c"), now);
+    let mut local = state_with(http("c"), now);
 
-    assert!(local.due(now, 10).is_empty());
+    assert!(local.fire_timers(now, 10).is_empty());
     let generation = run(&mut local, "c", now + SECOND);
-    local.ran("c", generation, Health::Passing, "ok", now + 2 * SECOND);
+    local.record_result("c", generation, Health::Passing, "ok", now + 2 * SECOND);
 
     assert_eq!(health(&local, "c"), (Health::Passing, "ok".into()));
     assert_eq!(local.next_deadline(), Some(now + 12 * SECOND));
 }
 
 #[test]
-fn registering_again_and_again_does_not_grow_the_heap_without_bound() {
+fn repeated_registration_keeps_heap_bounded() {
     let now = Instant::now();
-    let mut local = Local::new("n1", OUTPUT_MAX_BYTES, Scripts::default());
+    let mut local = LocalState::new("n1", OUTPUT_MAX_BYTES, ScriptPolicy::default());
 
     for _ in 0..10_000 {
         let definition = ttl("c", 86_400 * SECOND, Some(Health::Passing));
         local
             .put_check(definition, Source::Api, None, SECOND, now)
             .unwrap();
-        local.report("c", Health::Critical, "", now).unwrap();
-        local.report("c", Health::Passing, "", now).unwrap();
+        local.update_ttl("c", Health::Critical, "", now).unwrap();
+        local.update_ttl("c", Health::Passing, "", now).unwrap();
     }
 
     assert!(local.timers.len() < 1100, "{}", local.timers.len());
@@ -230,29 +230,29 @@ fn registering_again_and_again_does_not_grow_the_heap_without_bound() {
 #[test]
 fn results_of_an_earlier_registration_are_dropped() {
     let now = Instant::now();
-    let mut local = with(http("c"), now);
+    let mut local = state_with(http("c"), now);
     let generation = run(&mut local, "c", now + SECOND);
 
     local
         .put_check(http("c"), Source::Api, None, SECOND, now + SECOND)
         .unwrap();
-    local.ran("c", generation, Health::Passing, "ok", now + SECOND);
+    local.record_result("c", generation, Health::Passing, "ok", now + SECOND);
 
     assert_eq!(health(&local, "c").0, Health::Critical);
     assert_eq!(local.timers.len(), 1);
 }
 
 #[test]
-fn thresholds_hold_the_health_back() {
+fn thresholds_delay_status_changes() {
     let now = Instant::now();
     let mut definition = http("c");
     definition.success_before_passing = 2;
     definition.failures_before_warning = 2;
     definition.failures_before_critical = 3;
-    let mut local = with(definition, now);
+    let mut local = state_with(definition, now);
     let generation = local.checks()["c"].generation;
     let mut result = |health| {
-        local.ran("c", generation, health, "", now);
+        local.record_result("c", generation, health, "", now);
         local.checks()["c"].health()
     };
 
@@ -278,9 +278,9 @@ fn thresholds_hold_the_health_back() {
 }
 
 #[test]
-fn a_service_goes_with_its_checks_when_it_was_critical_for_too_long() {
+fn service_is_deregistered_after_being_critical_too_long() {
     let now = Instant::now();
-    let mut local = Local::new("n1", OUTPUT_MAX_BYTES, Scripts::default());
+    let mut local = LocalState::new("n1", OUTPUT_MAX_BYTES, ScriptPolicy::default());
     let service = ServiceDefinition {
         id: "web".into(),
         name: "web".into(),
@@ -294,13 +294,15 @@ fn a_service_goes_with_its_checks_when_it_was_critical_for_too_long() {
         .put_check(definition, Source::Api, None, SECOND, now)
         .unwrap();
 
-    local.report("c", Health::Critical, "", now).unwrap();
-    local.report("c", Health::Passing, "", now + 80 * SECOND).unwrap();
+    local.update_ttl("c", Health::Critical, "", now).unwrap();
     local
-        .report("c", Health::Critical, "", now + 81 * SECOND)
+        .update_ttl("c", Health::Passing, "", now + 80 * SECOND)
         .unwrap();
-    assert!(local.due(now + 100 * SECOND, 10).is_empty());
-    let actions = local.due(now + 171 * SECOND, 10);
+    local
+        .update_ttl("c", Health::Critical, "", now + 81 * SECOND)
+        .unwrap();
+    assert!(local.fire_timers(now + 100 * SECOND, 10).is_empty());
+    let actions = local.fire_timers(now + 171 * SECOND, 10);
 
     assert!(
         matches!(&actions[..], [Action::Removed { service, checks }] if service == "web" && checks == &["c"])
@@ -309,10 +311,10 @@ fn a_service_goes_with_its_checks_when_it_was_critical_for_too_long() {
 }
 
 #[test]
-fn a_check_needs_its_service() {
+fn check_requires_registered_service() {
     let mut definition = ttl("c", SECOND, None);
     definition.service_id = "none".into();
-    let error = Local::new("n1", OUTPUT_MAX_BYTES, Scripts::default()).put_check(
+    let error = LocalState::new("n1", OUTPUT_MAX_BYTES, ScriptPolicy::default()).put_check(
         definition,
         Source::Api,
         None,
@@ -327,10 +329,10 @@ fn a_check_needs_its_service() {
 }
 
 #[test]
-fn a_restored_ttl_has_only_the_rest_of_its_time() {
+fn restored_ttl_check_keeps_only_its_remaining_time() {
     let now = Instant::now();
-    let mut local = Local::new("n1", OUTPUT_MAX_BYTES, Scripts::default());
-    let restored = Restored {
+    let mut local = LocalState::new("n1", OUTPUT_MAX_BYTES, ScriptPolicy::default());
+    let restored = RestoredStatus {
         health: Health::Passing,
         output: "fine".into(),
         age: 6 * SECOND,
@@ -345,17 +347,17 @@ fn a_restored_ttl_has_only_the_rest_of_its_time() {
         )
         .unwrap();
 
-    local.due(now + 3 * SECOND, 10);
+    local.fire_timers(now + 3 * SECOND, 10);
     assert_eq!(health(&local, "c"), (Health::Passing, "fine".into()));
-    local.due(now + 4 * SECOND, 10);
+    local.fire_timers(now + 4 * SECOND, 10);
     assert_eq!(health(&local, "c").0, Health::Critical);
 }
 
 #[test]
-fn a_check_that_moves_to_another_service_goes_with_that_one() {
+fn moved_check_is_removed_with_its_new_service() {
     let now = Instant::now();
-    let mut local = Local::new("n1", OUTPUT_MAX_BYTES, Scripts::default());
-    let put = |local: &mut Local, service: &str| {
+    let mut local = LocalState::new("n1", OUTPUT_MAX_BYTES, ScriptPolicy::default());
+    let put = |local: &mut LocalState, service: &str| {
         let mut definition = ttl("c", SECOND, None);
         definition.service_id = service.into();
         local
@@ -381,7 +383,7 @@ fn a_check_that_moves_to_another_service_goes_with_that_one() {
 }
 
 #[test]
-fn programs_run_only_where_they_may() {
+fn script_checks_follow_script_policy() {
     let definition = || CheckDefinition {
         id: "c".into(),
         kind: CheckKind::Script(vec!["true".into()]),
@@ -389,19 +391,19 @@ fn programs_run_only_where_they_may() {
         ..CheckDefinition::default()
     };
     for (from_clients, from_files) in [(false, false), (false, true), (true, true)] {
-        let scripts = Scripts {
-            from_clients,
-            from_files,
+        let scripts = ScriptPolicy {
+            allow_remote: from_clients,
+            allow_local: from_files,
         };
-        for (source, allowed, refusal) in [
+        for (source, allowed, error) in [
             (Source::Api, from_clients, LocalError::RemoteScriptsDisabled),
             (Source::Config, from_files, LocalError::ScriptsDisabled),
         ] {
-            let mut local = Local::new("n1", OUTPUT_MAX_BYTES, scripts);
+            let mut local = LocalState::new("n1", OUTPUT_MAX_BYTES, scripts);
 
             let put = local.put_check(definition(), source, None, SECOND, Instant::now());
 
-            assert_eq!(put, if allowed { Ok(()) } else { Err(refusal) });
+            assert_eq!(put, if allowed { Ok(()) } else { Err(error) });
             assert_eq!(local.checks().len(), usize::from(allowed));
         }
     }

@@ -5,7 +5,7 @@ use lictor_state::{Effects, Outcome};
 
 use super::*;
 use crate::definition::{CheckDefinition, CheckKind, Health, OUTPUT_MAX_BYTES, ServiceDefinition};
-use crate::local::{Scripts, Source};
+use crate::local::{ScriptPolicy, Source};
 
 /// An in-memory catalog that applies the computed commands.
 #[derive(Default)]
@@ -26,11 +26,12 @@ impl Catalog {
     }
 
     /// Performs a full anti-entropy sync and returns the number of commands applied.
-    fn reconcile(&mut self, local: &Local) -> usize {
-        let registration = own_registration(&own(), &self.state);
+    fn reconcile(&mut self, local: &LocalState) -> usize {
+        let registration = self_registration(&self_entries(), &self.state);
         let mut count = registration.len();
         self.apply(registration);
-        let commands = Wanted::all(local, &own(), &self.state).commands(&own(), &self.state);
+        let commands = DesiredState::for_node(local, &self_entries(), &self.state)
+            .commands(&self_entries(), &self.state);
         count += commands.len();
         self.apply(commands);
         count
@@ -51,7 +52,7 @@ impl Catalog {
     }
 }
 
-fn own() -> Own {
+fn self_entries() -> SelfEntries {
     let node = NodeRow {
         node: "n1".into(),
         address: "192.0.2.1".into(),
@@ -69,7 +70,7 @@ fn own() -> Own {
         status: "passing".into(),
         ..<_>::default()
     };
-    Own {
+    SelfEntries {
         node,
         services: vec![Arc::new(service)],
         checks: vec![Arc::new(check)],
@@ -84,11 +85,11 @@ fn service(id: &str) -> ServiceDefinition {
     }
 }
 
-fn put_check(local: &mut Local, id: &str, of: &str, status: Health) {
+fn put_check(local: &mut LocalState, id: &str, service_id: &str, status: Health) {
     let definition = CheckDefinition {
         id: id.into(),
         name: id.into(),
-        service_id: of.into(),
+        service_id: service_id.into(),
         status: Some(status),
         kind: CheckKind::Ttl(60_000_000_000),
         ..CheckDefinition::default()
@@ -99,8 +100,8 @@ fn put_check(local: &mut Local, id: &str, of: &str, status: Health) {
 }
 
 /// Builds a local state with two services, one service check and one node check.
-fn local() -> Local {
-    let mut local = Local::new("n1", OUTPUT_MAX_BYTES, Scripts::default());
+fn local() -> LocalState {
+    let mut local = LocalState::new("n1", OUTPUT_MAX_BYTES, ScriptPolicy::default());
     local.put_service(&service("a"), Source::Api).unwrap();
     local.put_service(&service("b"), Source::Api).unwrap();
     put_check(&mut local, "of-a", "a", Health::Passing);
@@ -109,7 +110,7 @@ fn local() -> Local {
 }
 
 #[test]
-fn an_empty_catalog_gets_everything_and_then_nothing_more() {
+fn empty_catalog_converges_in_one_sync() {
     let mut catalog = Catalog::default();
     let local = local();
 
@@ -128,7 +129,7 @@ fn an_empty_catalog_gets_everything_and_then_nothing_more() {
 }
 
 #[test]
-fn a_service_comes_with_its_checks_at_one_index() {
+fn service_and_its_checks_are_registered_at_one_index() {
     let mut catalog = Catalog::default();
 
     catalog.reconcile(&local());
@@ -141,13 +142,13 @@ fn a_service_comes_with_its_checks_at_one_index() {
 }
 
 #[test]
-fn what_nobody_registered_goes() {
+fn rows_unknown_to_the_agent_are_deregistered() {
     let mut catalog = Catalog::default();
-    let mut stranger = local();
-    stranger.put_service(&service("stray"), Source::Api).unwrap();
-    put_check(&mut stranger, "of-stray", "stray", Health::Passing);
-    put_check(&mut stranger, "stray-of-a", "a", Health::Passing);
-    catalog.reconcile(&stranger);
+    let mut stale = local();
+    stale.put_service(&service("stray"), Source::Api).unwrap();
+    put_check(&mut stale, "of-stray", "stray", Health::Passing);
+    put_check(&mut stale, "stray-of-a", "a", Health::Passing);
+    catalog.reconcile(&stale);
 
     // The checks of a removed service need no command of their own.
     assert_eq!(catalog.reconcile(&local()), 2);
@@ -164,7 +165,7 @@ fn what_nobody_registered_goes() {
 }
 
 #[test]
-fn other_nodes_are_left_alone() {
+fn other_nodes_are_not_modified() {
     let mut catalog = Catalog::default();
     let node = NodeRow {
         node: "n2".into(),
@@ -185,16 +186,17 @@ fn other_nodes_are_left_alone() {
 }
 
 #[test]
-fn a_change_of_one_check_is_one_command() {
+fn one_check_change_produces_one_command() {
     let mut catalog = Catalog::default();
     let mut local = local();
     catalog.reconcile(&local);
     local.take_pending();
 
     local
-        .report("of-a", Health::Critical, "down", Instant::now())
+        .update_ttl("of-a", Health::Critical, "down", Instant::now())
         .unwrap();
-    let commands = Wanted::of(&local.take_pending(), &local).commands(&own(), &catalog.state);
+    let commands =
+        DesiredState::for_pending(&local.take_pending(), &local).commands(&self_entries(), &catalog.state);
 
     let [Command::Register(register)] = &commands[..] else {
         panic!("{commands:?}")
@@ -210,7 +212,7 @@ fn a_change_of_one_check_is_one_command() {
 }
 
 #[test]
-fn what_was_removed_locally_is_removed_by_its_id_alone() {
+fn local_removals_are_deregistered_by_id() {
     let mut catalog = Catalog::default();
     let mut local = local();
     catalog.reconcile(&local);
@@ -218,7 +220,8 @@ fn what_was_removed_locally_is_removed_by_its_id_alone() {
 
     local.remove_service("a").unwrap();
     local.remove_check("of-node").unwrap();
-    let commands = Wanted::of(&local.take_pending(), &local).commands(&own(), &catalog.state);
+    let commands =
+        DesiredState::for_pending(&local.take_pending(), &local).commands(&self_entries(), &catalog.state);
     assert_eq!(commands.len(), 2);
     catalog.apply(commands);
 
@@ -227,22 +230,22 @@ fn what_was_removed_locally_is_removed_by_its_id_alone() {
 }
 
 #[test]
-fn an_output_that_is_deferred_is_not_proposed() {
+fn deferred_output_is_not_proposed() {
     let mut catalog = Catalog::default();
     let mut local = local();
     catalog.reconcile(&local);
 
     local
-        .report("of-a", Health::Passing, "still fine", Instant::now())
+        .update_ttl("of-a", Health::Passing, "still fine", Instant::now())
         .unwrap();
 
     assert_eq!(catalog.reconcile(&local), 0);
 }
 
 #[test]
-fn with_tag_override_the_tags_of_the_catalog_stand() {
+fn tag_override_preserves_catalog_tags() {
     let mut catalog = Catalog::default();
-    let mut local = Local::new("n1", OUTPUT_MAX_BYTES, Scripts::default());
+    let mut local = LocalState::new("n1", OUTPUT_MAX_BYTES, ScriptPolicy::default());
     let mut overridable = service("a");
     overridable.enable_tag_override = true;
     local.put_service(&overridable, Source::Api).unwrap();
@@ -250,7 +253,7 @@ fn with_tag_override_the_tags_of_the_catalog_stand() {
     catalog.reconcile(&local);
     let mut tagged = (**catalog.state.service("n1", "a").unwrap()).clone();
     tagged.tags = vec!["from-outside".into()];
-    catalog.apply(vec![register(&own().node, Some(tagged), Vec::new())]);
+    catalog.apply(vec![register(&self_entries().node, Some(tagged), Vec::new())]);
 
     catalog.reconcile(&local);
 
@@ -259,13 +262,13 @@ fn with_tag_override_the_tags_of_the_catalog_stand() {
 }
 
 #[test]
-fn tags_that_are_changed_from_outside_are_put_right() {
+fn external_tag_changes_are_reverted() {
     let mut catalog = Catalog::default();
     let local = local();
     catalog.reconcile(&local);
     let mut tagged = (**catalog.state.service("n1", "a").unwrap()).clone();
     tagged.tags = vec!["from-outside".into()];
-    catalog.apply(vec![register(&own().node, Some(tagged), Vec::new())]);
+    catalog.apply(vec![register(&self_entries().node, Some(tagged), Vec::new())]);
 
     assert_eq!(catalog.reconcile(&local), 1);
 

@@ -7,7 +7,7 @@ use lictor_proto::v1::{
     PreparedQueryRow,
 };
 
-use super::fields::{Fields, Form, Message, Part};
+use super::fields::{Codec, FieldValue, FieldVisitor, Message};
 use crate::msgpack::Value;
 
 /// Seconds from January 1 of year 1 (Go's zero time) to the Unix epoch.
@@ -21,7 +21,7 @@ pub(super) fn is_legacy(token: &Value) -> bool {
 }
 
 impl Message for AclTokenRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         let mut accessor = std::mem::take(&mut self.accessor_text);
         if accessor.is_empty() {
             accessor = String::read(&self.accessor.write())?;
@@ -33,30 +33,38 @@ impl Message for AclTokenRow {
         }
         fields.field("SecretID", &mut self.secret)?;
         fields.field("Description", &mut self.description)?;
-        fields.formed("Policies", &mut self.policies, LINKS)?;
-        fields.formed("Roles", &mut self.roles, LINKS)?;
-        fields.formed("ServiceIdentities", &mut self.service_identities, SERVICES)?;
-        fields.formed("NodeIdentities", &mut self.node_identities, NODES)?;
+        fields.field_with("Policies", &mut self.policies, LINKS_CODEC)?;
+        fields.field_with("Roles", &mut self.roles, LINKS_CODEC)?;
+        fields.field_with(
+            "ServiceIdentities",
+            &mut self.service_identities,
+            SERVICE_IDENTITIES_CODEC,
+        )?;
+        fields.field_with("NodeIdentities", &mut self.node_identities, NODE_IDENTITIES_CODEC)?;
         fields.field("TemplatedPolicies", &mut self.templates)?;
         fields.field("Local", &mut self.local)?;
         fields.field("AuthMethod", &mut self.auth_method)?;
-        fields.formed(
+        fields.field_with(
             "CreateTime",
             &mut self.created_ns,
             (read_time, |ns| write_time(*ns)),
         )?;
-        let write_end = |ns: &u64| match *ns {
+        let write_expiration = |ns: &u64| match *ns {
             0 => Value::Nil,
             ns => write_time(ns),
         };
-        fields.formed("ExpirationTime", &mut self.expires_ns, (read_time, write_end))?;
+        fields.field_with(
+            "ExpirationTime",
+            &mut self.expires_ns,
+            (read_time, write_expiration),
+        )?;
         fields.field("CreateIndex", &mut self.create_index)?;
         fields.field("ModifyIndex", &mut self.modify_index)
     }
 }
 
 impl Message for AclPolicyRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("ID", &mut self.id)?;
         fields.field("Name", &mut self.name)?;
         fields.field("Description", &mut self.description)?;
@@ -70,13 +78,17 @@ impl Message for AclPolicyRow {
 }
 
 impl Message for AclRoleRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("ID", &mut self.id)?;
         fields.field("Name", &mut self.name)?;
         fields.field("Description", &mut self.description)?;
-        fields.formed("Policies", &mut self.policies, LINKS)?;
-        fields.formed("ServiceIdentities", &mut self.service_identities, SERVICES)?;
-        fields.formed("NodeIdentities", &mut self.node_identities, NODES)?;
+        fields.field_with("Policies", &mut self.policies, LINKS_CODEC)?;
+        fields.field_with(
+            "ServiceIdentities",
+            &mut self.service_identities,
+            SERVICE_IDENTITIES_CODEC,
+        )?;
+        fields.field_with("NodeIdentities", &mut self.node_identities, NODE_IDENTITIES_CODEC)?;
         fields.field("TemplatedPolicies", &mut self.templates)?;
         fields.add_hash();
         fields.field("CreateIndex", &mut self.create_index)?;
@@ -85,7 +97,7 @@ impl Message for AclRoleRow {
 }
 
 impl Message for AclAuthMethodRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("Name", &mut self.name)?;
         fields.field("Type", &mut self.r#type)?;
         fields.field("DisplayName", &mut self.display_name)?;
@@ -93,50 +105,50 @@ impl Message for AclAuthMethodRow {
         fields.field("MaxTokenTTL", &mut self.max_token_ttl_ns)?;
         fields.field("TokenLocality", &mut self.token_locality)?;
         fields.field("TokenNameFormat", &mut self.token_name_format)?;
-        fields.formed("Config", &mut self.config, JSON)?;
+        fields.field_with("Config", &mut self.config, JSON_CODEC)?;
         fields.field("CreateIndex", &mut self.create_index)?;
         fields.field("ModifyIndex", &mut self.modify_index)
     }
 }
 
 impl Message for AclBindingRuleRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("ID", &mut self.id)?;
         fields.field("Description", &mut self.description)?;
         fields.field("AuthMethod", &mut self.auth_method)?;
         fields.field("Selector", &mut self.selector)?;
         fields.field("BindType", &mut self.bind_type)?;
         fields.field("BindName", &mut self.bind_name)?;
-        fields.formed("BindVars", &mut self.bind_vars_name, VARIABLES)?;
+        fields.field_with("BindVars", &mut self.bind_vars_name, VARIABLES_CODEC)?;
         fields.field("CreateIndex", &mut self.create_index)?;
         fields.field("ModifyIndex", &mut self.modify_index)
     }
 }
 
 impl Message for AclTemplate {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("TemplateName", &mut self.template)?;
-        fields.formed("TemplateVariables", &mut self.name, VARIABLES)?;
+        fields.field_with("TemplateVariables", &mut self.name, VARIABLES_CODEC)?;
         fields.field("Datacenters", &mut self.datacenters)
     }
 }
 
 /// Fields of a prepared query that Lictor stores together as one JSON object, under Consul's field names.
-const DEFINITION: [&str; 4] = ["Token", "Template", "Service", "DNS"];
+const QUERY_DEFINITION_FIELDS: [&str; 4] = ["Token", "Template", "Service", "DNS"];
 
 impl Message for PreparedQueryRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("ID", &mut self.id)?;
         fields.field("Name", &mut self.name)?;
         fields.field("Session", &mut self.session)?;
         match fields {
-            Fields::Read(query) => {
+            FieldVisitor::Read(query) => {
                 let part = |name: &str| (Value::from(name), query.field(name).clone());
-                self.definition_json = (JSON.0)(&Value::Map(DEFINITION.map(part).into()))?;
+                self.definition_json = (JSON_CODEC.0)(&Value::Map(QUERY_DEFINITION_FIELDS.map(part).into()))?;
                 self.is_template = !query.field("Template").field("Type").text()?.is_empty();
             }
-            Fields::Write(fields) => {
-                if let Value::Map(parts) = (JSON.1)(&self.definition_json) {
+            FieldVisitor::Write(fields) => {
+                if let Value::Map(parts) = (JSON_CODEC.1)(&self.definition_json) {
                     fields.extend(parts);
                 }
             }
@@ -147,21 +159,28 @@ impl Message for PreparedQueryRow {
 }
 
 /// Codec for a list of policy or role IDs. Consul wraps each ID in a map with an `ID` field.
-const LINKS: Form<Vec<Bytes>> = (
-    |value| Some(Vec::<Link>::read(value)?.into_iter().map(|link| link.0).collect()),
-    |ids| Value::List(ids.iter().map(|id| Link(id.clone()).write()).collect()),
+const LINKS_CODEC: Codec<Vec<Bytes>> = (
+    |value| {
+        Some(
+            Vec::<AclLink>::read(value)?
+                .into_iter()
+                .map(|link| link.0)
+                .collect(),
+        )
+    },
+    |ids| Value::List(ids.iter().map(|id| AclLink(id.clone()).write()).collect()),
 );
 
 #[derive(Clone, Default)]
-struct Link(Bytes);
+struct AclLink(Bytes);
 
-impl Message for Link {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+impl Message for AclLink {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("ID", &mut self.0)
     }
 }
 
-const SERVICES: Form<Vec<AclIdentity>> = (
+const SERVICE_IDENTITIES_CODEC: Codec<Vec<AclIdentity>> = (
     |value| {
         let services = Vec::<ServiceIdentity>::read(value)?;
         Some(services.into_iter().map(|service| service.0).collect())
@@ -179,13 +198,13 @@ const SERVICES: Form<Vec<AclIdentity>> = (
 struct ServiceIdentity(AclIdentity);
 
 impl Message for ServiceIdentity {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("ServiceName", &mut self.0.name)?;
         fields.field("Datacenters", &mut self.0.datacenters)
     }
 }
 
-const NODES: Form<Vec<AclIdentity>> = (
+const NODE_IDENTITIES_CODEC: Codec<Vec<AclIdentity>> = (
     |value| {
         let nodes = Vec::<NodeIdentity>::read(value)?;
         Some(nodes.into_iter().map(|node| node.0).collect())
@@ -197,7 +216,7 @@ const NODES: Form<Vec<AclIdentity>> = (
 struct NodeIdentity(AclIdentity);
 
 impl Message for NodeIdentity {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("NodeName", &mut self.0.name)?;
         let mut datacenter = self.0.datacenters.concat();
         fields.field("Datacenter", &mut datacenter)?;
@@ -207,7 +226,7 @@ impl Message for NodeIdentity {
 }
 
 /// Codec for template variables: a map with the single key `Name`, or nil if the name is empty.
-const VARIABLES: Form<String> = (
+const VARIABLES_CODEC: Codec<String> = (
     |value| String::read(value.field("Name")),
     |name| match name.as_str() {
         "" => Value::Nil,
@@ -216,7 +235,7 @@ const VARIABLES: Form<String> = (
 );
 
 /// Codec for a field that Lictor stores as JSON text and Consul stores as a `MessagePack` value.
-const JSON: Form<String> = (
+const JSON_CODEC: Codec<String> = (
     |value| Some(value.to_json()?.to_string()),
     |text| serde_json::from_str(text).map_or(Value::Nil, |json| Value::from_json(&json)),
 );

@@ -4,28 +4,28 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lictor_proto::go;
+use lictor_proto::go_compat;
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceAddress, ServiceRow};
 use lictor_state::{State, TableRow, fold_name};
 
 use serde_json::Value as Json;
 
-use super::fields::{Fields, Form, Message, Part};
+use super::fields::{Codec, FieldValue, FieldVisitor, Message};
 use crate::msgpack::Value;
 
 /// Catalog rows collected during an import. Nodes are deduplicated by name, because every `Register` record
 /// repeats its node.
 #[derive(Default)]
-pub(super) struct Catalog {
+pub(super) struct CatalogImporter {
     nodes: BTreeMap<Vec<u8>, NodeRow>,
     services: Vec<ServiceRow>,
     checks: Vec<CheckRow>,
 }
 
-impl Catalog {
+impl CatalogImporter {
     /// Adds a `Register` record, skipping nodes imported through cluster peering. Returns `None` if the
     /// record is malformed.
-    pub(super) fn take(&mut self, value: &Value) -> Option<()> {
+    pub(super) fn add_registration(&mut self, value: &Value) -> Option<()> {
         if !value.field("PeerName").text()?.is_empty() {
             return Some(());
         }
@@ -77,7 +77,7 @@ pub(super) fn registrations(state: &State) -> impl Iterator<Item = Value> + '_ {
 }
 
 impl Message for NodeRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("ID", &mut self.id)?;
         fields.field("Node", &mut self.node)?;
         fields.field("Address", &mut self.address)?;
@@ -95,7 +95,7 @@ impl Message for NodeRow {
 
 /// Converts the catalog fields of a service. Service mesh fields are skipped.
 impl Message for ServiceRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("Kind", &mut self.kind)?;
         fields.field("ID", &mut self.id)?;
         fields.field("Service", &mut self.service)?;
@@ -129,21 +129,21 @@ struct Weights {
 }
 
 impl Message for Weights {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("Passing", &mut self.passing)?;
         fields.field("Warning", &mut self.warning)
     }
 }
 
 impl Message for ServiceAddress {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("Address", &mut self.address)?;
         fields.field("Port", &mut self.port)
     }
 }
 
 impl Message for CheckRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("Node", &mut self.node)?;
         fields.field("CheckID", &mut self.check_id)?;
         fields.field("Name", &mut self.name)?;
@@ -157,7 +157,7 @@ impl Message for CheckRow {
         fields.field("Interval", &mut self.interval)?;
         fields.field("Timeout", &mut self.timeout)?;
         fields.field("ExposedPort", &mut self.exposed_port)?;
-        fields.formed("Definition", &mut self.definition_json, DEFINITION)?;
+        fields.field_with("Definition", &mut self.definition_json, CHECK_DEFINITION_CODEC)?;
         fields.field("CreateIndex", &mut self.create_index)?;
         fields.field("ModifyIndex", &mut self.modify_index)
     }
@@ -165,54 +165,54 @@ impl Message for CheckRow {
 
 /// Codec for the definition of a check that an external tool such as `consul-esm` runs. Lictor stores the
 /// definition as JSON and omits unset fields.
-const DEFINITION: Form<String> = (read_definition, |json| write_definition(json));
+const CHECK_DEFINITION_CODEC: Codec<String> = (read_definition, |json| write_definition(json));
 /// Check definition fields that Lictor stores as duration strings and Consul stores as nanoseconds.
-const DURATIONS: [&str; 4] = ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"];
+const DURATION_FIELDS: [&str; 4] = ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"];
 
 fn read_definition(value: &Value) -> Option<String> {
     let Value::Map(fields) = value else {
         return value.is_nil().then(String::new);
     };
-    let mut set = serde_json::Map::new();
+    let mut definition = serde_json::Map::new();
     for (name, value) in fields {
         let name = name.text()?;
         let json = match value {
             Value::Nil | Value::Bool(false) | Value::Uint(0) => continue,
             Value::Bytes(text) if text.is_empty() => continue,
-            value if DURATIONS.contains(&name) => go::format_duration(value.int()?).into(),
+            value if DURATION_FIELDS.contains(&name) => go_compat::format_duration(value.int()?).into(),
             value => value.to_json()?,
         };
-        set.insert(name.to_owned(), json);
+        definition.insert(name.to_owned(), json);
     }
-    Some(if set.is_empty() {
+    Some(if definition.is_empty() {
         String::new()
     } else {
-        Json::Object(set).to_string()
+        Json::Object(definition).to_string()
     })
 }
 
 fn write_definition(text: &str) -> Value {
-    let Ok(Json::Object(set)) = serde_json::from_str(text) else {
+    let Ok(Json::Object(definition)) = serde_json::from_str(text) else {
         return Value::Nil;
     };
     let field = |(name, json): (&String, &Json)| {
         let value = match json {
-            Json::String(text) if DURATIONS.contains(&name.as_str()) => {
-                Value::Int(go::parse_duration(text).ok()?)
+            Json::String(text) if DURATION_FIELDS.contains(&name.as_str()) => {
+                Value::Int(go_compat::parse_duration(text).ok()?)
             }
-            json => is_known(name, json).then(|| Value::from_json(json))?,
+            json => is_valid_consul_field(name, json).then(|| Value::from_json(json))?,
         };
         Some((Value::from(name.as_str()), value))
     };
-    Value::Map(set.iter().filter_map(field).collect())
+    Value::Map(definition.iter().filter_map(field).collect())
 }
 
 /// Returns `true` if Consul knows the check definition field and the value has the expected type.
 ///
 /// Lictor accepts arbitrary definitions from clients, but one value of the wrong type makes Consul reject the
 /// whole snapshot.
-fn is_known(name: &str, json: &Json) -> bool {
-    let is_texts = |json: &Json| {
+fn is_valid_consul_field(name: &str, json: &Json) -> bool {
+    let is_string_array = |json: &Json| {
         json.as_array()
             .is_some_and(|items| items.iter().all(Json::is_string))
     };
@@ -221,8 +221,10 @@ fn is_known(name: &str, json: &Json) -> bool {
         | "DockerContainerID" | "Shell" | "AliasNode" | "AliasService" => json.is_string(),
         "TLSSkipVerify" | "DisableRedirects" | "H2PingUseTLS" | "GRPCUseTLS" => json.is_boolean(),
         "OutputMaxSize" => json.is_u64(),
-        "ScriptArgs" => is_texts(json),
-        "Header" => json.as_object().is_some_and(|lists| lists.values().all(is_texts)),
+        "ScriptArgs" => is_string_array(json),
+        "Header" => json
+            .as_object()
+            .is_some_and(|lists| lists.values().all(is_string_array)),
         _ => false,
     }
 }

@@ -10,58 +10,58 @@ use flate2::write::GzEncoder;
 use lictor_acl::Template;
 use lictor_proto::Sha256;
 use lictor_proto::v1::{AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTemplate, AclTokenRow};
-use lictor_state::{KvRow, Mark, State, TableRow};
+use lictor_state::{IndexedKey, KvRow, State, TableRow};
 
-use super::fields::Part;
+use super::fields::FieldValue;
 use super::{
-    AUTH_METHOD, BINDING_RULE, BOOTSTRAP_INDEX, INDEX, INDEXES, KVS, POLICY, QUERY, REGISTER, ROLE, SESSION,
-    TOKEN, TOMBSTONE, catalog,
+    AUTH_METHOD, BINDING_RULE, BOOTSTRAP_INDEX, INDEX, KVS, POLICY, QUERY, REGISTER, ROLE, SESSION,
+    TABLE_INDEXES, TOKEN, TOMBSTONE, catalog,
 };
 use crate::meta::CONSUL_VERSION;
 use crate::msgpack::Value;
-use crate::write::{files, last_index};
-use crate::{Contents, Meta};
+use crate::write::{encode_last_index, write_tar};
+use crate::{SnapshotContents, SnapshotMetadata};
 
 /// A snapshot export that Consul 1.14 can inspect and restore.
 ///
 /// Consul 1.14 has no templated policies. They are exported as ordinary policies with the same rules, and
 /// binding rules that refer to them become service or node identity bindings.
 #[derive(Debug)]
-pub struct ForConsul {
+pub struct ConsulExport {
     state: State,
-    meta: Meta,
+    meta: SnapshotMetadata,
 }
 
-impl ForConsul {
+impl ConsulExport {
     /// Prepares the export. Encodes all rows once to compute the size of `state.bin`.
     ///
     /// # Errors
     ///
     /// Returns an error if the size does not fit in an `i64`.
-    pub fn new(contents: Contents) -> io::Result<Self> {
-        let mut archive = Self {
+    pub fn new(contents: SnapshotContents) -> io::Result<Self> {
+        let mut export = Self {
             state: contents.state,
-            meta: Meta {
+            meta: SnapshotMetadata {
                 version: CONSUL_VERSION,
                 ..contents.meta
             },
         };
         let mut size = 0;
-        archive.records(|record| {
+        export.for_each_record(|record| {
             size += record.len() as u64;
             Ok(())
         })?;
-        archive.meta.size = i64::try_from(size).map_err(io::Error::other)?;
-        Ok(archive)
+        export.meta.size = i64::try_from(size).map_err(io::Error::other)?;
+        Ok(export)
     }
 
     /// Returns a description and a count for each kind of data that the export omits because Consul cannot
     /// represent it.
-    pub fn left_out(&self) -> Vec<(&'static str, u64)> {
+    pub fn skipped(&self) -> Vec<(&'static str, u64)> {
         let mut counts = BTreeMap::new();
-        let mut add = |what, is_there| {
-            if is_there {
-                *counts.entry(what).or_default() += 1;
+        let mut add = |label, is_present| {
+            if is_present {
+                *counts.entry(label).or_default() += 1;
             }
         };
         for row in self.state.dump() {
@@ -70,10 +70,10 @@ impl ForConsul {
                 TableRow::LockWait(_) => add("lock queue waiters", true),
                 TableRow::KvTtl(_) => add("key TTLs (the keys will never expire)", true),
                 TableRow::Service(row) => {
-                    let is_of_mesh = [&row.proxy_json, &row.connect_json]
+                    let has_mesh_settings = [&row.proxy_json, &row.connect_json]
                         .iter()
                         .any(|json| !json.is_empty());
-                    add("service mesh settings", is_of_mesh);
+                    add("service mesh settings", has_mesh_settings);
                     add("additional service ports", !row.ports_json.is_empty());
                     add("service localities", !row.locality_json.is_empty());
                     add("service AI blocks", !row.ai_json.is_empty());
@@ -87,7 +87,7 @@ impl ForConsul {
                 TableRow::AclBindingRule(row) => {
                     add(
                         "binding rules that bind to policies",
-                        binding_rule(&row).is_none(),
+                        convert_binding_rule(&row).is_none(),
                     );
                 }
                 _ => {}
@@ -101,11 +101,11 @@ impl ForConsul {
     /// # Errors
     ///
     /// Returns an error if writing to `out` fails.
-    pub fn send(&self, out: impl Write) -> io::Result<()> {
+    pub fn write_to(&self, out: impl Write) -> io::Result<()> {
         let mut out = GzEncoder::new(out, Compression::fast());
-        files(&mut out, &self.meta, |out| {
+        write_tar(&mut out, &self.meta, |out| {
             let mut digest = Sha256::default();
-            self.records(|record| {
+            self.for_each_record(|record| {
                 digest.update(record);
                 out.write_all(record)
             })?;
@@ -115,15 +115,15 @@ impl ForConsul {
     }
 
     /// Passes the header and then each record of `state.bin` to `emit`, in the order that Consul writes them.
-    fn records(&self, mut each: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+    fn for_each_record(&self, mut emit: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let state = &self.state;
-        each(&last_index(self.meta.index))?;
+        emit(&encode_last_index(self.meta.index))?;
         let mut bytes = Vec::new();
         let mut put = |kind: u8, value: Value| {
             bytes.clear();
             bytes.push(kind);
-            value.put(&mut bytes);
-            each(&bytes)
+            value.encode(&mut bytes);
+            emit(&bytes)
         };
         for value in catalog::registrations(state) {
             put(REGISTER, value)?;
@@ -131,39 +131,39 @@ impl ForConsul {
         for row in state.sessions() {
             put(SESSION, row.write())?;
         }
-        self.access_control(&mut put)?;
+        self.write_acl_records(&mut put)?;
         for row in state.kv_list(b"") {
-            put(KVS, kv(row))?;
+            put(KVS, kv_record(row))?;
         }
         for (key, index) in self.tombstones() {
-            put(TOMBSTONE, tombstone(&key, index))?;
+            put(TOMBSTONE, tombstone_record(&key, index))?;
         }
         for row in state.prepared_queries() {
             put(QUERY, row.write())?;
         }
         let mut indexes = state.table_indexes();
-        for (name, place) in INDEXES {
-            let index = *place(&mut indexes);
-            put(INDEX, index_of(name, index))?;
+        for (name, accessor) in TABLE_INDEXES {
+            let index = *accessor(&mut indexes);
+            put(INDEX, index_record(name, index))?;
             if matches!(name, "nodes" | "services" | "checks") {
                 // Consul keeps the index of local (non-peered) catalog data under this name.
-                put(INDEX, index_of(&format!("peer.~:{name}"), index))?;
+                put(INDEX, index_record(&format!("peer.~:{name}"), index))?;
             }
         }
         match state.acl_bootstrap_index() {
             0 => Ok(()),
-            index => put(INDEX, index_of(BOOTSTRAP_INDEX, index)),
+            index => put(INDEX, index_record(BOOTSTRAP_INDEX, index)),
         }
     }
 
-    fn access_control(&self, put: &mut impl FnMut(u8, Value) -> io::Result<()>) -> io::Result<()> {
+    fn write_acl_records(&self, put: &mut impl FnMut(u8, Value) -> io::Result<()>) -> io::Result<()> {
         let state = &self.state;
-        let mut made = BTreeMap::new();
+        let mut expanded_policies = BTreeMap::new();
         let mut expand = |policies: &[Bytes], templates: &[AclTemplate]| {
             let mut ids = policies.to_vec();
-            for policy in templates.iter().filter_map(policy) {
+            for policy in templates.iter().filter_map(expand_template) {
                 ids.push(policy.id.clone());
-                made.insert(policy.id.clone(), policy);
+                expanded_policies.insert(policy.id.clone(), policy);
             }
             ids
         };
@@ -187,7 +187,7 @@ impl ForConsul {
             put(POLICY, row.write())?;
         }
         let index = state.table_indexes().acl_policies;
-        for row in made.into_values() {
+        for row in expanded_policies.into_values() {
             let row = AclPolicyRow {
                 create_index: index,
                 modify_index: index,
@@ -195,7 +195,10 @@ impl ForConsul {
             };
             put(POLICY, row.write())?;
         }
-        for row in state.acl_binding_rules().filter_map(|row| binding_rule(row)) {
+        for row in state
+            .acl_binding_rules()
+            .filter_map(|row| convert_binding_rule(row))
+        {
             put(BINDING_RULE, row.write())?;
         }
         for row in state.acl_auth_methods() {
@@ -207,9 +210,9 @@ impl ForConsul {
     /// Returns key tombstones and prefix tombstones in one map, because Consul does not distinguish them.
     fn tombstones(&self) -> BTreeMap<Vec<u8>, u64> {
         let mut all = BTreeMap::new();
-        let mut add = |mark: &Mark| {
-            let index: &mut u64 = all.entry(mark.key().to_vec()).or_default();
-            *index = mark.index().max(*index);
+        let mut add = |tombstone: &IndexedKey| {
+            let index: &mut u64 = all.entry(tombstone.key().to_vec()).or_default();
+            *index = tombstone.index().max(*index);
         };
         for row in self.state.dump() {
             match row {
@@ -225,7 +228,7 @@ fn map<const N: usize>(fields: [(&str, Value); N]) -> Value {
     Value::Map(fields.map(|(name, value)| (Value::from(name), value)).into())
 }
 
-fn kv(row: &KvRow) -> Value {
+fn kv_record(row: &KvRow) -> Value {
     map([
         ("Key", Value::Bytes(row.key().to_vec())),
         ("Value", Value::Bytes(row.value().to_vec())),
@@ -237,26 +240,26 @@ fn kv(row: &KvRow) -> Value {
     ])
 }
 
-fn tombstone(key: &[u8], index: u64) -> Value {
+fn tombstone_record(key: &[u8], index: u64) -> Value {
     map([
         ("Key", Value::Bytes(key.to_vec())),
         ("ModifyIndex", Value::Uint(index)),
     ])
 }
 
-fn index_of(table: &str, index: u64) -> Value {
+fn index_record(table: &str, index: u64) -> Value {
     map([("Key", Value::from(table)), ("Value", Value::Uint(index))])
 }
 
 /// Expands a templated policy into an ordinary policy. The ID is derived from the template, so equal
 /// templates share one policy. Returns `None` for an unknown template, which grants nothing in Lictor either.
-fn policy(template: &AclTemplate) -> Option<AclPolicyRow> {
+fn expand_template(template: &AclTemplate) -> Option<AclPolicyRow> {
     let AclTemplate {
         template,
         name,
         datacenters,
     } = template;
-    let rules = Template::named(template)?.policy(name).to_string();
+    let rules = Template::from_name(template)?.policy(name).to_string();
     let digest = Sha256::digest(format!("{template}\n{name}\n{datacenters:?}"));
     let id = Bytes::copy_from_slice(&digest[..16]);
     Some(AclPolicyRow {
@@ -270,7 +273,7 @@ fn policy(template: &AclTemplate) -> Option<AclPolicyRow> {
 }
 
 /// Converts a binding rule for Consul 1.14. Returns `None` if that version has no equivalent bind type.
-fn binding_rule(row: &AclBindingRuleRow) -> Option<AclBindingRuleRow> {
+fn convert_binding_rule(row: &AclBindingRuleRow) -> Option<AclBindingRuleRow> {
     let bind_type = match (row.bind_type.as_str(), row.bind_name.as_str()) {
         ("service" | "node" | "role", _) => return Some(row.clone()),
         ("templated-policy", "builtin/service") => "service",

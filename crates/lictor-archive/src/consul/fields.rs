@@ -10,25 +10,25 @@ use lictor_proto::{SessionId, Sha256};
 use crate::msgpack::Value;
 
 /// Visits the fields of a message, either to decode them into a row or to encode them from a row.
-pub(super) enum Fields<'a> {
+pub(super) enum FieldVisitor<'a> {
     Read(&'a Value),
     Write(Vec<(Value, Value)>),
 }
 
 /// A pair of decode and encode functions for a field that Consul represents differently from Lictor.
-pub(super) type Form<T> = (fn(&Value) -> Option<T>, fn(&T) -> Value);
+pub(super) type Codec<T> = (fn(&Value) -> Option<T>, fn(&T) -> Value);
 
-impl Fields<'_> {
+impl FieldVisitor<'_> {
     /// Decodes the field `name` into `slot`, or encodes it from `slot`. Returns `None` if the decoded value
     /// is malformed.
-    pub(super) fn field<T: Part>(&mut self, name: &str, at: &mut T) -> Option<()> {
-        self.formed(name, at, (T::read, T::write))
+    pub(super) fn field<T: FieldValue>(&mut self, name: &str, slot: &mut T) -> Option<()> {
+        self.field_with(name, slot, (T::read, T::write))
     }
 
-    pub(super) fn formed<T>(&mut self, name: &str, at: &mut T, form: Form<T>) -> Option<()> {
+    pub(super) fn field_with<T>(&mut self, name: &str, slot: &mut T, codec: Codec<T>) -> Option<()> {
         match self {
-            Self::Read(value) => *at = form.0(value.field(name))?,
-            Self::Write(fields) => fields.push((Value::from(name), form.1(at))),
+            Self::Read(value) => *slot = codec.0(value.field(name))?,
+            Self::Write(fields) => fields.push((Value::from(name), codec.1(slot))),
         }
         Some(())
     }
@@ -39,7 +39,7 @@ impl Fields<'_> {
         if let Self::Write(fields) = self {
             let mut bytes = Vec::new();
             for (_, value) in &*fields {
-                value.put(&mut bytes);
+                value.encode(&mut bytes);
             }
             let hash = Value::Bytes(Sha256::digest(bytes).to_vec());
             fields.push((Value::from("Hash"), hash));
@@ -47,53 +47,53 @@ impl Fields<'_> {
     }
 
     /// Visits a field for which nil and empty are distinct values.
-    pub(super) fn nullable<T: Part + Default>(
+    pub(super) fn nullable<T: FieldValue + Default>(
         &mut self,
         name: &str,
-        at: &mut T,
+        slot: &mut T,
         is_null: &mut bool,
     ) -> Option<()> {
-        let mut value = (!*is_null).then(|| std::mem::take(at));
+        let mut value = (!*is_null).then(|| std::mem::take(slot));
         self.field(name, &mut value)?;
         *is_null = value.is_none();
-        *at = value.unwrap_or_default();
+        *slot = value.unwrap_or_default();
         Some(())
     }
 }
 
 /// A type that Consul encodes as a map of named fields.
 pub(super) trait Message: Clone + Default {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()>;
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()>;
 }
 
 /// A type that can be the value of a field. Nil decodes to the empty value, or to `None` for an `Option`.
-pub(super) trait Part: Sized {
+pub(super) trait FieldValue: Sized {
     fn read(value: &Value) -> Option<Self>;
     fn write(&self) -> Value;
 }
 
-impl<M: Message> Part for M {
+impl<M: Message> FieldValue for M {
     fn read(value: &Value) -> Option<Self> {
         let Value::Map(_) = value else {
             return None;
         };
         let mut message = Self::default();
-        message.fields(&mut Fields::Read(value))?;
+        message.fields(&mut FieldVisitor::Read(value))?;
         Some(message)
     }
 
     fn write(&self) -> Value {
-        let mut fields = Fields::Write(Vec::new());
+        let mut fields = FieldVisitor::Write(Vec::new());
         // Only decoding can fail.
         let _ = self.clone().fields(&mut fields);
         match fields {
-            Fields::Write(fields) => Value::Map(fields),
-            Fields::Read(_) => Value::Nil,
+            FieldVisitor::Write(fields) => Value::Map(fields),
+            FieldVisitor::Read(_) => Value::Nil,
         }
     }
 }
 
-impl Part for String {
+impl FieldValue for String {
     fn read(value: &Value) -> Option<Self> {
         value.text().map(str::to_owned)
     }
@@ -103,7 +103,7 @@ impl Part for String {
     }
 }
 
-impl Part for bool {
+impl FieldValue for bool {
     fn read(value: &Value) -> Option<Self> {
         match value {
             Value::Nil => Some(false),
@@ -117,7 +117,7 @@ impl Part for bool {
     }
 }
 
-impl Part for u64 {
+impl FieldValue for u64 {
     fn read(value: &Value) -> Option<Self> {
         value.uint()
     }
@@ -127,7 +127,7 @@ impl Part for u64 {
     }
 }
 
-impl Part for i64 {
+impl FieldValue for i64 {
     fn read(value: &Value) -> Option<Self> {
         value.int()
     }
@@ -137,7 +137,7 @@ impl Part for i64 {
     }
 }
 
-impl Part for i32 {
+impl FieldValue for i32 {
     fn read(value: &Value) -> Option<Self> {
         value.int()?.try_into().ok()
     }
@@ -147,7 +147,7 @@ impl Part for i32 {
     }
 }
 
-impl Part for u32 {
+impl FieldValue for u32 {
     fn read(value: &Value) -> Option<Self> {
         value.uint()?.try_into().ok()
     }
@@ -158,7 +158,7 @@ impl Part for u32 {
 }
 
 /// A UUID, which Lictor stores as 16 bytes and Consul stores as a string.
-impl Part for Bytes {
+impl FieldValue for Bytes {
     fn read(value: &Value) -> Option<Self> {
         let id = SessionId::parse(value.text()?)?;
         Some(Self::copy_from_slice(&id.0))
@@ -170,7 +170,7 @@ impl Part for Bytes {
     }
 }
 
-impl<T: Part> Part for Option<T> {
+impl<T: FieldValue> FieldValue for Option<T> {
     fn read(value: &Value) -> Option<Self> {
         match value {
             Value::Nil => Some(None),
@@ -183,7 +183,7 @@ impl<T: Part> Part for Option<T> {
     }
 }
 
-impl<T: Part> Part for Vec<T> {
+impl<T: FieldValue> FieldValue for Vec<T> {
     fn read(value: &Value) -> Option<Self> {
         match value {
             Value::Nil => Some(Self::new()),
@@ -197,9 +197,9 @@ impl<T: Part> Part for Vec<T> {
     }
 }
 
-impl Part for StringList {
+impl FieldValue for StringList {
     fn read(value: &Value) -> Option<Self> {
-        Part::read(value).map(|items| Self { items })
+        FieldValue::read(value).map(|items| Self { items })
     }
 
     fn write(&self) -> Value {
@@ -207,7 +207,7 @@ impl Part for StringList {
     }
 }
 
-impl<T: Part> Part for BTreeMap<String, T> {
+impl<T: FieldValue> FieldValue for BTreeMap<String, T> {
     fn read(value: &Value) -> Option<Self> {
         match value {
             Value::Nil => Some(Self::new()),

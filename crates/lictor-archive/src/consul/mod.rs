@@ -13,15 +13,15 @@ mod fields;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lictor_proto::go;
+use lictor_proto::go_compat;
 use lictor_proto::v1::{MetaRow, SessionRow, SessionServiceCheck, StringList, TableIndexes};
-use lictor_state::{KvParts, KvRow, Loader, Mark, State, TableRow};
+use lictor_state::{IndexedKey, KvFields, KvRow, Loader, State, TableRow};
 
 use crate::ArchiveError;
 use crate::msgpack::Value;
 
-pub use export::ForConsul;
-use fields::{Fields, Form, Message, Part};
+pub use export::ConsulExport;
+use fields::{Codec, FieldValue, FieldVisitor, Message};
 
 pub(crate) const REGISTER: u8 = 0;
 pub(crate) const KVS: u8 = 2;
@@ -39,7 +39,7 @@ const BINDING_RULE: u8 = 25;
 const AUTH_METHOD: u8 = 27;
 
 /// Record type names as printed by `consul snapshot inspect`, indexed by type byte.
-const NAMES: [&str; 44] = [
+const RECORD_TYPE_NAMES: [&str; 44] = [
     "Register",
     "Deregister",
     "KVS",
@@ -87,81 +87,81 @@ const NAMES: [&str; 44] = [
 ];
 
 /// Returns the name of a record type.
-pub(crate) fn name(kind: u8) -> String {
-    NAMES
+pub(crate) fn record_type_name(kind: u8) -> String {
+    RECORD_TYPE_NAMES
         .get(usize::from(kind))
         .map_or_else(|| format!("Unknown({kind})"), |name| (*name).to_owned())
 }
 
-pub(crate) fn damaged(what: &str) -> ArchiveError {
-    ArchiveError::Content(format!("state.bin is corrupt: {what}"))
+pub(crate) fn corrupt(reason: &str) -> ArchiveError {
+    ArchiveError::Content(format!("state.bin is corrupt: {reason}"))
 }
 
 /// Builds a state from the records of a Consul snapshot.
 #[derive(Default)]
-pub(crate) struct Import {
+pub(crate) struct ConsulImporter {
     kv: Vec<KvRow>,
-    marks: BTreeMap<Vec<u8>, u64>,
+    tombstones: BTreeMap<Vec<u8>, u64>,
     rows: Vec<TableRow>,
-    catalog: catalog::Catalog,
+    catalog: catalog::CatalogImporter,
     indexes: TableIndexes,
     bootstrap_index: u64,
-    left_out: BTreeMap<u8, u64>,
+    skipped: BTreeMap<u8, u64>,
 }
 
-impl Import {
+impl ConsulImporter {
     /// Imports one record. Records of unsupported types are counted and skipped.
-    pub(crate) fn take(&mut self, kind: u8, value: &Value) -> Result<(), ArchiveError> {
+    pub(crate) fn add_record(&mut self, kind: u8, value: &Value) -> Result<(), ArchiveError> {
         let kind = match kind {
             TOKEN if acl::is_legacy(value) => LEGACY_TOKEN,
             kind => kind,
         };
         // Lictor has no namespaces, so importing a namespaced object would widen the access that it grants.
-        let is_guarded = matches!(kind, QUERY | TOKEN | POLICY | ROLE | BINDING_RULE | AUTH_METHOD);
-        if is_guarded && is_of_namespace(value) {
-            self.leave_out(kind);
+        let affects_access = matches!(kind, QUERY | TOKEN | POLICY | ROLE | BINDING_RULE | AUTH_METHOD);
+        if affects_access && has_enterprise_scope(value) {
+            self.skip(kind);
             return Ok(());
         }
-        let taken = match kind {
-            KVS => kv(value).map(|row| self.kv.push(row)),
-            TOMBSTONE => tombstone(value).map(|(key, index)| {
-                self.marks.insert(key, index);
+        let imported = match kind {
+            KVS => decode_kv(value).map(|row| self.kv.push(row)),
+            TOMBSTONE => decode_tombstone(value).map(|(key, index)| {
+                self.tombstones.insert(key, index);
             }),
-            REGISTER => self.catalog.take(value),
-            INDEX => self.index(value),
+            REGISTER => self.catalog.add_registration(value),
+            INDEX => self.add_table_index(value),
             BOOTSTRAP => value
                 .field("ModifyIndex")
                 .uint()
                 .map(|index| self.bootstrap_index = index),
-            SESSION => self.row(value, TableRow::Session),
-            QUERY => self.row(value, TableRow::PreparedQuery),
-            TOKEN => self.row(value, TableRow::AclToken),
-            POLICY => self.row(value, TableRow::AclPolicy),
-            ROLE => self.row(value, TableRow::AclRole),
-            BINDING_RULE => self.row(value, TableRow::AclBindingRule),
-            AUTH_METHOD => self.row(value, TableRow::AclAuthMethod),
+            SESSION => self.add_row(value, TableRow::Session),
+            QUERY => self.add_row(value, TableRow::PreparedQuery),
+            TOKEN => self.add_row(value, TableRow::AclToken),
+            POLICY => self.add_row(value, TableRow::AclPolicy),
+            ROLE => self.add_row(value, TableRow::AclRole),
+            BINDING_RULE => self.add_row(value, TableRow::AclBindingRule),
+            AUTH_METHOD => self.add_row(value, TableRow::AclAuthMethod),
             _ => {
-                self.leave_out(kind);
+                self.skip(kind);
                 Some(())
             }
         };
-        taken.ok_or_else(|| damaged(&format!("invalid {} record", name(kind))))
+        imported.ok_or_else(|| corrupt(&format!("invalid {} record", record_type_name(kind))))
     }
 
-    fn leave_out(&mut self, kind: u8) {
-        *self.left_out.entry(kind).or_default() += 1;
+    fn skip(&mut self, kind: u8) {
+        *self.skipped.entry(kind).or_default() += 1;
     }
 
-    fn row<M: Message>(&mut self, value: &Value, row: fn(Arc<M>) -> TableRow) -> Option<()> {
+    fn add_row<M: Message>(&mut self, value: &Value, row: fn(Arc<M>) -> TableRow) -> Option<()> {
         self.rows.push(row(Arc::new(M::read(value)?)));
         Some(())
     }
 
     /// Returns the name and count of each record type that was skipped.
-    pub(crate) fn left_out(&self) -> Vec<(String, u64)> {
-        self.left_out
+    pub(crate) fn skipped(&self) -> Vec<(String, u64)> {
+        self.skipped
             .iter()
-            .map(|(kind, count)| (name(*kind), *count))
+            .map(|(kind, count)| (record_type_name(*kind), *count))
             .collect()
     }
 
@@ -175,23 +175,27 @@ impl Import {
         let mut loader = Loader::new(&meta);
         self.kv.sort_by(|a, b| a.key().cmp(b.key()));
         let kv = self.kv.into_iter().map(TableRow::Kv);
-        let marks = self.marks.into_iter();
-        let marks = marks.map(|(prefix, index)| TableRow::KvTree(Mark::new(&prefix, index)));
-        for row in kv.chain(marks).chain(self.rows).chain(self.catalog.into_rows()) {
+        let tombstones = self.tombstones.into_iter();
+        let tombstones = tombstones.map(|(prefix, index)| TableRow::KvTree(IndexedKey::new(&prefix, index)));
+        for row in kv
+            .chain(tombstones)
+            .chain(self.rows)
+            .chain(self.catalog.into_rows())
+        {
             loader.push(row).map_err(ArchiveError::content)?;
         }
         Ok(loader.finish())
     }
 
-    fn index(&mut self, value: &Value) -> Option<()> {
+    fn add_table_index(&mut self, value: &Value) -> Option<()> {
         let index = value.field("Value").uint()?;
         let name = value.field("Key").text()?;
         if name == BOOTSTRAP_INDEX {
             self.bootstrap_index = index;
         }
-        if let Some((_, place)) = INDEXES.iter().find(|(table, _)| *table == name) {
-            let at = place(&mut self.indexes);
-            *at = index.max(*at);
+        if let Some((_, accessor)) = TABLE_INDEXES.iter().find(|(table, _)| *table == name) {
+            let slot = accessor(&mut self.indexes);
+            *slot = index.max(*slot);
         }
         Some(())
     }
@@ -200,38 +204,38 @@ impl Import {
 /// Key under which Consul stores the index of the last ACL bootstrap, alongside the table indexes.
 const BOOTSTRAP_INDEX: &str = "acl-token-bootstrap";
 
-type Place = fn(&mut TableIndexes) -> &mut u64;
+type IndexAccessor = fn(&mut TableIndexes) -> &mut u64;
 
 /// Maps Consul's table names to the fields of `TableIndexes`. Some Consul tables share one index in Lictor.
-const INDEXES: [(&str, Place); 12] = [
-    ("kvs", |all| &mut all.kv),
-    ("tombstones", |all| &mut all.tombstones),
-    ("sessions", |all| &mut all.sessions),
-    ("nodes", |all| &mut all.nodes),
-    ("services", |all| &mut all.services),
-    ("checks", |all| &mut all.checks),
-    ("prepared-queries", |all| &mut all.prepared_queries),
-    ("acl-tokens", |all| &mut all.acl_tokens),
-    ("acl-policies", |all| &mut all.acl_policies),
-    ("acl-roles", |all| &mut all.acl_policies),
-    ("acl-auth-methods", |all| &mut all.acl_methods),
-    ("acl-binding-rules", |all| &mut all.acl_methods),
+const TABLE_INDEXES: [(&str, IndexAccessor); 12] = [
+    ("kvs", |indexes| &mut indexes.kv),
+    ("tombstones", |indexes| &mut indexes.tombstones),
+    ("sessions", |indexes| &mut indexes.sessions),
+    ("nodes", |indexes| &mut indexes.nodes),
+    ("services", |indexes| &mut indexes.services),
+    ("checks", |indexes| &mut indexes.checks),
+    ("prepared-queries", |indexes| &mut indexes.prepared_queries),
+    ("acl-tokens", |indexes| &mut indexes.acl_tokens),
+    ("acl-policies", |indexes| &mut indexes.acl_policies),
+    ("acl-roles", |indexes| &mut indexes.acl_policies),
+    ("acl-auth-methods", |indexes| &mut indexes.acl_methods),
+    ("acl-binding-rules", |indexes| &mut indexes.acl_methods),
 ];
 
 /// Returns `true` if the record belongs to a non-default Consul Enterprise namespace or partition.
-fn is_of_namespace(value: &Value) -> bool {
+fn has_enterprise_scope(value: &Value) -> bool {
     ["Namespace", "Partition"]
         .iter()
         .any(|field| !matches!(value.field(field).text(), Some("" | "default")))
 }
 
-fn kv(value: &Value) -> Option<KvRow> {
+fn decode_kv(value: &Value) -> Option<KvRow> {
     let session = value.field("Session").text()?;
     let key = value.field("Key").bytes()?;
     if key.is_empty() || session.len() > usize::from(u8::MAX) {
         return None;
     }
-    Some(KvRow::new(&KvParts {
+    Some(KvRow::new(&KvFields {
         key,
         value: value.field("Value").bytes()?,
         flags: value.field("Flags").uint()?,
@@ -243,7 +247,7 @@ fn kv(value: &Value) -> Option<KvRow> {
     }))
 }
 
-fn tombstone(value: &Value) -> Option<(Vec<u8>, u64)> {
+fn decode_tombstone(value: &Value) -> Option<(Vec<u8>, u64)> {
     Some((
         value.field("Key").bytes()?.to_vec(),
         value.field("ModifyIndex").uint()?,
@@ -251,20 +255,20 @@ fn tombstone(value: &Value) -> Option<(Vec<u8>, u64)> {
 }
 
 impl Message for SessionRow {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("ID", &mut self.id)?;
         fields.field("Name", &mut self.name)?;
         fields.field("Node", &mut self.node)?;
         fields.field("LockDelay", &mut self.lock_delay_ns)?;
-        let behavior: Form<i32> = (
+        let behavior: Codec<i32> = (
             |value| Some(i32::from(value.text()? == "delete")),
             |behavior| Value::from(if *behavior == 1 { "delete" } else { "release" }),
         );
-        fields.formed("Behavior", &mut self.behavior, behavior)?;
+        fields.field_with("Behavior", &mut self.behavior, behavior)?;
         fields.field("TTL", &mut self.ttl)?;
         self.ttl_ms = match self.ttl.as_str() {
             "" => 0,
-            ttl => u64::try_from(go::parse_duration(ttl).ok()? / 1_000_000).ok()?,
+            ttl => u64::try_from(go_compat::parse_duration(ttl).ok()? / 1_000_000).ok()?,
         };
         fields.field("NodeChecks", &mut self.node_checks)?;
         let mut is_null = self.service_checks.is_empty() && self.service_checks_legacy.is_none();
@@ -278,7 +282,7 @@ impl Message for SessionRow {
 }
 
 impl Message for SessionServiceCheck {
-    fn fields(&mut self, fields: &mut Fields<'_>) -> Option<()> {
+    fn fields(&mut self, fields: &mut FieldVisitor<'_>) -> Option<()> {
         fields.field("ID", &mut self.id)?;
         fields.field("Namespace", &mut self.namespace)
     }

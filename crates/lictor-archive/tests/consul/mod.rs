@@ -1,10 +1,10 @@
 //! Tests for importing ACL objects and prepared queries from Consul 1.14.11, and for exporting snapshots to
 //! Consul.
 
-use lictor_archive::ForConsul;
+use lictor_archive::ConsulExport;
 use lictor_proto::v1::{
-    AclBindingRuleRow, AclIdentity, AclSet, AclTemplate, AclTokenRow, CheckRow, KvSetTtl, NodeRow,
-    QueueEnter, Register, acl_set,
+    AclBindingRuleRow, AclIdentity, AclSet, AclTemplate, AclTokenRow, CheckRow, FairLockAcquire, KvSetTtl,
+    NodeRow, Register, acl_set,
 };
 use lictor_state::Outcome;
 
@@ -13,9 +13,12 @@ use super::*;
 const WITH_ACL: &[u8] = include_bytes!("../data/consul-acl.tgz");
 
 /// Exports `contents` in Consul's format and reads the export back.
-fn there_and_back(contents: Contents) -> Contents {
+fn export_and_import(contents: SnapshotContents) -> SnapshotContents {
     let mut archive = Vec::new();
-    ForConsul::new(contents).unwrap().send(&mut archive).unwrap();
+    ConsulExport::new(contents)
+        .unwrap()
+        .write_to(&mut archive)
+        .unwrap();
     read(&archive[..]).unwrap()
 }
 
@@ -33,20 +36,20 @@ fn records(records: &[(u8, &[(&str, &str)])]) -> Vec<u8> {
             put(value, &mut bytes);
         }
     }
-    let meta = Meta {
+    let meta = SnapshotMetadata {
         version: 1,
         size: i64::try_from(bytes.len()).unwrap(),
-        ..Meta::default()
+        ..SnapshotMetadata::default()
     };
-    sealed(&serde_json::to_vec(&meta).unwrap(), &bytes)
+    archive_with_checksums(&serde_json::to_vec(&meta).unwrap(), &bytes)
 }
 
 #[test]
-fn tokens_and_what_they_may_do_are_taken_over() {
+fn imports_tokens_policies_and_roles() {
     let contents = read(WITH_ACL).unwrap();
     let state = &contents.state;
     let secret = |last| format!("bbbbbbbb-0000-4000-8000-00000000000{last}");
-    let token = |last| state.acl_token_of(&secret(last)).unwrap();
+    let token = |last| state.acl_token_by_secret(&secret(last)).unwrap();
     let names = |ids: &[bytes::Bytes]| -> Vec<String> {
         let name = |id: &bytes::Bytes| state.acl_policy(id).unwrap().name.clone();
         ids.iter().map(name).collect()
@@ -77,14 +80,14 @@ fn tokens_and_what_they_may_do_are_taken_over() {
     assert_eq!(role.service_identities, [identity("web", &["dc1"])]);
     assert_eq!(token(3).service_identities, [identity("db", &[])]);
     assert_eq!(token(3).node_identities, [identity("n1", &["dc1"])]);
-    let policy = state.acl_policy_named("App").unwrap();
+    let policy = state.acl_policy_by_name("App").unwrap();
     assert!(
         policy.rules.starts_with("key_prefix \"app/\""),
         "{}",
         policy.rules
     );
     let management = state
-        .acl_token_of("11111111-2222-3333-4444-555555555555")
+        .acl_token_by_secret("11111111-2222-3333-4444-555555555555")
         .unwrap();
     assert_eq!(names(&management.policies), ["global-management"]);
     assert_eq!(state.acl_bootstrap_index(), 6);
@@ -93,12 +96,18 @@ fn tokens_and_what_they_may_do_are_taken_over() {
         (indexes.acl_tokens, indexes.acl_policies, indexes.acl_methods),
         (17, 14, 20)
     );
-    assert_eq!((contents.level(), read(CONSUL).unwrap().level()), (2, 0));
+    assert_eq!(
+        (
+            contents.min_cluster_version(),
+            read(CONSUL).unwrap().min_cluster_version()
+        ),
+        (2, 0)
+    );
     assert_eq!(state.verify(), Ok(()));
 }
 
 #[test]
-fn logins_and_prepared_queries_are_taken_over() {
+fn imports_auth_methods_and_prepared_queries() {
     let state = read(WITH_ACL).unwrap().state;
 
     let method = state.acl_auth_method("jwt").unwrap();
@@ -110,21 +119,21 @@ fn logins_and_prepared_queries_are_taken_over() {
     assert_eq!(config["ClaimMappings"]["sub"], "name");
     assert_eq!(config["ClockSkewLeeway"], 1_000_000_000);
     let bound = state
-        .acl_binding_rules_of("jwt")
+        .acl_binding_rules_by_method("jwt")
         .map(|rule| rule.bind_name.as_str());
     assert_eq!(bound.collect::<Vec<_>>(), ["svc-${value.name}", "apps"]);
 
-    let query = state.prepared_query_for("DB-Q").unwrap();
+    let query = state.resolve_prepared_query("DB-Q").unwrap();
     let definition: serde_json::Value = serde_json::from_str(&query.definition_json).unwrap();
     assert_eq!(definition["Service"]["Tags"], serde_json::json!(["p", "!x"]));
     assert_eq!(definition["Service"]["Failover"]["NearestN"], 2);
     assert_eq!(definition["DNS"]["TTL"], "10s");
-    assert!(state.prepared_query_for("t-x").unwrap().is_template);
+    assert!(state.resolve_prepared_query("t-x").unwrap().is_template);
     assert!(state.prepared_queries().any(|query| !query.session.is_empty()));
 }
 
 #[test]
-fn what_would_mean_something_else_here_is_left_out() {
+fn legacy_tokens_and_namespaced_objects_are_skipped() {
     let id = "aaaaaaaa-0000-4000-8000-000000000001";
     let archive = records(&[
         (4, &[("ID", "old"), ("Rules", "key \"\" {}")]),
@@ -140,7 +149,7 @@ fn what_would_mean_something_else_here_is_left_out() {
     let contents = read(&archive[..]).unwrap();
 
     assert_eq!(
-        contents.left_out,
+        contents.skipped,
         [("ACL".to_owned(), 3), ("ACLPolicy".to_owned(), 1)]
     );
     assert_eq!(
@@ -153,15 +162,15 @@ fn what_would_mean_something_else_here_is_left_out() {
 }
 
 #[test]
-fn rows_of_access_control_that_make_no_sense_are_refused() {
+fn invalid_acl_records_are_rejected() {
     let id = |last| format!("aaaaaaaa-0000-4000-8000-00000000000{last}");
     let (one, two) = (id(1), id(2));
-    let token = |id: &str, secret, more: &[(&str, &str)]| {
-        let fields = [&[("AccessorID", id), ("SecretID", secret)], more].concat();
+    let token = |id: &str, secret, extra_fields: &[(&str, &str)]| {
+        let fields = [&[("AccessorID", id), ("SecretID", secret)], extra_fields].concat();
         records(&[(17, &fields)])
     };
     assert!(read(&token(&one, "s", &[])[..]).is_ok());
-    for (archive, why) in [
+    for (archive, expected) in [
         (
             token("x", "invalid ACLToken record", &[]),
             "a ACLToken that makes no sense",
@@ -190,28 +199,28 @@ fn rows_of_access_control_that_make_no_sense_are_refused() {
             "invalid PreparedQuery record",
         ),
     ] {
-        let refusal = refusal(&archive);
-        assert!(refusal.ends_with(why), "{refusal}");
+        let message = read_error(&archive);
+        assert!(message.ends_with(expected), "{message}");
     }
 }
 
 #[test]
-fn an_archive_for_a_consul_holds_all_that_came_from_one() {
+fn export_preserves_everything_imported_from_consul() {
     for archive in [CONSUL, WITH_ACL] {
         let contents = read(archive).unwrap();
-        let (then, meta) = (contents.state.clone(), contents.meta.clone());
+        let (original, meta) = (contents.state.clone(), contents.meta.clone());
 
-        let back = there_and_back(contents);
+        let imported = export_and_import(contents);
 
-        assert_eq!(rows(&back.state), rows(&then));
-        assert_eq!(back.state.meta(), then.meta());
-        assert_eq!((back.meta.version, back.meta.id), (1, meta.id));
-        assert!(back.is_consuls && back.left_out.is_empty());
+        assert_eq!(rows(&imported.state), rows(&original));
+        assert_eq!(imported.state.meta(), original.meta());
+        assert_eq!((imported.meta.version, imported.meta.id), (1, meta.id));
+        assert!(imported.is_consul_format && imported.skipped.is_empty());
     }
 }
 
 /// Loads the ACL fixture and applies `commands` to its state.
-fn after(commands: impl IntoIterator<Item = Command>) -> Contents {
+fn fixture_after(commands: impl IntoIterator<Item = Command>) -> SnapshotContents {
     let mut contents = read(WITH_ACL).unwrap();
     let mut out = Effects::default();
     for command in commands {
@@ -222,7 +231,7 @@ fn after(commands: impl IntoIterator<Item = Command>) -> Contents {
     contents
 }
 
-fn new(row: acl_set::Row) -> Command {
+fn create_acl_object(row: acl_set::Row) -> Command {
     Command::AclSet(AclSet {
         row: Some(row),
         is_new: true,
@@ -230,7 +239,7 @@ fn new(row: acl_set::Row) -> Command {
 }
 
 fn binding_rule(id: u8, bind_type: &str, bind_name: &str) -> Command {
-    new(acl_set::Row::BindingRule(AclBindingRuleRow {
+    create_acl_object(acl_set::Row::BindingRule(AclBindingRuleRow {
         id: vec![id; 16].into(),
         auth_method: "jwt".to_owned(),
         bind_type: bind_type.to_owned(),
@@ -241,7 +250,7 @@ fn binding_rule(id: u8, bind_type: &str, bind_name: &str) -> Command {
 }
 
 #[test]
-fn templated_policies_become_what_a_consul_knows() {
+fn export_expands_templated_policies() {
     let template = |template: &str, name: &str| AclTemplate {
         template: template.to_owned(),
         name: name.to_owned(),
@@ -255,9 +264,13 @@ fn templated_policies_become_what_a_consul_knows() {
     };
     let rule = binding_rule(8, "templated-policy", "builtin/service");
 
-    let state = there_and_back(after([new(acl_set::Row::Token(token)), rule])).state;
+    let state = export_and_import(fixture_after([
+        create_acl_object(acl_set::Row::Token(token)),
+        rule,
+    ]))
+    .state;
 
-    let token = state.acl_token_of("s").unwrap();
+    let token = state.acl_token_by_secret("s").unwrap();
     assert!(token.templates.is_empty());
     let rules = |id: &bytes::Bytes| state.acl_policy(id).unwrap().rules.clone();
     let rules: String = token.policies.iter().map(rules).collect();
@@ -275,7 +288,7 @@ fn templated_policies_become_what_a_consul_knows() {
 }
 
 #[test]
-fn what_a_consul_does_not_know_is_named() {
+fn export_reports_data_that_consul_cannot_represent() {
     let short = Command::KvSetTtl(KvSetTtl {
         set: Some(KvSet {
             key: "short".into(),
@@ -283,29 +296,29 @@ fn what_a_consul_does_not_know_is_named() {
         }),
         ttl_ms: 60_000,
     });
-    let job = Command::QueueEnter(QueueEnter {
+    let job = Command::FairLockAcquire(FairLockAcquire {
         name: "job".into(),
-        request: vec![1; 16].into(),
-        ..QueueEnter::default()
+        request_id: vec![1; 16].into(),
+        ..FairLockAcquire::default()
     });
-    let contents = after([binding_rule(9, "policy", "app"), short, job]);
+    let contents = fixture_after([binding_rule(9, "policy", "app"), short, job]);
 
-    let archive = ForConsul::new(contents).unwrap();
+    let archive = ConsulExport::new(contents).unwrap();
 
     let expected = [
-        ("TTLs of keys, which stay for good", 1),
-        ("binding rules for policies", 1),
-        ("places in line for fair locks", 1),
+        ("binding rules that bind to policies", 1),
+        ("fair lock queue entries", 1),
+        ("key TTLs (the keys will never expire)", 1),
     ];
-    assert_eq!(archive.left_out(), expected);
+    assert_eq!(archive.skipped(), expected);
     let mut bytes = Vec::new();
-    archive.send(&mut bytes).unwrap();
+    archive.write_to(&mut bytes).unwrap();
     let state = read(&bytes[..]).unwrap().state;
     assert!(state.kv_get(b"short").is_some() && state.acl_binding_rule(&[9; 16]).is_none());
 }
 
 #[test]
-fn definitions_of_checks_go_there_and_back_without_what_a_consul_would_refuse() {
+fn export_drops_check_definition_fields_that_consul_would_reject() {
     let definition = r#"{"HTTP":"http://a","Header":{"a":["b"]},"Interval":"10s","TLSSkipVerify":true}"#;
     let node = NodeRow {
         node: "n".to_owned(),
@@ -326,7 +339,7 @@ fn definitions_of_checks_go_there_and_back_without_what_a_consul_would_refuse() 
         ..Register::default()
     });
 
-    let state = there_and_back(after([register])).state;
+    let state = export_and_import(fixture_after([register])).state;
 
     let json = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
     let good = &state.check("n", "good").unwrap().definition_json;

@@ -2,21 +2,21 @@
 
 use clap::{Args, Subcommand};
 
-use super::Output;
+use super::OutputFormat;
 use super::client::ClientArgs;
 
-mod logins;
+mod auth_methods;
 
-pub(crate) use logins::{
-    BindingArgs, BindingCommand, BindingListArgs, BindingUpdateArgs, MethodArgs, MethodCommand,
-    MethodUpdateArgs, NameReadArgs, PreviewArgs, TemplateCommand,
+pub(crate) use auth_methods::{
+    AuthMethodArgs, AuthMethodCommand, AuthMethodUpdateArgs, BindingArgs, BindingCommand, BindingListArgs,
+    BindingUpdateArgs, NameReadArgs, PreviewArgs, TemplatedPolicyCommand,
 };
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AclCommand {
     /// Manage auth methods, which authenticate logins with an external identity provider.
     #[command(subcommand)]
-    AuthMethod(MethodCommand),
+    AuthMethod(AuthMethodCommand),
     /// Manage binding rules, which assign permissions to the tokens created by logins.
     #[command(subcommand)]
     BindingRule(BindingCommand),
@@ -34,7 +34,7 @@ pub(crate) enum AclCommand {
     SetAgentToken(AgentTokenArgs),
     /// Inspect templated policies, which generate rules from variables such as a service name.
     #[command(subcommand)]
-    TemplatedPolicy(TemplateCommand),
+    TemplatedPolicy(TemplatedPolicyCommand),
     /// Manage ACL tokens, which authenticate requests and determine their permissions.
     #[command(subcommand)]
     Token(TokenCommand),
@@ -45,7 +45,7 @@ pub(crate) struct AgentTokenArgs {
     /// Type of the agent token to set.
     #[arg(value_name = "TYPE")]
     #[arg(value_parser = ["default", "agent", "recovery", "replication", "config_file_service_registration", "dns"])]
-    pub(crate) purpose: String,
+    pub(crate) kind: String,
     /// Secret ID of the token. Use `@FILE` to read it from a file, or `-` for stdin.
     #[arg(value_name = "TOKEN")]
     pub(crate) secret: String,
@@ -59,7 +59,7 @@ pub(crate) struct BootstrapArgs {
     #[arg(value_name = "FILE")]
     pub(crate) secret: Option<String>,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ pub(crate) struct ExplainArgs {
     #[arg(long)]
     pub(crate) access: Option<String>,
     #[command(flatten)]
-    pub(crate) about: AboutArgs,
+    pub(crate) resource: ResourceArgs,
     /// Treat the resource name as a prefix, and check access to all resources under it.
     #[arg(long)]
     pub(crate) prefix: Option<bool>,
@@ -77,8 +77,8 @@ pub(crate) struct ExplainArgs {
     #[arg(long, value_name = "ID")]
     pub(crate) accessor_id: Option<String>,
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Pretty)]
-    pub(crate) format: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -86,7 +86,7 @@ pub(crate) struct ExplainArgs {
 /// The resource to check access to. If none is specified, all rules of the token are listed.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
-pub(crate) struct AboutArgs {
+pub(crate) struct ResourceArgs {
     /// Check access to this key.
     #[arg(long, value_name = "NAME")]
     key: Option<String>,
@@ -119,10 +119,10 @@ pub(crate) struct AboutArgs {
     operator: Option<bool>,
 }
 
-impl AboutArgs {
+impl ResourceArgs {
     /// Returns the selected resource type as spelled in ACL rules, with the resource name if the type has
     /// one.
-    pub(crate) fn given(self) -> Option<(&'static str, Option<String>)> {
+    pub(crate) fn into_resource(self) -> Option<(&'static str, Option<String>)> {
         let named = [
             ("key", self.key),
             ("service", self.service),
@@ -132,23 +132,25 @@ impl AboutArgs {
             ("event", self.event),
             ("query", self.query),
         ];
-        let single = [
+        let unnamed = [
             ("acl", self.acl),
             ("keyring", self.keyring),
             ("operator", self.operator),
         ];
         let named = named.into_iter().filter(|(_, name)| name.is_some());
-        let single = single.into_iter().filter(|(_, given)| *given == Some(true));
-        named.chain(single.map(|(word, _)| (word, None))).next()
+        let unnamed = unnamed.into_iter().filter(|(_, is_set)| *is_set == Some(true));
+        named
+            .chain(unnamed.map(|(resource_type, _)| (resource_type, None)))
+            .next()
     }
 }
 
 /// Output and connection flags of the commands that print ACL objects.
 #[derive(Debug, Args)]
-pub(crate) struct ShowArgs {
+pub(crate) struct OutputArgs {
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Pretty)]
-    pub(crate) format: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
     /// Include metadata in the output: the content hash and the Raft indexes.
     #[arg(long)]
     pub(crate) meta: Option<bool>,
@@ -163,7 +165,7 @@ pub(crate) enum PolicyCommand {
     /// Delete an ACL policy and remove it from all tokens and roles.
     Delete(DeleteArgs),
     /// List all ACL policies.
-    List(ShowArgs),
+    List(OutputArgs),
     /// Show an ACL policy with its rules.
     Read(ReadArgs),
     /// Update the specified fields of an ACL policy.
@@ -177,7 +179,7 @@ pub(crate) enum RoleCommand {
     /// Delete an ACL role and remove it from all tokens.
     Delete(DeleteArgs),
     /// List all ACL roles.
-    List(ShowArgs),
+    List(OutputArgs),
     /// Show an ACL role.
     Read(ReadArgs),
     /// Update an ACL role. The specified policies and identities are added to the existing ones.
@@ -186,7 +188,7 @@ pub(crate) enum RoleCommand {
 
 /// Selects a policy or role by ID or name.
 #[derive(Debug, Args)]
-pub(crate) struct WhichArgs {
+pub(crate) struct IdOrNameArgs {
     /// ID of the policy or role, or a unique prefix of the ID.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) id: String,
@@ -198,15 +200,15 @@ pub(crate) struct WhichArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ReadArgs {
     #[command(flatten)]
-    pub(crate) which: WhichArgs,
+    pub(crate) target: IdOrNameArgs,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
-    pub(crate) which: WhichArgs,
+    pub(crate) target: IdOrNameArgs,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -233,25 +235,25 @@ pub(crate) struct PolicyCreateArgs {
     #[command(flatten)]
     pub(crate) policy: PolicyArgs,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct PolicyUpdateArgs {
     #[command(flatten)]
-    pub(crate) which: WhichArgs,
+    pub(crate) target: IdOrNameArgs,
     /// Clear all fields that are not specified, except the name.
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]
     pub(crate) policy: PolicyArgs,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 /// The policies and identities that grant permissions to a token or role.
 #[derive(Debug, Default, Args)]
-pub(crate) struct GivenArgs {
+pub(crate) struct GrantArgs {
     /// ID of a policy to attach, or a unique prefix of the ID; may be repeated.
     #[arg(long, value_name = "ID")]
     pub(crate) policy_id: Vec<String>,
@@ -286,15 +288,15 @@ pub(crate) struct RoleCreateArgs {
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
     #[command(flatten)]
-    pub(crate) given: GivenArgs,
+    pub(crate) grants: GrantArgs,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RoleUpdateArgs {
     #[command(flatten)]
-    pub(crate) which: WhichArgs,
+    pub(crate) target: IdOrNameArgs,
     /// Description of the role.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
@@ -302,9 +304,9 @@ pub(crate) struct RoleUpdateArgs {
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]
-    pub(crate) given: GivenArgs,
+    pub(crate) grants: GrantArgs,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -316,7 +318,7 @@ pub(crate) enum TokenCommand {
     /// Delete an ACL token.
     Delete(TokenDeleteArgs),
     /// List all ACL tokens.
-    List(ShowArgs),
+    List(OutputArgs),
     /// Show an ACL token.
     Read(TokenReadArgs),
     /// Update an ACL token. Specified policies, roles or identities replace the existing ones of that kind.
@@ -353,28 +355,28 @@ pub(crate) struct TokenCreateArgs {
     #[arg(long)]
     pub(crate) local: Option<bool>,
     #[command(flatten)]
-    pub(crate) given: GivenArgs,
+    pub(crate) grants: GrantArgs,
     #[command(flatten)]
     pub(crate) roles: RolesArgs,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenCloneArgs {
     #[command(flatten)]
-    pub(crate) which: TokenIdArgs,
+    pub(crate) target: TokenIdArgs,
     /// Description of the new token. Default: the description of the original token.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenDeleteArgs {
     #[command(flatten)]
-    pub(crate) which: TokenIdArgs,
+    pub(crate) target: TokenIdArgs,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -382,7 +384,7 @@ pub(crate) struct TokenDeleteArgs {
 #[derive(Debug, Args)]
 pub(crate) struct TokenReadArgs {
     #[command(flatten)]
-    pub(crate) which: TokenIdArgs,
+    pub(crate) target: TokenIdArgs,
     /// Show the token that is used for this request.
     #[arg(long = "self")]
     pub(crate) own: Option<bool>,
@@ -390,18 +392,18 @@ pub(crate) struct TokenReadArgs {
     #[arg(long)]
     pub(crate) expanded: Option<bool>,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenUpdateArgs {
     #[command(flatten)]
-    pub(crate) which: TokenIdArgs,
+    pub(crate) target: TokenIdArgs,
     /// Description of the token.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
     #[command(flatten)]
-    pub(crate) given: GivenArgs,
+    pub(crate) grants: GrantArgs,
     #[command(flatten)]
     pub(crate) roles: RolesArgs,
     #[command(flatten)]
@@ -419,7 +421,7 @@ pub(crate) struct TokenUpdateArgs {
     #[arg(long)]
     pub(crate) merge_node_identities: Option<bool>,
     #[command(flatten)]
-    pub(crate) show: ShowArgs,
+    pub(crate) output: OutputArgs,
 }
 
 /// Policies, roles and identities to add to a token's existing ones.
@@ -455,8 +457,8 @@ pub(crate) struct AppendArgs {
 
 impl AppendArgs {
     /// Converts the `-append-*` flags into the corresponding flags without the prefix.
-    pub(crate) fn given(self) -> (GivenArgs, RolesArgs) {
-        let given = GivenArgs {
+    pub(crate) fn into_parts(self) -> (GrantArgs, RolesArgs) {
+        let grants = GrantArgs {
             policy_id: self.policy_id,
             policy_name: self.policy_name,
             service_identity: self.service_identity,
@@ -466,6 +468,6 @@ impl AppendArgs {
             role_id: self.role_id,
             role_name: self.role_name,
         };
-        (given, roles)
+        (grants, roles)
     }
 }

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use serde_json::{Map, Value, json};
 
-use crate::config::schema::{self, Key, Kind};
-use crate::config::{Format, Sources};
+use crate::config::schema::{self, Key, ValueKind};
+use crate::config::{ConfigFormat, ConfigSources};
 
 /// Returns the configuration keys that have a flag, as (dotted name, key, flag name, value placeholder).
 fn flags() -> impl Iterator<Item = (String, &'static Key, &'static str, &'static str)> {
@@ -16,11 +16,14 @@ fn flags() -> impl Iterator<Item = (String, &'static Key, &'static str, &'static
 }
 
 fn arg(key: &Key, flag: &'static str, value: &'static str) -> Arg {
-    let arg = Arg::new(flag).long(flag).help(help(key.text)).value_name(value);
+    let arg = Arg::new(flag)
+        .long(flag)
+        .help(help(key.description))
+        .value_name(value);
     match key.kind {
-        Kind::Bool => arg.value_parser(value_parser!(bool)),
-        Kind::Int => arg.value_parser(value_parser!(i64)).allow_negative_numbers(true),
-        Kind::Texts | Kind::Map(_) => arg.action(ArgAction::Append),
+        ValueKind::Bool => arg.value_parser(value_parser!(bool)),
+        ValueKind::Int => arg.value_parser(value_parser!(i64)).allow_negative_numbers(true),
+        ValueKind::Texts | ValueKind::Map(_) => arg.action(ArgAction::Append),
         _ => arg,
     }
 }
@@ -31,9 +34,9 @@ fn help(text: &str) -> String {
     let mut plain = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('[') {
-        let (words, behind) = after.split_once("](").unwrap_or((after, ""));
-        plain.extend([before, words]);
-        rest = behind.split_once(')').map_or("", |(_, rest)| rest);
+        let (link_text, after_text) = after.split_once("](").unwrap_or((after, ""));
+        plain.extend([before, link_text]);
+        rest = after_text.split_once(')').map_or("", |(_, rest)| rest);
     }
     plain.push_str(rest);
     let plain = plain.replace('`', "");
@@ -43,7 +46,7 @@ fn help(text: &str) -> String {
 }
 
 /// Returns the values of the specified flags as a tree of configuration keys.
-fn given(matches: &ArgMatches) -> Result<Map<String, Value>, clap::Error> {
+fn flag_values(matches: &ArgMatches) -> Result<Map<String, Value>, clap::Error> {
     let mut all = Map::new();
     for (name, key, flag, _) in flags() {
         if !matches.contains_id(flag) {
@@ -51,10 +54,10 @@ fn given(matches: &ArgMatches) -> Result<Map<String, Value>, clap::Error> {
         }
         let texts = || matches.get_many::<String>(flag).into_iter().flatten();
         let value = match key.kind {
-            Kind::Bool => json!(matches.get_one::<bool>(flag)),
-            Kind::Int => json!(matches.get_one::<i64>(flag)),
-            Kind::Texts => json!(texts().collect::<Vec<_>>()),
-            Kind::Map(_) => {
+            ValueKind::Bool => json!(matches.get_one::<bool>(flag)),
+            ValueKind::Int => json!(matches.get_one::<i64>(flag)),
+            ValueKind::Texts => json!(texts().collect::<Vec<_>>()),
+            ValueKind::Map(_) => {
                 let pairs = texts().map(|pair| {
                     let (name, value) = pair.split_once(':').ok_or_else(|| {
                         let text = format!("-{flag}: expected KEY:VALUE, got {pair:?}");
@@ -76,29 +79,29 @@ fn given(matches: &ArgMatches) -> Result<Map<String, Value>, clap::Error> {
 pub(crate) struct AgentArgs {
     dev: bool,
     flags: Map<String, Value>,
-    places: Vec<PathBuf>,
-    format: Option<Format>,
+    paths: Vec<PathBuf>,
+    format: Option<ConfigFormat>,
     fragments: Vec<String>,
 }
 
 impl AgentArgs {
     /// Converts the arguments into configuration sources.
-    pub(crate) fn into_sources(self) -> Sources {
-        Sources {
+    pub(crate) fn into_sources(self) -> ConfigSources {
+        ConfigSources {
             dev: self.dev,
             flags: self.flags,
             environment: Map::new(),
-            places: self.places,
+            paths: self.paths,
             format: self.format,
             fragments: self.fragments,
-            definitions: None,
+            validators: None,
         }
     }
 }
 
 const DEV: &str = "dev";
-const FILE: &str = "config-file";
-const FOLDER: &str = "config-dir";
+const CONFIG_FILE: &str = "config-file";
+const CONFIG_DIR: &str = "config-dir";
 const FORMAT: &str = "config-format";
 const FRAGMENT: &str = "hcl";
 
@@ -115,13 +118,13 @@ impl FromArgMatches for AgentArgs {
             matches.indices_of(id).into_iter().flatten().zip(paths).collect()
         };
         // As in Consul, both flags accept both files and directories.
-        let mut places: Vec<_> = all(FILE).into_iter().chain(all(FOLDER)).collect();
-        places.sort_by_key(|(at, _)| *at);
+        let mut ordered: Vec<_> = all(CONFIG_FILE).into_iter().chain(all(CONFIG_DIR)).collect();
+        ordered.sort_by_key(|(at, _)| *at);
         Ok(Self {
             dev: matches.get_one(DEV).copied().unwrap_or(false),
-            flags: given(matches)?,
-            places: places.into_iter().map(|(_, place)| place).collect(),
-            format: matches.get_one::<Format>(FORMAT).copied(),
+            flags: flag_values(matches)?,
+            paths: ordered.into_iter().map(|(_, path)| path).collect(),
+            format: matches.get_one::<ConfigFormat>(FORMAT).copied(),
             fragments: matches
                 .get_many::<String>(FRAGMENT)
                 .into_iter()
@@ -156,18 +159,18 @@ impl Args for AgentArgs {
             )
             .args(flags().map(|(_, key, flag, value)| arg(key, flag, value)))
             .arg(path(
-                FILE,
+                CONFIG_FILE,
                 "Configuration file in JSON or HCL, detected by its extension; may be repeated, and \
                  later files override earlier ones",
             ))
             .arg(path(
-                FOLDER,
+                CONFIG_DIR,
                 "Directory of configuration files, loaded in alphabetical order; may be repeated",
             ))
             .arg(
                 Arg::new(FORMAT)
                     .long(FORMAT)
-                    .value_parser(clap::value_parser!(Format))
+                    .value_parser(clap::value_parser!(ConfigFormat))
                     .help("Parse all configuration files in this format, regardless of their extensions"),
             )
             .arg(
@@ -192,7 +195,7 @@ mod tests {
 
     /// The flags that `consul agent -h` lists in version 1.20.6, each with a sample value. The value is empty
     /// for boolean flags.
-    const CONSUL: &[(&str, &str)] = &[
+    const CONSUL_FLAGS: &[(&str, &str)] = &[
         ("advertise", "127.0.0.1"),
         ("advertise-wan", "127.0.0.1"),
         ("allow-write-http-from", "10.0.0.0/8"),
@@ -263,9 +266,9 @@ mod tests {
         ("ui-dir", "d"),
     ];
 
-    fn sources(line: &[String]) -> Sources {
-        let words = ["lictor", "agent"].into_iter().map(OsString::from);
-        let cli = crate::parse(words.chain(line.iter().map(OsString::from))).expect("arguments should parse");
+    fn sources(line: &[String]) -> ConfigSources {
+        let argv = ["lictor", "agent"].into_iter().map(OsString::from);
+        let cli = crate::parse(argv.chain(line.iter().map(OsString::from))).expect("arguments should parse");
         match cli.command {
             crate::args::Command::Agent(args) => args.into_sources(),
             other => panic!("expected the agent command, got {other:?}"),
@@ -273,25 +276,25 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_of_consuls_agent_is_understood() {
-        for (flag, value) in CONSUL {
-            let words: Vec<_> = [format!("-{flag}"), (*value).to_owned()]
+    fn every_consul_agent_flag_is_accepted() {
+        for (flag, value) in CONSUL_FLAGS {
+            let argv: Vec<_> = [format!("-{flag}"), (*value).to_owned()]
                 .into_iter()
-                .filter(|word| !word.is_empty())
+                .filter(|arg| !arg.is_empty())
                 .collect();
 
-            let read = sources(&words);
+            let read = sources(&argv);
 
-            let kept = read.dev
+            let has_effect = read.dev
                 || read.format.is_some()
-                || !(read.flags.is_empty() && read.places.is_empty() && read.fragments.is_empty());
-            assert!(kept, "-{flag} was parsed but its value was dropped");
+                || !(read.flags.is_empty() && read.paths.is_empty() && read.fragments.is_empty());
+            assert!(has_effect, "-{flag} was parsed but its value was dropped");
         }
     }
 
     #[test]
-    fn every_flag_is_a_key_and_those_without_effect_are_named() {
-        let words: Vec<_> = CONSUL
+    fn flags_map_to_keys_and_ignored_keys_are_reported() {
+        let argv: Vec<_> = CONSUL_FLAGS
             .iter()
             .filter(|(flag, _)| !["config-dir", "config-file", "config-format", "node-id"].contains(flag))
             // These flags are rejected, because ignoring them would weaken security.
@@ -302,7 +305,7 @@ mod tests {
             })
             .collect();
 
-        let config = sources(&words).load().expect("configuration should be valid");
+        let config = sources(&argv).load().expect("configuration should be valid");
 
         assert_eq!(config.limits.default_query_time.as_secs(), 7);
         assert_eq!(config.limits.max_query_time.as_secs(), 8);
@@ -318,15 +321,18 @@ mod tests {
             "rejoin_after_leave",
             "start_join_wan",
         ] {
-            assert!(config.absent_keys.iter().any(|absent| absent == key), "{key}");
+            assert!(
+                config.unsupported_keys.iter().any(|absent| absent == key),
+                "{key}"
+            );
         }
     }
 
     #[test]
-    fn flags_without_effect_are_held_to_their_kind_too() {
-        let refused = |line: &str| crate::parse(line.split(' ').map(OsString::from)).is_err();
+    fn ignored_flags_are_type_checked() {
+        let is_rejected = |line: &str| crate::parse(line.split(' ').map(OsString::from)).is_err();
 
-        assert!(refused("lictor agent -protocol=x"));
-        assert!(refused("lictor agent -rejoin=perhaps"));
+        assert!(is_rejected("lictor agent -protocol=x"));
+        assert!(is_rejected("lictor agent -rejoin=perhaps"));
     }
 }

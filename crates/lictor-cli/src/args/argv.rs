@@ -8,22 +8,22 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Command};
 
-use super::client::CONNECTION;
+use super::client::CONNECTION_HEADING;
 
 /// Rewrites Go-style arguments into the form that clap expects, by adding a second dash to long flags.
 /// Arguments after `--`, and from the key of `kv put` onward, are data and are not changed.
-pub(crate) fn normalise(command: &Command, args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+pub(crate) fn normalize(command: &Command, args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut args = args.into_iter();
     let mut out: Vec<OsString> = args.next().into_iter().collect();
-    let mut here = command;
-    let mut awaited = None;
+    let mut current = command;
+    let mut pending_flag = None;
     for arg in args.by_ref() {
         let Some(text) = arg.to_str() else {
             out.push(arg);
             continue;
         };
-        if let Some(flag) = awaited.take() {
-            if text.is_empty() && is_nothing_if_empty(flag) {
+        if let Some(flag) = pending_flag.take() {
+            if text.is_empty() && empty_means_unset(flag) {
                 out.pop();
             } else {
                 out.push(arg);
@@ -33,21 +33,21 @@ pub(crate) fn normalise(command: &Command, args: impl IntoIterator<Item = OsStri
             break;
         } else if text.len() > 1 && text.starts_with('-') {
             // Like Go programs, the top-level command accepts `-v` and `-version`.
-            if std::ptr::eq(here, command) && ["v", "version"].contains(&text.trim_start_matches('-')) {
+            if std::ptr::eq(current, command) && ["v", "version"].contains(&text.trim_start_matches('-')) {
                 out.push("version".into());
                 break;
             }
-            let (flag, known) = flag(here, text);
+            let (flag, known) = flag(current, text);
             let value = flag.split_once('=').map(|(_, value)| value);
-            if value == Some("") && known.is_some_and(is_nothing_if_empty) {
+            if value == Some("") && known.is_some_and(empty_means_unset) {
                 continue;
             }
-            awaited = known.filter(|_| value.is_none());
+            pending_flag = known.filter(|_| value.is_none());
             out.push(flag.into());
-        } else if let Some(sub) = here.find_subcommand(text) {
-            here = sub;
+        } else if let Some(sub) = current.find_subcommand(text) {
+            current = sub;
             out.push(arg);
-        } else if data_follows(here) {
+        } else if stops_at_first_positional(current) {
             out.extend(["--".into(), arg]);
             break;
         } else {
@@ -60,15 +60,15 @@ pub(crate) fn normalise(command: &Command, args: impl IntoIterator<Item = OsStri
 
 /// Returns whether flag parsing stops at the command's first positional argument, because later values may
 /// look like flags (`kv put count -1`).
-fn data_follows(command: &Command) -> bool {
+fn stops_at_first_positional(command: &Command) -> bool {
     command.get_positionals().any(Arg::is_allow_hyphen_values_set)
 }
 
 /// Returns whether an empty value is equivalent to omitting the flag. This holds for path flags and
 /// connection flags. For other flags, an empty value clears a setting.
-fn is_nothing_if_empty(flag: &Arg) -> bool {
+fn empty_means_unset(flag: &Arg) -> bool {
     let kind = flag.get_value_parser().type_id();
-    let is_text = kind == TypeId::of::<String>() && flag.get_help_heading() == Some(CONNECTION);
+    let is_text = kind == TypeId::of::<String>() && flag.get_help_heading() == Some(CONNECTION_HEADING);
     (is_text || kind == TypeId::of::<PathBuf>()) && matches!(flag.get_action(), ArgAction::Set)
 }
 
@@ -98,11 +98,11 @@ fn flag<'c>(command: &'c Command, text: &str) -> (String, Option<&'c Arg>) {
 
 /// Configures clap to behave like Go's flag package: boolean flags accept `-flag=false`, integers accept Go's
 /// literal forms, and every flag may be repeated.
-pub(crate) fn with_go_switches(command: Command) -> Command {
+pub(crate) fn with_go_flag_syntax(command: Command) -> Command {
     let command = command.mut_args(|arg| {
         let kind = arg.get_value_parser().type_id();
         if kind == TypeId::of::<u64>() {
-            return arg.value_parser(number);
+            return arg.value_parser(parse_go_integer);
         }
         if kind != TypeId::of::<bool>() {
             return arg;
@@ -116,12 +116,14 @@ pub(crate) fn with_go_switches(command: Command) -> Command {
             .value_name("BOOL")
     });
     // If a flag is repeated, the last value wins. Multi-value flags still collect all values.
-    command.args_override_self(true).mut_subcommands(with_go_switches)
+    command
+        .args_override_self(true)
+        .mut_subcommands(with_go_flag_syntax)
 }
 
 /// Parses an integer in any of Go's forms: `10`, `0x1f`, `0b11`, `0o17` or `017`, with optional `_` between
 /// digits.
-fn number(text: &str) -> Result<u64, std::num::ParseIntError> {
+fn parse_go_integer(text: &str) -> Result<u64, std::num::ParseIntError> {
     let digits = text.replace('_', "");
     let lower = digits.to_ascii_lowercase();
     let prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)];
@@ -141,48 +143,48 @@ mod tests {
     use super::*;
     use crate::args::Cli;
 
-    fn normalised(line: &str) -> String {
-        let mut command = with_go_switches(Cli::command());
+    fn normalized(line: &str) -> String {
+        let mut command = with_go_flag_syntax(Cli::command());
         command.build();
         let args = line.split(' ').map(OsString::from);
-        let words: Vec<_> = normalise(&command, args)
+        let argv: Vec<_> = normalize(&command, args)
             .into_iter()
             .map(|arg| arg.into_string().expect("argument should be UTF-8"))
             .collect();
-        words.join(" ")
+        argv.join(" ")
     }
 
     #[test]
     fn known_flags_gain_a_second_dash() {
         assert_eq!(
-            normalised("lictor agent -dev -node=a -http-port 1"),
+            normalized("lictor agent -dev -node=a -http-port 1"),
             "lictor agent --dev --node=a --http-port 1"
         );
         assert_eq!(
-            normalised("lictor agent --dev --node a"),
+            normalized("lictor agent --dev --node a"),
             "lictor agent --dev --node a"
         );
     }
 
     #[test]
-    fn values_are_not_taken_for_flags() {
-        assert_eq!(normalised("lictor agent -node -dev"), "lictor agent --node -dev");
+    fn values_are_not_parsed_as_flags() {
+        assert_eq!(normalized("lictor agent -node -dev"), "lictor agent --node -dev");
         assert_eq!(
-            normalised("lictor kv put -flags 3 k -cas"),
+            normalized("lictor kv put -flags 3 k -cas"),
             "lictor kv put --flags 3 -- k -cas"
         );
     }
 
     #[test]
-    fn an_empty_text_is_none_unless_there_is_another_one_by_default() {
+    fn empty_path_and_connection_flags_are_dropped() {
         assert_eq!(
-            normalised("lictor kv get -http-addr= -ca-file= -separator= -token  a"),
+            normalized("lictor kv get -http-addr= -ca-file= -separator= -token  a"),
             "lictor kv get --separator= a"
         );
     }
 
     #[test]
-    fn numbers_are_read_in_gos_forms() {
+    fn integers_accept_go_literal_forms() {
         for (text, value) in [
             ("0", 0),
             ("10", 10),
@@ -192,36 +194,36 @@ mod tests {
             ("017", 15),
             ("1_000", 1000),
         ] {
-            assert_eq!(number(text), Ok(value), "{text}");
+            assert_eq!(parse_go_integer(text), Ok(value), "{text}");
         }
         assert!(
             ["", "x", "-1", "0x", "08"]
                 .iter()
-                .all(|text| number(text).is_err())
+                .all(|text| parse_go_integer(text).is_err())
         );
     }
 
     #[test]
-    fn nothing_changes_after_two_dashes() {
-        assert_eq!(normalised("lictor kv get -- -keys"), "lictor kv get -- -keys");
+    fn arguments_after_double_dash_are_unchanged() {
+        assert_eq!(normalized("lictor kv get -- -keys"), "lictor kv get -- -keys");
     }
 
     #[test]
     fn unknown_flags_and_a_lone_dash_are_left_for_the_parser() {
-        assert_eq!(normalised("lictor agent -nope"), "lictor agent --nope");
-        assert_eq!(normalised("lictor agent -x"), "lictor agent -x");
-        assert_eq!(normalised("lictor kv import -"), "lictor kv import -");
+        assert_eq!(normalized("lictor agent -nope"), "lictor agent --nope");
+        assert_eq!(normalized("lictor agent -x"), "lictor agent -x");
+        assert_eq!(normalized("lictor kv import -"), "lictor kv import -");
     }
 
     #[test]
-    fn the_version_is_asked_for_as_in_go() {
-        assert_eq!(normalised("consul --version"), "consul version");
-        assert_eq!(normalised("consul -v"), "consul version");
+    fn version_flag_runs_version_command() {
+        assert_eq!(normalized("consul --version"), "consul version");
+        assert_eq!(normalized("consul -v"), "consul version");
     }
 
     #[test]
-    fn help_is_asked_for_as_in_go() {
-        assert_eq!(normalised("lictor kv get -h"), "lictor kv get --help");
-        assert_eq!(normalised("lictor kv -help"), "lictor kv --help");
+    fn go_style_help_flags_are_accepted() {
+        assert_eq!(normalized("lictor kv get -h"), "lictor kv get --help");
+        assert_eq!(normalized("lictor kv -help"), "lictor kv --help");
     }
 }

@@ -38,7 +38,7 @@ pub(crate) struct NodesArgs {
     #[arg(long, value_name = "NODE")]
     pub(crate) near: Option<String>,
     /// Print only the nodes with this metadata; may be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     pub(crate) node_meta: Vec<(String, String)>,
     /// Print only the nodes that provide this service.
     #[arg(long, value_name = "NAME")]
@@ -56,7 +56,7 @@ pub(crate) struct ServicesArgs {
     #[arg(long, value_name = "NODE")]
     pub(crate) node: Option<String>,
     /// Print only the services on nodes with this metadata; may be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     pub(crate) node_meta: Vec<(String, String)>,
     /// Also print the tags of each service.
     #[arg(long)]
@@ -70,7 +70,7 @@ pub(crate) struct ServicesArgs {
 /// # Errors
 ///
 /// Returns Consul's error message if the argument contains no `=`.
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
         None => Err(format!("Missing \"=\" value in argument: {text}")),

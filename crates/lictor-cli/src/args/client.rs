@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 /// The help heading of the connection flags.
-pub(super) const CONNECTION: &str = "Connection";
+pub(super) const CONNECTION_HEADING: &str = "Connection";
 
 /// Flags for connecting to the agent. Unset flags fall back to environment variables; see
 /// `docs/configuration.md`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
-#[command(next_help_heading = CONNECTION)]
+#[command(next_help_heading = CONNECTION_HEADING)]
 pub(crate) struct ClientArgs {
     /// HTTP address of the agent: host:port, http://..., https://... or `unix://PATH`.
     #[arg(long, value_name = "ADDRESS")]

@@ -3,13 +3,13 @@
 use clap::Args;
 
 use super::client::ClientArgs;
-use super::lock::{Signed, duration};
+use super::lock::{SignedDuration, parse_signed_duration};
 
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
     /// How long to run the demo. With 0, the demo runs until interrupted.
-    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
-    pub(crate) duration: Option<Signed>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration, allow_hyphen_values = true)]
+    pub(crate) duration: Option<SignedDuration>,
     /// Run even if the server already has other keys. The demo does not modify them.
     #[arg(long)]
     pub(crate) force: Option<bool>,

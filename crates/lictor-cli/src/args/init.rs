@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::Output;
+use super::OutputFormat;
 use super::client::ClientArgs;
 
 #[derive(Debug, Args)]
@@ -39,10 +39,10 @@ pub(crate) struct InitArgs {
 pub(crate) struct DoctorArgs {
     /// Configuration files or directories to check instead of a running cluster.
     #[arg(value_name = "PATH")]
-    pub(crate) places: Vec<PathBuf>,
+    pub(crate) paths: Vec<PathBuf>,
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Pretty)]
-    pub(crate) format: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }

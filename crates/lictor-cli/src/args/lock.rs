@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::client::ClientArgs;
-use lictor_proto::go;
+use lictor_proto::go_compat;
 
 #[derive(Debug, Args)]
 pub(crate) struct LockArgs {
@@ -43,11 +43,11 @@ pub(crate) struct LockArgs {
     #[arg(long)]
     pub(crate) shell: Option<bool>,
     /// Maximum time to wait for the lock. With 0, wait indefinitely.
-    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
-    pub(crate) timeout: Option<Signed>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration, allow_hyphen_values = true)]
+    pub(crate) timeout: Option<SignedDuration>,
     /// Deprecated alias of -timeout.
-    #[arg(long, value_name = "DURATION", value_parser = duration, allow_hyphen_values = true)]
-    pub(crate) r#try: Option<Signed>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration, allow_hyphen_values = true)]
+    pub(crate) r#try: Option<SignedDuration>,
     /// Print progress messages.
     #[arg(long)]
     pub(crate) verbose: Option<bool>,
@@ -58,15 +58,15 @@ pub(crate) struct LockArgs {
 /// A Go duration in nanoseconds. It may be negative, so that the command can reject it with its own error
 /// message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Signed(i64);
+pub(crate) struct SignedDuration(i64);
 
-impl Signed {
+impl SignedDuration {
     /// Returns the duration, or `None` if it is negative.
-    pub(crate) fn positive(self) -> Option<Duration> {
+    pub(crate) fn non_negative(self) -> Option<Duration> {
         u64::try_from(self.0).ok().map(Duration::from_nanos)
     }
 }
 
-pub(crate) fn duration(text: &str) -> Result<Signed, String> {
-    go::parse_duration(text).map(Signed)
+pub(crate) fn parse_signed_duration(text: &str) -> Result<SignedDuration, String> {
+    go_compat::parse_duration(text).map(SignedDuration)
 }

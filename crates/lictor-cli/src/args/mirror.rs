@@ -9,7 +9,7 @@ use super::client::ClientArgs;
 
 /// A kind of data that `mirror` can copy in addition to keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
-pub(crate) enum Part {
+pub(crate) enum MirrorDataKind {
     /// Nodes, services and checks in the catalog.
     Services,
     /// Sessions and their locks, copied at cutover. Implies services, because sessions depend on the catalog.
@@ -48,7 +48,7 @@ pub(crate) struct MirrorArgs {
     /// Comma-separated kinds of data to copy in addition to keys. Requires management tokens for both source
     /// and target.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
-    pub(crate) include: Vec<Part>,
+    pub(crate) include: Vec<MirrorDataKind>,
     /// Proxy client requests on this address over plain HTTP: to the source until cutover, then to the
     /// target. No proxied write is lost during cutover.
     #[arg(long, value_name = "ADDRESS")]

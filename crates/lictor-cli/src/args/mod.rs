@@ -64,7 +64,7 @@ pub(crate) enum Command {
     /// Remove a permanently failed member from the cluster.
     ForceLeave(cluster::ForceLeaveArgs),
     /// Print the agent's status and statistics.
-    Info(node::PlainArgs),
+    Info(node::ClientOnlyArgs),
     /// Generate configuration and certificates for a secure cluster, one directory per server.
     Init(init::InitArgs),
     /// Join the agent to a cluster.
@@ -99,11 +99,11 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Operator(operator::OperatorCommand),
     /// Run a node that is compatible with Raft-KV-Demo in the foreground.
-    RaftKvDemo(Box<raft_kv_demo::DemoArgs>),
+    RaftKvDemo(Box<raft_kv_demo::RaftKvDemoArgs>),
     /// Recover from permanent quorum loss, using one surviving server.
     Recover(recover::RecoverArgs),
     /// Reload the agent's configuration files.
-    Reload(node::PlainArgs),
+    Reload(node::ClientOnlyArgs),
     /// Estimate the network round-trip time between two nodes.
     Rtt(cluster::RttArgs),
     /// Register and deregister services with the local agent.
@@ -136,7 +136,7 @@ pub(crate) struct CompletionArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct ManArgs {
     /// Output directory for the man pages.
-    pub(crate) folder: std::path::PathBuf,
+    pub(crate) dir: std::path::PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
@@ -149,13 +149,13 @@ pub(crate) struct ExecArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct VersionArgs {
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Pretty)]
-    pub(crate) format: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
 }
 
 /// The output format of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Output {
+pub(crate) enum OutputFormat {
     /// Human-readable text.
     Pretty,
     /// Machine-readable JSON.

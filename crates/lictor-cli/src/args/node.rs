@@ -7,11 +7,11 @@ use std::time::Duration;
 use clap::Args;
 
 use super::client::ClientArgs;
-use crate::config::{Format, parse_duration};
+use crate::config::{ConfigFormat, parse_duration};
 
 /// Arguments of commands that have only connection flags. Positional arguments are accepted, as in Consul.
 #[derive(Debug, Args)]
-pub(crate) struct PlainArgs {
+pub(crate) struct ClientOnlyArgs {
     /// Positional arguments, which are ignored.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
@@ -81,10 +81,10 @@ pub(crate) struct DebugArgs {
 pub(crate) struct ValidateArgs {
     /// Files and directories that together form the complete configuration.
     #[arg(value_name = "FILE_OR_DIRECTORY")]
-    pub(crate) places: Vec<PathBuf>,
+    pub(crate) paths: Vec<PathBuf>,
     /// Parse all configuration files in this format, regardless of their extensions.
     #[arg(long, value_enum)]
-    pub(crate) config_format: Option<Format>,
+    pub(crate) config_format: Option<ConfigFormat>,
     /// Print nothing if the configuration is valid.
     #[arg(long)]
     pub(crate) quiet: Option<bool>,

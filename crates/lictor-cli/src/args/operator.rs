@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::Output;
+use super::OutputFormat;
 use super::client::ClientArgs;
-use super::node::PlainArgs;
+use super::node::ClientOnlyArgs;
 use crate::config::parse_duration;
 
 #[derive(Debug, Subcommand)]
@@ -21,13 +21,13 @@ pub(crate) enum OperatorCommand {
     #[command(subcommand)]
     Usage(UsageCommand),
     /// Show the version of each server and the cluster version that all of them support.
-    Version(PlainArgs),
+    Version(ClientOnlyArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AutopilotCommand {
     /// Show the autopilot configuration.
-    GetConfig(PlainArgs),
+    GetConfig(ClientOnlyArgs),
     /// Update the autopilot configuration.
     SetConfig(SetConfigArgs),
     /// Show the health of all servers, as seen by autopilot.
@@ -68,8 +68,8 @@ pub(crate) struct SetConfigArgs {
 #[derive(Debug, Args)]
 pub(crate) struct StateArgs {
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Pretty)]
-    pub(crate) format: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -77,7 +77,7 @@ pub(crate) struct StateArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum RaftCommand {
     /// List the servers in the Raft configuration.
-    ListPeers(PlainArgs),
+    ListPeers(ClientOnlyArgs),
     /// Remove a permanently failed server from the Raft configuration.
     RemovePeer(RemovePeerArgs),
     /// Transfer leadership to another server.

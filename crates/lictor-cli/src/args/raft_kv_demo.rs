@@ -6,13 +6,15 @@ use std::path::PathBuf;
 use lictor_proto::HostPort;
 use serde_json::{Map, json};
 
-use crate::config::{ConfigError, Demo, Sources, find, parse_duration, parse_host_port};
+use crate::config::{
+    ConfigError, ConfigSources, RaftKvDemoConfig, parse_duration, parse_host_port, resolve_host_port,
+};
 
 /// Maximum length of a node name in bytes: the first value applies without `-data-dir`, the second with it.
 const NAME_MAX_BYTES: (usize, usize) = (60, 512);
 
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct DemoArgs {
+pub(crate) struct RaftKvDemoArgs {
     /// Name of this node.
     #[arg(long, value_name = "NAME", default_value = "node1")]
     id: String,
@@ -42,17 +44,17 @@ pub(crate) struct DemoArgs {
     log_level: String,
 }
 
-impl DemoArgs {
+impl RaftKvDemoArgs {
     /// Converts the flags into agent configuration sources and the settings specific to Raft-KV-Demo.
     ///
     /// # Errors
     ///
     /// Returns [`ConfigError::Invalid`] for the first invalid flag.
-    pub(crate) fn into_sources(self) -> Result<(Sources, Demo), ConfigError> {
+    pub(crate) fn into_sources(self) -> Result<(ConfigSources, RaftKvDemoConfig), ConfigError> {
         self.resolve().map_err(ConfigError::Invalid)
     }
 
-    fn resolve(self) -> Result<(Sources, Demo), String> {
+    fn resolve(self) -> Result<(ConfigSources, RaftKvDemoConfig), String> {
         let raddr = parse_host_port("-raddr", &self.raddr)?;
         if raddr.is_wildcard() {
             return Err(format!(
@@ -60,7 +62,10 @@ impl DemoArgs {
             ));
         }
         let haddr = parse_host_port("-haddr", &self.haddr)?;
-        let (bind, serve) = (find("-raddr", &raddr)?, find("-haddr", &haddr)?);
+        let (bind, serve) = (
+            resolve_host_port("-raddr", &raddr)?,
+            resolve_host_port("-haddr", &haddr)?,
+        );
         let join = self.join.filter(|join| !join.is_empty());
         let join = join.map(|join| match parse_host_port("-join", &join) {
             Ok(member) if member.is_wildcard() => Err(format!(
@@ -69,7 +74,7 @@ impl DemoArgs {
             parsed => parsed,
         });
         let join_timeout =
-            parse_duration(&self.join_timeout).map_err(|why| format!("-join-timeout: {why}"))?;
+            parse_duration(&self.join_timeout).map_err(|error| format!("-join-timeout: {error}"))?;
         if self.id.is_empty() || self.id.len() > NAME_MAX_BYTES.1 {
             return Err(format!(
                 "-id: node name must be 1 to {} bytes long",
@@ -78,7 +83,7 @@ impl DemoArgs {
         }
         let data_dir = match self.data_dir {
             Some(dir) => dir,
-            None => own_folder(&self.id)?,
+            None => default_data_dir(&self.id)?,
         };
         let flags = json!({
             "server": true,
@@ -94,9 +99,9 @@ impl DemoArgs {
             "cors": self.cors,
             "log_level": self.log_level,
         });
-        let sources = Sources {
+        let sources = ConfigSources {
             flags: flags.as_object().cloned().unwrap_or_else(Map::new),
-            ..Sources::default()
+            ..ConfigSources::default()
         };
         let haddr = HostPort {
             host: if haddr.is_wildcard() {
@@ -106,7 +111,7 @@ impl DemoArgs {
             },
             port: haddr.port,
         };
-        let demo = Demo {
+        let demo = RaftKvDemoConfig {
             raddr,
             haddr,
             join: join.transpose()?,
@@ -118,23 +123,23 @@ impl DemoArgs {
 
 /// Returns the default data directory. Its name contains the escaped node name, so that nodes started in the
 /// same directory do not share data.
-fn own_folder(name: &str) -> Result<PathBuf, String> {
+fn default_data_dir(name: &str) -> Result<PathBuf, String> {
     if name.len() > NAME_MAX_BYTES.0 {
-        let most = NAME_MAX_BYTES.0;
+        let max = NAME_MAX_BYTES.0;
         return Err(format!(
-            "-id: node name is longer than {most} bytes, so -data-dir must be specified"
+            "-id: node name is longer than {max} bytes, so -data-dir must be specified"
         ));
     }
-    let mut folder = "raft-kv-demo-".to_owned();
+    let mut dir = "raft-kv-demo-".to_owned();
     for byte in name.bytes() {
         if byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
-            folder.push(byte.into());
+            dir.push(byte.into());
         } else {
             // Writing to a String cannot fail.
-            let _ = write!(folder, "%{byte:02X}");
+            let _ = write!(dir, "%{byte:02X}");
         }
     }
-    Ok(folder.into())
+    Ok(dir.into())
 }
 
 #[cfg(test)]
@@ -148,20 +153,20 @@ mod tests {
     use crate::config::{DataDir, RuntimeConfig};
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
-        args: DemoArgs,
+        args: RaftKvDemoArgs,
     }
 
-    fn read(args: &[&str]) -> Result<(RuntimeConfig, Demo), String> {
-        let line = Line::parse_from([&["raft-kv-demo"], args].concat());
-        let (sources, demo) = line.args.into_sources().map_err(|error| error.to_string())?;
+    fn read(args: &[&str]) -> Result<(RuntimeConfig, RaftKvDemoConfig), String> {
+        let cli = TestCli::parse_from([&["raft-kv-demo"], args].concat());
+        let (sources, demo) = cli.args.into_sources().map_err(|error| error.to_string())?;
         let config = sources.load().map_err(|error| error.to_string())?;
         Ok((config, demo))
     }
 
     #[test]
-    fn without_flags_it_is_the_first_node_on_this_host() {
+    fn defaults_configure_node1_on_localhost() {
         let (config, demo) = read(&[]).expect("default flags should be valid");
 
         assert_eq!((config.node_name.as_str(), config.bootstrap), ("node1", false));
@@ -175,22 +180,22 @@ mod tests {
             ("127.0.0.1".to_owned(), 8080)
         );
         assert_eq!(config.ports.serf_lan, None);
-        assert_eq!(config.data_dir, DataDir::Kept("raft-kv-demo-node1".into()));
+        assert_eq!(config.data_dir, DataDir::Persistent("raft-kv-demo-node1".into()));
         assert_eq!((demo.join, demo.join_timeout), (None, Duration::from_secs(60)));
     }
 
     #[test]
-    fn nodes_of_all_names_have_their_data_apart() {
-        let folder = |name: &str| own_folder(name).expect(name);
+    fn default_data_dir_is_unique_per_node_name() {
+        let dir = |name: &str| default_data_dir(name).expect(name);
 
-        assert_eq!(folder("node-2.a_b"), Path::new("raft-kv-demo-node-2.a_b"));
-        assert_eq!(folder("../x"), Path::new("raft-kv-demo-..%2Fx"));
-        assert_eq!(folder("%2F"), Path::new("raft-kv-demo-%252F"));
-        assert!(own_folder(&"n".repeat(61)).is_err());
+        assert_eq!(dir("node-2.a_b"), Path::new("raft-kv-demo-node-2.a_b"));
+        assert_eq!(dir("../x"), Path::new("raft-kv-demo-..%2Fx"));
+        assert_eq!(dir("%2F"), Path::new("raft-kv-demo-%252F"));
+        assert!(default_data_dir(&"n".repeat(61)).is_err());
     }
 
     #[test]
-    fn clients_are_not_sent_to_a_wildcard() {
+    fn wildcard_http_address_is_not_advertised() {
         for haddr in ["0.0.0.0:80", ":80", "[::]:80"] {
             let (_, demo) = read(&["--raddr=localhost:1", "--haddr", haddr]).expect(haddr);
             assert_eq!(demo.haddr.to_string(), "localhost:80", "{haddr}");
@@ -198,8 +203,8 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_one_line_that_names_the_flag() {
-        for (args, wanted) in [
+    fn errors_are_one_line_and_name_the_flag() {
+        for (args, expected) in [
             (["--raddr", "8080"], "-raddr: \"8080\" is not"),
             (
                 ["--raddr", "0.0.0.0:8080"],
@@ -213,8 +218,8 @@ mod tests {
             (["--cors", "x"], "cors: \"x\" is not an origin"),
             (["--log-level", "loud"], "log_level: \"loud\""),
         ] {
-            let error = read(&args).expect_err(wanted);
-            assert!(error.starts_with(wanted) && !error.contains('\n'), "{error}");
+            let error = read(&args).expect_err(expected);
+            assert!(error.starts_with(expected) && !error.contains('\n'), "{error}");
         }
     }
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::catalog::pair;
+use super::catalog::parse_key_value;
 use super::client::ClientArgs;
 
 #[derive(Debug, Subcommand)]
@@ -41,10 +41,10 @@ pub(crate) struct RegisterArgs {
     #[arg(long)]
     pub(crate) tag: Vec<String>,
     /// Metadata to add to the service; may be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     pub(crate) meta: Vec<(String, String)>,
     /// Tagged address of the service, such as wan=HOST:PORT; may be repeated.
-    #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
+    #[arg(long, value_name = "NAME=ADDRESS", value_parser = parse_key_value)]
     pub(crate) tagged_address: Vec<(String, String)>,
     /// Service mesh kind of the service.
     #[arg(long)]

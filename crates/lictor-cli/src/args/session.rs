@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use super::Output;
+use super::OutputFormat;
 use super::client::ClientArgs;
 
 #[derive(Debug, Subcommand)]
@@ -10,15 +10,15 @@ pub(crate) enum SessionCommand {
     /// Create a session and print its ID.
     Create(CreateArgs),
     /// Destroy a session. Its locked keys are released or deleted, depending on the session's behavior.
-    Destroy(OneArgs),
+    Destroy(SessionIdArgs),
     /// Show a session.
-    Info(OneArgs),
+    Info(SessionIdArgs),
     /// List all sessions.
     List(ListArgs),
     /// List the sessions of a node.
     Node(NodeArgs),
     /// Renew a session's TTL.
-    Renew(OneArgs),
+    Renew(SessionIdArgs),
 }
 
 #[derive(Debug, Args)]
@@ -46,20 +46,20 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "CHECK")]
     pub(crate) service_check: Vec<String>,
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Pretty)]
-    pub(crate) format: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct OneArgs {
+pub(crate) struct SessionIdArgs {
     /// ID of the session.
     #[arg(value_name = "SESSION")]
     pub(crate) id: String,
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Pretty)]
-    pub(crate) format: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -67,8 +67,8 @@ pub(crate) struct OneArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Pretty)]
-    pub(crate) format: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -78,8 +78,8 @@ pub(crate) struct NodeArgs {
     /// Name of the node whose sessions are listed.
     pub(crate) node: String,
     /// Output format.
-    #[arg(long, value_enum, default_value_t = Output::Pretty)]
-    pub(crate) format: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }

@@ -14,7 +14,7 @@ use crate::config::parse_duration;
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
     /// Save snapshots periodically until interrupted.
-    Agent(Box<AgentArgs>),
+    Agent(Box<SnapshotAgentArgs>),
     /// Save a snapshot of the cluster state to a file and verify the file.
     Save(SaveArgs),
     /// Replace the entire cluster state with the contents of a snapshot.
@@ -25,9 +25,9 @@ pub(crate) enum SnapshotCommand {
 
 /// Arguments of `snapshot agent`. Flags override configuration files, and later files override earlier ones.
 #[derive(Debug, Default, Args)]
-pub(crate) struct AgentArgs {
+pub(crate) struct SnapshotAgentArgs {
     #[command(flatten)]
-    pub(crate) plan: PlanArgs,
+    pub(crate) schedule: ScheduleArgs,
     /// Directory to store snapshots in. Default: the current directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) local_path: Option<PathBuf>,
@@ -48,7 +48,7 @@ pub(crate) struct AgentArgs {
 /// The schedule and retention settings of the snapshot agent.
 #[derive(Debug, Clone, Default, Args, Deserialize)]
 #[serde(default)]
-pub(crate) struct PlanArgs {
+pub(crate) struct ScheduleArgs {
     /// Interval between snapshots. With 0, save one snapshot and exit. Default: 1h.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     #[serde(deserialize_with = "duration")]
@@ -71,7 +71,7 @@ pub(crate) struct PlanArgs {
     pub(crate) local_scratch_path: Option<PathBuf>,
 }
 
-impl PlanArgs {
+impl ScheduleArgs {
     /// Fills unset fields from `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         Self {
@@ -100,14 +100,14 @@ pub(crate) struct SaveArgs {
     /// Snapshot file format. Use `consul` for a file that Consul 1.14 can restore; data that Consul does not
     /// support is reported.
     #[arg(long)]
-    pub(crate) format: Option<Format>,
+    pub(crate) format: Option<SnapshotFormat>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
 
 /// The format of a snapshot file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum SnapshotFormat {
     /// Lictor's native format.
     Lictor,
     /// Consul's format, which both Consul and Lictor can restore.

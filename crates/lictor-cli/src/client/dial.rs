@@ -14,9 +14,9 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::body::RequestBody;
 use super::endpoint::Address;
 use super::os_error;
-use super::transfer::Sent;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -27,15 +27,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// Returns a description of the connection or transport failure.
 pub(super) async fn send(
-    kept: Option<SendRequest<Sent>>,
-    mut request: Request<Sent>,
-    connect: impl Future<Output = Result<SendRequest<Sent>, String>>,
-) -> Result<(Response<Incoming>, SendRequest<Sent>), String> {
-    if let Some(mut kept) = kept
-        && kept.ready().await.is_ok()
+    idle: Option<SendRequest<RequestBody>>,
+    mut request: Request<RequestBody>,
+    connect: impl Future<Output = Result<SendRequest<RequestBody>, String>>,
+) -> Result<(Response<Incoming>, SendRequest<RequestBody>), String> {
+    if let Some(mut idle) = idle
+        && idle.ready().await.is_ok()
     {
-        match kept.try_send_request(request).await {
-            Ok(response) => return Ok((response, kept)),
+        match idle.try_send_request(request).await {
+            Ok(response) => return Ok((response, idle)),
             // hyper returns the request only if none of it was written, so it is safe to resend.
             Err(mut error) => match error.take_message() {
                 Some(unsent) => request = unsent,
@@ -58,25 +58,26 @@ pub(super) async fn dial(
     address: &Address,
     tls: Option<&Arc<ClientConfig>>,
     name: Option<&str>,
-) -> Result<SendRequest<Sent>, String> {
+) -> Result<SendRequest<RequestBody>, String> {
     // The handshake future is large. Box it so that it does not enlarge every future that sends a request.
     let connecting = Box::pin(async {
         match address {
             Address::Unix(path) => {
                 let stream = UnixStream::connect(path).await;
-                let refused = |error| format!("dial unix {}: connect: {}", path.display(), os_error(&error));
-                handshake(stream.map_err(refused)?).await
+                let connect_error =
+                    |error| format!("dial unix {}: connect: {}", path.display(), os_error(&error));
+                handshake(stream.map_err(connect_error)?).await
             }
             Address::Tcp { host, port, .. } => {
-                let stream = reach(host, *port).await?;
+                let stream = connect_tcp(host, *port).await?;
                 match tls {
                     None => handshake(stream).await,
-                    Some(tls) => handshake(secure(stream, tls, name.unwrap_or(host)).await?).await,
+                    Some(tls) => handshake(connect_tls(stream, tls, name.unwrap_or(host)).await?).await,
                 }
             }
         }
     });
-    in_time(connecting).await
+    with_connect_timeout(connecting).await
 }
 
 /// Connects to a server and returns its TLS certificate in DER form.
@@ -90,27 +91,27 @@ pub(super) async fn certificate(
     name: Option<&str>,
 ) -> Result<Option<CertificateDer<'static>>, String> {
     let connecting = Box::pin(async {
-        let stream = secure(reach(host, port).await?, tls, name.unwrap_or(host)).await?;
-        let shown = stream.get_ref().1.peer_certificates();
-        Ok(shown.and_then(<[_]>::first).cloned())
+        let stream = connect_tls(connect_tcp(host, port).await?, tls, name.unwrap_or(host)).await?;
+        let chain = stream.get_ref().1.peer_certificates();
+        Ok(chain.and_then(<[_]>::first).cloned())
     });
-    in_time(connecting).await
+    with_connect_timeout(connecting).await
 }
 
-async fn in_time<T>(connecting: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+async fn with_connect_timeout<T>(connecting: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     tokio::time::timeout(CONNECT_TIMEOUT, connecting)
         .await
         .unwrap_or_else(|_| Err("connect: connection timed out".to_owned()))
 }
 
-async fn reach(host: &str, port: u16) -> Result<TcpStream, String> {
-    let refused = |error| format!("dial tcp {host}:{port}: connect: {}", os_error(&error));
-    let stream = TcpStream::connect((host, port)).await.map_err(refused)?;
-    stream.set_nodelay(true).map_err(refused)?;
+async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, String> {
+    let connect_error = |error| format!("dial tcp {host}:{port}: connect: {}", os_error(&error));
+    let stream = TcpStream::connect((host, port)).await.map_err(connect_error)?;
+    stream.set_nodelay(true).map_err(connect_error)?;
     Ok(stream)
 }
 
-async fn secure(
+async fn connect_tls(
     stream: TcpStream,
     tls: &Arc<ClientConfig>,
     name: &str,
@@ -121,7 +122,7 @@ async fn secure(
     stream.map_err(|error| format!("tls: {error}"))
 }
 
-async fn handshake<S>(stream: S) -> Result<SendRequest<Sent>, String>
+async fn handshake<S>(stream: S) -> Result<SendRequest<RequestBody>, String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {

@@ -51,7 +51,7 @@ pub(crate) struct TlsSettings {
 
 impl TlsSettings {
     /// Returns whether any certificate or key path is set.
-    pub(crate) fn name_files(&self) -> bool {
+    pub(crate) fn has_paths(&self) -> bool {
         [&self.ca_file, &self.ca_path, &self.client_cert, &self.client_key]
             .iter()
             .any(|path| path.is_some())
@@ -89,7 +89,7 @@ impl Endpoint {
         let text = |name: &str| var(name).and_then(|value| value.into_string().ok());
         let path = |flag: &Option<PathBuf>, name: &str| flag.clone().or_else(|| var(name).map(PathBuf::from));
         let mut warnings = Vec::new();
-        let mut switch = |name: &str| {
+        let mut bool_var = |name: &str| {
             let value = text(name)?;
             let parsed = parse_bool(&value);
             if parsed.is_none() {
@@ -99,8 +99,8 @@ impl Endpoint {
             }
             parsed
         };
-        let tls_by_default = switch("HTTP_SSL").unwrap_or(false);
-        let skip_verify = switch("HTTP_SSL_VERIFY") == Some(false);
+        let tls_by_default = bool_var("HTTP_SSL").unwrap_or(false);
+        let skip_verify = bool_var("HTTP_SSL_VERIFY") == Some(false);
         let address = args.http_addr.clone().or_else(|| text("HTTP_ADDR"));
         let mut address = address.unwrap_or_else(|| DEFAULT_ADDRESS.to_owned());
         // If `HTTP_SSL` is true, use TLS even for an `http://` address.
@@ -166,7 +166,7 @@ fn read_token(file: &std::path::Path) -> Result<String, ClientError> {
 ///
 /// Returns [`ClientError::Setup`] if `text` is not a valid address.
 pub(super) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address, String), ClientError> {
-    let refuse = || {
+    let invalid = || {
         ClientError::Setup(format!(
             "invalid address {text:?}: expected host:port, http://, https:// or unix://"
         ))
@@ -175,14 +175,14 @@ pub(super) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address
         Some(("unix", path)) if !path.is_empty() => return Ok((Address::Unix(path.into()), String::new())),
         Some(("http" | "tcp", rest)) => (false, rest),
         Some(("https", rest)) => (true, rest),
-        Some(_) => return Err(refuse()),
+        Some(_) => return Err(invalid()),
         None => (tls_by_default, text),
     };
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
     let default_port = if tls { 443 } else { 80 };
     let (host, port) = match authority.strip_prefix('[') {
         Some(v6) => {
-            let (host, after) = v6.split_once(']').ok_or_else(refuse)?;
+            let (host, after) = v6.split_once(']').ok_or_else(invalid)?;
             (host, after.strip_prefix(':'))
         }
         None => match authority.rsplit_once(':') {
@@ -197,11 +197,11 @@ pub(super) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address
         host
     };
     let port = match port {
-        Some(port) => port.parse().map_err(|_| refuse())?,
+        Some(port) => port.parse().map_err(|_| invalid())?,
         None => default_port,
     };
     if host.is_empty() || host.contains(char::is_whitespace) {
-        return Err(refuse());
+        return Err(invalid());
     }
     let path = path.trim_end_matches('/');
     let base_path = if path.is_empty() {
@@ -228,23 +228,23 @@ mod tests {
             .iter()
             .map(|(name, value)| ((*name).to_owned(), OsString::from(value)))
             .collect();
-        let look = |name: &str| {
+        let lookup = |name: &str| {
             env.iter()
                 .find(|(known, _)| known == name)
                 .map(|(_, value)| value.clone())
         };
-        Endpoint::resolve(args, &look).map_err(|error| error.to_string())
+        Endpoint::resolve(args, &lookup).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn without_anything_it_is_consuls_address() {
+    fn default_address_matches_consul() {
         let endpoint = resolve(&ClientArgs::default(), &[]).expect("endpoint should resolve");
 
         assert_eq!(endpoint.address.to_string(), "http://127.0.0.1:8500");
     }
 
     #[test]
-    fn flags_win_over_lictors_variables_and_those_over_consuls() {
+    fn flags_override_lictor_variables_which_override_consul_variables() {
         let env = [
             ("CONSUL_HTTP_ADDR", "a:1"),
             ("LICTOR_HTTP_ADDR", "b:2"),
@@ -268,8 +268,8 @@ mod tests {
     }
 
     #[test]
-    fn all_forms_of_an_address_are_read() {
-        for (text, ssl, shown, base) in [
+    fn all_address_forms_are_parsed() {
+        for (text, ssl, expected, base) in [
             ("host:1", "false", "http://host:1", ""),
             ("host:1", "true", "https://host:1", ""),
             ("http://host:1", "true", "https://host:1", ""),
@@ -282,13 +282,13 @@ mod tests {
             let endpoint = resolve(&ClientArgs::default(), &env).expect(text);
             assert_eq!(
                 (endpoint.address.to_string().as_str(), endpoint.base_path.as_str()),
-                (shown, base)
+                (expected, base)
             );
         }
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
+    fn invalid_addresses_are_rejected() {
         for text in ["ftp://a", "unix://", "host:port", "[::1", "a b:1"] {
             let env = [("CONSUL_HTTP_ADDR", text)];
             assert!(resolve(&ClientArgs::default(), &env).is_err(), "{text}");
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_verified_unless_the_variable_says_false() {
+    fn certificates_are_verified_unless_ssl_verify_is_false() {
         let skips = |value| {
             resolve(&ClientArgs::default(), &[("CONSUL_HTTP_SSL_VERIFY", value)]).map(|e| e.tls.skip_verify)
         };
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_that_is_none_is_warned_of_and_counts_for_nothing() {
+    fn invalid_boolean_variable_is_ignored_with_warning() {
         let env = [("CONSUL_HTTP_SSL", "junk"), ("CONSUL_HTTP_SSL_VERIFY", "junk")];
 
         let endpoint = resolve(&ClientArgs::default(), &env).expect("endpoint should resolve");
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_namespace_that_is_not_there_is_sent() {
+    fn only_non_default_namespace_is_sent() {
         let namespace = |value| resolve(&ClientArgs::default(), &[("CONSUL_NAMESPACE", value)]);
 
         assert_eq!(
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_wins_over_a_token_and_must_be_readable() {
+    fn token_file_overrides_token_and_must_be_readable() {
         let file = tempfile::NamedTempFile::new().expect("failed to create a temporary file");
         std::fs::write(file.path(), "secret\n").expect("failed to write the token file");
         let args = ClientArgs {

@@ -1,12 +1,12 @@
 //! The HTTP client of the CLI commands. It reuses one connection over TCP, TLS or a Unix socket.
 
+pub(crate) mod body;
 mod dial;
 pub(crate) mod endpoint;
-pub(crate) mod hook;
-pub(crate) mod membership;
+pub(crate) mod join;
 pub(crate) mod s3;
 mod tls;
-pub(crate) mod transfer;
+pub(crate) mod webhook;
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use hyper::{Method, Request, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::pki_types::CertificateDer;
 
+use body::RequestBody;
 use endpoint::{Address, Endpoint};
-use transfer::Sent;
 
 /// Maximum number of redirects to follow. A server normally redirects at most once, to the cleaned path of a
 /// key.
@@ -30,7 +30,7 @@ const REDIRECTS_MAX: usize = 3;
 
 /// The characters to percent-encode in path segments and query values: all except the unreserved characters
 /// of RFC 3986.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC
+const PERCENT_ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -54,7 +54,7 @@ pub(crate) enum ClientError {
     },
     /// The server responded with an error status.
     #[error("Unexpected response code: {} ({body})", status.as_u16())]
-    Refused {
+    Status {
         /// The response status.
         status: StatusCode,
         /// The response body.
@@ -62,30 +62,30 @@ pub(crate) enum ClientError {
     },
     /// The response is malformed or incomplete.
     #[error("Unexpected response: {0}")]
-    Answer(String),
+    InvalidResponse(String),
 }
 
 impl ClientError {
-    fn refused(status: StatusCode, body: &[u8]) -> Self {
-        Self::Refused {
+    fn from_status(status: StatusCode, body: &[u8]) -> Self {
+        Self::Status {
             status,
             body: String::from_utf8_lossy(body).trim().to_owned(),
         }
     }
 
     /// Returns whether a retry may succeed: the server was unreachable or responded with a 5xx status.
-    pub(crate) fn may_pass(&self) -> bool {
+    pub(crate) fn is_retryable(&self) -> bool {
         match self {
             Self::Transport { .. } => true,
-            Self::Refused { status, .. } => status.is_server_error(),
-            Self::Setup(_) | Self::Answer(_) => false,
+            Self::Status { status, .. } => status.is_server_error(),
+            Self::Setup(_) | Self::InvalidResponse(_) => false,
         }
     }
 }
 
 /// A response with status 200, or status 404 for a GET of a missing resource.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ApiResponse {
     pub(crate) status: StatusCode,
     /// Value of `X-Consul-Index`, for use as the `index` of the next blocking query.
     pub(crate) index: Option<u64>,
@@ -94,7 +94,7 @@ pub(crate) struct Answer {
     pub(crate) body: Bytes,
 }
 
-impl Answer {
+impl ApiResponse {
     /// Returns whether the body is `true`, which means that a conditional write succeeded.
     pub(crate) fn is_true(&self) -> bool {
         self.body.trim_ascii() == b"true"
@@ -106,7 +106,7 @@ impl Answer {
     ///
     /// Returns [`ClientError::InvalidResponse`] if the body is not valid JSON of the expected shape.
     pub(crate) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, ClientError> {
-        serde_json::from_slice(&self.body).map_err(|error| ClientError::Answer(error.to_string()))
+        serde_json::from_slice(&self.body).map_err(|error| ClientError::InvalidResponse(error.to_string()))
     }
 
     /// Turns a 404 response into an error.
@@ -114,33 +114,33 @@ impl Answer {
     /// # Errors
     ///
     /// Returns [`ClientError::Status`] with the response body if the status is not 200.
-    pub(crate) fn found(self) -> Result<Self, ClientError> {
+    pub(crate) fn require_found(self) -> Result<Self, ClientError> {
         if self.status == StatusCode::OK {
             return Ok(self);
         }
-        Err(ClientError::refused(self.status, &self.body))
+        Err(ClientError::from_status(self.status, &self.body))
     }
 }
 
 /// A builder for an API request.
 #[derive(Debug)]
-pub(crate) struct Call<'a> {
+pub(crate) struct ApiRequest<'a> {
     pub(crate) method: Method,
     /// Path relative to `/v1/`, not percent-encoded.
     pub(crate) path: &'a str,
     /// Query parameters, not percent-encoded. A parameter with an empty value is sent without `=`.
     pub(crate) query: Vec<(&'a str, String)>,
-    pub(crate) body: Sent,
+    pub(crate) body: RequestBody,
     pub(crate) is_anonymous: bool,
 }
 
-impl<'a> Call<'a> {
+impl<'a> ApiRequest<'a> {
     fn new(method: Method, path: &'a str) -> Self {
         Self {
             method,
             path,
             query: Vec::new(),
-            body: Sent::default(),
+            body: RequestBody::default(),
             is_anonymous: false,
         }
     }
@@ -149,7 +149,7 @@ impl<'a> Call<'a> {
         Self::new(Method::GET, path)
     }
 
-    pub(crate) fn put(path: &'a str, body: impl Into<Sent>) -> Self {
+    pub(crate) fn put(path: &'a str, body: impl Into<RequestBody>) -> Self {
         Self::new(Method::PUT, path).with_body(body)
     }
 
@@ -167,7 +167,7 @@ impl<'a> Call<'a> {
         self
     }
 
-    pub(crate) fn with_body(mut self, body: impl Into<Sent>) -> Self {
+    pub(crate) fn with_body(mut self, body: impl Into<RequestBody>) -> Self {
         self.body = body.into();
         self
     }
@@ -178,7 +178,7 @@ impl<'a> Call<'a> {
     }
 
     /// Adds a query parameter if `value` is `Some`.
-    pub(crate) fn with_some(self, name: &'a str, value: Option<impl Into<String>>) -> Self {
+    pub(crate) fn with_optional(self, name: &'a str, value: Option<impl Into<String>>) -> Self {
         match value {
             Some(value) => self.with(name, value),
             None => self,
@@ -186,8 +186,8 @@ impl<'a> Call<'a> {
     }
 
     /// Adds the query parameter `name=1` if `enabled` is `Some(true)`.
-    pub(crate) fn with_flag(self, name: &'a str, given: Option<bool>) -> Self {
-        if given == Some(true) {
+    pub(crate) fn with_flag(self, name: &'a str, enabled: Option<bool>) -> Self {
+        if enabled == Some(true) {
             self.with(name, "1")
         } else {
             self
@@ -195,19 +195,19 @@ impl<'a> Call<'a> {
     }
 }
 
-type Opened = (Response<Incoming>, SendRequest<Sent>, String);
+type OpenResponse = (Response<Incoming>, SendRequest<RequestBody>, String);
 
 /// A response body that is read in chunks.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct ResponseStream {
     /// Whether ACLs filtered some results out of the response.
     pub(crate) is_filtered: bool,
     body: Incoming,
     /// Keeps the connection open until the stream is dropped.
-    _connection: SendRequest<Sent>,
+    _connection: SendRequest<RequestBody>,
 }
 
-impl Stream {
+impl ResponseStream {
     /// Returns the next chunk, or `None` at the end of the body. Cancel safe.
     ///
     /// # Errors
@@ -215,7 +215,7 @@ impl Stream {
     /// Returns [`ClientError::InvalidResponse`] if the connection fails before the body ends.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         while let Some(frame) = self.body.frame().await {
-            let frame = frame.map_err(|error| ClientError::Answer(error.to_string()))?;
+            let frame = frame.map_err(|error| ClientError::InvalidResponse(error.to_string()))?;
             if let Ok(data) = frame.into_data() {
                 return Ok(Some(data));
             }
@@ -229,7 +229,7 @@ impl Stream {
 pub(crate) struct Client {
     endpoint: Endpoint,
     tls: Option<Arc<rustls::ClientConfig>>,
-    connection: Option<SendRequest<Sent>>,
+    connection: Option<SendRequest<RequestBody>>,
 }
 
 impl Client {
@@ -242,7 +242,7 @@ impl Client {
         let tls = match &endpoint.address {
             Address::Tcp { tls: true, .. } => Some(Arc::new(tls::config(&endpoint.tls)?)),
             // TLS is not used here, but load the files anyway so that a wrong path is reported immediately.
-            _ if endpoint.tls.name_files() => tls::config(&endpoint.tls).map(|_| None)?,
+            _ if endpoint.tls.has_paths() => tls::config(&endpoint.tls).map(|_| None)?,
             _ => None,
         };
         Ok(Self {
@@ -258,7 +258,7 @@ impl Client {
     }
 
     /// Returns a client for the same agent that uses its own connection.
-    pub(crate) fn another(&self) -> Self {
+    pub(crate) fn with_new_connection(&self) -> Self {
         Self {
             endpoint: self.endpoint.clone(),
             tls: self.tls.clone(),
@@ -285,9 +285,9 @@ impl Client {
     /// Returns the errors of [`Self::send`], and also an error for status 404 or invalid JSON.
     pub(crate) async fn fetch<T: serde::de::DeserializeOwned>(
         &mut self,
-        call: Call<'_>,
+        api_request: ApiRequest<'_>,
     ) -> Result<T, ClientError> {
-        self.send(call).await?.found()?.json()
+        self.send(api_request).await?.require_found()?.json()
     }
 
     /// Sends a request and reads the whole response.
@@ -296,25 +296,25 @@ impl Client {
     ///
     /// Returns [`ClientError::Status`] for any status other than 200 (or 404 for a GET), and
     /// [`ClientError::Transport`] if the connection fails.
-    pub(crate) async fn send(&mut self, call: Call<'_>) -> Result<Answer, ClientError> {
-        let (response, connection, target) = self.open(&call).await?;
+    pub(crate) async fn send(&mut self, api_request: ApiRequest<'_>) -> Result<ApiResponse, ClientError> {
+        let (response, connection, target) = self.open(&api_request).await?;
         let status = response.status();
         let index = response.headers().get("X-Consul-Index");
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
         let is_filtered = is_filtered(&response);
         let body = response.into_body().collect().await;
         let body = body
-            .map_err(|error| self.failed(&call, &target, &error))?
+            .map_err(|error| self.transport_error(&api_request, &target, &error))?
             .to_bytes();
         // Reuse the connection only now: it cannot take another request until the response has been read
         // completely.
         self.connection = Some(connection);
         match status {
             StatusCode::OK => {}
-            StatusCode::NOT_FOUND if call.method == Method::GET => {}
-            _ => return Err(ClientError::refused(status, &body)),
+            StatusCode::NOT_FOUND if api_request.method == Method::GET => {}
+            _ => return Err(ClientError::from_status(status, &body)),
         }
-        Ok(Answer {
+        Ok(ApiResponse {
             status,
             index,
             is_filtered,
@@ -328,10 +328,13 @@ impl Client {
     ///
     /// Returns [`ClientError::Status`] for any status other than 200, and [`ClientError::Transport`] if the
     /// connection fails.
-    pub(crate) async fn stream(&mut self, call: Call<'_>) -> Result<Stream, ClientError> {
-        let (response, connection, target) = self.open(&call).await?;
+    pub(crate) async fn stream(
+        &mut self,
+        api_request: ApiRequest<'_>,
+    ) -> Result<ResponseStream, ClientError> {
+        let (response, connection, target) = self.open(&api_request).await?;
         if response.status() == StatusCode::OK {
-            return Ok(Stream {
+            return Ok(ResponseStream {
                 is_filtered: is_filtered(&response),
                 body: response.into_body(),
                 _connection: connection,
@@ -340,9 +343,9 @@ impl Client {
         let status = response.status();
         let body = response.into_body().collect().await;
         let body = body
-            .map_err(|error| self.failed(&call, &target, &error))?
+            .map_err(|error| self.transport_error(&api_request, &target, &error))?
             .to_bytes();
-        Err(ClientError::refused(status, &body))
+        Err(ClientError::from_status(status, &body))
     }
 
     /// Forwards another client's request with its original path, query and headers. Only `Host` and the base
@@ -351,7 +354,10 @@ impl Client {
     /// # Errors
     ///
     /// Returns a description of the failure if no response is received.
-    pub(crate) async fn pass(&mut self, mut request: Request<Sent>) -> Result<Response<Incoming>, String> {
+    pub(crate) async fn forward(
+        &mut self,
+        mut request: Request<RequestBody>,
+    ) -> Result<Response<Incoming>, String> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let target = format!("{}{path}", self.endpoint.base_path);
         *request.uri_mut() = target
@@ -362,15 +368,20 @@ impl Client {
             .parse()
             .map_err(|error| format!("invalid Host header {}: {error}", self.host()))?;
         request.headers_mut().insert(header::HOST, host);
-        let kept = self.connection.take();
-        let (response, connection) = dial::send(kept, request, self.connect()).await?;
+        let idle = self.connection.take();
+        let (response, connection) = dial::send(idle, request, self.connect()).await?;
         // The connection becomes ready again once the caller has read the response.
         self.connection = Some(connection);
         Ok(response)
     }
 
-    fn failed(&self, call: &Call<'_>, target: &str, reason: &dyn std::fmt::Display) -> ClientError {
-        let method = call.method.as_str();
+    fn transport_error(
+        &self,
+        api_request: &ApiRequest<'_>,
+        target: &str,
+        reason: &dyn std::fmt::Display,
+    ) -> ClientError {
+        let method = api_request.method.as_str();
         let method = format!("{}{}", &method[..1], method[1..].to_ascii_lowercase());
         ClientError::Transport {
             method,
@@ -381,14 +392,14 @@ impl Client {
 
     /// Sends a request and follows redirects. Returns the response with its body unread, its connection, and
     /// the final request target.
-    async fn open(&mut self, call: &Call<'_>) -> Result<Opened, ClientError> {
-        let mut target = self.target(call);
+    async fn open(&mut self, api_request: &ApiRequest<'_>) -> Result<OpenResponse, ClientError> {
+        let mut target = self.target(api_request);
         for _ in 0..=REDIRECTS_MAX {
-            let request = self.request(call, &target)?;
-            let kept = self.connection.take();
-            let (response, connection) = dial::send(kept, request, self.connect())
+            let request = self.request(api_request, &target)?;
+            let idle = self.connection.take();
+            let (response, connection) = dial::send(idle, request, self.connect())
                 .await
-                .map_err(|error| self.failed(call, &target, &error))?;
+                .map_err(|error| self.transport_error(api_request, &target, &error))?;
             match local_target(&response).filter(|_| response.status().is_redirection()) {
                 Some(location) => target = location,
                 None => return Ok((response, connection, target)),
@@ -398,11 +409,11 @@ impl Client {
                 self.connection = Some(connection);
             }
         }
-        Err(ClientError::Answer("too many redirects".to_owned()))
+        Err(ClientError::InvalidResponse("too many redirects".to_owned()))
     }
 
-    fn target(&self, call: &Call<'_>) -> String {
-        let mut target = format!("{}/v1/{}", self.endpoint.base_path, escaped(call.path));
+    fn target(&self, api_request: &ApiRequest<'_>) -> String {
+        let mut target = format!("{}/v1/{}", self.endpoint.base_path, escape_path(api_request.path));
         let mut separator = '?';
         let datacenter = self.endpoint.datacenter.clone().map(|name| ("dc", name));
         let stale = self.endpoint.stale.then(|| ("stale", String::new()));
@@ -413,13 +424,16 @@ impl Client {
             .chain(stale)
             .chain(namespace)
             .chain(partition);
-        let own = call.query.iter().map(|(name, value)| (*name, value.clone()));
+        let own = api_request
+            .query
+            .iter()
+            .map(|(name, value)| (*name, value.clone()));
         for (name, value) in own.chain(common) {
             target.push(separator);
             target.push_str(name);
             if !value.is_empty() {
                 // Writing to a String cannot fail.
-                let _ = write!(target, "={}", utf8_percent_encode(&value, PLAIN));
+                let _ = write!(target, "={}", utf8_percent_encode(&value, PERCENT_ENCODED));
             }
             separator = '&';
         }
@@ -431,21 +445,24 @@ impl Client {
         match &self.endpoint.address {
             Address::Unix(_) => "localhost".to_owned(),
             address @ Address::Tcp { .. } => {
-                let shown = address.to_string();
-                shown
-                    .split_once("://")
-                    .map_or(shown.clone(), |(_, host)| host.to_owned())
+                let url = address.to_string();
+                url.split_once("://")
+                    .map_or(url.clone(), |(_, host)| host.to_owned())
             }
         }
     }
 
-    fn request(&self, call: &Call<'_>, target: &str) -> Result<Request<Sent>, ClientError> {
+    fn request(
+        &self,
+        api_request: &ApiRequest<'_>,
+        target: &str,
+    ) -> Result<Request<RequestBody>, ClientError> {
         let mut request = Request::builder()
-            .method(call.method.clone())
+            .method(api_request.method.clone())
             .uri(target)
             .header(header::HOST, self.host())
             .header(header::USER_AGENT, concat!("lictor/", env!("CARGO_PKG_VERSION")));
-        if let Some(token) = self.endpoint.token.as_ref().filter(|_| !call.is_anonymous) {
+        if let Some(token) = self.endpoint.token.as_ref().filter(|_| !api_request.is_anonymous) {
             request = request.header("X-Consul-Token", token);
         }
         if let Some(auth) = &self.endpoint.basic_auth {
@@ -458,11 +475,11 @@ impl Client {
             request = request.header(header::AUTHORIZATION, format!("Basic {}", STANDARD.encode(auth)));
         }
         request
-            .body(call.body.clone())
+            .body(api_request.body.clone())
             .map_err(|error| ClientError::Setup(error.to_string()))
     }
 
-    async fn connect(&self) -> Result<SendRequest<Sent>, String> {
+    async fn connect(&self) -> Result<SendRequest<RequestBody>, String> {
         let Endpoint { address, tls, .. } = &self.endpoint;
         dial::dial(address, self.tls.as_ref(), tls.server_name.as_deref()).await
     }
@@ -470,11 +487,11 @@ impl Client {
 
 /// Percent-encodes a path. Also encodes `//`, `/./` and `/../`, which the server would otherwise normalize to
 /// a different path.
-fn escaped(path: &str) -> String {
+fn escape_path(path: &str) -> String {
     let mut escaped = String::with_capacity(path.len());
-    let mut before = None;
+    let mut previous = None;
     for name in path.split('/') {
-        escaped.push_str(match before {
+        escaped.push_str(match previous {
             None => "",
             Some("") => "%2F",
             Some(_) => "/",
@@ -482,9 +499,9 @@ fn escaped(path: &str) -> String {
         match name {
             "." => escaped.push_str("%2E"),
             ".." => escaped.push_str("%2E%2E"),
-            _ => escaped.extend(utf8_percent_encode(name, PLAIN)),
+            _ => escaped.extend(utf8_percent_encode(name, PERCENT_ENCODED)),
         }
-        before = Some(name);
+        previous = Some(name);
     }
     escaped
 }
@@ -527,15 +544,15 @@ mod tests {
     }
 
     #[test]
-    fn files_for_tls_must_be_there_though_the_address_is_plain() {
+    fn tls_files_must_exist_even_for_plain_http() {
         let args = ClientArgs {
             ca_file: Some("/nowhere/ca.pem".into()),
             ..ClientArgs::default()
         };
 
-        let refused = Client::new(Endpoint::resolve(&args, &|_| None).expect("endpoint should resolve"));
+        let result = Client::new(Endpoint::resolve(&args, &|_| None).expect("endpoint should resolve"));
 
-        let text = refused
+        let text = result
             .map(|_| ())
             .expect_err("a missing CA file should be an error")
             .to_string();
@@ -544,36 +561,41 @@ mod tests {
 
     #[test]
     fn keys_and_values_are_escaped() {
-        let call = Call::get("kv/a b/ü?#%").with("separator", "&/").with("keys", "");
+        let api_request = ApiRequest::get("kv/a b/ü?#%")
+            .with("separator", "&/")
+            .with("keys", "");
 
         assert_eq!(
-            client(&ClientArgs::default()).target(&call),
+            client(&ClientArgs::default()).target(&api_request),
             "/v1/kv/a%20b/%C3%BC%3F%23%25?separator=%26%2F&keys"
         );
     }
 
     #[test]
-    fn names_that_a_path_would_fold_are_escaped() {
-        for (path, wanted) in [
+    fn segments_that_path_cleaning_would_remove_are_escaped() {
+        for (path, expected) in [
             ("kv/a/b/", "kv/a/b/"),
             ("kv/x//y", "kv/x/%2Fy"),
             ("kv//x///", "kv/%2Fx/%2F%2F"),
             ("kv/a/../b/./..c", "kv/a/%2E%2E/b/%2E/..c"),
             ("kv/..", "kv/%2E%2E"),
         ] {
-            assert_eq!(escaped(path), wanted);
+            assert_eq!(escape_path(path), expected);
         }
     }
 
     #[test]
-    fn datacenter_and_staleness_go_with_every_request() {
+    fn datacenter_and_stale_are_added_to_every_request() {
         let args = ClientArgs {
             datacenter: Some("dc2".to_owned()),
             stale: Some(true),
             ..ClientArgs::default()
         };
 
-        assert_eq!(client(&args).target(&Call::get("kv/a")), "/v1/kv/a?dc=dc2&stale");
+        assert_eq!(
+            client(&args).target(&ApiRequest::get("kv/a")),
+            "/v1/kv/a?dc=dc2&stale"
+        );
     }
 
     /// On each connection, responds to the first request, reads a second one and closes without responding.
@@ -583,14 +605,14 @@ mod tests {
         for _ in 0..connections {
             let (mut stream, _) = listener.accept().expect("failed to accept a connection");
             let mut lines = BufReader::new(stream.try_clone().expect("failed to clone the stream")).lines();
-            for answer in ["HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue", ""] {
+            for response in ["HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue", ""] {
                 let head = lines
                     .by_ref()
                     .map_while(Result::ok)
                     .take_while(|line| !line.is_empty());
                 requests += usize::from(head.count() > 0);
                 stream
-                    .write_all(answer.as_bytes())
+                    .write_all(response.as_bytes())
                     .expect("failed to write the response");
             }
         }
@@ -598,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_been_taken_is_not_sent_again_and_the_next_request_finds_a_way() {
+    fn request_with_unknown_outcome_is_not_resent_and_client_reconnects() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a port");
         let args = ClientArgs {
             http_addr: Some(
@@ -615,9 +637,9 @@ mod tests {
             let mut client = client(&args);
             let mut put = async || {
                 client
-                    .send(Call::put("kv/a", ""))
+                    .send(ApiRequest::put("kv/a", ""))
                     .await
-                    .map(|answer| answer.is_true())
+                    .map(|response| response.is_true())
             };
 
             assert!(put().await.expect("first request should succeed"));
@@ -633,16 +655,16 @@ mod tests {
     }
 
     #[test]
-    fn the_token_goes_with_every_request() {
+    fn token_is_sent_unless_request_is_anonymous() {
         let args = ClientArgs {
             token: Some("secret".to_owned()),
             ..ClientArgs::default()
         };
 
         let request = client(&args)
-            .request(&Call::get("kv/a"), "/v1/kv/a")
+            .request(&ApiRequest::get("kv/a"), "/v1/kv/a")
             .expect("failed to build the request");
-        let anonymous = client(&args).request(&Call::get("kv/a").anonymous(), "/v1/kv/a");
+        let anonymous = client(&args).request(&ApiRequest::get("kv/a").anonymous(), "/v1/kv/a");
 
         assert_eq!(request.headers()["X-Consul-Token"], "secret");
         assert!(

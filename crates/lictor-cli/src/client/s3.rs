@@ -24,22 +24,22 @@ use rustls::ClientConfig;
 use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 
+use super::body::RequestBody;
 use super::dial;
 use super::endpoint::{Address, TlsSettings, parse_address};
 use super::tls;
-use super::transfer::Sent;
 
 /// Part size of multipart uploads, which are used for larger files. A broken connection loses at most one
 /// part. The largest snapshot needs about 1,000 parts, and S3 allows 10,000.
 const PART_BYTES: u64 = 16 << 20;
 /// Validity period of a presigned request.
-const SIGNED_FOR: Duration = Duration::from_secs(3600);
+const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
 /// Maximum number of attempts if the service is unreachable or overloaded. The backoff starts at
 /// `INITIAL_BACKOFF` and doubles after each attempt.
-const ATTEMPTS: u32 = 4;
-const PAUSE: Duration = Duration::from_millis(250);
+const ATTEMPTS_MAX: u32 = 4;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// Maximum size of a response that is not an object, such as one page of a listing.
-const ANSWER_MAX_BYTES: usize = 8 << 20;
+const RESPONSE_MAX_BYTES: usize = 8 << 20;
 /// Region used for signing if an endpoint is set without a region.
 const DEFAULT_REGION: &str = "us-east-1";
 
@@ -59,7 +59,7 @@ pub(crate) enum S3Error {
     },
     /// The service rejected the request or sent an invalid response.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// Reading or writing a local file failed.
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -67,7 +67,7 @@ pub(crate) enum S3Error {
 
 /// The location and credentials of a bucket.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Settings {
+pub(crate) struct S3Settings {
     pub(crate) bucket: String,
     /// Required unless `endpoint` is set.
     pub(crate) region: Option<String>,
@@ -102,24 +102,24 @@ impl std::fmt::Debug for Secret {
 /// A client for one bucket; see the [module documentation](self). Requests are sent sequentially.
 #[derive(Debug)]
 pub(crate) struct Bucket {
-    place: rusty_s3::Bucket,
+    location: rusty_s3::Bucket,
     credentials: Credentials,
     encryption: Vec<(&'static str, String)>,
     part_bytes: u64,
-    line: Line,
+    transport: S3Transport,
 }
 
 /// The connection to the S3 service.
 #[derive(Debug)]
-struct Line {
+struct S3Transport {
     address: Address,
     tls: Option<Arc<ClientConfig>>,
-    connection: Option<SendRequest<Sent>>,
+    connection: Option<SendRequest<RequestBody>>,
 }
 
 /// Describes an S3 operation for error messages.
 #[derive(Debug, Clone, Copy)]
-struct Wanted<'a> {
+struct S3Operation<'a> {
     /// Name of the required IAM action, without the `s3:` prefix.
     permission: &'static str,
     bucket: &'a str,
@@ -132,7 +132,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns [`S3Error::Setup`] if the region or endpoint is missing or invalid.
-    pub(crate) fn new(settings: Settings) -> Result<Self, S3Error> {
+    pub(crate) fn new(settings: S3Settings) -> Result<Self, S3Error> {
         let region = match (settings.region, &settings.endpoint) {
             (Some(region), _) => region,
             (None, Some(_)) => DEFAULT_REGION.to_owned(),
@@ -145,16 +145,16 @@ impl Bucket {
         let endpoint = settings
             .endpoint
             .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-        let refuse = |why: &dyn std::fmt::Display| {
+        let invalid = |reason: &dyn std::fmt::Display| {
             S3Error::Setup(format!(
-                "invalid -aws-s3-endpoint={endpoint} for bucket {:?}: {why}",
+                "invalid -aws-s3-endpoint={endpoint} for bucket {:?}: {reason}",
                 settings.bucket
             ))
         };
         let is_ip = match parse_address(&endpoint, true) {
             Ok((Address::Tcp { host, .. }, _)) => host.parse::<IpAddr>().is_ok(),
-            Ok((Address::Unix(_), _)) => return Err(refuse(&"the scheme must be http:// or https://")),
-            Err(error) => return Err(refuse(&error)),
+            Ok((Address::Unix(_), _)) => return Err(invalid(&"the scheme must be http:// or https://")),
+            Err(error) => return Err(invalid(&error)),
         };
         let url = if endpoint.contains("://") {
             endpoint.clone()
@@ -169,10 +169,10 @@ impl Bucket {
         } else {
             UrlStyle::VirtualHost
         };
-        let url = url.parse().map_err(|error| refuse(&error))?;
-        let place = rusty_s3::Bucket::new(url, style, settings.bucket.clone(), region);
-        let place = place.map_err(|error| refuse(&error))?;
-        let url = place.base_url();
+        let url = url.parse().map_err(|error| invalid(&error))?;
+        let location = rusty_s3::Bucket::new(url, style, settings.bucket.clone(), region);
+        let location = location.map_err(|error| invalid(&error))?;
+        let url = location.base_url();
         let is_tls = url.scheme() == "https";
         let address = Address::Tcp {
             host: url
@@ -191,11 +191,11 @@ impl Bucket {
             None => Credentials::new(key, secret),
         };
         Ok(Self {
-            place,
+            location,
             credentials,
             encryption: settings.encryption,
             part_bytes: PART_BYTES,
-            line: Line {
+            transport: S3Transport {
                 address,
                 tls: tls.map(Arc::new),
                 connection: None,
@@ -204,15 +204,15 @@ impl Bucket {
     }
 
     /// Returns a client for the same bucket that uses its own connection.
-    pub(crate) fn another(&self) -> Self {
+    pub(crate) fn with_new_connection(&self) -> Self {
         Self {
-            place: self.place.clone(),
+            location: self.location.clone(),
             credentials: self.credentials.clone(),
             encryption: self.encryption.clone(),
             part_bytes: self.part_bytes,
-            line: Line {
-                address: self.line.address.clone(),
-                tls: self.line.tls.clone(),
+            transport: S3Transport {
+                address: self.transport.address.clone(),
+                tls: self.transport.tls.clone(),
                 connection: None,
             },
         }
@@ -220,7 +220,7 @@ impl Bucket {
 
     /// Returns the bucket's name.
     pub(crate) fn name(&self) -> &str {
-        self.place.name()
+        self.location.name()
     }
 
     /// Uploads a file to `key`, replacing any existing object atomically.
@@ -233,31 +233,41 @@ impl Bucket {
         let file = Arc::new(file);
         if len_bytes <= self.part_bytes {
             let (part, md5) = part(&file, 0..len_bytes, bar)?;
-            let action = self.place.put_object(Some(&self.credentials), key);
+            let action = self.location.put_object(Some(&self.credentials), key);
             let headers = self.encryption.iter().cloned().chain([("content-md5", md5)]);
-            let wanted = wanted("PutObject", &self.place, key);
-            self.line.ask(action, headers, part, wanted).await?;
+            let operation = operation("PutObject", &self.location, key);
+            self.transport
+                .send_and_read(action, headers, part, operation)
+                .await?;
             return Ok(());
         }
-        let begun = {
-            let action = self.place.create_multipart_upload(Some(&self.credentials), key);
-            let headers = self.encryption.iter().cloned();
-            let wanted = wanted("PutObject", &self.place, key);
-            self.line.ask(action, headers, Sent::default(), wanted).await?
-        };
-        let begun = CreateMultipartUpload::parse_response(&begun).map_err(|error| senseless(&error))?;
-        let upload = begun.upload_id();
-        let done = self.put_parts(key, upload, &file, len_bytes, bar).await;
-        if done.is_err() {
+        let created = {
             let action = self
-                .place
+                .location
+                .create_multipart_upload(Some(&self.credentials), key);
+            let headers = self.encryption.iter().cloned();
+            let operation = operation("PutObject", &self.location, key);
+            self.transport
+                .send_and_read(action, headers, RequestBody::default(), operation)
+                .await?
+        };
+        let created =
+            CreateMultipartUpload::parse_response(&created).map_err(|error| invalid_response(&error))?;
+        let upload = created.upload_id();
+        let result = self.put_parts(key, upload, &file, len_bytes, bar).await;
+        if result.is_err() {
+            let action = self
+                .location
                 .abort_multipart_upload(Some(&self.credentials), key, upload);
-            let wanted = wanted("PutObject", &self.place, key);
+            let operation = operation("PutObject", &self.location, key);
             // Return the original error even if the abort fails. A lifecycle rule of the bucket, if it has
             // one, removes leftover parts.
-            let _ = self.line.ask(action, [], Sent::default(), wanted).await;
+            let _ = self
+                .transport
+                .send_and_read(action, [], RequestBody::default(), operation)
+                .await;
         }
-        done
+        result
     }
 
     async fn put_parts(
@@ -268,40 +278,43 @@ impl Bucket {
         len_bytes: u64,
         bar: &ProgressBar,
     ) -> Result<(), S3Error> {
-        let wanted = wanted("PutObject", &self.place, key);
+        let operation = operation("PutObject", &self.location, key);
         let mut etags = Vec::new();
-        let mut at = 0;
+        let mut offset = 0;
         for number in 1_u16.. {
-            let end = len_bytes.min(at + self.part_bytes);
-            let (part, md5) = part(file, at..end, bar)?;
+            let end = len_bytes.min(offset + self.part_bytes);
+            let (part, md5) = part(file, offset..end, bar)?;
             let action = self
-                .place
+                .location
                 .upload_part(Some(&self.credentials), key, number, upload);
             let headers = [("content-md5", md5)];
-            let answer = self.line.send(action, headers, part, wanted).await?;
-            let etag = answer
+            let response = self.transport.send(action, headers, part, operation).await?;
+            let etag = response
                 .headers()
                 .get(header::ETAG)
                 .and_then(|etag| etag.to_str().ok());
             etags.push(
-                etag.ok_or_else(|| senseless(&"uploaded part has no ETag header"))?
+                etag.ok_or_else(|| invalid_response(&"uploaded part has no ETag header"))?
                     .to_owned(),
             );
-            self.line.read(answer).await?;
-            at = end;
-            if at == len_bytes {
+            self.transport.read(response).await?;
+            offset = end;
+            if offset == len_bytes {
                 break;
             }
         }
         let etags = etags.iter().map(String::as_str);
         let action = self
-            .place
+            .location
             .complete_multipart_upload(Some(&self.credentials), key, upload, etags);
         let body = action.clone().body();
-        let answer = self.line.ask(action, [], body.into(), wanted).await?;
+        let response = self
+            .transport
+            .send_and_read(action, [], body.into(), operation)
+            .await?;
         // S3 can report a failure to complete the upload in the body of a 200 response.
-        match element(&answer, "Code") {
-            Some(code) => Err(S3Error::Refused(format!(
+        match element(&response, "Code") {
+            Some(code) => Err(S3Error::Rejected(format!(
                 "failed to complete the S3 multipart upload: {code}"
             ))),
             None => Ok(()),
@@ -314,14 +327,17 @@ impl Bucket {
     ///
     /// Returns an [`S3Error`] if the download fails or the file cannot be written.
     pub(crate) async fn get(&mut self, key: &str, out: &mut File, bar: &ProgressBar) -> Result<(), S3Error> {
-        let action = self.place.get_object(Some(&self.credentials), key);
-        let wanted = wanted("GetObject", &self.place, key);
-        let mut answer = self.line.send(action, [], Sent::default(), wanted).await?;
-        while let Some(frame) = answer.body_mut().frame().await {
-            let frame = frame.map_err(|error| self.line.unreachable(&error))?;
-            if let Ok(piece) = frame.into_data() {
-                out.write_all(&piece)?;
-                bar.inc(piece.len() as u64);
+        let action = self.location.get_object(Some(&self.credentials), key);
+        let operation = operation("GetObject", &self.location, key);
+        let mut response = self
+            .transport
+            .send(action, [], RequestBody::default(), operation)
+            .await?;
+        while let Some(frame) = response.body_mut().frame().await {
+            let frame = frame.map_err(|error| self.transport.unreachable(&error))?;
+            if let Ok(chunk) = frame.into_data() {
+                out.write_all(&chunk)?;
+                bar.inc(chunk.len() as u64);
             }
         }
         Ok(())
@@ -333,21 +349,24 @@ impl Bucket {
     ///
     /// Returns an [`S3Error`] if a request fails.
     pub(crate) async fn list(&mut self, prefix: &str) -> Result<Vec<String>, S3Error> {
-        let mut found = Vec::new();
+        let mut keys = Vec::new();
         let mut next: Option<String> = None;
         loop {
-            let mut action = self.place.list_objects_v2(Some(&self.credentials));
+            let mut action = self.location.list_objects_v2(Some(&self.credentials));
             action.with_prefix(prefix);
             if let Some(next) = next {
                 action.with_continuation_token(next);
             }
-            let wanted = wanted("ListBucket", &self.place, prefix);
-            let page = self.line.ask(action, [], Sent::default(), wanted).await?;
-            let page = ListObjectsV2::parse_response(&page).map_err(|error| senseless(&error))?;
-            found.extend(page.contents.into_iter().map(|object| object.key));
+            let operation = operation("ListBucket", &self.location, prefix);
+            let page = self
+                .transport
+                .send_and_read(action, [], RequestBody::default(), operation)
+                .await?;
+            let page = ListObjectsV2::parse_response(&page).map_err(|error| invalid_response(&error))?;
+            keys.extend(page.contents.into_iter().map(|object| object.key));
             next = page.next_continuation_token;
             if next.is_none() {
-                return Ok(found);
+                return Ok(keys);
             }
         }
     }
@@ -358,37 +377,41 @@ impl Bucket {
     ///
     /// Returns an [`S3Error`] if the request fails.
     pub(crate) async fn delete(&mut self, key: &str) -> Result<(), S3Error> {
-        let action = self.place.delete_object(Some(&self.credentials), key);
-        let wanted = wanted("DeleteObject", &self.place, key);
-        self.line.ask(action, [], Sent::default(), wanted).await?;
+        let action = self.location.delete_object(Some(&self.credentials), key);
+        let operation = operation("DeleteObject", &self.location, key);
+        self.transport
+            .send_and_read(action, [], RequestBody::default(), operation)
+            .await?;
         Ok(())
     }
 }
 
-fn wanted<'a>(permission: &'static str, place: &'a rusty_s3::Bucket, key: &'a str) -> Wanted<'a> {
-    let bucket = place.name();
-    Wanted {
+fn operation<'a>(permission: &'static str, location: &'a rusty_s3::Bucket, key: &'a str) -> S3Operation<'a> {
+    let bucket = location.name();
+    S3Operation {
         permission,
         bucket,
         key,
     }
 }
 
-impl Line {
+impl S3Transport {
     /// Sends a request and returns the response body as text.
-    async fn ask<'a, A: S3Action<'a>>(
+    async fn send_and_read<'a, A: S3Action<'a>>(
         &mut self,
         action: A,
         headers: impl IntoIterator<Item = (&'static str, String)>,
-        body: Sent,
-        wanted: Wanted<'_>,
+        body: RequestBody,
+        operation: S3Operation<'_>,
     ) -> Result<String, S3Error> {
-        let answer = self.send(action, headers, body, wanted).await?;
-        self.read(answer).await
+        let response = self.send(action, headers, body, operation).await?;
+        self.read(response).await
     }
 
-    async fn read(&self, answer: Response<Incoming>) -> Result<String, S3Error> {
-        let body = Limited::new(answer.into_body(), ANSWER_MAX_BYTES).collect().await;
+    async fn read(&self, response: Response<Incoming>) -> Result<String, S3Error> {
+        let body = Limited::new(response.into_body(), RESPONSE_MAX_BYTES)
+            .collect()
+            .await;
         let body = body.map_err(|error| self.unreachable(&error))?.to_bytes();
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
@@ -399,16 +422,16 @@ impl Line {
         &mut self,
         mut action: A,
         headers: impl IntoIterator<Item = (&'static str, String)>,
-        body: Sent,
-        wanted: Wanted<'_>,
+        body: RequestBody,
+        operation: S3Operation<'_>,
     ) -> Result<Response<Incoming>, S3Error> {
         let headers: Vec<_> = headers.into_iter().collect();
         for (name, value) in &headers {
             action.headers_mut().insert(*name, value.clone());
         }
-        let (mut attempts, mut pause) = (0, PAUSE);
+        let (mut attempts, mut backoff) = (0, INITIAL_BACKOFF);
         loop {
-            let url = action.sign(SIGNED_FOR);
+            let url = action.sign(SIGNATURE_TTL);
             let host = url.host_str().unwrap_or_default();
             let host = url
                 .port()
@@ -428,32 +451,32 @@ impl Line {
                         .to_owned(),
                 )
             })?;
-            let sent = self.send_once(request).await;
-            let may_pass = match &sent {
-                Ok(answer) => is_busy(answer.status()),
+            let result = self.send_once(request).await;
+            let should_retry = match &result {
+                Ok(response) => is_retryable(response.status()),
                 Err(_) => true,
             };
             attempts += 1;
-            if attempts < ATTEMPTS && may_pass {
-                tokio::time::sleep(pause).await;
-                pause *= 2;
+            if attempts < ATTEMPTS_MAX && should_retry {
+                tokio::time::sleep(backoff).await;
+                backoff *= 2;
                 continue;
             }
-            let answer = sent?;
-            if answer.status().is_success() {
-                return Ok(answer);
+            let response = result?;
+            if response.status().is_success() {
+                return Ok(response);
             }
-            return Err(self.refused(answer, wanted).await);
+            return Err(self.error_from_response(response, operation).await);
         }
     }
 
-    async fn send_once(&mut self, request: Request<Sent>) -> Result<Response<Incoming>, S3Error> {
-        let kept = self.connection.take();
+    async fn send_once(&mut self, request: Request<RequestBody>) -> Result<Response<Incoming>, S3Error> {
+        let idle = self.connection.take();
         let connecting = dial::dial(&self.address, self.tls.as_ref(), None);
-        let sent = dial::send(kept, request, connecting).await;
-        let (answer, connection) = sent.map_err(|reason| self.unreachable(&reason))?;
+        let result = dial::send(idle, request, connecting).await;
+        let (response, connection) = result.map_err(|reason| self.unreachable(&reason))?;
         self.connection = Some(connection);
-        Ok(answer)
+        Ok(response)
     }
 
     fn unreachable(&self, reason: &dyn std::fmt::Display) -> S3Error {
@@ -464,20 +487,20 @@ impl Line {
     }
 
     /// Converts an error response into an error message with a remedy.
-    async fn refused(&self, answer: Response<Incoming>, wanted: Wanted<'_>) -> S3Error {
-        let status = answer.status();
-        let region = answer.headers().get("x-amz-bucket-region");
+    async fn error_from_response(&self, response: Response<Incoming>, operation: S3Operation<'_>) -> S3Error {
+        let status = response.status();
+        let region = response.headers().get("x-amz-bucket-region");
         let region = region.and_then(|region| region.to_str().ok()).map(str::to_owned);
-        let text = self.read(answer).await.unwrap_or_default();
+        let text = self.read(response).await.unwrap_or_default();
         let code = element(&text, "Code").unwrap_or_default();
         let region = region.or_else(|| element(&text, "Region").map(str::to_owned));
         let address = &self.address;
-        let Wanted {
+        let S3Operation {
             permission,
             bucket,
             key,
-        } = wanted;
-        S3Error::Refused(
+        } = operation;
+        S3Error::Rejected(
             match code {
                 "NoSuchBucket" => format!(
                     "bucket {bucket:?} does not exist at {address}: create it or specify another bucket"
@@ -524,13 +547,13 @@ impl Line {
 }
 
 /// Returns whether a request that failed with `status` may succeed if retried.
-fn is_busy(status: StatusCode) -> bool {
+fn is_retryable(status: StatusCode) -> bool {
     status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
         || status == StatusCode::TOO_MANY_REQUESTS
 }
 
-fn senseless(what: &dyn std::fmt::Display) -> S3Error {
-    S3Error::Refused(format!("invalid response from the S3 service: {what}"))
+fn invalid_response(reason: &dyn std::fmt::Display) -> S3Error {
+    S3Error::Rejected(format!("invalid response from the S3 service: {reason}"))
 }
 
 /// Returns the text of the first XML element called `name`.
@@ -541,20 +564,24 @@ fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Returns a byte range of a file as a request body, with its base64-encoded MD5 digest.
-fn part(file: &Arc<File>, span: std::ops::Range<u64>, bar: &ProgressBar) -> io::Result<(Sent, String)> {
+fn part(
+    file: &Arc<File>,
+    span: std::ops::Range<u64>,
+    bar: &ProgressBar,
+) -> io::Result<(RequestBody, String)> {
     let mut digest = Md5::new();
-    let mut piece = vec![0; 128 << 10];
-    let mut at = span.start;
-    while at < span.end {
-        let len = usize::try_from(span.end - at)
+    let mut chunk = vec![0; 128 << 10];
+    let mut offset = span.start;
+    while offset < span.end {
+        let len = usize::try_from(span.end - offset)
             .unwrap_or(usize::MAX)
-            .min(piece.len());
-        file.read_exact_at(&mut piece[..len], at)?;
-        digest.update(&piece[..len]);
-        at += len as u64;
+            .min(chunk.len());
+        file.read_exact_at(&mut chunk[..len], offset)?;
+        digest.update(&chunk[..len]);
+        offset += len as u64;
     }
     Ok((
-        Sent::part(file, span, bar.clone()),
+        RequestBody::part(file, span, bar.clone()),
         STANDARD.encode(digest.finalize()),
     ))
 }

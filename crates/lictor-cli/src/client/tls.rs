@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use lictor_peer::AnyCertificate;
+use lictor_peer::SkipServerVerification;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -25,13 +25,13 @@ pub(crate) fn config(settings: &TlsSettings) -> Result<ClientConfig, ClientError
     let builder = if settings.skip_verify {
         builder
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
+            .with_custom_certificate_verifier(Arc::new(SkipServerVerification(provider)))
     } else {
         builder.with_root_certificates(roots(settings)?)
     };
     match (&settings.client_cert, &settings.client_key) {
         (Some(cert), Some(key)) => {
-            let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, &error))?;
+            let key = PrivateKeyDer::from_pem_file(key).map_err(|error| pem_error(key, &error))?;
             builder
                 .with_client_auth_cert(certificates(cert)?, key)
                 .map_err(|error| {
@@ -51,14 +51,10 @@ pub(crate) fn config(settings: &TlsSettings) -> Result<ClientConfig, ClientError
 fn roots(settings: &TlsSettings) -> Result<RootCertStore, ClientError> {
     let mut store = RootCertStore::empty();
     let mut files: Vec<_> = settings.ca_file.iter().cloned().collect();
-    if let Some(folder) = &settings.ca_path {
-        let unreadable = |error| {
-            ClientError::Setup(format!(
-                "failed to read CA directory {}: {error}",
-                folder.display()
-            ))
-        };
-        for entry in std::fs::read_dir(folder).map_err(unreadable)? {
+    if let Some(dir) = &settings.ca_path {
+        let unreadable =
+            |error| ClientError::Setup(format!("failed to read CA directory {}: {error}", dir.display()));
+        for entry in std::fs::read_dir(dir).map_err(unreadable)? {
             files.push(entry.map_err(unreadable)?.path());
         }
     }
@@ -80,10 +76,10 @@ fn roots(settings: &TlsSettings) -> Result<RootCertStore, ClientError> {
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
     CertificateDer::pem_file_iter(file)
         .and_then(Iterator::collect)
-        .map_err(|error| unusable(file, &error))
+        .map_err(|error| pem_error(file, &error))
 }
 
-fn unusable(file: &Path, error: &rustls::pki_types::pem::Error) -> ClientError {
+fn pem_error(file: &Path, error: &rustls::pki_types::pem::Error) -> ClientError {
     ClientError::Setup(format!("failed to load PEM file {}: {error}", file.display()))
 }
 
@@ -99,27 +95,27 @@ mod tests {
 
     use super::*;
     use crate::client::endpoint::{Address, Endpoint};
-    use crate::client::{Call, Client};
+    use crate::client::{ApiRequest, Client};
 
     /// Creates a self-signed certificate for `localhost`. Returns the server configuration and the path of
     /// the PEM file.
-    fn certificate(folder: &TempDir) -> (rustls::ServerConfig, PathBuf) {
-        let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])
+    fn certificate(dir: &TempDir) -> (rustls::ServerConfig, PathBuf) {
+        let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])
             .expect("failed to generate a certificate");
-        let file = folder.path().join("ca.pem");
-        std::fs::write(&file, made.cert.pem()).expect("failed to write the certificate");
-        let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+        let file = dir.path().join("ca.pem");
+        std::fs::write(&file, generated.cert.pem()).expect("failed to write the certificate");
+        let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
         let config = rustls::ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .expect("default TLS versions should be supported")
             .with_no_client_auth()
-            .with_single_cert(vec![made.cert.der().clone()], key.into())
+            .with_single_cert(vec![generated.cert.der().clone()], key.into())
             .expect("key should match the certificate");
         (config, file)
     }
 
     /// Starts a TLS server and sends it one request. Returns the response body or the error message.
-    fn ask(server: rustls::ServerConfig, settings: TlsSettings) -> Result<String, String> {
+    fn send_request(server: rustls::ServerConfig, settings: TlsSettings) -> Result<String, String> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -170,18 +166,18 @@ mod tests {
                 warnings: Vec::new(),
             };
             let mut client = Client::new(endpoint).map_err(|error| error.to_string())?;
-            let answer = client
-                .send(Call::put("kv/a", "b"))
+            let response = client
+                .send(ApiRequest::put("kv/a", "b"))
                 .await
                 .map_err(|error| error.to_string())?;
-            Ok(String::from_utf8_lossy(&answer.body).into_owned())
+            Ok(String::from_utf8_lossy(&response.body).into_owned())
         })
     }
 
     #[test]
-    fn a_server_is_trusted_through_a_file_or_a_folder_of_authorities() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let (server, ca_file) = certificate(&folder);
+    fn server_is_trusted_through_ca_file_or_ca_path() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let (server, ca_file) = certificate(&dir);
         let name = Some("localhost".to_owned());
 
         let by_file = TlsSettings {
@@ -189,34 +185,34 @@ mod tests {
             server_name: name.clone(),
             ..TlsSettings::default()
         };
-        assert_eq!(ask(server.clone(), by_file), Ok("true".to_owned()));
-        let ca_path = Some(folder.path().to_owned());
-        let by_folder = TlsSettings {
+        assert_eq!(send_request(server.clone(), by_file), Ok("true".to_owned()));
+        let ca_path = Some(dir.path().to_owned());
+        let by_dir = TlsSettings {
             ca_path,
             server_name: name,
             ..TlsSettings::default()
         };
-        assert_eq!(ask(server, by_folder), Ok("true".to_owned()));
+        assert_eq!(send_request(server, by_dir), Ok("true".to_owned()));
     }
 
     #[test]
-    fn a_wrong_name_or_an_unknown_authority_is_refused_unless_verification_is_off() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let (server, ca_file) = certificate(&folder);
+    fn wrong_name_or_unknown_ca_is_rejected_unless_verification_is_off() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let (server, ca_file) = certificate(&dir);
 
         let wrong_name = TlsSettings {
             ca_file: Some(ca_file),
             ..TlsSettings::default()
         };
         assert!(
-            ask(server.clone(), wrong_name)
+            send_request(server.clone(), wrong_name)
                 .expect_err("a certificate for localhost should not match 127.0.0.1")
                 .contains("tls: ")
         );
-        let elsewhere = tempfile::tempdir().expect("failed to create a temporary directory");
-        let (_, other) = certificate(&elsewhere);
+        let other_dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let (_, other) = certificate(&other_dir);
         assert!(
-            ask(
+            send_request(
                 server.clone(),
                 TlsSettings {
                     ca_file: Some(other),
@@ -229,11 +225,11 @@ mod tests {
             skip_verify: true,
             ..TlsSettings::default()
         };
-        assert_eq!(ask(server, unverified), Ok("true".to_owned()));
+        assert_eq!(send_request(server, unverified), Ok("true".to_owned()));
     }
 
     #[test]
-    fn a_certificate_without_its_key_is_refused() {
+    fn certificate_without_key_is_rejected() {
         let settings = TlsSettings {
             client_cert: Some("c.pem".into()),
             skip_verify: true,

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::{Failure, Outcome, Ui, no_arguments, table};
+use super::{CommandError, CommandResult, Ui, print_table, reject_arguments};
 use crate::args::catalog::{CatalogCommand, DatacentersArgs, NodesArgs, ServicesArgs};
-use crate::client::Call;
+use crate::client::ApiRequest;
 
 /// Number of characters of a node ID that are printed without `-detailed`.
 const SHORT_ID_CHARS: usize = 8;
@@ -15,7 +15,7 @@ const TAGS_GAP: usize = 6;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Node {
+struct CatalogNode {
     #[serde(rename = "ID", default)]
     id: String,
     #[serde(rename = "Node")]
@@ -34,18 +34,18 @@ struct Node {
 #[serde(rename_all = "PascalCase")]
 struct NodeServices {
     #[serde(default)]
-    services: BTreeMap<String, Instance>,
+    services: BTreeMap<String, ServiceInstance>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Instance {
+struct ServiceInstance {
     service: String,
     #[serde(default)]
     tags: Option<Vec<String>>,
 }
 
-pub(crate) async fn run(command: CatalogCommand, ui: &mut Ui<'_>) -> Outcome {
+pub(crate) async fn run(command: CatalogCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
         CatalogCommand::Datacenters(args) => datacenters(&args, ui).await,
         CatalogCommand::Nodes(args) => nodes(&args, ui).await,
@@ -53,27 +53,27 @@ pub(crate) async fn run(command: CatalogCommand, ui: &mut Ui<'_>) -> Outcome {
     }
 }
 
-async fn datacenters(args: &DatacentersArgs, ui: &mut Ui<'_>) -> Outcome {
-    no_arguments(&args.rest)?;
+async fn datacenters(args: &DatacentersArgs, ui: &mut Ui<'_>) -> CommandResult {
+    reject_arguments(&args.rest)?;
     let mut client = ui.client(&args.client)?;
-    let found: Result<Vec<String>, _> = client.fetch(Call::get("catalog/datacenters")).await;
-    for name in found.map_err(|error| Failure(format!("Error listing datacenters: {error}")))? {
+    let found: Result<Vec<String>, _> = client.fetch(ApiRequest::get("catalog/datacenters")).await;
+    for name in found.map_err(|error| CommandError(format!("Error listing datacenters: {error}")))? {
         ui.line(name)?;
     }
     Ok(())
 }
 
-async fn nodes(args: &NodesArgs, ui: &mut Ui<'_>) -> Outcome {
-    no_arguments(&args.rest)?;
-    let (path, doing) = match args.service.as_ref().filter(|name| !name.is_empty()) {
+async fn nodes(args: &NodesArgs, ui: &mut Ui<'_>) -> CommandResult {
+    reject_arguments(&args.rest)?;
+    let (path, operation) = match args.service.as_ref().filter(|name| !name.is_empty()) {
         Some(name) => (format!("catalog/service/{name}"), "listing nodes for service"),
         None => ("catalog/nodes".to_owned(), "listing nodes"),
     };
-    let call = with_meta(Call::get(&path), &args.node_meta)
-        .with_some("near", args.near.as_deref())
-        .with_some("filter", args.filter.as_deref());
-    let found: Result<Vec<Node>, _> = ui.client(&args.client)?.fetch(call).await;
-    let mut found = found.map_err(|error| Failure(format!("Error {doing}: {error}")))?;
+    let request = with_meta(ApiRequest::get(&path), &args.node_meta)
+        .with_optional("near", args.near.as_deref())
+        .with_optional("filter", args.filter.as_deref());
+    let found: Result<Vec<CatalogNode>, _> = ui.client(&args.client)?.fetch(request).await;
+    let mut found = found.map_err(|error| CommandError(format!("Error {operation}: {error}")))?;
     // List a node only once, even if it runs several instances of the service.
     let mut seen = std::collections::BTreeSet::new();
     found.retain(|node| seen.insert(node.name.clone()));
@@ -85,45 +85,49 @@ async fn nodes(args: &NodesArgs, ui: &mut Ui<'_>) -> Outcome {
         found.sort_by(|a, b| a.name.cmp(&b.name));
     }
     if args.detailed == Some(true) {
-        let head = ["Node", "ID", "Address", "DC", "TaggedAddresses", "Meta"].map(str::to_owned);
-        let row = |node: Node| {
-            let (addresses, meta) = (pairs(node.tagged_addresses), pairs(node.meta));
+        let header = ["Node", "ID", "Address", "DC", "TaggedAddresses", "Meta"].map(str::to_owned);
+        let row = |node: CatalogNode| {
+            let (addresses, meta) = (format_pairs(node.tagged_addresses), format_pairs(node.meta));
             [node.name, node.id, node.address, node.datacenter, addresses, meta]
         };
-        let rows: Vec<_> = std::iter::once(head).chain(found.into_iter().map(row)).collect();
-        table(ui, &rows)?;
+        let rows: Vec<_> = std::iter::once(header)
+            .chain(found.into_iter().map(row))
+            .collect();
+        print_table(ui, &rows)?;
     } else {
-        let head = ["Node", "ID", "Address", "DC"].map(str::to_owned);
-        let row = |node: Node| {
+        let header = ["Node", "ID", "Address", "DC"].map(str::to_owned);
+        let row = |node: CatalogNode| {
             let id = node.id.chars().take(SHORT_ID_CHARS).collect();
             [node.name, id, node.address, node.datacenter]
         };
-        let rows: Vec<_> = std::iter::once(head).chain(found.into_iter().map(row)).collect();
-        table(ui, &rows)?;
+        let rows: Vec<_> = std::iter::once(header)
+            .chain(found.into_iter().map(row))
+            .collect();
+        print_table(ui, &rows)?;
     }
     Ok(())
 }
 
-async fn services(args: &ServicesArgs, ui: &mut Ui<'_>) -> Outcome {
-    no_arguments(&args.rest)?;
+async fn services(args: &ServicesArgs, ui: &mut Ui<'_>) -> CommandResult {
+    reject_arguments(&args.rest)?;
     let mut client = ui.client(&args.client)?;
     let found: BTreeMap<String, Vec<String>> = if let Some(node) = &args.node {
         let path = format!("catalog/node/{node}");
-        let call = with_meta(Call::get(&path), &args.node_meta);
-        let found: Result<Option<NodeServices>, _> = client.fetch(call).await;
+        let request = with_meta(ApiRequest::get(&path), &args.node_meta);
+        let found: Result<Option<NodeServices>, _> = client.fetch(request).await;
         let found = found
-            .map_err(|error| Failure(format!("Error listing services for node: {error}")))?
+            .map_err(|error| CommandError(format!("Error listing services for node: {error}")))?
             .map_or_else(BTreeMap::new, |node| node.services);
-        let mut named: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let mut tags_by_service: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for instance in found.into_values() {
             let tags = instance.tags.unwrap_or_default();
-            named.entry(instance.service).or_default().extend(tags);
+            tags_by_service.entry(instance.service).or_default().extend(tags);
         }
-        named
+        tags_by_service
     } else {
-        let call = with_meta(Call::get("catalog/services"), &args.node_meta);
-        let found = client.fetch(call).await;
-        found.map_err(|error| Failure(format!("Error listing services: {error}")))?
+        let request = with_meta(ApiRequest::get("catalog/services"), &args.node_meta);
+        let found = client.fetch(request).await;
+        found.map_err(|error| CommandError(format!("Error listing services: {error}")))?
     };
     if found.is_empty() {
         ui.warn("No services match the given query - try expanding your search.")?;
@@ -142,14 +146,14 @@ async fn services(args: &ServicesArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-fn with_meta<'a>(mut call: Call<'a>, meta: &[(String, String)]) -> Call<'a> {
+fn with_meta<'a>(mut request: ApiRequest<'a>, meta: &[(String, String)]) -> ApiRequest<'a> {
     for (name, value) in meta {
-        call = call.with("node-meta", format!("{name}:{value}"));
+        request = request.with("node-meta", format!("{name}:{value}"));
     }
-    call
+    request
 }
 
-fn pairs(map: Option<BTreeMap<String, String>>) -> String {
+fn format_pairs(map: Option<BTreeMap<String, String>>) -> String {
     let all: Vec<_> = map
         .unwrap_or_default()
         .into_iter()
@@ -168,70 +172,72 @@ mod tests {
 
     #[test]
     fn datacenters_are_listed() {
-        let ran = run("lictor catalog datacenters", "", &[(200, r#"["dc1","dc2"]"#)]);
+        let result = run("lictor catalog datacenters", "", &[(200, r#"["dc1","dc2"]"#)]);
 
-        assert_eq!(ran.asked, ["GET /v1/catalog/datacenters"]);
-        assert_eq!(ran.out, "dc1\ndc2\n");
+        assert_eq!(result.requests, ["GET /v1/catalog/datacenters"]);
+        assert_eq!(result.out, "dc1\ndc2\n");
     }
 
     #[test]
-    fn nodes_are_a_table_by_name() {
-        let ran = run("lictor catalog nodes", "", &[(200, NODES)]);
-        assert_eq!(ran.asked, ["GET /v1/catalog/nodes"]);
+    fn nodes_are_printed_as_a_table_sorted_by_name() {
+        let result = run("lictor catalog nodes", "", &[(200, NODES)]);
+        assert_eq!(result.requests, ["GET /v1/catalog/nodes"]);
         let table = "Node  ID        Address    DC\n\
                      ext             10.0.0.1   dc1\n\
                      vm    bd2f4435  127.0.0.1  dc1\n";
-        assert_eq!(ran.out, table);
+        assert_eq!(result.out, table);
 
-        let ran = run("lictor catalog nodes -detailed", "", &[(200, NODES)]);
+        let result = run("lictor catalog nodes -detailed", "", &[(200, NODES)]);
         assert!(
-            ran.out
+            result
+                .out
                 .ends_with("bd2f4435-6ec4  127.0.0.1  dc1  lan=127.0.0.1    a=b, k=v\n"),
             "{}",
-            ran.out
+            result.out
         );
     }
 
     #[test]
-    fn conditions_go_to_the_server() {
+    fn filters_are_sent_as_query_parameters() {
         let line =
             "lictor catalog nodes -service=web -near=_agent -node-meta=a=b -node-meta c=d -filter=x==y";
-        let ran = run(line, "", &[(200, "[]")]);
+        let result = run(line, "", &[(200, "[]")]);
 
-        let asked = "GET /v1/catalog/service/web?node-meta=a%3Ab&node-meta=c%3Ad&near=_agent&filter=x%3D%3Dy";
-        assert_eq!(ran.asked, [asked]);
-        let nothing = "No nodes match the given query - try expanding your search.\n";
-        assert_eq!((ran.err.as_str(), ran.code), (nothing, 0));
+        let expected_request =
+            "GET /v1/catalog/service/web?node-meta=a%3Ab&node-meta=c%3Ad&near=_agent&filter=x%3D%3Dy";
+        assert_eq!(result.requests, [expected_request]);
+        let no_match = "No nodes match the given query - try expanding your search.\n";
+        assert_eq!((result.err.as_str(), result.code), (no_match, 0));
     }
 
     #[test]
     fn services_are_listed_with_their_tags() {
         let all = r#"{"web":["b","a"],"consul":[]}"#;
-        let ran = run("lictor catalog services", "", &[(200, all)]);
-        assert_eq!(ran.out, "consul\nweb\n");
+        let result = run("lictor catalog services", "", &[(200, all)]);
+        assert_eq!(result.out, "consul\nweb\n");
 
-        let ran = run("lictor catalog services -tags", "", &[(200, all)]);
-        assert_eq!(ran.out, "consul      \nweb         a,b\n");
+        let result = run("lictor catalog services -tags", "", &[(200, all)]);
+        assert_eq!(result.out, "consul      \nweb         a,b\n");
     }
 
     #[test]
-    fn services_of_a_node_are_named_once() {
+    fn service_instances_on_a_node_are_deduplicated() {
         let node = r#"{"Node":{},"Services":{"web1":{"Service":"web","Tags":["a"]},"web2":{"Service":"web","Tags":["a","b"]}}}"#;
-        let ran = run("lictor catalog services -node=vm -tags", "", &[(200, node)]);
-        assert_eq!(ran.asked, ["GET /v1/catalog/node/vm"]);
-        assert_eq!(ran.out, "web      a,b\n");
+        let result = run("lictor catalog services -node=vm -tags", "", &[(200, node)]);
+        assert_eq!(result.requests, ["GET /v1/catalog/node/vm"]);
+        assert_eq!(result.out, "web      a,b\n");
 
-        let ran = run("lictor catalog services -node=no", "", &[(200, "null")]);
-        let nothing = "No services match the given query - try expanding your search.\n";
-        assert_eq!((ran.err.as_str(), ran.code), (nothing, 0));
+        let result = run("lictor catalog services -node=no", "", &[(200, "null")]);
+        let no_match = "No services match the given query - try expanding your search.\n";
+        assert_eq!((result.err.as_str(), result.code), (no_match, 0));
     }
 
     #[test]
-    fn arguments_are_refused() {
-        for what in ["datacenters", "nodes", "services"] {
-            let ran = run(&format!("lictor catalog {what} x"), "", &[]);
+    fn positional_arguments_are_rejected() {
+        for subcommand in ["datacenters", "nodes", "services"] {
+            let result = run(&format!("lictor catalog {subcommand} x"), "", &[]);
             assert_eq!(
-                ran.failed.as_deref(),
+                result.failure.as_deref(),
                 Some("Too many arguments (expected 0, got 1)")
             );
         }

@@ -4,22 +4,27 @@ use std::io::Write as _;
 
 use clap::CommandFactory as _;
 
-use super::{Outcome, Ui};
+use super::{CommandResult, Ui};
 use crate::args::{Cli, CompletionArgs};
 
 /// Names under which the binary can be invoked.
-const NAMES: [&str; 2] = ["lictor", "consul"];
+const PROGRAM_NAMES: [&str; 2] = ["lictor", "consul"];
 
-pub(crate) fn run(args: &CompletionArgs, ui: &mut Ui<'_>) -> Outcome {
-    let started_as = std::env::args_os().next().map(std::path::PathBuf::from);
-    let started_as = started_as.as_deref().and_then(std::path::Path::file_name);
-    let name = NAMES
+pub(crate) fn run(args: &CompletionArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let invoked_as = std::env::args_os().next().map(std::path::PathBuf::from);
+    let invoked_as = invoked_as.as_deref().and_then(std::path::Path::file_name);
+    let name = PROGRAM_NAMES
         .into_iter()
-        .find(|name| started_as.is_some_and(|started| started == *name));
-    let mut command = crate::args::argv::with_go_switches(Cli::command());
+        .find(|name| invoked_as.is_some_and(|invoked| invoked == *name));
+    let mut command = crate::args::argv::with_go_flag_syntax(Cli::command());
     // Generate into a buffer, because `clap_complete` panics on write errors.
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut command, name.unwrap_or(NAMES[0]), &mut script);
+    clap_complete::generate(
+        args.shell,
+        &mut command,
+        name.unwrap_or(PROGRAM_NAMES[0]),
+        &mut script,
+    );
     ui.out.write_all(&script)?;
     Ok(())
 }
@@ -29,11 +34,11 @@ mod tests {
     use crate::testing::run;
 
     #[test]
-    fn there_is_a_script_for_each_shell() {
+    fn generates_a_script_for_each_shell() {
         for shell in ["bash", "zsh", "fish"] {
-            let ran = run(&format!("lictor completion {shell}"), "", &[]);
+            let result = run(&format!("lictor completion {shell}"), "", &[]);
             assert!(
-                ran.out.contains("force-leave") && ran.out.contains("lictor"),
+                result.out.contains("force-leave") && result.out.contains("lictor"),
                 "{shell}"
             );
         }

@@ -2,20 +2,20 @@
 //! expiring credentials and availability risks. Findings are printed in order of severity.
 
 mod cluster;
-mod files;
+mod config_files;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
-use super::{Exit, Ui, json};
-use crate::args::Output;
+use super::{ExitCodeResult, Ui, print_json};
+use crate::args::OutputFormat;
 use crate::args::init::DoctorArgs;
 
 /// Exit code when there is at least one critical finding or warning.
-const FOUND: u8 = 1;
+const EXIT_PROBLEMS_FOUND: u8 = 1;
 /// Certificates and tokens that expire within this many days are reported.
-const SOON_DAYS: i64 = 30;
+const EXPIRY_WARNING_DAYS: i64 = 30;
 
 /// Severity of a finding. The most severe variant sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -49,46 +49,46 @@ impl Findings {
 
     /// Adds a finding if a DER-encoded certificate is unparsable, has expired or expires soon. `now` is Unix
     /// time in seconds.
-    fn certificate(&mut self, name: &str, certificate: &[u8], now: i64) {
-        let renew = "Renew it with `lictor tls cert create` and reload the agent";
-        let Some(end) = lictor_peer::certs::expires_at(certificate) else {
-            self.add(Severity::Critical, format!("{name} cannot be parsed. {renew}."));
+    fn check_certificate(&mut self, name: &str, certificate: &[u8], now: i64) {
+        let remedy = "Renew it with `lictor tls cert create` and reload the agent";
+        let Some(expires_at) = lictor_peer::certs::expires_at(certificate) else {
+            self.add(Severity::Critical, format!("{name} cannot be parsed. {remedy}."));
             return;
         };
-        let days = (end - now) / (24 * 60 * 60);
-        if end <= now {
-            self.add(Severity::Critical, format!("{name} has expired. {renew}."));
-        } else if days < SOON_DAYS {
+        let days = (expires_at - now) / (24 * 60 * 60);
+        if expires_at <= now {
+            self.add(Severity::Critical, format!("{name} has expired. {remedy}."));
+        } else if days < EXPIRY_WARNING_DAYS {
             self.add(
                 Severity::Warning,
-                format!("{name} expires in {days} days. {renew}."),
+                format!("{name} expires in {days} days. {remedy}."),
             );
         }
     }
 }
 
-pub(crate) async fn run(args: DoctorArgs, ui: &mut Ui<'_>) -> Exit {
+pub(crate) async fn run(args: DoctorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-    let Findings(mut found) = if args.places.is_empty() {
-        cluster::look(ui.client(&args.client)?, now).await?
+    let Findings(mut findings) = if args.paths.is_empty() {
+        cluster::run_checks(ui.client(&args.client)?, now).await?
     } else {
-        files::look(args.places, ui.definitions, now)
+        config_files::run_checks(args.paths, ui.definitions, now)
     };
-    found.sort_by_key(|finding| finding.severity);
-    if args.format == Output::Json {
-        json(ui, &found)?;
+    findings.sort_by_key(|finding| finding.severity);
+    if args.format == OutputFormat::Json {
+        print_json(ui, &findings)?;
     } else {
-        for Finding { severity, text } in &found {
-            let word = format!("{severity:?}").to_uppercase();
-            ui.line(format_args!("{word:8}  {text}"))?;
+        for Finding { severity, text } in &findings {
+            let label = format!("{severity:?}").to_uppercase();
+            ui.line(format_args!("{label:8}  {text}"))?;
         }
-        if found.is_empty() {
+        if findings.is_empty() {
             ui.line("No problems found.")?;
         }
     }
-    let is_well = found.iter().all(|finding| finding.severity == Severity::Note);
-    Ok(if is_well { 0 } else { FOUND })
+    let is_healthy = findings.iter().all(|finding| finding.severity == Severity::Note);
+    Ok(if is_healthy { 0 } else { EXIT_PROBLEMS_FOUND })
 }
 
 #[cfg(test)]

@@ -12,111 +12,117 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use lictor_peer::certs::{self, Authority, CertificateError, Pair, Request, Use};
+use lictor_peer::certs::{self, CaParams, CertKeyPair, CertRequest, CertUsage, CertificateError};
 use uuid::Uuid;
 
-use super::tls::create;
-use super::{Failure, Outcome, Ui, keygen};
+use super::tls::create_new_file;
+use super::{CommandError, CommandResult, Ui, keygen};
 use crate::args::init::InitArgs;
 use crate::client::os_error;
-use crate::config::Sources;
+use crate::config::ConfigSources;
 
 const CONFIG_DIR: &str = "/etc/lictor";
 const DATA_DIR: &str = "/var/lib/lictor";
 /// Consul's conventional HTTPS port.
 const HTTPS_PORT: u16 = 8501;
 /// Validity period of the generated CA certificate.
-const AUTHORITY_DAYS: u32 = 3650;
+const CA_VALIDITY_DAYS: u32 = 3650;
 
 /// A systemd drop-in that grants the `lictor` group access to the configuration. Files copied to the host are
 /// owned by root, but the server runs as its own user.
-const DROP_IN: &str = "\
-# Lets the service read what root has put into /etc/lictor, and nobody else. Copy this folder to /etc/systemd/system.
+const SYSTEMD_DROP_IN: &str = "\
+# Makes /etc/lictor readable only by root and the lictor group. Copy this directory to /etc/systemd/system.
 [Service]
 ExecStartPre=+/bin/sh -c 'chown -R root:lictor /etc/lictor && chmod -R u=rwX,g=rX,o= /etc/lictor'
 ExecReload=
 ExecReload=+/bin/sh -c 'chown -R root:lictor /etc/lictor && chmod -R u=rwX,g=rX,o= /etc/lictor'
 ExecReload=/bin/kill -HUP $MAINPID
-# What the server leaves behind when it crashes would hold keys and values.
+# Disable core dumps, because they would contain keys and values.
 LimitCORE=0
 ";
 
 /// Settings and secrets shared by all servers of the new cluster.
-struct Cluster<'a> {
+struct ClusterPlan<'a> {
     args: &'a InitArgs,
-    authority: Pair,
+    ca: CertKeyPair,
     key: String,
     token: String,
 }
 
 /// A file to generate: its path relative to the output directory, its contents, and its Unix mode.
-type Planned = (PathBuf, String, u32);
+type PlannedFile = (PathBuf, String, u32);
 
-pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> Outcome {
-    let unmade = |error: CertificateError| Failure(format!("Error generating certificates: {error}"));
+pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let cert_error =
+        |error: CertificateError| CommandError(format!("Error generating certificates: {error}"));
     let out = std::path::absolute(&args.out)?;
-    let authority = Authority {
+    let ca = CaParams {
         common_name: "Lictor Agent CA",
-        days: AUTHORITY_DAYS,
+        days: CA_VALIDITY_DAYS,
         permitted_domains: &[],
     };
-    let cluster = Cluster {
+    let cluster = ClusterPlan {
         args,
-        authority: certs::create_authority(&authority).map_err(unmade)?,
+        ca: certs::create_ca(&ca).map_err(cert_error)?,
         key: keygen::new_key()?,
         token: Uuid::new_v4().to_string(),
     };
-    let mut files: Vec<Planned> = vec![
-        ("ca.pem".into(), cluster.authority.certificate.clone(), 0o644),
+    let mut files: Vec<PlannedFile> = vec![
+        ("ca.pem".into(), cluster.ca.certificate.clone(), 0o644),
         // These are the file names that `tls cert create` uses by default.
         (
             "authority/lictor-agent-ca.pem".into(),
-            cluster.authority.certificate.clone(),
+            cluster.ca.certificate.clone(),
             0o644,
         ),
         (
             "authority/lictor-agent-ca-key.pem".into(),
-            cluster.authority.key.clone(),
+            cluster.ca.key.clone(),
             0o600,
         ),
     ];
     for (number, address) in (1..).zip(&args.bind) {
-        let server = cluster.server(number, *address, &out).map_err(unmade)?;
-        let sources = Sources {
+        let server = cluster.server_files(number, *address, &out).map_err(cert_error)?;
+        let sources = ConfigSources {
             fragments: vec![server[0].1.clone()],
-            ..Sources::default()
+            ..ConfigSources::default()
         };
         // Validate the generated configuration, because the datacenter name may be invalid.
-        sources.load().map_err(|error| Failure(error.to_string()))?;
+        sources.load().map_err(|error| CommandError(error.to_string()))?;
         files.extend(server);
     }
-    write(&out, &files)?;
-    tell(&cluster, ui)?;
+    write_files(&out, &files)?;
+    print_next_steps(&cluster, ui)?;
     Ok(())
 }
 
 /// Creates the output directory, which must not exist yet, and writes all files into it.
-fn write(out: &Path, files: &[Planned]) -> Outcome {
+fn write_files(out: &Path, files: &[PlannedFile]) -> CommandResult {
     let failed = |path: &Path, error| {
         let reason = os_error(&error);
-        Failure(format!("Error writing {}: {reason}", path.display()))
+        CommandError(format!("Error writing {}: {reason}", path.display()))
     };
-    let mut folders = DirBuilder::new();
-    folders.mode(0o700);
-    folders.create(out).map_err(|error| failed(out, error))?;
-    folders.recursive(true);
+    let mut dir_builder = DirBuilder::new();
+    dir_builder.mode(0o700);
+    dir_builder.create(out).map_err(|error| failed(out, error))?;
+    dir_builder.recursive(true);
     for (name, text, mode) in files {
         let path = out.join(name);
-        let folder = path.parent().unwrap_or(out);
-        folders.create(folder).map_err(|error| failed(folder, error))?;
-        create(&path, text, *mode).map_err(|error| failed(&path, error))?;
+        let dir = path.parent().unwrap_or(out);
+        dir_builder.create(dir).map_err(|error| failed(dir, error))?;
+        create_new_file(&path, text, *mode).map_err(|error| failed(&path, error))?;
     }
     Ok(())
 }
 
-impl Cluster<'_> {
+impl ClusterPlan<'_> {
     /// Generates the files of one server. The configuration file is the first element.
-    fn server(&self, number: usize, address: IpAddr, out: &Path) -> Result<Vec<Planned>, CertificateError> {
+    fn server_files(
+        &self,
+        number: usize,
+        address: IpAddr,
+        out: &Path,
+    ) -> Result<Vec<PlannedFile>, CertificateError> {
         let name = format!("server-{number}");
         let dc = &self.args.dc;
         let mut names = vec![
@@ -127,27 +133,27 @@ impl Cluster<'_> {
         names.extend_from_slice(&self.args.dnsname);
         let mut addresses = vec![IpAddr::V4(Ipv4Addr::LOCALHOST), address];
         addresses.dedup();
-        let request = Request {
-            purpose: Use::Server,
+        let request = CertRequest {
+            usage: CertUsage::Server,
             names: &names,
             addresses: &addresses,
             days: self.args.days,
         };
-        let own = certs::issue(&self.authority, &request)?;
-        let folder = Path::new(&name);
+        let cert = certs::issue(&self.ca, &request)?;
+        let dir = Path::new(&name);
         let mut files = vec![
             (
-                folder.join("lictor.hcl"),
+                dir.join("lictor.hcl"),
                 self.configuration(&name, address, out),
                 0o600,
             ),
-            (folder.join("ca.pem"), self.authority.certificate.clone(), 0o644),
-            (folder.join("server.pem"), own.certificate, 0o644),
-            (folder.join("server-key.pem"), own.key, 0o600),
+            (dir.join("ca.pem"), self.ca.certificate.clone(), 0o644),
+            (dir.join("server.pem"), cert.certificate, 0o644),
+            (dir.join("server-key.pem"), cert.key, 0o600),
         ];
         if !self.is_in_place() {
-            let file = folder.join("lictor.service.d/init.conf");
-            files.push((file, DROP_IN.to_owned(), 0o644));
+            let file = dir.join("lictor.service.d/init.conf");
+            files.push((file, SYSTEMD_DROP_IN.to_owned(), 0o644));
         }
         Ok(files)
     }
@@ -158,8 +164,8 @@ impl Cluster<'_> {
 
     fn configuration(&self, name: &str, address: IpAddr, out: &Path) -> String {
         let (config, data) = if self.is_in_place() {
-            let folder = out.join(name);
-            (folder.clone(), folder.join("data"))
+            let dir = out.join(name);
+            (dir.clone(), dir.join("data"))
         } else {
             (PathBuf::from(CONFIG_DIR), PathBuf::from(DATA_DIR))
         };
@@ -171,7 +177,7 @@ impl Cluster<'_> {
             .map(|address| quoted(&address.to_string()))
             .collect();
         format!(
-            r#"# Made by `lictor init`. On all servers the same but for node_name and bind_addr.
+            r#"# Generated by `lictor init`. Each server has its own node name and addresses.
 datacenter       = {dc}
 node_name        = {name}
 data_dir         = {data}
@@ -180,7 +186,7 @@ bootstrap_expect = {count}
 bind_addr        = {address}
 retry_join       = [{servers}]
 
-# Clients come by HTTPS, and bring a token.
+# Clients must use HTTPS and present an ACL token.
 client_addr = {address}
 ports {{
   http  = -1
@@ -194,7 +200,7 @@ acl {{
   }}
 }}
 
-# Servers know each other by certificates. `lictor reload` takes renewed files.
+# Servers authenticate each other with mutual TLS. Run `lictor reload` after renewing the certificates.
 tls {{
   defaults {{
     ca_file   = {ca}
@@ -207,7 +213,7 @@ tls {{
     verify_server_hostname = true
   }}
 }}
-# What they would go by without: the port for other servers is never open.
+# Shared key that protects the server RPC port even if the TLS settings above are removed.
 encrypt = {cluster_key}
 "#,
             dc = quoted(&self.args.dc),
@@ -231,7 +237,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// Prints instructions for starting the cluster and connecting to it.
-fn tell(cluster: &Cluster<'_>, ui: &mut Ui<'_>) -> std::io::Result<()> {
+fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Result<()> {
     let args = cluster.args;
     let out = args.out.display();
     ui.line(format_args!(
@@ -283,17 +289,17 @@ mod tests {
     use crate::testing::run;
 
     #[test]
-    fn each_server_gets_all_that_it_needs_and_nobody_else_can_read_it() {
-        let folder = tempfile::tempdir().expect("failed to create temporary directory");
-        let out = folder.path().join("cluster");
+    fn generates_valid_private_files_for_each_server() {
+        let dir = tempfile::tempdir().expect("failed to create temporary directory");
+        let out = dir.path().join("cluster");
         let line = format!(
             "lictor init -dc=east -bind=10.0.0.1,10.0.0.2,::1 -dnsname=kv.example -out={}",
             out.display()
         );
 
-        let ran = run(&line, "", &[]);
+        let result = run(&line, "", &[]);
 
-        assert_eq!(ran.failed, None);
+        assert_eq!(result.failure, None);
         for number in 1..=3 {
             let server = out.join(format!("server-{number}"));
             let valid = run(&format!("lictor validate {}", server.display()), "", &[]);
@@ -316,7 +322,7 @@ mod tests {
                 .next()
                 .expect("the token should be a quoted string");
             assert_eq!(
-                ran.out.matches(token).count(),
+                result.out.matches(token).count(),
                 1,
                 "the token should be printed exactly once"
             );
@@ -326,31 +332,31 @@ mod tests {
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o700);
-        assert!(ran.out.contains("scp -r "), "{}", ran.out);
+        assert!(result.out.contains("scp -r "), "{}", result.out);
 
-        let again = run(&line, "", &[]).failed.expect("a second run should fail");
-        assert!(again.ends_with("cluster: file exists"), "{again}");
+        let error = run(&line, "", &[]).failure.expect("a second run should fail");
+        assert!(error.ends_with("cluster: file exists"), "{error}");
     }
 
     #[test]
-    fn a_name_that_is_none_is_refused_before_anything_is_written() {
-        let folder = tempfile::tempdir().expect("failed to create temporary directory");
-        let out = folder.path().join("cluster");
+    fn invalid_datacenter_is_rejected_before_writing() {
+        let dir = tempfile::tempdir().expect("failed to create temporary directory");
+        let out = dir.path().join("cluster");
 
-        let ran = run(&format!("lictor init -dc=a\"b -out={}", out.display()), "", &[]);
+        let result = run(&format!("lictor init -dc=a\"b -out={}", out.display()), "", &[]);
 
-        assert!(ran.failed.is_some());
+        assert!(result.failure.is_some());
         assert!(!out.exists());
     }
 
     #[test]
-    fn what_is_run_in_place_is_found_to_be_closed() {
-        let folder = tempfile::tempdir().expect("failed to create temporary directory");
-        let out = folder.path().join("cluster");
+    fn in_place_configuration_passes_doctor() {
+        let dir = tempfile::tempdir().expect("failed to create temporary directory");
+        let out = dir.path().join("cluster");
         run(&format!("lictor init -in-place -out={}", out.display()), "", &[]);
 
-        let ran = run(&format!("lictor doctor {}/server-1", out.display()), "", &[]);
+        let result = run(&format!("lictor doctor {}/server-1", out.display()), "", &[]);
 
-        assert_eq!((ran.out.as_str(), ran.code), ("No problems found.\n", 0));
+        assert_eq!((result.out.as_str(), result.code), ("No problems found.\n", 0));
     }
 }

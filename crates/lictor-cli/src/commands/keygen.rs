@@ -3,24 +3,24 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Failure, Outcome, Ui};
+use super::{CommandError, CommandResult, Ui};
 
 /// Length of an encryption key, in bytes.
 const KEY_BYTES: usize = 32;
 
-pub(crate) fn run(ui: &mut Ui<'_>) -> Outcome {
+pub(crate) fn run(ui: &mut Ui<'_>) -> CommandResult {
     ui.line(new_key()?)?;
     Ok(())
 }
 
 /// Generates a random encryption key and returns it Base64-encoded.
-pub(super) fn new_key() -> Result<String, Failure> {
+pub(super) fn new_key() -> Result<String, CommandError> {
     let mut key = [0; KEY_BYTES];
     rustls::crypto::ring::default_provider()
         .secure_random
         .fill(&mut key)
         .map_err(|_| {
-            Failure("Error reading random data: the system random number generator failed".to_owned())
+            CommandError("Error reading random data: the system random number generator failed".to_owned())
         })?;
     Ok(STANDARD.encode(key))
 }
@@ -31,7 +31,7 @@ mod tests {
     use crate::testing::run;
 
     #[test]
-    fn each_key_is_new_and_has_32_bytes() {
+    fn keys_are_unique_and_32_bytes_long() {
         let (one, two) = (
             run("lictor keygen", "", &[]).out,
             run("lictor keygen", "", &[]).out,

@@ -13,17 +13,17 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use super::{Failure, Outcome, Ui};
+use super::{CommandError, CommandResult, Ui};
 use crate::args::login::{LoginArgs, LogoutArgs};
-use crate::client::{Call, Client, os_error};
+use crate::client::{ApiRequest, Client, os_error};
 
 /// Maximum size of the request line and headers of an OIDC callback, in bytes.
 const HEAD_MAX_BYTES: u64 = 64 * 1024;
 /// Timeout for reading a callback request. Browsers open speculative connections that never send a request.
-const BROWSER_PATIENCE: Duration = Duration::from_secs(2);
+const CALLBACK_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) async fn login(args: &LoginArgs, ui: &mut Ui<'_>) -> Outcome {
-    let missing = |flag: &str| Failure(format!("Missing required '{flag}' flag"));
+pub(crate) async fn login(args: &LoginArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let missing = |flag: &str| CommandError(format!("Missing required '{flag}' flag"));
     if args.method.is_empty() {
         return Err(missing("-method"));
     }
@@ -34,7 +34,7 @@ pub(crate) async fn login(args: &LoginArgs, ui: &mut Ui<'_>) -> Outcome {
     let mut meta = BTreeMap::new();
     for pair in &args.meta {
         let (key, value) = pair.split_once('=').ok_or_else(|| {
-            Failure(format!(
+            CommandError(format!(
                 "invalid value {pair:?} for flag -meta: Missing \"=\" value in argument: {pair}"
             ))
         })?;
@@ -42,22 +42,22 @@ pub(crate) async fn login(args: &LoginArgs, ui: &mut Ui<'_>) -> Outcome {
     }
     let mut client = ui.client(&args.client)?;
     let token = match &args.bearer_token_file {
-        None if args.kind == "oidc" => by_browser(args, &meta, &mut client, ui).await?,
+        None if args.kind == "oidc" => login_with_oidc(args, &meta, &mut client, ui).await?,
         None => return Err(missing("-bearer-token-file")),
         Some(file) => {
-            let shown = file.display();
+            let path = file.display();
             let bearer = std::fs::read_to_string(file)
-                .map_err(|error| Failure(format!("open {shown}: {}", os_error(&error))))?;
+                .map_err(|error| CommandError(format!("open {path}: {}", os_error(&error))))?;
             if bearer.trim().is_empty() {
-                return Err(Failure(format!("No bearer token found in {shown}")));
+                return Err(CommandError(format!("No bearer token found in {path}")));
             }
             let body = json!({ "AuthMethod": args.method, "BearerToken": bearer.trim(), "Meta": meta });
-            ask("acl/login", &body, &mut client).await?
+            post_login("acl/login", &body, &mut client).await?
         }
     };
     let secret = token["SecretID"].as_str().unwrap_or_default();
-    save(sink, secret).map_err(|error| {
-        Failure(format!(
+    write_token_file(sink, secret).map_err(|error| {
+        CommandError(format!(
             "Error writing token to file sink {}: {}",
             sink.display(),
             os_error(&error)
@@ -65,38 +65,43 @@ pub(crate) async fn login(args: &LoginArgs, ui: &mut Ui<'_>) -> Outcome {
     })
 }
 
-pub(crate) async fn logout(args: &LogoutArgs, ui: &mut Ui<'_>) -> Outcome {
-    let answer = ui.client(&args.client)?.send(Call::post("acl/logout")).await;
-    answer.map_err(|error| Failure(format!("Error destroying token: {error}")))?;
+pub(crate) async fn logout(args: &LogoutArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let response = ui
+        .client(&args.client)?
+        .send(ApiRequest::post("acl/logout"))
+        .await;
+    response.map_err(|error| CommandError(format!("Error destroying token: {error}")))?;
     Ok(())
 }
 
-async fn ask(path: &str, body: &Value, client: &mut Client) -> Result<Value, Failure> {
-    let answer = client.send(Call::post(path).with_body(body.to_string())).await;
-    let answer = answer.and_then(|answer| answer.json());
-    answer.map_err(|error| Failure(format!("Error logging in: {error}")))
+async fn post_login(path: &str, body: &Value, client: &mut Client) -> Result<Value, CommandError> {
+    let response = client
+        .send(ApiRequest::post(path).with_body(body.to_string()))
+        .await;
+    let response = response.and_then(|response| response.json());
+    response.map_err(|error| CommandError(format!("Error logging in: {error}")))
 }
 
 /// Writes the token to `file` atomically, readable only by the owner.
-fn save(file: &Path, secret: &str) -> std::io::Result<()> {
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let mut new = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
-    new.write_all(secret.as_bytes())?;
-    new.persist(file)?;
+fn write_token_file(file: &Path, secret: &str) -> std::io::Result<()> {
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let mut temp_file = tempfile::NamedTempFile::new_in(dir.unwrap_or(Path::new(".")))?;
+    temp_file.write_all(secret.as_bytes())?;
+    temp_file.persist(file)?;
     Ok(())
 }
 
 /// Runs the OIDC authorization code flow: prints the provider's login URL and waits for the browser's
 /// redirect to a local listener.
-async fn by_browser(
+async fn login_with_oidc(
     args: &LoginArgs,
     meta: &BTreeMap<&str, &str>,
     client: &mut Client,
     ui: &mut Ui<'_>,
-) -> Result<Value, Failure> {
+) -> Result<Value, CommandError> {
     let address = &args.oidc_callback_listen_addr;
     let failed = |error: std::io::Error| {
-        Failure(format!(
+        CommandError(format!(
             "Failed to listen on {address} for the OIDC callback: {}",
             os_error(&error)
         ))
@@ -107,50 +112,52 @@ async fn by_browser(
         .rsplit_once(':')
         .map_or(address.as_str(), |(host, _)| host);
     let nonce = uuid::Uuid::new_v4().to_string();
-    let begin = json!({
+    let auth_url_request = json!({
         "AuthMethod": args.method,
         "RedirectURI": format!("http://{host}:{port}/oidc/callback"),
         "ClientNonce": nonce,
         "Meta": meta,
     });
-    let page = ask("acl/oidc/auth-url", &begin, client).await?;
-    let page = page["AuthURL"].as_str().unwrap_or_default();
-    ui.tell(format_args!(
-        "Open this URL in your browser to log in:\n\n    {page}\n"
+    let auth_url = post_login("acl/oidc/auth-url", &auth_url_request, client).await?;
+    let auth_url = auth_url["AuthURL"].as_str().unwrap_or_default();
+    ui.flush_line(format_args!(
+        "Open this URL in your browser to log in:\n\n    {auth_url}\n"
     ))?;
 
-    let (mut browser, back) = loop {
+    let (mut browser, params) = loop {
         let (mut browser, _) = listener.accept().await.map_err(failed)?;
-        let read = timeout(BROWSER_PATIENCE, read(&mut browser)).await;
-        match read.ok().flatten() {
-            Some(back) => break (browser, back),
+        let callback = timeout(CALLBACK_READ_TIMEOUT, read_callback(&mut browser)).await;
+        match callback.ok().flatten() {
+            Some(params) => break (browser, params),
             // Browsers also request favicons and open speculative connections.
-            None => answer(&mut browser, "404 Not Found", "Not found.").await,
+            None => send_response(&mut browser, "404 Not Found", "Not found.").await,
         }
     };
-    let field = |name: &str| back.get(name).map_or("", String::as_str);
+    let field = |name: &str| params.get(name).map_or("", String::as_str);
     let token = if field("error").is_empty() {
-        let end = json!({
+        let callback_request = json!({
             "AuthMethod": args.method, "State": field("state"), "Code": field("code"), "ClientNonce": nonce,
         });
-        ask("acl/oidc/callback", &end, client).await
+        post_login("acl/oidc/callback", &callback_request, client).await
     } else {
-        let (error, more) = (field("error"), field("error_description"));
-        Err(Failure(
-            format!("Error logging in: {error} {more}").trim_end().to_owned(),
+        let (error, description) = (field("error"), field("error_description"));
+        Err(CommandError(
+            format!("Error logging in: {error} {description}")
+                .trim_end()
+                .to_owned(),
         ))
     };
-    let said = match &token {
+    let message = match &token {
         Ok(_) => "Login successful. You can close this page.",
         Err(_) => "Login failed. See the terminal for details.",
     };
-    answer(&mut browser, "200 OK", said).await;
+    send_response(&mut browser, "200 OK", message).await;
     token
 }
 
 /// Reads one HTTP request and returns its query parameters. Returns `None` unless it is a request for the
 /// OIDC callback.
-async fn read(browser: &mut TcpStream) -> Option<BTreeMap<String, String>> {
+async fn read_callback(browser: &mut TcpStream) -> Option<BTreeMap<String, String>> {
     let mut lines = BufReader::new(browser.take(HEAD_MAX_BYTES)).lines();
     let first = lines.next_line().await.ok()??;
     while lines.next_line().await.ok()?.is_some_and(|line| !line.is_empty()) {}
@@ -174,7 +181,7 @@ async fn read(browser: &mut TcpStream) -> Option<BTreeMap<String, String>> {
     )
 }
 
-async fn answer(browser: &mut TcpStream, status: &str, text: &str) {
+async fn send_response(browser: &mut TcpStream, status: &str, text: &str) {
     let length = text.len();
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close"

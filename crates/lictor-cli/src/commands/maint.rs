@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::{Failure, Outcome, Ui, query_failed};
+use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::node::MaintArgs;
-use crate::client::{Call, Client};
+use crate::client::{ApiRequest, Client};
 
 /// ID of the check that marks a node as being in maintenance mode.
 const NODE_CHECK: &str = "_node_maintenance";
 /// ID prefix of the checks that mark a service as being in maintenance mode.
-const SERVICE_CHECK: &str = "_service_maintenance:";
+const SERVICE_CHECK_PREFIX: &str = "_service_maintenance:";
 
 #[derive(Debug, Deserialize)]
 struct Check {
@@ -25,21 +25,21 @@ struct Check {
     service: String,
 }
 
-pub(crate) async fn run(args: &MaintArgs, ui: &mut Ui<'_>) -> Outcome {
+pub(crate) async fn run(args: &MaintArgs, ui: &mut Ui<'_>) -> CommandResult {
     let (enable, disable) = (args.enable == Some(true), args.disable == Some(true));
-    let refuse = |text: &str| Err(Failure(text.to_owned()));
+    let usage_error = |text: &str| Err(CommandError(text.to_owned()));
     if enable && disable {
-        return refuse("Only one of -enable or -disable may be provided");
+        return usage_error("Only one of -enable or -disable may be provided");
     }
     if !enable && !args.reason.is_empty() {
-        return refuse("Reason may only be provided with -enable");
+        return usage_error("Reason may only be provided with -enable");
     }
     if !enable && !disable && !args.service.is_empty() {
-        return refuse("Service requires either -enable or -disable");
+        return usage_error("Service requires either -enable or -disable");
     }
     let mut client = ui.client(&args.client)?;
     if !enable && !disable {
-        return show(&mut client, ui).await;
+        return print_status(&mut client, ui).await;
     }
     let service = (!args.service.is_empty()).then_some(args.service.as_str());
     let path = match service {
@@ -47,32 +47,32 @@ pub(crate) async fn run(args: &MaintArgs, ui: &mut Ui<'_>) -> Outcome {
         None => "agent/maintenance".to_owned(),
     };
     let reason = (!args.reason.is_empty()).then_some(args.reason.as_str());
-    let call = Call::put(&path, "")
+    let request = ApiRequest::put(&path, "")
         .with("enable", enable.to_string())
-        .with_some("reason", reason);
-    let what = if service.is_some() { "service" } else { "node" };
-    let doing = if enable { "enabling" } else { "disabling" };
-    let done = client.send(call).await;
-    done.map_err(|error| Failure(format!("Error {doing} {what} maintenance: {error}")))?;
-    let now = if enable { "enabled" } else { "disabled" };
+        .with_optional("reason", reason);
+    let target = if service.is_some() { "service" } else { "node" };
+    let operation = if enable { "enabling" } else { "disabling" };
+    let result = client.send(request).await;
+    result.map_err(|error| CommandError(format!("Error {operation} {target} maintenance: {error}")))?;
+    let new_state = if enable { "enabled" } else { "disabled" };
     match service {
-        Some(id) => ui.line(format_args!("Service maintenance is now {now} for {id:?}"))?,
-        None => ui.line(format_args!("Node maintenance is now {now}"))?,
+        Some(id) => ui.line(format_args!("Service maintenance is now {new_state} for {id:?}"))?,
+        None => ui.line(format_args!("Node maintenance is now {new_state}"))?,
     }
     Ok(())
 }
 
 /// Prints the node and services that are in maintenance mode, if any.
-async fn show(client: &mut Client, ui: &mut Ui<'_>) -> Outcome {
+async fn print_status(client: &mut Client, ui: &mut Ui<'_>) -> CommandResult {
     let checks: BTreeMap<String, Check> = client
-        .fetch(Call::get("agent/checks"))
+        .fetch(ApiRequest::get("agent/checks"))
         .await
         .map_err(query_failed)?;
     for check in checks.values() {
         if check.id == NODE_CHECK {
             ui.line("Node:")?;
             ui.line(format_args!("  Name:   {}", check.node))?;
-        } else if check.id.starts_with(SERVICE_CHECK) {
+        } else if check.id.starts_with(SERVICE_CHECK_PREFIX) {
             ui.line("Service:")?;
             ui.line(format_args!("  ID:     {}", check.service))?;
         } else {
@@ -88,8 +88,8 @@ mod tests {
     use crate::testing::run;
 
     #[test]
-    fn maintenance_of_the_node_and_of_a_service() {
-        for (line, asked, said) in [
+    fn toggles_node_and_service_maintenance() {
+        for (line, expected_request, expected_output) in [
             (
                 "lictor maint -enable -reason=why",
                 "PUT /v1/agent/maintenance?enable=true&reason=why",
@@ -106,26 +106,29 @@ mod tests {
                 "Service maintenance is now enabled for \"web\"\n",
             ),
         ] {
-            let ran = run(line, "", &[(200, "")]);
-            assert_eq!((ran.asked, ran.out.as_str()), (vec![asked.to_owned()], said));
+            let result = run(line, "", &[(200, "")]);
+            assert_eq!(
+                (result.requests, result.out.as_str()),
+                (vec![expected_request.to_owned()], expected_output)
+            );
         }
     }
 
     #[test]
-    fn what_is_under_maintenance_is_shown() {
+    fn lists_nodes_and_services_in_maintenance() {
         let checks = r#"{"_node_maintenance":{"Node":"n","CheckID":"_node_maintenance","Notes":"why","ServiceID":""},
             "_service_maintenance:web":{"Node":"n","CheckID":"_service_maintenance:web","Notes":"z","ServiceID":"web"},
             "other":{"Node":"n","CheckID":"other","Notes":"","ServiceID":""}}"#;
-        let ran = run("lictor maint", "", &[(200, checks)]);
+        let result = run("lictor maint", "", &[(200, checks)]);
 
         assert_eq!(
-            ran.out,
+            result.out,
             "Node:\n  Name:   n\n  Reason: why\n\nService:\n  ID:     web\n  Reason: z\n\n"
         );
     }
 
     #[test]
-    fn flags_that_contradict_each_other_are_refused() {
+    fn conflicting_flags_are_rejected() {
         for (line, expected) in [
             (
                 "lictor maint -enable -disable",
@@ -140,7 +143,7 @@ mod tests {
                 "Service requires either -enable or -disable",
             ),
         ] {
-            assert_eq!(run(line, "", &[]).failed.as_deref(), Some(expected));
+            assert_eq!(run(line, "", &[]).failure.as_deref(), Some(expected));
         }
     }
 }

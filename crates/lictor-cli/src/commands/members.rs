@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use regex::Regex;
 use serde::Deserialize;
 
-use super::{Exit, Failure, Ui, table};
+use super::{CommandError, ExitCodeResult, Ui, print_table};
 use crate::args::cluster::MembersArgs;
-use crate::client::Call;
+use crate::client::ApiRequest;
 
 /// Exit code when no member matches the filters.
-const NONE: u8 = 2;
+const EXIT_NO_MEMBERS: u8 = 2;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -51,7 +51,7 @@ impl Member {
     }
 
     /// Fills in the default `segment` and `ap` (admin partition) tags for display.
-    fn complete(mut self) -> Self {
+    fn with_default_tags(mut self) -> Self {
         let segment = match self.tag("role") {
             Some("consul") => Some("<all>"),
             Some("node") if self.tag("segment").is_none() => Some("<default>"),
@@ -66,7 +66,7 @@ impl Member {
         self
     }
 
-    fn plain(&self) -> [String; 9] {
+    fn summary_row(&self) -> [String; 9] {
         let kind = match self.tag("role") {
             Some("node") => "client",
             Some("consul") => "server",
@@ -90,7 +90,7 @@ impl Member {
         .map(str::to_owned)
     }
 
-    fn detailed(&self) -> [String; 4] {
+    fn detailed_row(&self) -> [String; 4] {
         let tags: Vec<_> = self
             .tags
             .iter()
@@ -105,32 +105,32 @@ impl Member {
     }
 }
 
-pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> Exit {
-    let wanted = Regex::new(&args.status)
-        .map_err(|error| Failure(format!("Failed to compile status regexp: {error}")))?;
-    let call = Call::get("agent/members")
+pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
+    let status_filter = Regex::new(&args.status)
+        .map_err(|error| CommandError(format!("Failed to compile status regexp: {error}")))?;
+    let request = ApiRequest::get("agent/members")
         .with("segment", args.segment.as_deref().unwrap_or("_all"))
         .with_flag("wan", args.wan)
-        .with_some("filter", args.filter.as_deref());
-    let found: Result<Vec<Member>, _> = ui.client(&args.client)?.fetch(call).await;
-    let found = found.map_err(|error| Failure(format!("Error retrieving members: {error}")))?;
+        .with_optional("filter", args.filter.as_deref());
+    let found: Result<Vec<Member>, _> = ui.client(&args.client)?.fetch(request).await;
+    let found = found.map_err(|error| CommandError(format!("Error retrieving members: {error}")))?;
     let mut members: Vec<_> = found
         .into_iter()
-        .filter(|member| wanted.is_match(member.status()))
-        .map(Member::complete)
+        .filter(|member| status_filter.is_match(member.status()))
+        .map(Member::with_default_tags)
         .collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     if members.is_empty() {
-        return Ok(NONE);
+        return Ok(EXIT_NO_MEMBERS);
     }
     if args.detailed == Some(true) {
-        let head = ["Node", "Address", "Status", "Tags"].map(str::to_owned);
-        let rows: Vec<_> = std::iter::once(head)
-            .chain(members.iter().map(Member::detailed))
+        let header = ["Node", "Address", "Status", "Tags"].map(str::to_owned);
+        let rows: Vec<_> = std::iter::once(header)
+            .chain(members.iter().map(Member::detailed_row))
             .collect();
-        table(ui, &rows)?;
+        print_table(ui, &rows)?;
     } else {
-        let head = [
+        let header = [
             "Node",
             "Address",
             "Status",
@@ -142,10 +142,10 @@ pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> Exit {
             "Segment",
         ]
         .map(str::to_owned);
-        let rows: Vec<_> = std::iter::once(head)
-            .chain(members.iter().map(Member::plain))
+        let rows: Vec<_> = std::iter::once(header)
+            .chain(members.iter().map(Member::summary_row))
             .collect();
-        table(ui, &rows)?;
+        print_table(ui, &rows)?;
     }
     Ok(0)
 }
@@ -154,43 +154,48 @@ pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> Exit {
 mod tests {
     use crate::testing::run;
 
-    const TWO: &str = r#"[{"Name":"b","Addr":"127.0.0.2","Port":8301,"Status":4,"Tags":{"role":"node","build":"1.20.6:","vsn":"2","dc":"dc1"}},
+    const TWO_MEMBERS: &str = r#"[{"Name":"b","Addr":"127.0.0.2","Port":8301,"Status":4,"Tags":{"role":"node","build":"1.20.6:","vsn":"2","dc":"dc1"}},
         {"Name":"a","Addr":"127.0.0.1","Port":8301,"Status":1,"Tags":{"role":"consul","build":"1.20.6:","vsn":"2","dc":"dc1","ap":"default"}}]"#;
 
     #[test]
-    fn members_are_a_table_by_name() {
-        let ran = run("lictor members", "", &[(200, TWO)]);
+    fn members_are_printed_as_a_table_sorted_by_name() {
+        let result = run("lictor members", "", &[(200, TWO_MEMBERS)]);
 
-        assert_eq!(ran.asked, ["GET /v1/agent/members?segment=_all"]);
+        assert_eq!(result.requests, ["GET /v1/agent/members?segment=_all"]);
         let table = "Node  Address         Status  Type    Build   Protocol  DC   Partition  Segment\n\
                      a     127.0.0.1:8301  alive   server  1.20.6  2         dc1  default    <all>\n\
                      b     127.0.0.2:8301  failed  client  1.20.6  2         dc1  default    <default>\n";
-        assert_eq!(ran.out, table);
+        assert_eq!(result.out, table);
     }
 
     #[test]
-    fn details_are_all_tags() {
-        let ran = run("lictor members -detailed -status=failed -wan", "", &[(200, TWO)]);
+    fn detailed_output_shows_all_tags() {
+        let result = run(
+            "lictor members -detailed -status=failed -wan",
+            "",
+            &[(200, TWO_MEMBERS)],
+        );
 
-        assert_eq!(ran.asked, ["GET /v1/agent/members?segment=_all&wan=1"]);
+        assert_eq!(result.requests, ["GET /v1/agent/members?segment=_all&wan=1"]);
         let table = "Node  Address         Status  Tags\n\
                      b     127.0.0.2:8301  failed  ap=default,build=1.20.6:,dc=dc1,role=node,segment=<default>,vsn=2\n";
-        assert_eq!(ran.out, table);
+        assert_eq!(result.out, table);
     }
 
     #[test]
-    fn nobody_is_exit_code_two_without_a_word() {
-        let ran = run("lictor members -status=left", "", &[(200, TWO)]);
+    fn no_matching_member_exits_with_code_2() {
+        let result = run("lictor members -status=left", "", &[(200, TWO_MEMBERS)]);
 
-        assert_eq!((ran.code, ran.out.as_str(), ran.failed), (2, "", None));
+        assert_eq!((result.code, result.out.as_str(), result.failure), (2, "", None));
     }
 
     #[test]
-    fn a_status_that_is_no_expression_is_refused_before_anything_is_asked() {
-        let ran = run("lictor members -status=(", "", &[]);
+    fn invalid_status_regex_is_rejected_before_any_request() {
+        let result = run("lictor members -status=(", "", &[]);
 
         assert!(
-            ran.failed
+            result
+                .failure
                 .expect("the command should fail")
                 .starts_with("Failed to compile status regexp: ")
         );

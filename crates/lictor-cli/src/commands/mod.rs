@@ -2,8 +2,8 @@
 //! code or an error.
 
 pub(crate) mod acl;
+pub(crate) mod agent_admin;
 pub(crate) mod catalog;
-pub(crate) mod cluster;
 pub(crate) mod completion;
 pub(crate) mod debug;
 pub(crate) mod demo;
@@ -18,9 +18,9 @@ pub(crate) mod login;
 pub(crate) mod maint;
 pub(crate) mod man;
 pub(crate) mod members;
+pub(crate) mod membership;
 pub(crate) mod mirror;
 pub(crate) mod monitor;
-pub(crate) mod node;
 pub(crate) mod operator;
 pub(crate) mod process;
 pub(crate) mod rtt;
@@ -38,29 +38,29 @@ use std::io::{self, BufWriter, Read, Write};
 use crate::args::client::ClientArgs;
 use crate::client::endpoint::Endpoint;
 use crate::client::{Client, ClientError, os_error};
-use crate::config::Definitions;
+use crate::config::DefinitionValidators;
 
 /// A command failure. The message is printed to standard error, and the process exits with code 1.
 #[derive(Debug)]
-pub(crate) struct Failure(pub(crate) String);
+pub(crate) struct CommandError(pub(crate) String);
 
-impl Failure {
+impl CommandError {
     /// Creates an error with the `Error! ` prefix that Consul uses for most CLI errors.
     pub(crate) fn error(text: impl Display) -> Self {
         Self(format!("Error! {text}"))
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> Self {
         Self::error(format_args!("Failed to write the output: {error}"))
     }
 }
 
-pub(crate) type Outcome = Result<(), Failure>;
+pub(crate) type CommandResult = Result<(), CommandError>;
 
 /// Result of a command that can return a nonzero exit code without an error message.
-pub(crate) type Exit = Result<u8, Failure>;
+pub(crate) type ExitCodeResult = Result<u8, CommandError>;
 
 /// The standard streams and environment of a command. Tests substitute their own.
 pub(crate) struct Ui<'a> {
@@ -72,7 +72,7 @@ pub(crate) struct Ui<'a> {
     /// Whether standard error is a terminal.
     pub(crate) interactive: bool,
     /// Parser for the service and check definitions in configuration files.
-    pub(crate) definitions: Option<Definitions>,
+    pub(crate) definitions: Option<DefinitionValidators>,
 }
 
 impl Ui<'_> {
@@ -88,33 +88,33 @@ impl Ui<'_> {
     }
 
     /// Writes one line to standard output and flushes it.
-    pub(crate) fn tell(&mut self, text: impl Display) -> io::Result<()> {
+    pub(crate) fn flush_line(&mut self, text: impl Display) -> io::Result<()> {
         self.line(text)?;
         self.out.flush()
     }
 
     /// Creates an HTTP API client from the flags and environment, and prints any configuration warnings.
-    pub(crate) fn client(&mut self, args: &ClientArgs) -> Result<Client, Failure> {
-        let endpoint = Endpoint::resolve(args, self.env).map_err(cannot_connect)?;
+    pub(crate) fn client(&mut self, args: &ClientArgs) -> Result<Client, CommandError> {
+        let endpoint = Endpoint::resolve(args, self.env).map_err(connect_failed)?;
         for warning in &endpoint.warnings {
             self.warn(format_args!("Warning: {warning}"))?;
         }
-        Client::new(endpoint).map_err(cannot_connect)
+        Client::new(endpoint).map_err(connect_failed)
     }
 
     /// Reads a data argument that is a literal, `@FILE`, or `-` for standard input.
-    pub(crate) fn data(&mut self, argument: &str) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn read_data_arg(&mut self, argument: &str) -> Result<Vec<u8>, CommandError> {
         let mut bytes = Vec::new();
         match argument.strip_prefix('@') {
             Some(file) => std::fs::read(file).map_err(|error| {
-                Failure::error(format_args!(
+                CommandError::error(format_args!(
                     "Failed to read file: open {file}: {}",
                     os_error(&error)
                 ))
             }),
             None if argument == "-" => match self.input.read_to_end(&mut bytes) {
                 Ok(_) => Ok(bytes),
-                Err(error) => Err(Failure::error(format_args!("Failed to read stdin: {error}"))),
+                Err(error) => Err(CommandError::error(format_args!("Failed to read stdin: {error}"))),
             },
             None => Ok(argument.as_bytes().to_vec()),
         }
@@ -125,8 +125,8 @@ impl Ui<'_> {
     clippy::needless_pass_by_value,
     reason = "passed to `map_err`, which provides the error by value"
 )]
-fn cannot_connect(error: ClientError) -> Failure {
-    Failure(format!("Error connecting to Consul agent: {error}"))
+fn connect_failed(error: ClientError) -> CommandError {
+    CommandError(format!("Error connecting to Consul agent: {error}"))
 }
 
 /// Wraps the error of a failed query in Consul's message.
@@ -134,33 +134,36 @@ fn cannot_connect(error: ClientError) -> Failure {
     clippy::needless_pass_by_value,
     reason = "passed to `map_err`, which provides the error by value"
 )]
-pub(crate) fn query_failed(error: ClientError) -> Failure {
-    Failure(format!("Error querying Consul agent: {error}"))
+pub(crate) fn query_failed(error: ClientError) -> CommandError {
+    CommandError(format!("Error querying Consul agent: {error}"))
 }
 
 /// Prints JSON indented by four spaces, as Consul's CLI does.
-pub(crate) fn json(ui: &mut Ui<'_>, value: &impl serde::Serialize) -> Outcome {
-    let four = serde_json::ser::PrettyFormatter::with_indent(b"    ");
+pub(crate) fn print_json(ui: &mut Ui<'_>, value: &impl serde::Serialize) -> CommandResult {
+    let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
     value
-        .serialize(&mut serde_json::Serializer::with_formatter(&mut ui.out, four))
-        .map_err(|error| Failure::error(format_args!("Failed to write the output: {error}")))?;
+        .serialize(&mut serde_json::Serializer::with_formatter(
+            &mut ui.out,
+            formatter,
+        ))
+        .map_err(|error| CommandError::error(format_args!("Failed to write the output: {error}")))?;
     ui.line("")?;
     Ok(())
 }
 
 /// Fails with Consul's usual message if there are any positional arguments.
-pub(crate) fn no_arguments(rest: &[String]) -> Outcome {
+pub(crate) fn reject_arguments(rest: &[String]) -> CommandResult {
     if rest.is_empty() {
         return Ok(());
     }
-    Err(Failure(format!(
+    Err(CommandError(format!(
         "Too many arguments (expected 0, got {})",
         rest.len()
     )))
 }
 
 /// Prints rows as a table in which each column is as wide as its widest cell.
-pub(crate) fn table<const N: usize>(ui: &mut Ui<'_>, rows: &[[String; N]]) -> io::Result<()> {
+pub(crate) fn print_table<const N: usize>(ui: &mut Ui<'_>, rows: &[[String; N]]) -> io::Result<()> {
     let width = |column: usize| {
         rows.iter()
             .map(|row| row[column].chars().count())

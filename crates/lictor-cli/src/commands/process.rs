@@ -14,20 +14,20 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use crate::client::os_error;
 
 /// Time that a child process has to exit after it is signalled, before it is killed.
-pub(crate) const GRACE: Duration = Duration::from_secs(5);
+pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Builds a command from `argv`. With `shell`, the arguments are joined and passed to the user's shell.
 /// Otherwise the first one is the program.
-pub(crate) fn command(words: &[String], shell: bool, env: &dyn Fn(&str) -> Option<OsString>) -> Command {
+pub(crate) fn command(argv: &[String], shell: bool, env: &dyn Fn(&str) -> Option<OsString>) -> Command {
     if shell {
         let program = env("SHELL").filter(|shell| !shell.is_empty());
         let mut command = Command::new(program.unwrap_or_else(|| OsString::from("/bin/sh")));
-        command.arg("-c").arg(words.join(" "));
+        command.arg("-c").arg(argv.join(" "));
         return command;
     }
-    let mut words = words.iter();
-    let mut command = Command::new(words.next().map_or("", String::as_str));
-    command.args(words);
+    let mut argv = argv.iter();
+    let mut command = Command::new(argv.next().map_or("", String::as_str));
+    command.args(argv);
     command
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn start_error(program: &str, error: &io::Error) -> String {
 }
 
 /// Formats an unsuccessful exit status as Go's `os/exec` does. Returns `None` for success.
-pub(crate) fn failure(status: ExitStatus) -> Option<String> {
+pub(crate) fn exit_error(status: ExitStatus) -> Option<String> {
     if let Some(number) = status.signal() {
         let name = match number {
             1 => "hangup",
@@ -63,7 +63,7 @@ pub(crate) fn failure(status: ExitStatus) -> Option<String> {
 }
 
 /// Sends a signal to a child process that has not been reaped yet.
-pub(crate) fn send(child: &Child, signal: Signal) {
+pub(crate) fn send_signal(child: &Child, signal: Signal) {
     let pid = child
         .id()
         .and_then(|id| i32::try_from(id).ok())
@@ -77,13 +77,13 @@ pub(crate) fn send(child: &Child, signal: Signal) {
 /// Listens for SIGINT, SIGTERM and SIGHUP. Once this is created, those signals no longer terminate the
 /// process.
 #[derive(Debug)]
-pub(crate) struct Stops {
+pub(crate) struct ShutdownSignals {
     interrupt: unix::Signal,
     terminate: unix::Signal,
     hangup: unix::Signal,
 }
 
-impl Stops {
+impl ShutdownSignals {
     /// Installs the signal handlers.
     ///
     /// # Errors
@@ -112,20 +112,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_are_told_in_gos_words() {
-        let ended = |raw| failure(ExitStatus::from_raw(raw));
+    fn exit_status_messages_match_go() {
+        let describe = |raw| exit_error(ExitStatus::from_raw(raw));
 
-        assert_eq!(ended(0), None);
-        assert_eq!(ended(3 << 8).as_deref(), Some("exit status 3"));
-        assert_eq!(ended(9).as_deref(), Some("signal: killed"));
-        assert_eq!(ended(15).as_deref(), Some("signal: terminated"));
+        assert_eq!(describe(0), None);
+        assert_eq!(describe(3 << 8).as_deref(), Some("exit status 3"));
+        assert_eq!(describe(9).as_deref(), Some("signal: killed"));
+        assert_eq!(describe(15).as_deref(), Some("signal: terminated"));
     }
 
     #[test]
-    fn a_program_that_is_not_there_is_named() {
+    fn missing_program_error_names_the_program() {
         let missing = io::Error::from(io::ErrorKind::NotFound);
 
-        let said = start_error("nope", &missing);
-        assert_eq!(said, "exec: \"nope\": executable file not found in $PATH");
+        let message = start_error("nope", &missing);
+        assert_eq!(message, "exec: \"nope\": executable file not found in $PATH");
     }
 }

@@ -1,29 +1,29 @@
 //! Implements `validate`, which checks agent configuration files without starting an agent.
 
-use super::{Failure, Outcome, Ui};
+use super::{CommandError, CommandResult, Ui};
 use crate::args::node::ValidateArgs;
-use crate::config::Sources;
+use crate::config::ConfigSources;
 
-pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> Outcome {
-    if args.places.is_empty() {
-        return Err(Failure(
+pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> CommandResult {
+    if args.paths.is_empty() {
+        return Err(CommandError(
             "Must specify at least one config file or directory".to_owned(),
         ));
     }
-    let sources = Sources {
-        places: args.places,
+    let sources = ConfigSources {
+        paths: args.paths,
         format: args.config_format,
-        definitions: ui.definitions,
-        ..Sources::default()
+        validators: ui.definitions,
+        ..ConfigSources::default()
     };
     let config = sources
         .load()
-        .map_err(|error| Failure(format!("Config validation failed: {error}")))?;
+        .map_err(|error| CommandError(format!("Config validation failed: {error}")))?;
     if args.quiet == Some(true) {
         return Ok(());
     }
-    if !config.absent_keys.is_empty() {
-        let keys = config.absent_keys.join(", ");
+    if !config.unsupported_keys.is_empty() {
+        let keys = config.unsupported_keys.join(", ");
         ui.warn(format_args!("These configuration keys have no effect: {keys}"))?;
     }
     for warning in &config.warnings {
@@ -37,17 +37,17 @@ pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> Outcome {
 mod tests {
     use crate::testing::run;
 
-    fn file(name: &str, text: &str) -> (tempfile::TempDir, String) {
-        let folder = tempfile::tempdir().expect("failed to create temporary directory");
-        let path = folder.path().join(name);
+    fn write_config(name: &str, text: &str) -> (tempfile::TempDir, String) {
+        let dir = tempfile::tempdir().expect("failed to create temporary directory");
+        let path = dir.path().join(name);
         std::fs::write(&path, text).expect("failed to write configuration file");
         let path = path.display().to_string();
-        (folder, path)
+        (dir, path)
     }
 
     #[test]
-    fn a_valid_configuration_is_called_so_unless_silence_was_asked_for() {
-        let (folder, path) = file(
+    fn valid_configuration_is_confirmed_unless_quiet() {
+        let (dir, path) = write_config(
             "a.hcl",
             "server = true\nbootstrap = true\ndata_dir = \"d\"\nbind_addr = \"127.0.0.1\"\n",
         );
@@ -56,23 +56,23 @@ mod tests {
             run(&format!("lictor validate {path}"), "", &[]).out,
             "Configuration is valid!\n"
         );
-        let whole = folder.path().display();
-        let ran = run(&format!("lictor validate -quiet {whole}"), "", &[]);
-        assert_eq!((ran.out.as_str(), ran.failed), ("", None));
+        let dir_path = dir.path().display();
+        let result = run(&format!("lictor validate -quiet {dir_path}"), "", &[]);
+        assert_eq!((result.out.as_str(), result.failure), ("", None));
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
-        let (_folder, path) = file("a.json", r#"{"nope": 1}"#);
+    fn invalid_configuration_is_reported() {
+        let (_dir, path) = write_config("a.json", r#"{"nope": 1}"#);
 
         let failed = run(&format!("lictor validate {path}"), "", &[])
-            .failed
+            .failure
             .expect("validation should fail");
         assert!(failed.starts_with("Config validation failed: "), "{failed}");
         assert!(failed.contains("nope"), "{failed}");
-        let ran = run("lictor validate", "", &[]);
+        let result = run("lictor validate", "", &[]);
         assert_eq!(
-            ran.failed.as_deref(),
+            result.failure.as_deref(),
             Some("Must specify at least one config file or directory")
         );
     }

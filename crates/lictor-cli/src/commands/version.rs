@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::{Outcome, Ui};
-use crate::args::{Output, VersionArgs};
+use super::{CommandResult, Ui};
+use crate::args::{OutputFormat, VersionArgs};
 
 /// Version of this Lictor build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -14,13 +14,13 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// that field to decide which features they can use.
 pub const CONSUL_VERSION: &str = "1.20.6";
 
-pub(crate) fn run(args: &VersionArgs, ui: &mut Ui<'_>) -> Outcome {
+pub(crate) fn run(args: &VersionArgs, ui: &mut Ui<'_>) -> CommandResult {
     match args.format {
-        Output::Pretty => {
+        OutputFormat::Pretty => {
             ui.line(format_args!("Lictor v{VERSION}"))?;
             ui.line(format_args!("Compatible with Consul v{CONSUL_VERSION}"))?;
         }
-        Output::Json => {
+        OutputFormat::Json => {
             let version = json!({
                 "Version": CONSUL_VERSION,
                 "Revision": "",
@@ -40,7 +40,7 @@ mod tests {
     use crate::testing::run;
 
     #[test]
-    fn programs_read_consuls_version_and_people_lictors() {
+    fn json_reports_consul_version_and_text_reports_lictor_version() {
         let json: serde_json::Value = serde_json::from_str(&run("consul version -format=json", "", &[]).out)
             .expect("the output should be valid JSON");
         assert_eq!(json["Version"], super::CONSUL_VERSION);

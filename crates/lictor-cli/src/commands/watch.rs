@@ -9,28 +9,28 @@ use serde_json::{Map, Value};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Child;
 
-use super::kv::without_slash;
-use super::process::{self, Stops};
-use super::{Exit, Failure, Outcome, Ui, query_failed};
+use super::kv::strip_leading_slash;
+use super::process::{self, ShutdownSignals};
+use super::{CommandError, CommandResult, ExitCodeResult, Ui, query_failed};
 use crate::args::watch::WatchArgs;
 use crate::client::endpoint::parse_bool;
-use crate::client::{Answer, Call, Client, ClientError};
+use crate::client::{ApiRequest, ApiResponse, Client, ClientError};
 
 /// Retry delay after the first failure. It grows with the square of the number of consecutive failures.
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(180);
+const RETRY_BASE_DELAY: Duration = Duration::from_secs(5);
+const RETRY_MAX_DELAY: Duration = Duration::from_secs(180);
 
 /// The API request that a watch repeats as a blocking query.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Query {
+pub(crate) struct WatchQuery {
     path: String,
     parameters: Vec<(&'static str, String)>,
-    shape: Shape,
+    response_kind: ResponseKind,
 }
 
 /// How the response body of a watch is interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shape {
+enum ResponseKind {
     /// A list with at most one KV entry.
     Key,
     /// A list of KV entries, or 404 if there are none.
@@ -41,80 +41,80 @@ enum Shape {
     Any,
 }
 
-pub(crate) async fn run(args: &WatchArgs, ui: &mut Ui<'_>) -> Exit {
-    query(args).map_err(Failure)?;
+pub(crate) async fn run(args: &WatchArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
+    build_query(args).map_err(CommandError)?;
     let mut client = ui.client(&args.client)?;
     client
-        .send(Call::get("status/leader"))
+        .send(ApiRequest::get("status/leader"))
         .await
         .map_err(query_failed)?;
-    let mut stops = Stops::new()?;
-    let mut watched = Watched::new(client, args).map_err(Failure)?;
+    let mut signals = ShutdownSignals::new()?;
+    let mut watch = RunningWatch::new(client, args).map_err(CommandError)?;
     loop {
         let next = tokio::select! {
-            next = watched.next() => next,
-            _ = stops.next() => return Ok(0),
+            next = watch.next() => next,
+            _ = signals.next() => return Ok(0),
         };
         let value = match next {
             Ok(value) => value,
-            Err((error, pause)) => {
-                let (kind, seconds) = (&args.kind, pause.as_secs());
+            Err((error, delay)) => {
+                let (kind, seconds) = (&args.kind, delay.as_secs());
                 ui.warn(format_args!(
                     "[ERROR] watch.watch: Watch errored: type={kind} error={:?} retry={seconds}s",
                     error.to_string()
                 ))?;
                 tokio::select! {
-                    () = tokio::time::sleep(pause) => continue,
-                    _ = stops.next() => return Ok(0),
+                    () = tokio::time::sleep(delay) => continue,
+                    _ = signals.next() => return Ok(0),
                 }
             }
         };
         if args.child.is_empty() {
-            super::json(ui, &value)?;
+            super::print_json(ui, &value)?;
             return Ok(0);
         }
-        let asked_to_stop = handle(args, &value, watched.index(), &mut stops, ui).await?;
-        if asked_to_stop {
+        let shutdown_requested = run_handler(args, &value, watch.index(), &mut signals, ui).await?;
+        if shutdown_requested {
             return Ok(0);
         }
     }
 }
 
-fn pause_after(failures: u32) -> Duration {
-    RETRY_PAUSE
+fn retry_delay(failures: u32) -> Duration {
+    RETRY_BASE_DELAY
         .saturating_mul(failures.saturating_mul(failures))
-        .min(RETRY_PAUSE_MAX)
+        .min(RETRY_MAX_DELAY)
 }
 
 /// Builds the query for a watch. Returns an error message if the arguments are invalid.
-pub(crate) fn query(args: &WatchArgs) -> Result<Query, String> {
+pub(crate) fn build_query(args: &WatchArgs) -> Result<WatchQuery, String> {
     if args.kind.is_empty() {
         return Err("Watch type must be specified".to_owned());
     }
-    let one = |value: &str, what: &str| {
+    let require = |value: &str, parameter: &str| {
         if value.is_empty() {
-            Err(format!("Must specify a single {what} to watch"))
+            Err(format!("Must specify a single {parameter} to watch"))
         } else {
             Ok(value.to_owned())
         }
     };
-    let (allowed, path, shape): (&[&str], _, _) = match args.kind.as_str() {
+    let (allowed, path, response_kind): (&[&str], _, _) = match args.kind.as_str() {
         "key" => (
             &["key"],
-            format!("kv/{}", without_slash(&one(&args.key, "key")?)),
-            Shape::Key,
+            format!("kv/{}", strip_leading_slash(&require(&args.key, "key")?)),
+            ResponseKind::Key,
         ),
         "keyprefix" => (
             &["prefix"],
-            format!("kv/{}", without_slash(&one(&args.prefix, "prefix")?)),
-            Shape::Prefix,
+            format!("kv/{}", strip_leading_slash(&require(&args.prefix, "prefix")?)),
+            ResponseKind::Prefix,
         ),
-        "services" => (&["filter"], "catalog/services".to_owned(), Shape::Any),
-        "nodes" => (&["filter"], "catalog/nodes".to_owned(), Shape::Any),
+        "services" => (&["filter"], "catalog/services".to_owned(), ResponseKind::Any),
+        "nodes" => (&["filter"], "catalog/nodes".to_owned(), ResponseKind::Any),
         "service" => (
             &["service", "tag", "passingonly", "filter"],
-            format!("health/service/{}", one(&args.service, "service")?),
-            Shape::Any,
+            format!("health/service/{}", require(&args.service, "service")?),
+            ResponseKind::Any,
         ),
         "checks" => (
             &["service", "state", "filter"],
@@ -124,15 +124,15 @@ pub(crate) fn query(args: &WatchArgs) -> Result<Query, String> {
                 (service, "") => format!("health/checks/{service}"),
                 _ => return Err("Cannot specify service and state".to_owned()),
             },
-            Shape::Any,
+            ResponseKind::Any,
         ),
-        "event" => (&["name"], "event/list".to_owned(), Shape::Events),
+        "event" => (&["name"], "event/list".to_owned(), ResponseKind::Events),
         "connect_roots" | "connect_leaf" | "agent_service" => {
             return Err(format!("Type {} is not supported in the CLI tool", args.kind));
         }
         other => return Err(format!("Unsupported watch type: {other}")),
     };
-    let given = [
+    let provided = [
         ("key", !args.key.is_empty()),
         ("prefix", !args.prefix.is_empty()),
         ("service", !args.service.is_empty()),
@@ -142,28 +142,28 @@ pub(crate) fn query(args: &WatchArgs) -> Result<Query, String> {
         ("name", !args.name.is_empty()),
         ("filter", !args.filter.is_empty()),
     ];
-    let wrong: Vec<_> = given
+    let invalid: Vec<_> = provided
         .iter()
-        .filter(|(name, given)| *given && !allowed.contains(name))
+        .filter(|(name, is_set)| *is_set && !allowed.contains(name))
         .map(|(name, _)| *name)
         .collect();
-    if !wrong.is_empty() {
-        return Err(format!("Invalid parameters: [{}]", wrong.join(" ")));
+    if !invalid.is_empty() {
+        return Err(format!("Invalid parameters: [{}]", invalid.join(" ")));
     }
-    Ok(Query {
+    Ok(WatchQuery {
         path,
-        parameters: parameters(args, shape)?,
-        shape,
+        parameters: parameters(args, response_kind)?,
+        response_kind,
     })
 }
 
-fn parameters(args: &WatchArgs, shape: Shape) -> Result<Vec<(&'static str, String)>, String> {
-    let mut all = Vec::new();
-    if shape == Shape::Prefix {
-        all.push(("recurse", String::new()));
+fn parameters(args: &WatchArgs, response_kind: ResponseKind) -> Result<Vec<(&'static str, String)>, String> {
+    let mut params = Vec::new();
+    if response_kind == ResponseKind::Prefix {
+        params.push(("recurse", String::new()));
     }
     if !args.name.is_empty() {
-        all.push(("name", args.name.clone()));
+        params.push(("name", args.name.clone()));
     }
     if !args.passingonly.is_empty() {
         let passing = parse_bool(&args.passingonly).ok_or_else(|| {
@@ -173,42 +173,42 @@ fn parameters(args: &WatchArgs, shape: Shape) -> Result<Vec<(&'static str, Strin
             )
         })?;
         if passing {
-            all.push(("passing", "1".to_owned()));
+            params.push(("passing", "1".to_owned()));
         }
     }
-    all.extend(args.tag.iter().map(|tag| ("tag", tag.clone())));
+    params.extend(args.tag.iter().map(|tag| ("tag", tag.clone())));
     if !args.filter.is_empty() {
-        all.push(("filter", args.filter.clone()));
+        params.push(("filter", args.filter.clone()));
     }
-    Ok(all)
+    Ok(params)
 }
 
-async fn ask(client: &mut Client, query: &Query, index: u64) -> Result<Answer, ClientError> {
-    let mut call = Call::get(&query.path);
+async fn send_query(client: &mut Client, query: &WatchQuery, index: u64) -> Result<ApiResponse, ClientError> {
+    let mut request = ApiRequest::get(&query.path);
     for (name, value) in &query.parameters {
-        call = call.with(name, value);
+        request = request.with(name, value);
     }
     if index > 0 {
-        call = call.with("index", index.to_string());
+        request = request.with("index", index.to_string());
     }
-    let answer = client.send(call).await?;
-    match query.shape {
-        Shape::Key | Shape::Prefix => Ok(answer),
-        Shape::Events | Shape::Any => answer.found(),
+    let response = client.send(request).await?;
+    match query.response_kind {
+        ResponseKind::Key | ResponseKind::Prefix => Ok(response),
+        ResponseKind::Events | ResponseKind::Any => response.require_found(),
     }
 }
 
 /// A running watch, which yields each new result of its query.
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub(crate) struct RunningWatch {
     client: Client,
-    query: Query,
-    seen: Seen,
+    query: WatchQuery,
+    last: LastResult,
     /// Number of consecutive failed queries.
     failures: u32,
 }
 
-impl Watched {
+impl RunningWatch {
     /// Creates a watch without sending a request.
     ///
     /// # Errors
@@ -217,8 +217,8 @@ impl Watched {
     pub(crate) fn new(client: Client, args: &WatchArgs) -> Result<Self, String> {
         Ok(Self {
             client,
-            query: query(args)?,
-            seen: Seen::default(),
+            query: build_query(args)?,
+            last: LastResult::default(),
             failures: 0,
         })
     }
@@ -230,8 +230,8 @@ impl Watched {
     /// Returns the query's error and the delay that the caller should wait before retrying.
     pub(crate) async fn next(&mut self) -> Result<Value, (ClientError, Duration)> {
         loop {
-            let answer = ask(&mut self.client, &self.query, self.seen.index).await;
-            match answer.and_then(|answer| self.seen.change(&answer, self.query.shape)) {
+            let response = send_query(&mut self.client, &self.query, self.last.index).await;
+            match response.and_then(|response| self.last.update(&response, self.query.response_kind)) {
                 Ok(change) => {
                     self.failures = 0;
                     if let Some(value) = change {
@@ -240,8 +240,8 @@ impl Watched {
                 }
                 Err(error) => {
                     self.failures = self.failures.saturating_add(1);
-                    self.seen.index = 0;
-                    return Err((error, pause_after(self.failures)));
+                    self.last.index = 0;
+                    return Err((error, retry_delay(self.failures)));
                 }
             }
         }
@@ -249,44 +249,48 @@ impl Watched {
 
     /// Returns the index of the last result.
     pub(crate) fn index(&self) -> u64 {
-        self.seen.index
+        self.last.index
     }
 }
 
 /// The last result of a watch, used to detect changes.
 #[derive(Debug, Default)]
-struct Seen {
+struct LastResult {
     index: u64,
     value: Option<Value>,
     /// ID of the newest event that was delivered.
-    event: Option<String>,
+    last_event_id: Option<String>,
 }
 
-impl Seen {
+impl LastResult {
     /// Processes a response. Returns the new result if it differs from the previous one.
-    fn change(&mut self, answer: &Answer, shape: Shape) -> Result<Option<Value>, ClientError> {
-        let index = answer.index.unwrap_or(0);
+    fn update(
+        &mut self,
+        response: &ApiResponse,
+        response_kind: ResponseKind,
+    ) -> Result<Option<Value>, ClientError> {
+        let index = response.index.unwrap_or(0);
         if index == self.index && self.value.is_some() {
             return Ok(None);
         }
         // The index can go backwards after a restore or a server rebuild, so reset it to 0. Event indexes are
         // not ordered and are exempt.
-        let begins_anew = index < self.index && shape != Shape::Events;
-        self.index = if begins_anew { 0 } else { index };
-        let value = match shape {
-            Shape::Events => match self.new_events(answer.json()?) {
+        let went_backwards = index < self.index && response_kind != ResponseKind::Events;
+        self.index = if went_backwards { 0 } else { index };
+        let value = match response_kind {
+            ResponseKind::Events => match self.new_events(response.json()?) {
                 Some(events) => events.into_iter().collect(),
                 None => return Ok(None),
             },
-            Shape::Any => answer.json()?,
-            Shape::Key | Shape::Prefix if !answer.status.is_success() => Value::Null,
-            Shape::Key => {
-                let mut entries: Vec<Map<String, Value>> = answer.json()?;
-                entries.pop().map_or(Value::Null, entry)
+            ResponseKind::Any => response.json()?,
+            ResponseKind::Key | ResponseKind::Prefix if !response.status.is_success() => Value::Null,
+            ResponseKind::Key => {
+                let mut entries: Vec<Map<String, Value>> = response.json()?;
+                entries.pop().map_or(Value::Null, format_kv_entry)
             }
-            Shape::Prefix => {
-                let entries: Vec<Map<String, Value>> = answer.json()?;
-                entries.into_iter().map(entry).collect()
+            ResponseKind::Prefix => {
+                let entries: Vec<Map<String, Value>> = response.json()?;
+                entries.into_iter().map(format_kv_entry).collect()
             }
         };
         if self.value.as_ref() == Some(&value) {
@@ -300,28 +304,30 @@ impl Seen {
     /// Returns `None` if there is nothing new.
     fn new_events(&mut self, mut events: Vec<Value>) -> Option<Vec<Value>> {
         let id = |event: &Value| event["ID"].as_str().map(str::to_owned);
-        let seen = self.event.as_ref();
-        if let Some(at) =
-            seen.and_then(|seen| events.iter().rposition(|event| id(event).as_ref() == Some(seen)))
-        {
-            events.drain(..=at);
+        let last_id = self.last_event_id.as_ref();
+        if let Some(position) = last_id.and_then(|last_id| {
+            events
+                .iter()
+                .rposition(|event| id(event).as_ref() == Some(last_id))
+        }) {
+            events.drain(..=position);
             if events.is_empty() {
                 return None;
             }
         }
-        self.event = events.last().and_then(id);
+        self.last_event_id = events.last().and_then(id);
         Some(events)
     }
 }
 
 /// Reorders the fields of a KV entry to match Consul's watch output, with an empty `Session` if there is
 /// none.
-fn entry(mut found: Map<String, Value>) -> Value {
+fn format_kv_entry(mut fields: Map<String, Value>) -> Value {
     let mut ordered = Map::new();
     for name in ["Key", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Value"] {
-        ordered.insert(name.to_owned(), found.remove(name).unwrap_or(Value::Null));
+        ordered.insert(name.to_owned(), fields.remove(name).unwrap_or(Value::Null));
     }
-    let session = found.remove("Session");
+    let session = fields.remove("Session");
     ordered.insert(
         "Session".to_owned(),
         session.unwrap_or_else(|| Value::String(String::new())),
@@ -331,7 +337,7 @@ fn entry(mut found: Map<String, Value>) -> Value {
 
 /// Spawns the handler of a watch. Returns the child process and a future that writes the result to its
 /// standard input.
-pub(crate) fn start(
+pub(crate) fn spawn_handler(
     args: &WatchArgs,
     value: &Value,
     index: u64,
@@ -348,53 +354,54 @@ pub(crate) fn start(
     })?;
     let input = child.stdin.take();
     let text = format!("{value}\n");
-    let fed = async move {
+    let feed = async move {
         if let Some(mut input) = input {
             // Ignore write errors: the handler need not read its input.
             let _ = input.write_all(text.as_bytes()).await;
         }
     };
-    Ok((child, fed))
+    Ok((child, feed))
 }
 
 /// Runs the handler to completion. A shutdown signal is forwarded to the handler, and makes this function
 /// return `true` once the handler has exited.
-async fn handle(
+async fn run_handler(
     args: &WatchArgs,
     value: &Value,
     index: u64,
-    stops: &mut Stops,
+    signals: &mut ShutdownSignals,
     ui: &mut Ui<'_>,
-) -> Result<bool, Failure> {
+) -> Result<bool, CommandError> {
     std::io::Write::flush(&mut ui.out)?;
-    let started = start(args, value, index, ui.env);
-    let (mut child, feed) = started.map_err(|why| Failure(format!("Error starting handler: {why}")))?;
+    let started = spawn_handler(args, value, index, ui.env);
+    let (mut child, feed) =
+        started.map_err(|reason| CommandError(format!("Error starting handler: {reason}")))?;
     let mut stopped = false;
-    let ended = async {
+    let exited = async {
         loop {
             tokio::select! {
                 status = child.wait() => return status,
-                signal = stops.next() => {
-                    process::send(&child, signal);
+                signal = signals.next() => {
+                    process::send_signal(&child, signal);
                     stopped = true;
                 }
             }
         }
     };
-    let ((), status) = tokio::join!(feed, ended);
+    let ((), status) = tokio::join!(feed, exited);
     let status = status?;
     // The handler may have been killed by the forwarded signal, which is not a failure.
     if stopped {
         return Ok(true);
     }
-    check(status).map(|()| false)
+    check_exit_status(status).map(|()| false)
 }
 
 /// Returns an error if the handler failed, which ends the watch.
-fn check(status: std::process::ExitStatus) -> Outcome {
-    match process::failure(status) {
+fn check_exit_status(status: std::process::ExitStatus) -> CommandResult {
+    match process::exit_error(status) {
         None => Ok(()),
-        Some(why) => Err(Failure(format!("Error executing handler: {why}"))),
+        Some(reason) => Err(CommandError(format!("Error executing handler: {reason}"))),
     }
 }
 

@@ -4,18 +4,18 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::path::PathBuf;
 
-use lictor_proto::{HostPort, NoHostPort};
+use lictor_proto::{HostPort, ParseHostPortError};
 
 /// An address on which HTTP is served.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Listen {
+pub enum ListenAddr {
     /// A TCP address and port.
     Tcp(SocketAddr),
     /// A Unix domain socket.
     Unix(PathBuf),
 }
 
-impl fmt::Display for Listen {
+impl fmt::Display for ListenAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(address) => address.fmt(f),
@@ -31,7 +31,7 @@ impl fmt::Display for Listen {
 /// Returns a message that names the configuration key and the invalid value.
 pub(crate) fn parse_host_port(key: &str, text: &str) -> Result<HostPort, String> {
     text.parse()
-        .map_err(|error: NoHostPort| format!("{key}: {text:?} is {error}"))
+        .map_err(|error: ParseHostPortError| format!("{key}: {text:?} is {error}"))
 }
 
 /// Resolves a host name to a listen address, preferring IPv4. An empty host means all IPv4 interfaces.
@@ -39,17 +39,17 @@ pub(crate) fn parse_host_port(key: &str, text: &str) -> Result<HostPort, String>
 /// # Errors
 ///
 /// Returns a message that names the configuration key if the host cannot be resolved.
-pub(crate) fn find(key: &str, place: &HostPort) -> Result<SocketAddr, String> {
-    if place.host.is_empty() {
-        return Ok(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), place.port));
+pub(crate) fn resolve_host_port(key: &str, host_port: &HostPort) -> Result<SocketAddr, String> {
+    if host_port.host.is_empty() {
+        return Ok(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), host_port.port));
     }
-    let mut found: Vec<SocketAddr> = match (place.host.as_str(), place.port).to_socket_addrs() {
+    let mut found: Vec<SocketAddr> = match (host_port.host.as_str(), host_port.port).to_socket_addrs() {
         Ok(found) => found.collect(),
-        Err(error) => return Err(format!("{key}: failed to resolve {place}: {error}")),
+        Err(error) => return Err(format!("{key}: failed to resolve {host_port}: {error}")),
     };
     found.sort_by_key(SocketAddr::is_ipv6);
     let first = found.into_iter().next();
-    first.ok_or_else(|| format!("{key}: failed to resolve {place}: no addresses found"))
+    first.ok_or_else(|| format!("{key}: failed to resolve {host_port}: no addresses found"))
 }
 
 /// Parses a space-separated list of IP addresses and `unix://PATH` entries.
@@ -57,12 +57,12 @@ pub(crate) fn find(key: &str, place: &HostPort) -> Result<SocketAddr, String> {
 /// # Errors
 ///
 /// Returns a message that names the configuration key and the invalid entry.
-pub(crate) fn parse_listen(key: &str, text: &str, port: u16) -> Result<Vec<Listen>, String> {
+pub(crate) fn parse_listen(key: &str, text: &str, port: u16) -> Result<Vec<ListenAddr>, String> {
     text.split_ascii_whitespace()
         .map(|entry| match entry.strip_prefix("unix://") {
             Some("") => Err(format!("{key}: unix:// must be followed by a socket path")),
-            Some(path) => Ok(Listen::Unix(path.into())),
-            None => Ok(Listen::Tcp(SocketAddr::new(parse_ip(key, entry)?, port))),
+            Some(path) => Ok(ListenAddr::Unix(path.into())),
+            None => Ok(ListenAddr::Tcp(SocketAddr::new(parse_ip(key, entry)?, port))),
         })
         .collect()
 }
@@ -88,7 +88,7 @@ pub(crate) fn parse_ip(key: &str, text: &str) -> Result<IpAddr, String> {
 
 /// Returns the source address of this host's default route, or `None` if there is no such route. Sends no
 /// packets.
-pub(crate) fn outward_ip() -> Option<IpAddr> {
+pub(crate) fn default_route_ip() -> Option<IpAddr> {
     // Connecting a UDP socket only looks up the route. The target is in the range reserved for documentation
     // (RFC 5737).
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -99,7 +99,7 @@ pub(crate) fn outward_ip() -> Option<IpAddr> {
 
 /// Returns an address at which a local client can reach a listener: replaces a wildcard IP address with
 /// loopback.
-pub(crate) fn within_reach(address: SocketAddr) -> SocketAddr {
+pub(crate) fn connectable_addr(address: SocketAddr) -> SocketAddr {
     match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => (Ipv4Addr::LOCALHOST, address.port()).into(),
         IpAddr::V6(ip) if ip.is_unspecified() => (Ipv6Addr::LOCALHOST, address.port()).into(),
@@ -112,30 +112,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_addresses_and_unix_sockets_are_read() {
+    fn lists_of_ip_addresses_and_unix_sockets_are_parsed() {
         let all = parse_listen("client_addr", "127.0.0.1 ::1 [::1] unix:///run/l.sock", 8500)
             .expect("addresses should parse");
 
-        let shown: Vec<_> = all.iter().map(ToString::to_string).collect();
+        let formatted: Vec<_> = all.iter().map(ToString::to_string).collect();
         assert_eq!(
-            shown,
+            formatted,
             ["127.0.0.1:8500", "[::1]:8500", "[::1]:8500", "unix:///run/l.sock"]
         );
     }
 
     #[test]
-    fn a_name_is_listened_on_where_it_leads() {
-        for (text, at) in [
+    fn host_names_resolve_to_listen_addresses() {
+        for (text, expected) in [
             ("127.0.0.1:4001", "127.0.0.1:4001"),
             ("[::1]:4001", "[::1]:4001"),
             ("localhost:4001", "127.0.0.1:4001"),
             (":4001", "0.0.0.0:4001"),
         ] {
-            let place = parse_host_port("addr", text).expect(text);
-            assert_eq!(find("addr", &place).expect(text).to_string(), at);
+            let host_port = parse_host_port("addr", text).expect(text);
+            assert_eq!(
+                resolve_host_port("addr", &host_port).expect(text).to_string(),
+                expected
+            );
         }
-        let nowhere = parse_host_port("addr", "no-such-host.invalid:1").expect("HOST:PORT should parse");
-        let error = find("addr", &nowhere).expect_err("an unknown host should not resolve");
+        let unknown_host = parse_host_port("addr", "no-such-host.invalid:1").expect("HOST:PORT should parse");
+        let error = resolve_host_port("addr", &unknown_host).expect_err("an unknown host should not resolve");
         assert!(
             error.starts_with("addr: failed to resolve no-such-host.invalid:1"),
             "{error}"
@@ -143,8 +146,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_by_name() {
-        for (text, wanted) in [
+    fn invalid_address_error_names_the_key() {
+        for (text, expected) in [
             ("localhost", "client_addr: \"localhost\" is not an IP address"),
             (
                 "unix://",
@@ -153,7 +156,7 @@ mod tests {
             ("{{ GetPrivateIP }}", "client_addr: address templates"),
         ] {
             let error = parse_listen("client_addr", text, 1).expect_err(text);
-            assert!(error.starts_with(wanted), "{error}");
+            assert!(error.starts_with(expected), "{error}");
         }
     }
 }

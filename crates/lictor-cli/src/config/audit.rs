@@ -2,16 +2,16 @@
 
 use std::path::PathBuf;
 
-use super::given::Given;
+use super::merged::MergedConfig;
 use super::resolve::{Result, invalid, mode};
-use super::runtime::{Audit, FileSettings};
+use super::runtime::{AuditConfig, LogFileSettings};
 
 /// Returns the audit log settings, or `None` if audit logging is disabled.
-pub(super) fn log(given: &Given) -> Result<Option<Audit>> {
-    if !given.is_on("audit.enabled") {
+pub(super) fn resolve_audit(merged: &MergedConfig) -> Result<Option<AuditConfig>> {
+    if !merged.is_enabled("audit.enabled") {
         return Ok(None);
     }
-    let chosen = |key: &str, choices: [&str; 2]| match given.text(key) {
+    let is_second_choice = |key: &str, choices: [&str; 2]| match merged.text(key) {
         Some(text) if text == choices[0] => Ok(false),
         Some(text) if text == choices[1] => Ok(true),
         other => {
@@ -21,14 +21,17 @@ pub(super) fn log(given: &Given) -> Result<Option<Audit>> {
             ))
         }
     };
-    if let Some(other) = given.text("audit.sink.format").filter(|format| *format != "json") {
+    if let Some(other) = merged
+        .text("audit.sink.format")
+        .filter(|format| *format != "json")
+    {
         return invalid(format!(
             "audit.sink.format: invalid value {other:?}; only \"json\" is supported"
         ));
     }
-    let is_enforced = chosen("audit.sink.delivery_guarantee", ["best-effort", "enforced"])?;
-    let path = given.path("audit.sink.path");
-    let path = match (chosen("audit.sink.type", ["file", "stdout"])?, path) {
+    let is_enforced = is_second_choice("audit.sink.delivery_guarantee", ["best-effort", "enforced"])?;
+    let path = merged.path("audit.sink.path");
+    let path = match (is_second_choice("audit.sink.type", ["file", "stdout"])?, path) {
         (true, None) => None,
         (false, Some(path)) => Some(path),
         (true, Some(_)) => return invalid("audit.sink.path: must not be set for a sink of type \"stdout\""),
@@ -39,24 +42,29 @@ pub(super) fn log(given: &Given) -> Result<Option<Audit>> {
             );
         }
     };
-    let mode = mode(given, "audit.sink.mode")?.unwrap_or(0o600);
+    let mode = mode(merged, "audit.sink.mode")?.unwrap_or(0o600);
     let file = path
-        .map(|path| file(given, "audit.sink.", path, mode))
+        .map(|path| log_file_settings(merged, "audit.sink.", path, mode))
         .transpose()?;
-    Ok(Some(Audit {
+    Ok(Some(AuditConfig {
         file,
         is_enforced,
-        has_reads: given.is_on("audit.reads"),
+        include_reads: merged.is_enabled("audit.reads"),
     }))
 }
 
 /// Returns the settings of a log file, with rotation configured by the `rotate_*` keys under `prefix`.
-pub(super) fn file(given: &Given, prefix: &str, path: PathBuf, mode: u32) -> Result<FileSettings> {
+pub(super) fn log_file_settings(
+    merged: &MergedConfig,
+    prefix: &str,
+    path: PathBuf,
+    mode: u32,
+) -> Result<LogFileSettings> {
     let key = |name: &str| format!("{prefix}rotate_{name}");
-    let bytes: u64 = given.number(&key("bytes"), (0, u64::MAX))?;
-    let age = given.duration(&key("duration"))?;
-    let files_max: i64 = given.number(&key("max_files"), (-1, 1_000_000))?;
-    Ok(FileSettings {
+    let bytes: u64 = merged.number(&key("bytes"), (0, u64::MAX))?;
+    let age = merged.duration(&key("duration"))?;
+    let files_max: i64 = merged.number(&key("max_files"), (-1, 1_000_000))?;
+    Ok(LogFileSettings {
         path,
         mode,
         rotate_bytes: Some(bytes).filter(|max| *max > 0),
@@ -74,27 +82,27 @@ mod tests {
 
     use serde_json::{Value, json};
 
-    use super::super::check::{Notes, check};
-    use super::super::hcl::placeless;
+    use super::super::check::{Diagnostics, check};
+    use super::super::hcl::from_json;
     use super::*;
 
-    fn read(audit: &Value) -> std::result::Result<Option<Audit>, String> {
+    fn read(audit: &Value) -> std::result::Result<Option<AuditConfig>, String> {
         let checked = check(
             "a.hcl",
-            placeless(json!({"audit": audit})),
+            from_json(json!({"audit": audit})),
             None,
-            &mut Notes::default(),
+            &mut Diagnostics::default(),
         );
-        let given = Given::new(checked.map_err(|error| error.to_string())?);
-        log(&given).map_err(|error| error.to_string())
+        let merged = MergedConfig::new(checked.map_err(|error| error.to_string())?);
+        resolve_audit(&merged).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_block_of_consuls_is_read() {
+    fn consul_audit_block_is_parsed() {
         let sink = json!({"type": "file", "format": "json", "path": "a.json", "delivery_guarantee": "best-effort",
             "mode": "0640", "rotate_bytes": 25_165_824, "rotate_duration": "12h", "rotate_max_files": 15});
-        let wanted = Audit {
-            file: Some(FileSettings {
+        let expected = AuditConfig {
+            file: Some(LogFileSettings {
                 path: PathBuf::from("a.json"),
                 mode: 0o640,
                 rotate_bytes: Some(25_165_824),
@@ -102,7 +110,7 @@ mod tests {
                 files_max: Some(15),
             }),
             is_enforced: false,
-            has_reads: false,
+            include_reads: false,
         };
 
         // The same block as parsed from JSON and from HCL.
@@ -110,15 +118,15 @@ mod tests {
             json!({"enabled": true, "sink": {"My sink": sink}}),
             json!([{"enabled": true, "sink": [{"My sink": [sink]}]}]),
         ] {
-            assert_eq!(read(&audit), Ok(Some(wanted.clone())));
+            assert_eq!(read(&audit), Ok(Some(expected.clone())));
         }
         assert_eq!(read(&json!({"sink": {"a": sink}})), Ok(None));
     }
 
     #[test]
-    fn every_mistake_is_one_line_that_names_the_key() {
+    fn errors_are_one_line_and_name_the_key() {
         let with = |sink: Value| json!({"enabled": true, "sink": {"a": sink}});
-        for (audit, wanted) in [
+        for (audit, expected) in [
             (
                 json!({"enabled": true}),
                 "audit.sink.path: required for a file sink",
@@ -151,8 +159,8 @@ mod tests {
                 "audit.sink.rotate_bytes: -1",
             ),
         ] {
-            let error = read(&audit).expect_err(wanted);
-            assert!(error.contains(wanted) && !error.contains('\n'), "{error}");
+            let error = read(&audit).expect_err(expected);
+            assert!(error.contains(expected) && !error.contains('\n'), "{error}");
         }
     }
 }

@@ -6,51 +6,51 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lictor_hcl::{Kind as Given, Position, Setting, Value};
-use lictor_proto::go;
+use lictor_hcl::{Kind as HclKind, Position, Setting, Value};
+use lictor_proto::go_compat;
 use serde_json::{Map, Value as Json};
 
 use super::definitions::SERVICE;
-use super::error::{ConfigError, Spot};
-use super::load::Definitions;
-use super::schema::{Key, Kind, ROOT, Use, closest};
+use super::error::{ConfigError, SourceLocation};
+use super::load::DefinitionValidators;
+use super::schema::{Key, ROOT, Support, ValueKind, closest};
 use super::{duration, hcl};
 
 /// Number of characters of a mistyped value to show in an error: enough to locate the value, but too few to
 /// leak a token.
-const SHOWN_MAX: usize = 16;
+const VALUE_PREVIEW_CHARS: usize = 16;
 
 /// Warnings and source locations collected while the sources are checked.
 #[derive(Debug, Default)]
-pub(crate) struct Notes {
+pub(crate) struct Diagnostics {
     /// Keys that were set but belong to features that Lictor does not implement.
-    pub(crate) absent: Vec<String>,
+    pub(crate) unsupported: Vec<String>,
     /// Other warnings, one line each.
     pub(crate) warnings: Vec<String>,
     /// An `*_allowed_cidrs` key that allows all of IPv4 but not all of IPv6.
     pub(crate) ipv4_only: Option<String>,
     /// The location where each key was last set, by dotted name.
-    places: BTreeMap<String, Spot>,
+    locations: BTreeMap<String, SourceLocation>,
 }
 
-impl Notes {
+impl Diagnostics {
     /// Adds a file location to an error whose message starts with the name of a key that was set in a file.
-    pub(crate) fn with_place(&self, error: ConfigError) -> ConfigError {
-        let ConfigError::Invalid(why) = error else {
+    pub(crate) fn with_location(&self, error: ConfigError) -> ConfigError {
+        let ConfigError::Invalid(message) = error else {
             return error;
         };
-        let key = why.split([':', ' ']).next().unwrap_or_default();
+        let key = message.split([':', ' ']).next().unwrap_or_default();
         // Errors about TLS keys omit the section, so also match the last components of a name.
-        let is_of = |name: &str| {
+        let matches_key = |name: &str| {
             name.strip_suffix(key)
                 .is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
         };
-        match self.places.iter().find(|(name, _)| is_of(name)) {
-            Some((_, spot)) if spot.at.is_some() => ConfigError::Written {
-                spot: spot.clone(),
-                why,
+        match self.locations.iter().find(|(name, _)| matches_key(name)) {
+            Some((_, location)) if location.position.is_some() => ConfigError::InvalidAt {
+                location: location.clone(),
+                message,
             },
-            _ => ConfigError::Invalid(why),
+            _ => ConfigError::Invalid(message),
         }
     }
 }
@@ -60,14 +60,14 @@ impl Notes {
 pub(crate) fn check(
     origin: &str,
     value: Value,
-    definitions: Option<Definitions>,
-    notes: &mut Notes,
+    validators: Option<DefinitionValidators>,
+    diagnostics: &mut Diagnostics,
 ) -> Result<Map<String, Json>, ConfigError> {
     let mut checker = Checker {
         origin: origin.into(),
-        definitions,
+        validators,
         is_definition: false,
-        notes,
+        diagnostics,
     };
     checker.object(value, ROOT, "")
 }
@@ -88,10 +88,10 @@ pub(crate) fn merge(base: &mut Map<String, Json>, over: Map<String, Json>) {
 
 struct Checker<'a> {
     origin: Arc<str>,
-    definitions: Option<Definitions>,
+    validators: Option<DefinitionValidators>,
     /// Whether the current object is part of a service or check definition.
     is_definition: bool,
-    notes: &'a mut Notes,
+    diagnostics: &'a mut Diagnostics,
 }
 
 type Result<T, E = ConfigError> = std::result::Result<T, E>;
@@ -100,22 +100,22 @@ impl Checker<'_> {
     fn object(&mut self, value: Value, keys: &'static [Key], path: &str) -> Result<Map<String, Json>> {
         let mut checked = Map::new();
         let settings = match value.kind {
-            Given::Null => Vec::new(),
-            Given::Object(settings) => settings,
+            HclKind::Null => Vec::new(),
+            HclKind::Object(settings) => settings,
             // A list of blocks is one object that was written in several parts.
-            Given::List(parts) => {
+            HclKind::List(parts) => {
                 for part in parts {
                     merge(&mut checked, self.object(part, keys, path)?);
                 }
                 return Ok(checked);
             }
-            _ => return Err(self.wrong(&value, path, "an object")),
+            _ => return Err(self.type_error(&value, path, "an object")),
         };
         let mut known = Vec::with_capacity(settings.len());
         for setting in settings {
-            match keys.iter().position(|key| key.is_called(&setting.name)) {
+            match keys.iter().position(|key| key.matches(&setting.name)) {
                 Some(at) => known.push((at, setting)),
-                None => return Err(self.unknown(&setting, keys, path)),
+                None => return Err(self.unknown_key_error(&setting, keys, path)),
             }
         }
         // Process keys in schema order rather than source order, because Consul ignores the source order.
@@ -136,13 +136,13 @@ impl Checker<'_> {
 
     fn entry(&mut self, key: &Key, value: Value, path: &str, checked: &mut Map<String, Json>) -> Result<()> {
         let path = dotted(path, key.name);
-        if value.kind == Given::Null {
+        if value.kind == HclKind::Null {
             return Ok(());
         }
-        match key.usage {
-            Use::Acted => {}
-            Use::Silent => return Ok(()),
-            Use::Absent | Use::Refused(_) => {
+        match key.support {
+            Support::Implemented => {}
+            Support::Silent => return Ok(()),
+            Support::Ignored | Support::Rejected(_) => {
                 let at = value.at;
                 let value = hcl::json(value.kind);
                 // An allowlist that contains all networks restricts nothing, so it is safe to ignore.
@@ -154,23 +154,27 @@ impl Checker<'_> {
                 };
                 if has("0.0.0.0/0") {
                     if !has("::/0") {
-                        self.notes.ipv4_only = Some(path);
+                        self.diagnostics.ipv4_only = Some(path);
                     }
-                } else if asks_for_something(&value) {
-                    match key.usage {
-                        Use::Refused(why) => return Err(self.mistake(at, format!("{path}: {why}"))),
-                        _ if self.notes.absent.contains(&path) => {}
-                        _ => self.notes.absent.push(path),
+                } else if is_enabled(&value) {
+                    match key.support {
+                        Support::Rejected(message) => {
+                            return Err(self.error_at(at, format!("{path}: {message}")));
+                        }
+                        _ if self.diagnostics.unsupported.contains(&path) => {}
+                        _ => self.diagnostics.unsupported.push(path),
                     }
                 }
                 return Ok(());
             }
         }
         if !self.is_definition {
-            self.notes.places.insert(path.clone(), self.spot(value.at));
+            self.diagnostics
+                .locations
+                .insert(path.clone(), self.location(value.at));
         }
         let name = match key.kind {
-            Kind::Definitions(plural, _) | Kind::Objects(plural, _) => plural,
+            ValueKind::Definitions(plural, _) | ValueKind::Objects(plural, _) => plural,
             _ => key.name,
         };
         let name = if self.is_definition {
@@ -178,34 +182,39 @@ impl Checker<'_> {
         } else {
             name.to_owned()
         };
-        if matches!(key.kind, Kind::Named(_)) && checked.contains_key(&name) {
-            return Err(self.wrong(&value, &path, "exactly one named block"));
+        if matches!(key.kind, ValueKind::Named(_)) && checked.contains_key(&name) {
+            return Err(self.type_error(&value, &path, "exactly one named block"));
         }
         let value = self.value(value, key.kind, &path)?;
         merge(checked, Map::from_iter([(name, value)]));
         Ok(())
     }
 
-    fn value(&mut self, value: Value, kind: Kind, path: &str) -> Result<Json> {
-        let Value { at, kind: given } = value;
-        Ok(match (kind, given) {
-            (Kind::Any, given) => hcl::json(given),
-            (Kind::Object(keys), kind) => self.object(Value { at, kind }, keys, path)?.into(),
-            (Kind::Service, kind) => self.object(Value { at, kind }, SERVICE, path)?.into(),
-            (Kind::Objects(_, keys), given) => {
-                let objects = objects(at, given).map(|value| Ok(self.object(value, keys, path)?.into()));
+    fn value(&mut self, value: Value, kind: ValueKind, path: &str) -> Result<Json> {
+        let Value { at, kind: hcl_kind } = value;
+        Ok(match (kind, hcl_kind) {
+            (ValueKind::Any, hcl_kind) => hcl::json(hcl_kind),
+            (ValueKind::Object(keys), kind) => self.object(Value { at, kind }, keys, path)?.into(),
+            (ValueKind::Service, kind) => self.object(Value { at, kind }, SERVICE, path)?.into(),
+            (ValueKind::Objects(_, keys), hcl_kind) => {
+                let objects = objects(at, hcl_kind).map(|value| Ok(self.object(value, keys, path)?.into()));
                 Json::Array(objects.collect::<Result<_>>()?)
             }
-            (Kind::Definitions(plural, keys), given) => {
-                let definitions = objects(at, given).map(|value| self.definition(value, plural, keys, path));
+            (ValueKind::Definitions(plural, keys), hcl_kind) => {
+                let definitions =
+                    objects(at, hcl_kind).map(|value| self.definition(value, plural, keys, path));
                 Json::Array(definitions.collect::<Result<_>>()?)
             }
-            (Kind::Texts, Given::List(items)) => {
-                let texts = items.into_iter().map(|item| self.value(item, Kind::Text, path));
+            (ValueKind::Texts, HclKind::List(items)) => {
+                let texts = items
+                    .into_iter()
+                    .map(|item| self.value(item, ValueKind::Text, path));
                 Json::Array(texts.collect::<Result<_>>()?)
             }
-            (Kind::Texts, kind) => Json::Array(vec![self.value(Value { at, kind }, Kind::Text, path)?]),
-            (Kind::Map(inner), Given::Object(settings)) => {
+            (ValueKind::Texts, kind) => {
+                Json::Array(vec![self.value(Value { at, kind }, ValueKind::Text, path)?])
+            }
+            (ValueKind::Map(inner), HclKind::Object(settings)) => {
                 let mut map = Map::new();
                 for Setting { name, value, .. } in settings {
                     let value = self.value(value, *inner, &dotted(path, &name))?;
@@ -213,7 +222,7 @@ impl Checker<'_> {
                 }
                 map.into()
             }
-            (Kind::Map(_), Given::List(parts)) => {
+            (ValueKind::Map(_), HclKind::List(parts)) => {
                 let mut map = Map::new();
                 for part in parts {
                     if let Json::Object(part) = self.value(part, kind, path)? {
@@ -222,37 +231,40 @@ impl Checker<'_> {
                 }
                 map.into()
             }
-            (Kind::Named(keys), Given::Object(mut settings)) if settings.len() == 1 => {
+            (ValueKind::Named(keys), HclKind::Object(mut settings)) if settings.len() == 1 => {
                 self.object(settings.remove(0).value, keys, path)?.into()
             }
-            (_, Given::List(mut items)) if items.len() == 1 => self.value(items.remove(0), kind, path)?,
-            (Kind::Bool, Given::Bool(value)) => value.into(),
-            (Kind::Int | Kind::Number, Given::Integer(number)) => number.into(),
-            (Kind::Number, Given::Float(number)) => number.into(),
+            (_, HclKind::List(mut items)) if items.len() == 1 => self.value(items.remove(0), kind, path)?,
+            (ValueKind::Bool, HclKind::Bool(value)) => value.into(),
+            (ValueKind::Int | ValueKind::Number, HclKind::Integer(number)) => number.into(),
+            (ValueKind::Number, HclKind::Float(number)) => number.into(),
             #[expect(
                 clippy::cast_possible_truncation,
                 reason = "fractions are truncated as in Consul, and the cast saturates"
             )]
-            (Kind::Int, Given::Float(number)) => (number as i64).into(),
-            (Kind::Text, Given::Null) => "".into(),
-            (Kind::Text, Given::Text(text)) => text.into(),
-            (Kind::Duration, Given::Text(text)) => {
-                if !text.is_empty() && go::parse_duration(&text).is_err() {
-                    return Err(self.mistake(at, format!("{path}: {}", duration::is_none(&text))));
+            (ValueKind::Int, HclKind::Float(number)) => (number as i64).into(),
+            (ValueKind::Text, HclKind::Null) => "".into(),
+            (ValueKind::Text, HclKind::Text(text)) => text.into(),
+            (ValueKind::Duration, HclKind::Text(text)) => {
+                if !text.is_empty() && go_compat::parse_duration(&text).is_err() {
+                    return Err(self.error_at(
+                        at,
+                        format!("{path}: {}", duration::invalid_duration_message(&text)),
+                    ));
                 }
                 text.into()
             }
-            (kind, given) => {
+            (kind, hcl_kind) => {
                 let expected = match kind {
-                    Kind::Bool => "true or false",
-                    Kind::Int => "an integer",
-                    Kind::Number => "a number",
-                    Kind::Duration => "a quoted duration such as \"10s\"",
-                    Kind::Map(_) => "an object",
-                    Kind::Named(_) => "exactly one named block",
+                    ValueKind::Bool => "true or false",
+                    ValueKind::Int => "an integer",
+                    ValueKind::Number => "a number",
+                    ValueKind::Duration => "a quoted duration such as \"10s\"",
+                    ValueKind::Map(_) => "an object",
+                    ValueKind::Named(_) => "exactly one named block",
                     _ => "a quoted string",
                 };
-                return Err(self.wrong(&Value { at, kind: given }, path, expected));
+                return Err(self.type_error(&Value { at, kind: hcl_kind }, path, expected));
             }
         })
     }
@@ -261,41 +273,44 @@ impl Checker<'_> {
     fn definition(&mut self, value: Value, plural: &str, keys: &'static [Key], path: &str) -> Result<Json> {
         let at = value.at;
         self.is_definition = true;
-        let read = self.object(value, keys, path).map(Json::Object);
+        let parsed = self.object(value, keys, path).map(Json::Object);
         self.is_definition = false;
-        let read = read?;
-        let Some(definitions) = self.definitions else {
-            return Ok(read);
+        let parsed = parsed?;
+        let Some(validators) = self.validators else {
+            return Ok(parsed);
         };
-        let (word, is_good) = match plural {
-            "services" => ("service", definitions.service),
-            _ => ("check", definitions.check),
+        let (label, validate) = match plural {
+            "services" => ("service", validators.service),
+            _ => ("check", validators.check),
         };
-        match is_good(&read) {
-            Ok(()) => Ok(read),
-            Err(why) => {
-                let name = read.get("Name").or(read.get("ID")).map(|name| format!(" {name}"));
-                Err(self.mistake(at, format!("{word}{}: {why}", name.unwrap_or_default())))
+        match validate(&parsed) {
+            Ok(()) => Ok(parsed),
+            Err(message) => {
+                let name = parsed
+                    .get("Name")
+                    .or(parsed.get("ID"))
+                    .map(|name| format!(" {name}"));
+                Err(self.error_at(at, format!("{label}{}: {message}", name.unwrap_or_default())))
             }
         }
     }
 
-    fn unknown(&self, setting: &Setting, keys: &[Key], path: &str) -> ConfigError {
-        let meant = closest(keys, &setting.name.to_ascii_lowercase());
-        let hint = meant.map(|name| format!(" (did you mean {name:?}?)"));
+    fn unknown_key_error(&self, setting: &Setting, keys: &[Key], path: &str) -> ConfigError {
+        let suggestion = closest(keys, &setting.name.to_ascii_lowercase());
+        let hint = suggestion.map(|name| format!(" (did you mean {name:?}?)"));
         let name = dotted(path, &setting.name);
-        let why = format!("unknown configuration key {name:?}{}", hint.unwrap_or_default());
-        self.mistake(setting.at, why)
+        let message = format!("unknown configuration key {name:?}{}", hint.unwrap_or_default());
+        self.error_at(setting.at, message)
     }
 
-    fn wrong(&self, value: &Value, path: &str, expected: &str) -> ConfigError {
+    fn type_error(&self, value: &Value, path: &str, expected: &str) -> ConfigError {
         let found = match &value.kind {
-            Given::Text(text) => match text.char_indices().nth(SHOWN_MAX) {
+            HclKind::Text(text) => match text.char_indices().nth(VALUE_PREVIEW_CHARS) {
                 Some((end, _)) => format!("{:?}...", &text[..end]),
                 None => format!("{text:?}"),
             },
-            Given::List(_) => "a list".to_owned(),
-            Given::Object(_) => "an object".to_owned(),
+            HclKind::List(_) => "a list".to_owned(),
+            HclKind::Object(_) => "an object".to_owned(),
             single => hcl::json(single.clone()).to_string(),
         };
         let key = if path.is_empty() {
@@ -303,18 +318,18 @@ impl Checker<'_> {
         } else {
             path
         };
-        self.mistake(value.at, format!("{key} must be {expected}, not {found}"))
+        self.error_at(value.at, format!("{key} must be {expected}, not {found}"))
     }
 
-    fn mistake(&self, at: Position, why: String) -> ConfigError {
-        let spot = self.spot(at);
-        ConfigError::Written { spot, why }
+    fn error_at(&self, at: Position, message: String) -> ConfigError {
+        let location = self.location(at);
+        ConfigError::InvalidAt { location, message }
     }
 
-    fn spot(&self, at: Position) -> Spot {
-        Spot {
+    fn location(&self, at: Position) -> SourceLocation {
+        SourceLocation {
             origin: Arc::clone(&self.origin),
-            at: Some(at).filter(|at| at.line > 0),
+            position: Some(at).filter(|at| at.line > 0),
         }
     }
 }
@@ -328,12 +343,12 @@ fn dotted(path: &str, name: &str) -> String {
 }
 
 /// Iterates over a single value or the items of a list, skipping nulls.
-fn objects(at: Position, given: Given) -> impl Iterator<Item = Value> {
-    let all = match given {
-        Given::List(items) => items,
+fn objects(at: Position, hcl_kind: HclKind) -> impl Iterator<Item = Value> {
+    let all = match hcl_kind {
+        HclKind::List(items) => items,
         kind => vec![Value { at, kind }],
     };
-    all.into_iter().filter(|value| value.kind != Given::Null)
+    all.into_iter().filter(|value| value.kind != HclKind::Null)
 }
 
 /// Converts a configuration key to its API field name: `enable_tag_override` becomes `EnableTagOverride`.
@@ -347,14 +362,14 @@ fn api_name(name: &str) -> String {
 
 /// Returns whether a value tries to enable an unsupported feature. `null`, `false`, numbers below 1 (such as
 /// port -1) and empty strings, lists and objects do not.
-fn asks_for_something(value: &Json) -> bool {
+fn is_enabled(value: &Json) -> bool {
     match value {
         Json::Null => false,
         Json::Bool(on) => *on,
         Json::Number(number) => number.as_i64().is_none_or(|number| number > 0),
         Json::String(text) => !text.is_empty(),
-        Json::Array(items) => items.iter().any(asks_for_something),
-        Json::Object(map) => map.values().any(asks_for_something),
+        Json::Array(items) => items.iter().any(is_enabled),
+        Json::Object(map) => map.values().any(is_enabled),
     }
 }
 
@@ -362,17 +377,17 @@ fn asks_for_something(value: &Json) -> bool {
 mod tests {
     use serde_json::json;
 
-    use super::super::Format;
+    use super::super::ConfigFormat;
     use super::*;
 
     fn checked(text: &str) -> std::result::Result<Json, String> {
-        let value = hcl::parse(text, Format::Hcl).expect("test input should be valid HCL");
-        let checked = check("f", value, None, &mut Notes::default());
+        let value = hcl::parse(text, ConfigFormat::Hcl).expect("test input should be valid HCL");
+        let checked = check("f", value, None, &mut Diagnostics::default());
         checked.map(Json::Object).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn mistakes_are_told_with_their_place_the_word_and_what_was_expected() {
+    fn errors_name_location_value_and_expected_type() {
         for (text, expected) in [
             (
                 "ports {\n htpp = 1\n}",
@@ -418,18 +433,18 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_absent_parts_are_named_once_and_only_when_they_ask_for_something() {
-        let mut notes = Notes::default();
+    fn unsupported_keys_are_reported_once_and_only_when_enabled() {
+        let mut diagnostics = Diagnostics::default();
         let value = json!({
             "segments": null, "connect": {"enabled": true}, "peering": {"enabled": false},
             "ports": {"dns": 8600, "grpc": -1}, "version": "1.22.0", "ui_dir": "",
         });
         for origin in ["a", "b"] {
-            check(origin, hcl::placeless(value.clone()), None, &mut notes)
+            check(origin, hcl::from_json(value.clone()), None, &mut diagnostics)
                 .expect("all keys should be in the schema");
         }
 
-        assert_eq!(notes.absent, ["ports.dns", "connect"]);
+        assert_eq!(diagnostics.unsupported, ["ports.dns", "connect"]);
     }
 
     #[test]
@@ -443,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_read_as_loosely_as_consul_reads_them() {
+    fn values_are_weakly_typed_as_in_consul() {
         for (text, expected) in [
             (
                 r#"{"log_level": ["info"], "ports": [{"http": [80.7]}], "retry_join": [["x"], null], "node_meta": {"a": null, "b": ["c"]}}"#,
@@ -467,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_are_as_the_api_has_them_and_names_of_people_stay() {
+    fn definitions_use_api_field_names_and_keep_user_map_keys() {
         let text = r#"service {
             name = "web" id = "w1" meta { some_key = "v" } weights { passing = 2 }
             tagged_addresses { my_lan { address = "a" port = 1 } }
@@ -488,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_protect_something_is_refused_and_not_overlooked() {
+    fn unsupported_security_keys_are_rejected() {
         for text in [
             "serf_lan_allowed_cidrs = [\"10.0.0.0/8\"]",
             "auto_config { enabled = true }",
@@ -499,12 +514,12 @@ mod tests {
                 "{text}"
             );
         }
-        let nothing = "serf_wan_allowed_cidrs = [] auto_config { enabled = false }";
-        assert_eq!(checked(nothing), Ok(json!({"auto_config": {}})));
+        let disabled = "serf_wan_allowed_cidrs = [] auto_config { enabled = false }";
+        assert_eq!(checked(disabled), Ok(json!({"auto_config": {}})));
     }
 
     #[test]
-    fn later_sources_win_and_lists_are_joined() {
+    fn later_sources_override_values_and_append_to_lists() {
         let mut base = json!({"node_name": "a", "ports": {"http": 1, "https": 2}, "retry_join": ["x"]});
         let over = json!({"node_name": "b", "ports": {"http": 3}, "retry_join": ["y"]});
 

@@ -8,13 +8,13 @@ use hyper::header::HeaderValue;
 /// # Errors
 ///
 /// Returns a message that names the first invalid entry.
-pub(crate) fn origins(lists: &[String]) -> Result<Vec<HeaderValue>, String> {
+pub(crate) fn parse_origins(lists: &[String]) -> Result<Vec<HeaderValue>, String> {
     let entries = lists.iter().flat_map(|list| list.split(','));
     let entries = entries.map(str::trim).filter(|entry| !entry.is_empty());
-    entries.map(origin).collect()
+    entries.map(parse_origin).collect()
 }
 
-fn origin(text: &str) -> Result<HeaderValue, String> {
+fn parse_origin(text: &str) -> Result<HeaderValue, String> {
     let value = HeaderValue::from_str(text).ok();
     value.filter(|_| is_origin(text)).ok_or_else(|| {
         format!(
@@ -54,11 +54,11 @@ mod tests {
     use super::*;
 
     fn read(list: &str) -> Result<Vec<HeaderValue>, String> {
-        origins(&[list.to_owned()])
+        parse_origins(&[list.to_owned()])
     }
 
     #[test]
-    fn blanks_around_origins_are_ignored() {
+    fn whitespace_around_origins_is_ignored() {
         let read = read(" http://a.example , ,https://b.example:8443,http://[::1]:80,* ")
             .expect("configuration should be valid");
 
@@ -72,15 +72,15 @@ mod tests {
             ]
         );
         assert!(
-            origins(&[String::new(), " , ".to_owned()])
+            parse_origins(&[String::new(), " , ".to_owned()])
                 .expect("configuration should be valid")
                 .is_empty()
         );
     }
 
     #[test]
-    fn what_no_browser_calls_an_origin_is_refused_in_one_line() {
-        for wrong in [
+    fn invalid_origins_are_rejected_with_one_line_error() {
+        for invalid in [
             "a.example",
             "a.example:80",
             "not an origin",
@@ -99,7 +99,7 @@ mod tests {
             "http://a\u{7f}",
             "**",
         ] {
-            let error = read(&format!("http://ok.example,{wrong}")).expect_err(wrong);
+            let error = read(&format!("http://ok.example,{invalid}")).expect_err(invalid);
             assert!(error.starts_with("cors: ") && !error.contains('\n'), "{error}");
         }
     }

@@ -1,10 +1,10 @@
 //! The schema of service, check and watch definitions. It uses the same `Key` type as the main
 //! [schema](super::schema), but these keys have no flags and no documentation.
 
-use super::schema::Kind::{self, Any, Bool, Duration, Int, Map, Object, Objects, Service, Text, Texts};
+use super::schema::ValueKind::{self, Any, Bool, Duration, Int, Map, Object, Objects, Service, Text, Texts};
 use super::schema::{Key, key};
 
-const fn plain(name: &'static str, kind: Kind) -> Key {
+const fn field(name: &'static str, kind: ValueKind) -> Key {
     key(name, kind, "")
 }
 
@@ -12,167 +12,167 @@ const fn plain(name: &'static str, kind: Kind) -> Key {
 /// last in a list.
 #[rustfmt::skip]
 pub(super) const SERVICE: &[Key] = &[
-    plain("name", Text),
-    plain("id", Text),
-    plain("kind", Text),
-    plain("tags", Texts),
-    plain("port", Int),
-    plain("address", Text),
-    plain("socket_path", Text),
-    plain("tagged_addresses", Map(&Object(ADDRESS))),
-    plain("meta", Map(&Text)),
-    plain("weights", Object(WEIGHTS)),
-    plain("enable_tag_override", Bool),
-    plain("token", Text),
-    plain("checks", Objects("checks", CHECK)),
-    plain("check", Objects("checks", CHECK)),
-    plain("proxy", Object(PROXY)),
-    plain("connect", Object(CONNECT)),
-    plain("ports", Objects("ports", PORT)),
-    plain("locality", Object(LOCALITY)),
-    plain("ai", Any),
+    field("name", Text),
+    field("id", Text),
+    field("kind", Text),
+    field("tags", Texts),
+    field("port", Int),
+    field("address", Text),
+    field("socket_path", Text),
+    field("tagged_addresses", Map(&Object(ADDRESS))),
+    field("meta", Map(&Text)),
+    field("weights", Object(WEIGHTS)),
+    field("enable_tag_override", Bool),
+    field("token", Text),
+    field("checks", Objects("checks", CHECK)),
+    field("check", Objects("checks", CHECK)),
+    field("proxy", Object(PROXY)),
+    field("connect", Object(CONNECT)),
+    field("ports", Objects("ports", PORT)),
+    field("locality", Object(LOCALITY)),
+    field("ai", Any),
 ];
 
 #[rustfmt::skip]
 pub(super) const CHECK: &[Key] = &[
-    plain("id", Text),
-    plain("check_id", Text),
-    plain("name", Text),
-    plain("notes", Text),
-    plain("service_id", Text),
-    plain("token", Text),
-    plain("status", Text),
-    plain("ttl", Duration),
-    plain("interval", Duration),
-    plain("timeout", Duration),
-    plain("script_args", Texts),
-    plain("args", Texts),
-    plain("shell", Text),
-    plain("docker_container_id", Text),
-    plain("http", Text),
-    plain("method", Text),
-    plain("header", Map(&Texts)),
-    plain("body", Text),
-    plain("disable_redirects", Bool),
-    plain("tcp", Text),
-    plain("tcp_use_tls", Bool),
-    plain("udp", Text),
-    plain("grpc", Text),
-    plain("grpc_use_tls", Bool),
-    plain("h2ping", Text),
-    plain("h2ping_use_tls", Bool),
-    plain("os_service", Text),
-    plain("alias_node", Text),
-    plain("alias_service", Text),
-    plain("tls_server_name", Text),
-    plain("tls_skip_verify", Bool),
-    plain("output_max_size", Int),
-    plain("success_before_passing", Int),
-    plain("failures_before_warning", Int),
-    plain("failures_before_critical", Int),
-    plain("deregister_critical_service_after", Duration),
-    plain("proxy_http", Text),
-    plain("proxy_grpc", Text),
+    field("id", Text),
+    field("check_id", Text),
+    field("name", Text),
+    field("notes", Text),
+    field("service_id", Text),
+    field("token", Text),
+    field("status", Text),
+    field("ttl", Duration),
+    field("interval", Duration),
+    field("timeout", Duration),
+    field("script_args", Texts),
+    field("args", Texts),
+    field("shell", Text),
+    field("docker_container_id", Text),
+    field("http", Text),
+    field("method", Text),
+    field("header", Map(&Texts)),
+    field("body", Text),
+    field("disable_redirects", Bool),
+    field("tcp", Text),
+    field("tcp_use_tls", Bool),
+    field("udp", Text),
+    field("grpc", Text),
+    field("grpc_use_tls", Bool),
+    field("h2ping", Text),
+    field("h2ping_use_tls", Bool),
+    field("os_service", Text),
+    field("alias_node", Text),
+    field("alias_service", Text),
+    field("tls_server_name", Text),
+    field("tls_skip_verify", Bool),
+    field("output_max_size", Int),
+    field("success_before_passing", Int),
+    field("failures_before_warning", Int),
+    field("failures_before_critical", Int),
+    field("deregister_critical_service_after", Duration),
+    field("proxy_http", Text),
+    field("proxy_grpc", Text),
 ];
 
-const ADDRESS: &[Key] = &[plain("address", Text), plain("port", Int)];
+const ADDRESS: &[Key] = &[field("address", Text), field("port", Int)];
 
 const WEIGHTS: &[Key] = &[
-    plain("passing", Int).default("1"),
-    plain("warning", Int).default("1"),
+    field("passing", Int).default("1"),
+    field("warning", Int).default("1"),
 ];
 
-const PORT: &[Key] = &[plain("name", Text), plain("port", Int), plain("default", Bool)];
+const PORT: &[Key] = &[field("name", Text), field("port", Int), field("default", Bool)];
 
-const LOCALITY: &[Key] = &[plain("region", Text), plain("zone", Text)];
+const LOCALITY: &[Key] = &[field("region", Text), field("zone", Text)];
 
-const CONNECT: &[Key] = &[plain("native", Bool), plain("sidecar_service", Service)];
+const CONNECT: &[Key] = &[field("native", Bool), field("sidecar_service", Service)];
 
 #[rustfmt::skip]
 const PROXY: &[Key] = &[
-    plain("destination_service_name", Text),
-    plain("destination_service_id", Text),
-    plain("local_service_address", Text),
-    plain("local_service_port", Int),
-    plain("local_service_socket_path", Text),
-    plain("mode", Text),
-    plain("config", Any),
-    plain("upstreams", Objects("upstreams", UPSTREAM)),
-    plain("mesh_gateway", Object(MODE)),
-    plain("expose", Object(EXPOSE)),
-    plain("transparent_proxy", Object(TRANSPARENT)),
-    plain("envoy_extensions", Objects("envoy_extensions", EXTENSION)),
+    field("destination_service_name", Text),
+    field("destination_service_id", Text),
+    field("local_service_address", Text),
+    field("local_service_port", Int),
+    field("local_service_socket_path", Text),
+    field("mode", Text),
+    field("config", Any),
+    field("upstreams", Objects("upstreams", UPSTREAM)),
+    field("mesh_gateway", Object(MODE)),
+    field("expose", Object(EXPOSE)),
+    field("transparent_proxy", Object(TRANSPARENT)),
+    field("envoy_extensions", Objects("envoy_extensions", EXTENSION)),
 ];
 
 #[rustfmt::skip]
 const UPSTREAM: &[Key] = &[
-    plain("destination_type", Text),
-    plain("destination_namespace", Text),
-    plain("destination_partition", Text),
-    plain("destination_peer", Text),
-    plain("destination_name", Text),
-    plain("datacenter", Text),
-    plain("local_bind_address", Text),
-    plain("local_bind_port", Int),
-    plain("local_bind_socket_path", Text),
-    plain("local_bind_socket_mode", Text),
-    plain("config", Any),
-    plain("mesh_gateway", Object(MODE)),
+    field("destination_type", Text),
+    field("destination_namespace", Text),
+    field("destination_partition", Text),
+    field("destination_peer", Text),
+    field("destination_name", Text),
+    field("datacenter", Text),
+    field("local_bind_address", Text),
+    field("local_bind_port", Int),
+    field("local_bind_socket_path", Text),
+    field("local_bind_socket_mode", Text),
+    field("config", Any),
+    field("mesh_gateway", Object(MODE)),
 ];
 
-const MODE: &[Key] = &[plain("mode", Text)];
+const MODE: &[Key] = &[field("mode", Text)];
 
 const EXPOSE: &[Key] = &[
-    plain("checks", Bool),
-    plain("port", Int),
-    plain("paths", Objects("paths", PATH)),
+    field("checks", Bool),
+    field("port", Int),
+    field("paths", Objects("paths", PATH)),
 ];
 
 const PATH: &[Key] = &[
-    plain("listener_port", Int),
-    plain("path", Text),
-    plain("local_path_port", Int),
-    plain("protocol", Text),
+    field("listener_port", Int),
+    field("path", Text),
+    field("local_path_port", Int),
+    field("protocol", Text),
 ];
 
 const TRANSPARENT: &[Key] = &[
-    plain("outbound_listener_port", Int),
-    plain("dialed_directly", Bool),
+    field("outbound_listener_port", Int),
+    field("dialed_directly", Bool),
 ];
 
 const EXTENSION: &[Key] = &[
-    plain("name", Text),
-    plain("required", Bool),
-    plain("arguments", Any),
-    plain("consul_version", Text),
-    plain("envoy_version", Text),
+    field("name", Text),
+    field("required", Bool),
+    field("arguments", Any),
+    field("consul_version", Text),
+    field("envoy_version", Text),
 ];
 
 #[rustfmt::skip]
 pub(super) const WATCH: &[Key] = &[
-    plain("type", Text),
-    plain("key", Text),
-    plain("prefix", Text),
-    plain("service", Text),
-    plain("tag", Texts),
-    plain("passingonly", Bool),
-    plain("state", Text),
-    plain("name", Text),
-    plain("filter", Text),
-    plain("datacenter", Text),
-    plain("token", Text),
-    plain("stale", Bool),
-    plain("handler_type", Text),
-    plain("handler", Text),
-    plain("args", Texts),
-    plain("http_handler_config", Object(HTTP_HANDLER)),
+    field("type", Text),
+    field("key", Text),
+    field("prefix", Text),
+    field("service", Text),
+    field("tag", Texts),
+    field("passingonly", Bool),
+    field("state", Text),
+    field("name", Text),
+    field("filter", Text),
+    field("datacenter", Text),
+    field("token", Text),
+    field("stale", Bool),
+    field("handler_type", Text),
+    field("handler", Text),
+    field("args", Texts),
+    field("http_handler_config", Object(HTTP_HANDLER)),
 ];
 
 #[rustfmt::skip]
 const HTTP_HANDLER: &[Key] = &[
-    plain("path", Text),
-    plain("method", Text),
-    plain("header", Map(&Texts)),
-    plain("timeout", Duration),
-    plain("tls_skip_verify", Bool),
+    field("path", Text),
+    field("method", Text),
+    field("header", Map(&Texts)),
+    field("timeout", Duration),
+    field("tls_skip_verify", Bool),
 ];

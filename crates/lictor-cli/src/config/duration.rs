@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lictor_proto::go;
+use lictor_proto::go_compat;
 
 /// Parses a duration. Negative durations are rejected, because no setting allows them.
 ///
@@ -10,15 +10,15 @@ use lictor_proto::go;
 ///
 /// Returns a message with the invalid value and examples of valid ones.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    go::parse_duration(text)
+    go_compat::parse_duration(text)
         .ok()
         .and_then(|nanos| u64::try_from(nanos).ok())
         .map(Duration::from_nanos)
-        .ok_or_else(|| is_none(text))
+        .ok_or_else(|| invalid_duration_message(text))
 }
 
 /// Returns the error message for an invalid duration.
-pub(super) fn is_none(text: &str) -> String {
+pub(super) fn invalid_duration_message(text: &str) -> String {
     format!("{text:?} is not a valid duration (examples: 10s, 1m30s, 1.5h)")
 }
 
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn go_durations_are_read() {
+    fn go_durations_are_parsed() {
         for (text, ms) in [
             ("10s", 10_000),
             ("1m30s", 90_000),
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_duration_is_refused() {
+    fn invalid_durations_are_rejected() {
         for text in [
             "",
             "10",

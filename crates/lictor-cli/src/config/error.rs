@@ -8,17 +8,17 @@ use lictor_hcl::Position;
 
 /// The location of a setting: a file or flag, and a position within it.
 #[derive(Debug, Clone)]
-pub struct Spot {
+pub struct SourceLocation {
     /// The file path or flag name.
     pub origin: Arc<str>,
     /// The line and column, if the source was parsed from text.
-    pub at: Option<Position>,
+    pub position: Option<Position>,
 }
 
-impl fmt::Display for Spot {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.origin)?;
-        match self.at {
+        match self.position {
             Some(Position { line, column }) => write!(f, ": line {line}, column {column}"),
             None => Ok(()),
         }
@@ -48,12 +48,12 @@ pub enum ConfigError {
         limit: u64,
     },
     /// A setting at a known location in a file or flag is invalid.
-    #[error("{spot}: {why}")]
-    Written {
+    #[error("{location}: {message}")]
+    InvalidAt {
         /// The location of the setting.
-        spot: Spot,
+        location: SourceLocation,
         /// A description of the problem.
-        why: String,
+        message: String,
     },
     /// A value or a combination of values is invalid. If the error concerns one key, the message starts with
     /// that key's name.

@@ -4,29 +4,32 @@
 use lictor_hcl::{Kind, Position, Setting, Value};
 use serde_json::{Map, Value as Json};
 
-use super::Format;
+use super::ConfigFormat;
 
 /// Parses configuration text in the given format.
 ///
 /// # Errors
 ///
 /// Returns the position of the first syntax error, and a message with the expected and the actual token.
-pub(crate) fn parse(text: &str, format: Format) -> Result<Value, (Position, String)> {
+pub(crate) fn parse(text: &str, format: ConfigFormat) -> Result<Value, (Position, String)> {
     let settings = lictor_hcl::parse(text).map_err(|error| {
-        let why = format!("expected {}, found {}", error.expected, error.found);
-        (error.at, why)
+        let message = format!("expected {}, found {}", error.expected, error.found);
+        (error.at, message)
     })?;
     // The HCL parser accepts more than strict JSON, so validate JSON separately.
-    if format == Format::Json
+    if format == ConfigFormat::Json
         && let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text)
     {
-        let place = |number| u32::try_from(number).unwrap_or(u32::MAX);
+        let to_u32 = |number| u32::try_from(number).unwrap_or(u32::MAX);
         let at = Position {
-            line: place(error.line()),
-            column: place(error.column()),
+            line: to_u32(error.line()),
+            column: to_u32(error.column()),
         };
-        let why = error.to_string();
-        return Err((at, why.split(" at line ").next().unwrap_or_default().to_owned()));
+        let message = error.to_string();
+        return Err((
+            at,
+            message.split(" at line ").next().unwrap_or_default().to_owned(),
+        ));
     }
     Ok(Value {
         at: Position { line: 1, column: 1 },
@@ -35,7 +38,7 @@ pub(crate) fn parse(text: &str, format: Format) -> Result<Value, (Position, Stri
 }
 
 /// Converts JSON that was not parsed from text, such as flag values, into a value without source positions.
-pub(crate) fn placeless(json: Json) -> Value {
+pub(crate) fn from_json(json: Json) -> Value {
     let at = Position { line: 0, column: 0 };
     let kind = match json {
         Json::Null => Kind::Null,
@@ -45,12 +48,12 @@ pub(crate) fn placeless(json: Json) -> Value {
             None => Kind::Float(number.as_f64().unwrap_or_default()),
         },
         Json::String(text) => Kind::Text(text),
-        Json::Array(items) => Kind::List(items.into_iter().map(placeless).collect()),
+        Json::Array(items) => Kind::List(items.into_iter().map(from_json).collect()),
         Json::Object(map) => {
             let settings = map.into_iter().map(|(name, value)| Setting {
                 name,
                 at,
-                value: placeless(value),
+                value: from_json(value),
             });
             Kind::Object(settings.collect())
         }
@@ -74,7 +77,7 @@ pub(crate) fn json(kind: Kind) -> Json {
             for Setting { name, value, .. } in settings {
                 let new = json(value.kind);
                 match map.get_mut(&name) {
-                    Some(old) if !is_single(old) || !is_single(&new) => {
+                    Some(old) if !is_scalar(old) || !is_scalar(&new) => {
                         let all = items(old.take()).into_iter().chain(items(new));
                         *old = Json::Array(all.collect());
                     }
@@ -86,7 +89,7 @@ pub(crate) fn json(kind: Kind) -> Json {
     }
 }
 
-fn is_single(value: &Json) -> bool {
+fn is_scalar(value: &Json) -> bool {
     !value.is_object() && !value.is_array()
 }
 
@@ -103,13 +106,13 @@ mod tests {
 
     use super::*;
 
-    fn read(text: &str, format: Format) -> Result<Json, String> {
+    fn read(text: &str, format: ConfigFormat) -> Result<Json, String> {
         let read = parse(text, format).map(|value| super::json(value.kind));
-        read.map_err(|(at, why)| format!("{}:{}: {why}", at.line, at.column))
+        read.map_err(|(at, message)| format!("{}:{}: {message}", at.line, at.column))
     }
 
     #[test]
-    fn what_is_repeated_is_joined_or_replaced_and_a_list_of_one_is_that_one() {
+    fn repeated_keys_are_merged_and_single_item_lists_unwrapped() {
         for (text, expected) in [
             (
                 r#"service "web" { port = 80 } service "x" { port = 1 }"#,
@@ -122,35 +125,35 @@ mod tests {
                 json!({"args": "curl -w %{code} ${x(\"y\")}"}),
             ),
         ] {
-            assert_eq!(read(text, Format::Hcl), Ok(expected), "{text}");
+            assert_eq!(read(text, ConfigFormat::Hcl), Ok(expected), "{text}");
         }
     }
 
     #[test]
-    fn a_mistake_is_told_with_its_place() {
+    fn syntax_errors_include_position() {
         for (format, text, expected) in [
             (
-                Format::Hcl,
+                ConfigFormat::Hcl,
                 "a = 1\n  b = web\n",
                 "2:7: expected a value: text in double quotes, a number, true, false, a list or an object, found web",
             ),
             (
-                Format::Hcl,
+                ConfigFormat::Hcl,
                 "datacenter \"a\"\nserver = true\n",
                 "1:12: expected \"=\" or \"{\", found \"a\"",
             ),
             (
-                Format::Hcl,
+                ConfigFormat::Hcl,
                 "a = 1\n/* open",
                 "2:1: expected \"*/\" after this, found /*",
             ),
             (
-                Format::Json,
+                ConfigFormat::Json,
                 "{\n\"server\": tru\n}",
                 "2:11: expected a value: text in double quotes, a number, true, false, a list or an object, found tru",
             ),
-            (Format::Json, "{\"a\" 1}", "1:6: expected \":\", found 1"),
-            (Format::Json, "{\"a\": [1,]}", "1:10: expected value"),
+            (ConfigFormat::Json, "{\"a\" 1}", "1:6: expected \":\", found 1"),
+            (ConfigFormat::Json, "{\"a\": [1,]}", "1:10: expected value"),
         ] {
             assert_eq!(read(text, format), Err(expected.to_owned()), "{text}");
         }

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
-use super::check::{self, Notes};
-use super::error::{ConfigError, Spot};
+use super::check::{self, Diagnostics};
+use super::error::{ConfigError, SourceLocation};
 use super::runtime::RuntimeConfig;
 use super::{hcl, resolve};
 
@@ -14,7 +14,7 @@ const FILE_MAX_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The syntax of a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
+pub enum ConfigFormat {
     /// JSON syntax.
     Json,
     /// HCL version 1 syntax, as used by Consul.
@@ -24,7 +24,7 @@ pub enum Format {
 /// Functions that validate service and check definitions. The binary supplies them, because this crate treats
 /// definitions as opaque JSON.
 #[derive(Debug, Clone, Copy)]
-pub struct Definitions {
+pub struct DefinitionValidators {
     /// Validates a service definition.
     pub service: fn(&Value) -> Result<(), String>,
     /// Validates a check definition.
@@ -34,12 +34,12 @@ pub struct Definitions {
 /// All sources of a configuration. They are kept for the life of the process so that a reload can read them
 /// again.
 #[derive(Debug, Clone, Default)]
-pub struct Sources {
+pub struct ConfigSources {
     /// Configuration files and directories in command-line order. The `.json` and `.hcl` files of a directory
     /// are read in alphabetical order; subdirectories are ignored.
-    pub places: Vec<PathBuf>,
+    pub paths: Vec<PathBuf>,
     /// The format of all files, overriding their extensions.
-    pub format: Option<Format>,
+    pub format: Option<ConfigFormat>,
     /// Values of command-line flags, keyed by configuration key.
     pub flags: Map<String, Value>,
     /// Values of environment variables, keyed by configuration key. All other sources override them.
@@ -50,39 +50,39 @@ pub struct Sources {
     pub dev: bool,
     /// Validators for service and check definitions. If `None`, definitions are only checked against the
     /// schema.
-    pub definitions: Option<Definitions>,
+    pub validators: Option<DefinitionValidators>,
 }
 
-impl Sources {
+impl ConfigSources {
     /// Reads and merges all sources, applies defaults and validates the result.
     ///
     /// # Errors
     ///
     /// Returns the first [`ConfigError`] found.
     pub fn load(&self) -> Result<RuntimeConfig, ConfigError> {
-        let mut notes = Notes::default();
-        let mut merged = self.merged(&mut notes)?;
-        let flags = hcl::placeless(Value::Object(self.flags.clone()));
+        let mut diagnostics = Diagnostics::default();
+        let mut merged = self.merge_files(&mut diagnostics)?;
+        let flags = hcl::from_json(Value::Object(self.flags.clone()));
         check::merge(
             &mut merged,
-            check::check("command line", flags, None, &mut notes)?,
+            check::check("command line", flags, None, &mut diagnostics)?,
         );
         for fragment in &self.fragments {
-            self.add(&mut merged, "-hcl", fragment, Format::Hcl, &mut notes)?;
+            self.add(&mut merged, "-hcl", fragment, ConfigFormat::Hcl, &mut diagnostics)?;
         }
-        let environment = hcl::placeless(Value::Object(self.environment.clone()));
-        for (name, value) in check::check("environment", environment, None, &mut Notes::default())? {
+        let environment = hcl::from_json(Value::Object(self.environment.clone()));
+        for (name, value) in check::check("environment", environment, None, &mut Diagnostics::default())? {
             merged.entry(name).or_insert(value);
         }
-        let (absent, warnings) = (notes.absent.clone(), notes.warnings.clone());
-        let config =
-            resolve::resolve(merged, absent, warnings, self.dev).map_err(|error| notes.with_place(error))?;
+        let (unsupported, warnings) = (diagnostics.unsupported.clone(), diagnostics.warnings.clone());
+        let config = resolve::resolve(merged, unsupported, warnings, self.dev)
+            .map_err(|error| diagnostics.with_location(error))?;
         let is_on_ipv6 =
             config.bind_addr.is_ipv6() || config.join_addrs.iter().any(std::net::IpAddr::is_ipv6);
-        match notes.ipv4_only.filter(|_| is_on_ipv6) {
+        match diagnostics.ipv4_only.filter(|_| is_on_ipv6) {
             Some(key) => Err(ConfigError::Invalid(format!(
                 "{key}: {}",
-                super::schema::WHO_MAY_JOIN
+                super::schema::ALLOWED_CIDRS_UNSUPPORTED
             ))),
             None => Ok(config),
         }
@@ -95,7 +95,7 @@ impl Sources {
     ///
     /// Returns a [`ConfigError`] if a file cannot be read or does not match the schema.
     pub(crate) fn services(&self) -> Result<Vec<Value>, ConfigError> {
-        let mut merged = self.merged(&mut Notes::default())?;
+        let mut merged = self.merge_files(&mut Diagnostics::default())?;
         match merged.remove("services") {
             Some(Value::Array(services)) => Ok(services),
             _ => Ok(Vec::new()),
@@ -103,18 +103,18 @@ impl Sources {
     }
 
     /// Reads and merges the configuration files.
-    fn merged(&self, notes: &mut Notes) -> Result<Map<String, Value>, ConfigError> {
+    fn merge_files(&self, diagnostics: &mut Diagnostics) -> Result<Map<String, Value>, ConfigError> {
         let mut merged = Map::new();
         for path in self.files()? {
             let (name, text) = (path.display().to_string(), read(&path)?);
             let Some(format) = self.format.or_else(|| format_of(&path)) else {
-                notes.warnings.push(format!(
+                diagnostics.warnings.push(format!(
                     "skipping configuration file {name}: the extension must be .json or .hcl, or \
                      -config-format must be set"
                 ));
                 continue;
             };
-            self.add(&mut merged, &name, &text, format, notes)?;
+            self.add(&mut merged, &name, &text, format, diagnostics)?;
         }
         Ok(merged)
     }
@@ -124,21 +124,21 @@ impl Sources {
         merged: &mut Map<String, Value>,
         origin: &str,
         text: &str,
-        format: Format,
-        notes: &mut Notes,
+        format: ConfigFormat,
+        diagnostics: &mut Diagnostics,
     ) -> Result<(), ConfigError> {
         // Accept empty files: a file may be created empty and filled in before a reload.
         if text.trim().is_empty() {
             return Ok(());
         }
-        let value = hcl::parse(text, format).map_err(|(at, why)| ConfigError::Written {
-            spot: Spot {
+        let value = hcl::parse(text, format).map_err(|(at, message)| ConfigError::InvalidAt {
+            location: SourceLocation {
                 origin: origin.into(),
-                at: Some(at),
+                position: Some(at),
             },
-            why,
+            message,
         })?;
-        check::merge(merged, check::check(origin, value, self.definitions, notes)?);
+        check::merge(merged, check::check(origin, value, self.validators, diagnostics)?);
         Ok(())
     }
 
@@ -149,26 +149,26 @@ impl Sources {
     /// Returns [`ConfigError::Read`] if a directory cannot be read.
     pub(crate) fn files(&self) -> Result<Vec<PathBuf>, ConfigError> {
         let mut files = Vec::new();
-        for place in &self.places {
-            if place.is_dir() {
-                files.extend(self.folder(place)?);
+        for path in &self.paths {
+            if path.is_dir() {
+                files.extend(self.files_in_dir(path)?);
             } else {
-                files.push(place.clone());
+                files.push(path.clone());
             }
         }
         Ok(files)
     }
 
-    fn folder(&self, folder: &Path) -> Result<Vec<PathBuf>, ConfigError> {
+    fn files_in_dir(&self, dir: &Path) -> Result<Vec<PathBuf>, ConfigError> {
         let unreadable = |cause| ConfigError::Read {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             cause,
         };
         let mut files = Vec::new();
-        for entry in std::fs::read_dir(folder).map_err(unreadable)? {
+        for entry in std::fs::read_dir(dir).map_err(unreadable)? {
             let path = entry.map_err(unreadable)?.path();
-            let wanted = self.format.is_some() || format_of(&path).is_some();
-            if wanted && path.is_file() {
+            let is_config_file = self.format.is_some() || format_of(&path).is_some();
+            if is_config_file && path.is_file() {
                 files.push(path);
             }
         }
@@ -193,10 +193,10 @@ fn read(path: &Path) -> Result<String, ConfigError> {
     std::fs::read_to_string(path).map_err(unreadable)
 }
 
-fn format_of(path: &Path) -> Option<Format> {
+fn format_of(path: &Path) -> Option<ConfigFormat> {
     match path.extension()?.to_str()? {
-        "json" => Some(Format::Json),
-        "hcl" => Some(Format::Hcl),
+        "json" => Some(ConfigFormat::Json),
+        "hcl" => Some(ConfigFormat::Hcl),
         _ => None,
     }
 }
@@ -205,35 +205,35 @@ fn format_of(path: &Path) -> Option<Format> {
 mod tests {
     use super::*;
 
-    fn write(folder: &tempfile::TempDir, name: &str, text: &str) -> PathBuf {
-        let path = folder.path().join(name);
+    fn write(dir: &tempfile::TempDir, name: &str, text: &str) -> PathBuf {
+        let path = dir.path().join(name);
         std::fs::write(&path, text).expect("failed to write a test file");
         path
     }
 
-    fn base() -> Sources {
+    fn base() -> ConfigSources {
         let flags =
             serde_json::json!({"server": true, "bootstrap": true, "data_dir": "d", "bind_addr": "127.0.0.1"});
-        Sources {
+        ConfigSources {
             flags: flags.as_object().expect("value should be a JSON object").clone(),
-            ..Sources::default()
+            ..ConfigSources::default()
         }
     }
 
-    fn load(sources: &Sources) -> Result<RuntimeConfig, String> {
+    fn load(sources: &ConfigSources) -> Result<RuntimeConfig, String> {
         sources.load().map_err(|error| error.to_string())
     }
 
     #[test]
-    fn later_files_win_and_empty_ones_count_for_nothing() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let places = vec![
-            write(&folder, "a.json", r#"{"node_name": "a", "datacenter": "east"}"#),
-            write(&folder, "b.hcl", "node_name = \"b\"\n"),
-            write(&folder, "c.json", ""),
+    fn later_files_override_and_empty_files_are_ignored() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let paths = vec![
+            write(&dir, "a.json", r#"{"node_name": "a", "datacenter": "east"}"#),
+            write(&dir, "b.hcl", "node_name = \"b\"\n"),
+            write(&dir, "c.json", ""),
         ];
 
-        let config = load(&Sources { places, ..base() }).expect("configuration should be valid");
+        let config = load(&ConfigSources { paths, ..base() }).expect("configuration should be valid");
 
         assert_eq!(
             (config.node_name.as_str(), config.datacenter.as_str()),
@@ -242,14 +242,14 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_read_in_the_order_of_its_names_and_other_files_are_left_alone() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        write(&folder, "20.json", r#"{"node_name": "second"}"#);
-        write(&folder, "10.hcl", "node_name = \"first\"\n");
-        write(&folder, "notes.txt", "not a configuration");
+    fn directory_is_read_alphabetically_and_other_files_are_skipped() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        write(&dir, "20.json", r#"{"node_name": "second"}"#);
+        write(&dir, "10.hcl", "node_name = \"first\"\n");
+        write(&dir, "notes.txt", "not a configuration");
 
-        let config = load(&Sources {
-            places: vec![folder.path().to_owned()],
+        let config = load(&ConfigSources {
+            paths: vec![dir.path().to_owned()],
             ..base()
         });
 
@@ -257,14 +257,10 @@ mod tests {
     }
 
     #[test]
-    fn flags_win_over_files_and_fragments_over_flags() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
+    fn flags_override_files_and_fragments_override_flags() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let mut sources = base();
-        sources.places = vec![write(
-            &folder,
-            "a.hcl",
-            "ports {\n http = 1000\n https = 1001\n}\n",
-        )];
+        sources.paths = vec![write(&dir, "a.hcl", "ports {\n http = 1000\n https = 1001\n}\n")];
         sources.flags.insert(
             "ports".to_owned(),
             serde_json::json!({"http": 2000, "https": 2001}),
@@ -277,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_counts_where_nothing_else_is_said() {
+    fn environment_applies_only_to_unset_keys() {
         let mut sources = base();
         let environment = serde_json::json!({"cors": "http://from.environment"});
         sources.environment = environment
@@ -294,9 +290,9 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_with_their_place() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        for (name, text, wanted) in [
+    fn errors_include_file_and_position() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        for (name, text, expected) in [
             ("a.json", "{", "a.json: line 1, column 2: expected"),
             ("b.hcl", "x = ", "b.hcl: line 1, column 5: expected a value"),
             (
@@ -321,23 +317,23 @@ mod tests {
                 "f.hcl: line 1, column 36: tls_min_version: invalid value \"x\"",
             ),
         ] {
-            let path = write(&folder, name, text);
-            let error = load(&Sources {
-                places: vec![path],
+            let path = write(&dir, name, text);
+            let error = load(&ConfigSources {
+                paths: vec![path],
                 ..base()
             })
             .expect_err(name);
-            assert!(error.contains(wanted), "{error}");
+            assert!(error.contains(expected), "{error}");
             assert!(!error.contains('\n'), "{error}");
         }
     }
 
     #[test]
-    fn a_file_of_another_name_is_left_out_with_a_warning() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let places = vec![write(&folder, "d.conf", "x = 1")];
+    fn file_with_unknown_extension_is_skipped_with_warning() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let paths = vec![write(&dir, "d.conf", "x = 1")];
 
-        let config = load(&Sources { places, ..base() }).expect("configuration should be valid");
+        let config = load(&ConfigSources { paths, ..base() }).expect("configuration should be valid");
 
         assert!(
             config.warnings[0].contains("d.conf: the extension must be"),
@@ -347,16 +343,16 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_that_cannot_be_read_is_named_with_its_place() {
-        fn refuse(_: &Value) -> Result<(), String> {
+    fn invalid_definition_error_includes_name_and_position() {
+        fn reject(_: &Value) -> Result<(), String> {
             Err("invalid definition".to_owned())
         }
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let definitions = Some(Definitions {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let validators = Some(DefinitionValidators {
             service: |_| Ok(()),
-            check: refuse,
+            check: reject,
         });
-        for (text, wanted) in [
+        for (text, expected) in [
             ("service { name = \"a\" }", None),
             (
                 "check { Name = \"c\" }",
@@ -367,26 +363,26 @@ mod tests {
                 Some("a.hcl: line 1, column 11: check: invalid definition"),
             ),
         ] {
-            let places = vec![write(&folder, "a.hcl", text)];
+            let paths = vec![write(&dir, "a.hcl", text)];
 
-            let loaded = load(&Sources {
-                places,
-                definitions,
+            let loaded = load(&ConfigSources {
+                paths,
+                validators,
                 ..base()
             });
 
-            match (loaded, wanted) {
+            match (loaded, expected) {
                 (Ok(_), None) => {}
-                (Err(error), Some(wanted)) => assert!(error.ends_with(wanted), "{error}"),
+                (Err(error), Some(expected)) => assert!(error.ends_with(expected), "{error}"),
                 (loaded, _) => panic!("{text}: {loaded:?}"),
             }
         }
     }
 
     #[test]
-    fn a_missing_file_is_named() {
-        let error = load(&Sources {
-            places: vec!["/nowhere/a.json".into()],
+    fn missing_file_error_names_the_path() {
+        let error = load(&ConfigSources {
+            paths: vec!["/nowhere/a.json".into()],
             ..base()
         });
 
@@ -399,7 +395,7 @@ mod tests {
 
     /// The agent prints an error followed by its sources, so the cause must not appear in both.
     #[test]
-    fn the_cause_is_told_once() {
+    fn io_error_cause_is_printed_once() {
         let error = anyhow::Error::from(
             read(Path::new("/nowhere/a.json")).expect_err("a missing file should be an error"),
         );
@@ -408,13 +404,13 @@ mod tests {
     }
 
     #[test]
-    fn a_format_given_by_hand_holds_for_all_names() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let path = write(&folder, "agent.conf", "node_name = \"n\"\n");
+    fn explicit_format_overrides_file_extension() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let path = write(&dir, "agent.conf", "node_name = \"n\"\n");
 
-        let config = load(&Sources {
-            places: vec![path],
-            format: Some(Format::Hcl),
+        let config = load(&ConfigSources {
+            paths: vec![path],
+            format: Some(ConfigFormat::Hcl),
             ..base()
         });
 
@@ -422,8 +418,8 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_that_go_test_suites_write_is_accepted() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
+    fn consul_test_server_config_is_accepted() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let text = r#"{"node_name":"node-f0625afb","node_id":"f0625afb-c093-b779-c649-0fb617e77180",
             "performance":{"raft_multiplier":1},"bootstrap":true,"server":true,"data_dir":"/tmp/x/data",
             "segments":null,"disable_update_check":true,"log_level":"debug","bind_addr":"127.0.0.1","addresses":{},
@@ -431,11 +427,11 @@ mod tests {
             "grpc":11507,"grpc_tls":11508},"acl":{"tokens":{}},
             "connect":{"ca_config":{"cluster_id":"11111111-2222-3333-4444-555555555555"},"enabled":true},
             "skip_leave_on_interrupt":true,"peering":{"enabled":true},"version":"1.22.0"}"#;
-        let places = vec![write(&folder, "config.json", text)];
+        let paths = vec![write(&dir, "config.json", text)];
 
-        let config = load(&Sources {
-            places,
-            ..Sources::default()
+        let config = load(&ConfigSources {
+            paths,
+            ..ConfigSources::default()
         })
         .expect("configuration should be valid");
 
@@ -445,7 +441,7 @@ mod tests {
         );
         assert_eq!((config.ports.http, config.ports.server), (Some(11502), 11506));
         assert_eq!(
-            config.absent_keys,
+            config.unsupported_keys,
             ["ports.dns", "ports.grpc", "ports.grpc_tls", "connect", "peering"]
         );
     }

@@ -6,7 +6,7 @@
 //! -hcl fragments ─┘
 //! ```
 
-mod access;
+mod acl;
 mod addr;
 mod audit;
 mod check;
@@ -15,23 +15,23 @@ mod definitions;
 mod duration;
 mod error;
 mod files;
-mod given;
 mod hcl;
 mod load;
+mod merged;
 mod resolve;
 mod runtime;
 pub(crate) mod schema;
 mod tls;
 mod watches;
 
-pub use addr::Listen;
-pub(crate) use addr::{find, parse_host_port, within_reach};
+pub use addr::ListenAddr;
+pub(crate) use addr::{connectable_addr, parse_host_port, resolve_host_port};
 pub use duration::parse_duration;
-pub use error::{ConfigError, Spot};
-pub use load::{Definitions, Format, Sources};
+pub use error::{ConfigError, SourceLocation};
+pub use load::{ConfigFormat, ConfigSources, DefinitionValidators};
 pub use runtime::{
-    Audit, Autopilot, DataDir, Demo, DownPolicy, FileSettings, Limits, LogSettings, PeerTls, Ports,
-    RequestLimits, RequestMode, RetryJoin, RuntimeConfig, TlsFiles,
+    AuditConfig, AutopilotSettings, DataDir, DownPolicy, Limits, LogFileSettings, LogSettings, PeerTls,
+    Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig, TlsFiles,
 };
 pub use tls::read_pem;
-pub(crate) use watches::Watch;
+pub(crate) use watches::WatchConfig;

@@ -13,21 +13,22 @@ use tracing::level_filters::LevelFilter;
 
 use lictor_proto::limits;
 
-use super::addr::{Listen, find, outward_ip, parse_host_port, parse_ip, parse_listen};
+use super::addr::{ListenAddr, default_route_ip, parse_host_port, parse_ip, parse_listen, resolve_host_port};
 use super::error::ConfigError;
-use super::given::Given;
+use super::merged::MergedConfig;
 use super::runtime::{
-    Autopilot, DataDir, Limits, LogSettings, Ports, RequestLimits, RequestMode, RetryJoin, RuntimeConfig,
+    AutopilotSettings, DataDir, Limits, LogSettings, Ports, RateLimitMode, RequestLimits, RetryJoin,
+    RuntimeConfig,
 };
 use super::tls;
-use super::watches::Watch;
-use super::{access, audit, cors, files};
+use super::watches::WatchConfig;
+use super::{acl, audit, cors, files};
 
 /// Upper bound for the configurable size limits, so that one setting cannot let requests exhaust memory. A
 /// value must also fit in a log entry, which has its own limit.
 const VALUE_MAX_BYTES: usize = limits::ENTRY_MAX_BYTES / 2;
 /// Upper bound for `limits.txn_max_ops`, because all operations of a transaction are applied in one step.
-const TXN_OPS_MOST: usize = 8192;
+const TXN_OPS_MAX: usize = 8192;
 const NODE_META_MAX: usize = 64;
 
 pub(super) type Result<T> = std::result::Result<T, ConfigError>;
@@ -36,104 +37,104 @@ pub(super) fn invalid<T>(text: impl Into<String>) -> Result<T> {
     Err(ConfigError::Invalid(text.into()))
 }
 
-fn plain<T>(result: std::result::Result<T, String>) -> Result<T> {
+fn or_invalid<T>(result: std::result::Result<T, String>) -> Result<T> {
     result.map_err(ConfigError::Invalid)
 }
 
 /// Applies defaults and validates the merged keys.
 pub(crate) fn resolve(
-    merged: Map<String, Value>,
-    absent_keys: Vec<String>,
+    keys: Map<String, Value>,
+    unsupported_keys: Vec<String>,
     mut warnings: Vec<String>,
     dev: bool,
 ) -> Result<RuntimeConfig> {
-    let given = Given::new(merged);
-    let server = given.flag("server").unwrap_or(dev);
-    let (bootstrap, bootstrap_expect) = bootstrap(&given, server, dev)?;
-    let (bind_addr, advertise_addr) = own_addresses(&given, dev)?;
-    let ports = ports(&given)?;
-    let mut http = listeners(&given, "addresses.http", ports.http)?;
-    http.extend(more_listeners(&given.texts("addr"))?);
-    let tls = tls::https(&given)?;
-    let peer_tls = tls::between_servers(&given, server)?;
+    let merged = MergedConfig::new(keys);
+    let server = merged.flag("server").unwrap_or(dev);
+    let (bootstrap, bootstrap_expect) = bootstrap(&merged, server, dev)?;
+    let (bind_addr, advertise_addr) = own_addresses(&merged, dev)?;
+    let ports = ports(&merged)?;
+    let mut http = listeners(&merged, "addresses.http", ports.http)?;
+    http.extend(extra_listeners(&merged.texts("addr"))?);
+    let tls = tls::https(&merged)?;
+    let peer_tls = tls::internal_rpc(&merged, server)?;
     if server && peer_tls.is_none() && !bind_addr.is_loopback() {
-        tls::check_open_port(&given)?;
+        tls::check_rpc_port_protected(&merged)?;
     }
-    let https = https(&given, ports, tls.is_some(), &mut warnings)?;
-    let limits = limits(&given)?;
-    let datacenter = datacenter(&given, "datacenter")?.unwrap_or_default();
-    let scripts = given.is_on("enable_script_checks");
+    let https = https(&merged, ports, tls.is_some(), &mut warnings)?;
+    let limits = limits(&merged)?;
+    let datacenter = datacenter(&merged, "datacenter")?.unwrap_or_default();
+    let scripts = merged.is_enabled("enable_script_checks");
     Ok(RuntimeConfig {
         dev,
         server,
         bootstrap,
         bootstrap_expect,
-        node_name: node_name(given.text("node_name"))?,
-        node_id: given.text("node_id").map(node_id).transpose()?,
-        node_meta: checked_meta(given.map("node_meta"))?,
-        primary_datacenter: self::datacenter(&given, "primary_datacenter")?
+        node_name: node_name(merged.text("node_name"))?,
+        node_id: merged.text("node_id").map(node_id).transpose()?,
+        node_meta: checked_meta(merged.map("node_meta"))?,
+        primary_datacenter: self::datacenter(&merged, "primary_datacenter")?
             .unwrap_or_else(|| datacenter.clone()),
         peer_tls,
         datacenter,
-        data_dir: data_dir(&given, dev)?,
+        data_dir: data_dir(&merged, dev)?,
         bind_addr,
-        join_addrs: join_addresses(&given, bind_addr)?,
+        join_addrs: join_addresses(&merged, bind_addr)?,
         advertise_addr,
         http,
         https,
         ports,
-        unix_socket_mode: mode(&given, "unix_sockets.mode")?,
-        unix_socket_owner: files::socket_owner(&given)?,
+        unix_socket_mode: mode(&merged, "unix_sockets.mode")?,
+        unix_socket_owner: files::socket_owner(&merged)?,
         tls,
-        response_headers: response_headers(&given.map("http_config.response_headers"))?,
-        block_endpoints: block_endpoints(given.texts("http_config.block_endpoints"))?,
-        allow_write_http_from: networks(&given.texts("http_config.allow_write_http_from"))?,
-        allowed_hosts: allowed_hosts(given.texts("http_config.allowed_hosts"))?,
-        cors: plain(cors::origins(&given.texts("cors")))?,
-        ui: has_page(&given),
-        ui_path: ui_path(&given)?,
-        unprintable_paths: given.is_on("disable_http_unprintable_char_filter"),
-        access: access::control(&given)?,
-        audit: audit::log(&given)?,
-        notes_authors: given.is_on("audit.modified_by"),
-        demo: None,
+        response_headers: response_headers(&merged.map("http_config.response_headers"))?,
+        block_endpoints: block_endpoints(merged.texts("http_config.block_endpoints"))?,
+        allow_write_http_from: networks(&merged.texts("http_config.allow_write_http_from"))?,
+        allowed_hosts: allowed_hosts(merged.texts("http_config.allowed_hosts"))?,
+        cors: or_invalid(cors::parse_origins(&merged.texts("cors")))?,
+        ui: is_ui_enabled(&merged),
+        ui_path: ui_path(&merged)?,
+        allow_unprintable_paths: merged.is_enabled("disable_http_unprintable_char_filter"),
+        acl: acl::resolve_acl(&merged)?,
+        audit: audit::resolve_audit(&merged)?,
+        record_modified_by: merged.is_enabled("audit.modified_by"),
+        raft_kv_demo: None,
         limits,
-        raft_multiplier: given.number("performance.raft_multiplier", (1, 10))?,
-        autopilot: autopilot(&given)?,
-        retry_join: retry_join(&given)?,
-        encrypt: encrypt(&given)?,
-        keeps_cluster_keys: !given.is_on("disable_keyring_file"),
+        raft_multiplier: merged.number("performance.raft_multiplier", (1, 10))?,
+        autopilot: autopilot(&merged)?,
+        retry_join: retry_join(&merged)?,
+        encrypt: encrypt(&merged)?,
+        persist_keyring: !merged.is_enabled("disable_keyring_file"),
         enable_script_checks: scripts,
-        enable_local_script_checks: scripts || given.is_on("enable_local_script_checks"),
-        discard_check_output: given.is_on("discard_check_output"),
-        skip_leave_on_interrupt: given.flag("skip_leave_on_interrupt").unwrap_or(server),
-        leave_on_terminate: given.flag("leave_on_terminate").unwrap_or(!server),
-        services: given.list("services"),
-        checks: given.list("checks"),
-        watches: watches(&given)?,
-        log: log(&given)?,
-        pid_file: given.path("pid_file"),
-        absent_keys,
+        enable_local_script_checks: scripts || merged.is_enabled("enable_local_script_checks"),
+        discard_check_output: merged.is_enabled("discard_check_output"),
+        skip_leave_on_interrupt: merged.flag("skip_leave_on_interrupt").unwrap_or(server),
+        leave_on_terminate: merged.flag("leave_on_terminate").unwrap_or(!server),
+        services: merged.list("services"),
+        checks: merged.list("checks"),
+        watches: watches(&merged)?,
+        log: log(&merged)?,
+        pid_file: merged.path("pid_file"),
+        unsupported_keys,
         warnings,
-        given,
+        merged,
     })
 }
 
-fn log(given: &Given) -> Result<LogSettings> {
+fn log(merged: &MergedConfig) -> Result<LogSettings> {
     Ok(LogSettings {
-        level: log_level(given.text("log_level").unwrap_or_default())?,
-        json: given.is_on("log_json"),
-        file: files::log(given)?,
-        slow_after: given.duration("slow_operation_threshold")?,
+        level: log_level(merged.text("log_level").unwrap_or_default())?,
+        json: merged.is_enabled("log_json"),
+        file: files::log_file(merged)?,
+        slow_threshold: merged.duration("slow_operation_threshold")?,
     })
 }
 
 /// Returns the cluster encryption key, if one is set.
-fn encrypt(given: &Given) -> Result<Option<String>> {
-    let Some(key) = given.text("encrypt") else {
+fn encrypt(merged: &MergedConfig) -> Result<Option<String>> {
+    let Some(key) = merged.text("encrypt") else {
         return Ok(None);
     };
-    let bytes = lictor_proto::go::decode_base64(key, |text| STANDARD.decode(text)).unwrap_or_default();
+    let bytes = lictor_proto::go_compat::decode_base64(key, |text| STANDARD.decode(text)).unwrap_or_default();
     match bytes.len() {
         16 | 24 | 32 => Ok(Some(key.to_owned())),
         _ => invalid(
@@ -145,16 +146,16 @@ fn encrypt(given: &Given) -> Result<Option<String>> {
 
 /// Returns whether the web UI is enabled. Unlike in Consul, it is enabled by default, because it costs
 /// nothing until it is used.
-fn has_page(given: &Given) -> bool {
-    let flag = given.flag("ui_config.enabled").or(given.flag("ui"));
+fn is_ui_enabled(merged: &MergedConfig) -> bool {
+    let flag = merged.flag("ui_config.enabled").or(merged.flag("ui"));
     flag.unwrap_or(true)
 }
 
 /// Returns the URL path of the web UI, if one is configured.
-fn ui_path(given: &Given) -> Result<Option<String>> {
-    let text = given
+fn ui_path(merged: &MergedConfig) -> Result<Option<String>> {
+    let text = merged
         .text("ui_config.content_path")
-        .or(given.text("ui_content_path"));
+        .or(merged.text("ui_content_path"));
     let Some(path) = text.map(|text| text.trim_matches('/')) else {
         return Ok(None);
     };
@@ -171,40 +172,40 @@ fn ui_path(given: &Given) -> Result<Option<String>> {
     Ok(Some(format!("/{path}/")))
 }
 
-fn bootstrap(given: &Given, server: bool, dev: bool) -> Result<(bool, u32)> {
-    let asked = given.is_on("bootstrap");
-    let expect: u32 = given.number("bootstrap_expect", (0, 99))?;
-    if asked && expect > 1 {
+fn bootstrap(merged: &MergedConfig, server: bool, dev: bool) -> Result<(bool, u32)> {
+    let bootstrap_flag = merged.is_enabled("bootstrap");
+    let expect: u32 = merged.number("bootstrap_expect", (0, 99))?;
+    if bootstrap_flag && expect > 1 {
         return invalid(
             "bootstrap and a bootstrap_expect above 1 are mutually exclusive; set only one of them",
         );
     }
-    if !server && (asked || expect > 0) {
+    if !server && (bootstrap_flag || expect > 0) {
         return invalid("bootstrap and bootstrap_expect require server mode; add -server or remove them");
     }
-    let bootstrap = asked || expect == 1 || (dev && server && expect == 0);
+    let bootstrap = bootstrap_flag || expect == 1 || (dev && server && expect == 0);
     Ok((bootstrap, if bootstrap { 1 } else { expect }))
 }
 
-fn address(given: &Given, name: &str) -> Result<Option<IpAddr>> {
-    let text = given.text(name);
-    text.map(|text| plain(parse_ip(name, text))).transpose()
+fn address(merged: &MergedConfig, name: &str) -> Result<Option<IpAddr>> {
+    let text = merged.text(name);
+    text.map(|text| or_invalid(parse_ip(name, text))).transpose()
 }
 
-fn join_addresses(given: &Given, bind: IpAddr) -> Result<[IpAddr; 2]> {
-    let [lan, wan] = ["serf_lan", "serf_wan"].map(|name| address(given, name));
+fn join_addresses(merged: &MergedConfig, bind: IpAddr) -> Result<[IpAddr; 2]> {
+    let [lan, wan] = ["serf_lan", "serf_wan"].map(|name| address(merged, name));
     Ok([lan?.unwrap_or(bind), wan?.unwrap_or(bind)])
 }
 
-fn own_addresses(given: &Given, dev: bool) -> Result<(IpAddr, IpAddr)> {
-    let bind = match address(given, "bind_addr")? {
+fn own_addresses(merged: &MergedConfig, dev: bool) -> Result<(IpAddr, IpAddr)> {
+    let bind = match address(merged, "bind_addr")? {
         Some(bind) => bind,
         None if dev => IpAddr::V4(Ipv4Addr::LOCALHOST),
         None => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
     };
-    let advertise = match address(given, "advertise_addr")? {
+    let advertise = match address(merged, "advertise_addr")? {
         Some(advertise) => advertise,
-        None if bind.is_unspecified() => outward_ip().unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        None if bind.is_unspecified() => default_route_ip().unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         None => bind,
     };
     if advertise.is_unspecified() {
@@ -216,19 +217,19 @@ fn own_addresses(given: &Given, dev: bool) -> Result<(IpAddr, IpAddr)> {
     Ok((bind, advertise))
 }
 
-fn ports(given: &Given) -> Result<Ports> {
+fn ports(merged: &MergedConfig) -> Result<Ports> {
     Ok(Ports {
-        http: port(given, "ports.http")?,
-        https: port(given, "ports.https")?,
-        server: port(given, "ports.server")?.unwrap_or(8300),
-        serf_lan: port(given, "ports.serf_lan")?,
-        serf_wan: port(given, "ports.serf_wan")?,
+        http: port(merged, "ports.http")?,
+        https: port(merged, "ports.https")?,
+        server: port(merged, "ports.server")?.unwrap_or(8300),
+        serf_lan: port(merged, "ports.serf_lan")?,
+        serf_wan: port(merged, "ports.serf_wan")?,
     })
 }
 
 /// Returns a port setting. As in Consul, zero or a negative value disables the port.
-fn port(given: &Given, key: &str) -> Result<Option<u16>> {
-    match given.int(key) {
+fn port(merged: &MergedConfig, key: &str) -> Result<Option<u16>> {
+    match merged.int(key) {
         None | Some(..=0) => Ok(None),
         Some(port) => match u16::try_from(port) {
             Ok(port) => Ok(Some(port)),
@@ -241,25 +242,25 @@ fn port(given: &Given, key: &str) -> Result<Option<u16>> {
 
 /// Returns the listen addresses of one protocol: those in `key` if it is set, otherwise those in
 /// `client_addr`.
-fn listeners(given: &Given, own: &str, port: Option<u16>) -> Result<Vec<Listen>> {
+fn listeners(merged: &MergedConfig, key: &str, port: Option<u16>) -> Result<Vec<ListenAddr>> {
     let Some(port) = port else { return Ok(Vec::new()) };
-    let name = if given.text(own).is_some() {
-        own
+    let name = if merged.text(key).is_some() {
+        key
     } else {
         "client_addr"
     };
-    plain(parse_listen(name, given.text(name).unwrap_or_default(), port))
+    or_invalid(parse_listen(name, merged.text(name).unwrap_or_default(), port))
 }
 
 /// Returns the HTTPS listen addresses. If a port is set without a certificate, adds a warning and returns
 /// none.
 fn https(
-    given: &Given,
+    merged: &MergedConfig,
     ports: Ports,
     has_certificate: bool,
     warnings: &mut Vec<String>,
-) -> Result<Vec<Listen>> {
-    let listeners = listeners(given, "addresses.https", ports.https)?;
+) -> Result<Vec<ListenAddr>> {
+    let listeners = listeners(merged, "addresses.https", ports.https)?;
     if has_certificate || listeners.is_empty() {
         return Ok(listeners);
     }
@@ -271,82 +272,82 @@ fn https(
 }
 
 /// Returns the additional HTTP listen addresses from the `addr` key.
-fn more_listeners(texts: &[String]) -> Result<Vec<Listen>> {
+fn extra_listeners(texts: &[String]) -> Result<Vec<ListenAddr>> {
     let texts = texts.iter().filter(|text| !text.is_empty());
     let listen = texts.map(|text| {
-        let place = parse_host_port("addr", text)?;
-        Ok(Listen::Tcp(find("addr", &place)?))
+        let host_port = parse_host_port("addr", text)?;
+        Ok(ListenAddr::Tcp(resolve_host_port("addr", &host_port)?))
     });
-    plain(listen.collect())
+    or_invalid(listen.collect())
 }
 
-fn retry_join(given: &Given) -> Result<RetryJoin> {
-    let mut addresses = given.texts("retry_join");
-    addresses.extend(given.texts("start_join"));
+fn retry_join(merged: &MergedConfig) -> Result<RetryJoin> {
+    let mut addresses = merged.texts("retry_join");
+    addresses.extend(merged.texts("start_join"));
     addresses.retain(|address| !address.is_empty());
     // Reject Consul's cloud auto-join syntax. It would otherwise be treated as a host name and retried
     // forever.
-    if let Some(asked) = addresses.iter().find(|address| address.contains("provider=")) {
+    if let Some(cloud_join) = addresses.iter().find(|address| address.contains("provider=")) {
         return invalid(format!(
-            "retry_join: {asked:?}: cloud auto-join is not supported; list the server addresses, or \
-             a DNS name that resolves to all of them"
+            "retry_join: {cloud_join:?}: cloud auto-join is not supported; list the server \
+             addresses, or a DNS name that resolves to all of them"
         ));
     }
     Ok(RetryJoin {
         addresses,
-        interval: Some(given.duration("retry_interval")?).filter(|interval| !interval.is_zero()),
-        max: given.number("retry_max", (0, u32::MAX))?,
+        interval: Some(merged.duration("retry_interval")?).filter(|interval| !interval.is_zero()),
+        max: merged.number("retry_max", (0, u32::MAX))?,
     })
 }
 
-fn limits(given: &Given) -> Result<Limits> {
-    let or = |given: Duration, default| if given.is_zero() { default } else { given };
-    let session_ttl_min = or(given.duration("session_ttl_min")?, limits::SESSION_TTL_MIN);
+fn limits(merged: &MergedConfig) -> Result<Limits> {
+    let or = |value: Duration, default| if value.is_zero() { default } else { value };
+    let session_ttl_min = or(merged.duration("session_ttl_min")?, limits::SESSION_TTL_MIN);
     if session_ttl_min > limits::SESSION_TTL_MAX {
         return invalid("session_ttl_min: must not exceed the maximum session TTL of 24h");
     }
     // In Consul, 0 disables the timeout. Lictor bounds every wait, so it uses 60 seconds instead.
     let https_handshake_timeout = or(
-        given.duration("limits.https_handshake_timeout")?,
+        merged.duration("limits.https_handshake_timeout")?,
         Duration::from_secs(60),
     );
-    let bytes = |name| given.number(name, (1, VALUE_MAX_BYTES));
+    let bytes = |name| merged.number(name, (1, VALUE_MAX_BYTES));
     let kv_max_value_size = bytes("limits.kv_max_value_size")?;
-    let conns = given.int("limits.http_max_conns_per_client").unwrap_or_default();
+    let conns = merged.int("limits.http_max_conns_per_client").unwrap_or_default();
     Ok(Limits {
         // As in Consul, zero or a negative value means no limit.
         http_max_conns_per_client: usize::try_from(conns).unwrap_or(0),
         request_limits: RequestLimits {
-            mode: request_mode(given)?,
-            read_rate: given.rate("limits.request_limits.read_rate"),
-            write_rate: given.rate("limits.request_limits.write_rate"),
+            mode: request_mode(merged)?,
+            read_rate: merged.rate("limits.request_limits.read_rate"),
+            write_rate: merged.rate("limits.request_limits.write_rate"),
         },
         https_handshake_timeout,
         kv_max_value_size,
-        txn_max_ops: given.number("limits.txn_max_ops", (1, TXN_OPS_MOST))?,
-        txn_max_req_len: match given.int("limits.txn_max_req_len") {
+        txn_max_ops: merged.number("limits.txn_max_ops", (1, TXN_OPS_MAX))?,
+        txn_max_req_len: match merged.int("limits.txn_max_req_len") {
             None => limits::TXN_BODY_MAX_BYTES.max(kv_max_value_size),
             Some(_) => bytes("limits.txn_max_req_len")?,
         },
-        leave_drain_time: given.duration("performance.leave_drain_time")?,
-        max_header_bytes: match given.int("http_config.max_header_bytes") {
+        leave_drain_time: merged.duration("performance.leave_drain_time")?,
+        max_header_bytes: match merged.int("http_config.max_header_bytes") {
             None | Some(..=0) => None,
-            Some(_) => Some(given.number("http_config.max_header_bytes", (1024, 1 << 20))?),
+            Some(_) => Some(merged.number("http_config.max_header_bytes", (1024, 1 << 20))?),
         },
         session_ttl_min,
-        default_query_time: given.duration("default_query_time")?,
-        max_query_time: given.duration("max_query_time")?,
+        default_query_time: merged.duration("default_query_time")?,
+        max_query_time: merged.duration("max_query_time")?,
         check_output_max_size: bytes("check_output_max_size")?,
-        check_update_interval: given.duration("check_update_interval")?,
+        check_update_interval: merged.duration("check_update_interval")?,
     })
 }
 
-fn request_mode(given: &Given) -> Result<RequestMode> {
+fn request_mode(merged: &MergedConfig) -> Result<RateLimitMode> {
     const NAME: &str = "limits.request_limits.mode";
-    match given.text(NAME).unwrap_or_default() {
-        "disabled" => Ok(RequestMode::Disabled),
-        "permissive" => Ok(RequestMode::Permissive),
-        "enforcing" => Ok(RequestMode::Enforcing),
+    match merged.text(NAME).unwrap_or_default() {
+        "disabled" => Ok(RateLimitMode::Disabled),
+        "permissive" => Ok(RateLimitMode::Permissive),
+        "enforcing" => Ok(RateLimitMode::Enforcing),
         other => invalid(format!(
             "{NAME}: {other:?} is not one of disabled, permissive, enforcing"
         )),
@@ -365,7 +366,7 @@ fn networks(texts: &[String]) -> Result<Vec<IpNet>> {
 
 /// Parses `http_config.response_headers`. Rejects headers that control message framing or the connection.
 fn response_headers(raw: &BTreeMap<String, String>) -> Result<HeaderMap> {
-    const OF_THE_MESSAGE: [HeaderName; 5] = [
+    const RESERVED_HEADERS: [HeaderName; 5] = [
         header::CONNECTION,
         header::CONTENT_ENCODING,
         header::CONTENT_LENGTH,
@@ -378,7 +379,7 @@ fn response_headers(raw: &BTreeMap<String, String>) -> Result<HeaderMap> {
         let Ok(parsed) = HeaderName::try_from(name) else {
             return invalid(format!("{key} is not a valid HTTP header name"));
         };
-        if OF_THE_MESSAGE.contains(&parsed) {
+        if RESERVED_HEADERS.contains(&parsed) {
             return invalid(format!("{key} is set by the server and cannot be configured"));
         }
         match HeaderValue::try_from(value) {
@@ -393,8 +394,8 @@ fn response_headers(raw: &BTreeMap<String, String>) -> Result<HeaderMap> {
 /// every endpoint.
 fn block_endpoints(prefixes: Vec<String>) -> Result<Vec<String>> {
     match prefixes.iter().find(|prefix| !prefix.starts_with('/')) {
-        Some(odd) => invalid(format!(
-            "http_config.block_endpoints: {odd:?} is not a path; it must start with a slash, as in \
+        Some(entry) => invalid(format!(
+            "http_config.block_endpoints: {entry:?} is not a path; it must start with a slash, as in \
              \"/v1/agent\""
         )),
         None => Ok(prefixes),
@@ -409,27 +410,27 @@ fn allowed_hosts(names: Vec<String>) -> Result<Vec<String>> {
         !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || ".-_".contains(c))
     };
     match names.iter().find(|name| *name != "*" && !is_plain(name)) {
-        Some(odd) => invalid(format!(
-            "http_config.allowed_hosts: {odd:?} is not a valid host name such as \
+        Some(entry) => invalid(format!(
+            "http_config.allowed_hosts: {entry:?} is not a valid host name such as \
              \"consul.example.com\" or \"*.example.com\""
         )),
         None => Ok(names),
     }
 }
 
-fn autopilot(given: &Given) -> Result<Autopilot> {
-    Ok(Autopilot {
-        cleanup_dead_servers: given.is_on("autopilot.cleanup_dead_servers"),
-        last_contact_threshold: given.duration("autopilot.last_contact_threshold")?,
-        max_trailing_logs: given.number("autopilot.max_trailing_logs", (0, u64::MAX))?,
-        min_quorum: given.number("autopilot.min_quorum", (0, 99))?,
-        server_stabilization_time: given.duration("autopilot.server_stabilization_time")?,
+fn autopilot(merged: &MergedConfig) -> Result<AutopilotSettings> {
+    Ok(AutopilotSettings {
+        cleanup_dead_servers: merged.is_enabled("autopilot.cleanup_dead_servers"),
+        last_contact_threshold: merged.duration("autopilot.last_contact_threshold")?,
+        max_trailing_logs: merged.number("autopilot.max_trailing_logs", (0, u64::MAX))?,
+        min_quorum: merged.number("autopilot.min_quorum", (0, 99))?,
+        server_stabilization_time: merged.duration("autopilot.server_stabilization_time")?,
     })
 }
 
-fn data_dir(given: &Given, dev: bool) -> Result<DataDir> {
-    match given.path("data_dir") {
-        Some(path) => Ok(DataDir::Kept(path)),
+fn data_dir(merged: &MergedConfig, dev: bool) -> Result<DataDir> {
+    match merged.path("data_dir") {
+        Some(path) => Ok(DataDir::Persistent(path)),
         None if dev => Ok(DataDir::Temporary),
         None => invalid(
             "data_dir cannot be empty: specify -data-dir DIR, or use -dev for a server that does not \
@@ -438,8 +439,8 @@ fn data_dir(given: &Given, dev: bool) -> Result<DataDir> {
     }
 }
 
-fn node_name(given: Option<&str>) -> Result<String> {
-    if let Some(name) = given {
+fn node_name(configured: Option<&str>) -> Result<String> {
+    if let Some(name) = configured {
         if name.chars().any(char::is_control) {
             return invalid("node_name must not contain control characters");
         }
@@ -461,19 +462,19 @@ fn node_id(text: &str) -> Result<String> {
     }
 }
 
-fn watches(given: &Given) -> Result<Vec<Watch>> {
-    let watches = given.list("watches");
-    let watches = watches.iter().map(Watch::read);
-    plain(
+fn watches(merged: &MergedConfig) -> Result<Vec<WatchConfig>> {
+    let watches = merged.list("watches");
+    let watches = watches.iter().map(WatchConfig::parse);
+    or_invalid(
         watches
             .collect::<std::result::Result<_, _>>()
-            .map_err(|why| format!("watches: {why}")),
+            .map_err(|error| format!("watches: {error}")),
     )
 }
 
 /// Returns the datacenter name in `key` in lower case, if the key is set.
-fn datacenter(given: &Given, key: &str) -> Result<Option<String>> {
-    let Some(name) = given.text(key).map(str::to_ascii_lowercase) else {
+fn datacenter(merged: &MergedConfig, key: &str) -> Result<Option<String>> {
+    let Some(name) = merged.text(key).map(str::to_ascii_lowercase) else {
         return Ok(None);
     };
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
@@ -493,8 +494,8 @@ fn checked_meta(meta: BTreeMap<String, String>) -> Result<BTreeMap<String, Strin
         ));
     }
     for (name, value) in &meta {
-        let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        if name.is_empty() || name.len() > 128 || value.len() > 512 || !name.chars().all(plain) {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+        if name.is_empty() || name.len() > 128 || value.len() > 512 || !name.chars().all(is_plain) {
             return invalid(format!(
                 "node_meta: {name:?}: keys must be 1 to 128 letters, digits, - and _, and values at \
                  most 512 bytes"
@@ -510,8 +511,8 @@ fn checked_meta(meta: BTreeMap<String, String>) -> Result<BTreeMap<String, Strin
 }
 
 /// Parses the octal file mode in `key`, if the key is set.
-pub(super) fn mode(given: &Given, key: &str) -> Result<Option<u32>> {
-    let Some(text) = given.text(key) else {
+pub(super) fn mode(merged: &MergedConfig, key: &str) -> Result<Option<u32>> {
+    let Some(text) = merged.text(key) else {
         return Ok(None);
     };
     match u32::from_str_radix(text, 8) {
@@ -559,14 +560,14 @@ mod tests {
     }
 
     #[test]
-    fn development_mode_is_one_server_on_loopback_that_keeps_nothing() {
+    fn dev_mode_is_single_ephemeral_server_on_loopback() {
         let config = dev(&json!({})).expect("configuration should be valid");
 
         assert!(config.server && config.bootstrap);
         assert_eq!(config.data_dir, DataDir::Temporary);
         assert_eq!(
             config.http,
-            [Listen::Tcp(
+            [ListenAddr::Tcp(
                 "127.0.0.1:8500".parse().expect("socket address should parse")
             )]
         );
@@ -576,17 +577,17 @@ mod tests {
     }
 
     /// Asserts that each configuration is rejected with a one-line error that has the expected prefix.
-    fn are_one_line_that_names_the_key(mistakes: &[(Value, &str)]) {
-        for (value, wanted) in mistakes {
-            let error = durable(value).expect_err(wanted);
-            assert!(error.starts_with(wanted), "{error}");
+    fn assert_one_line_errors(cases: &[(Value, &str)]) {
+        for (value, expected) in cases {
+            let error = durable(value).expect_err(expected);
+            assert!(error.starts_with(expected), "{error}");
             assert!(!error.contains('\n'), "{error}");
         }
     }
 
     #[test]
-    fn every_mistake_is_one_line_that_names_the_key() {
-        are_one_line_that_names_the_key(&[
+    fn errors_are_one_line_and_name_the_key() {
+        assert_one_line_errors(&[
             (
                 json!({"bootstrap": true, "server": true, "bootstrap_expect": 3}),
                 "bootstrap and a bootstrap_expect above 1",
@@ -632,8 +633,8 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_about_http_and_names_is_one_line_that_names_the_key() {
-        are_one_line_that_names_the_key(&[
+    fn http_and_address_errors_are_one_line_and_name_the_key() {
+        assert_one_line_errors(&[
             (
                 json!({"http_config": {"allow_write_http_from": ["127.0.0.1"]}}),
                 "http_config.allow_write_http_from: \"127.0.0.1\" is not a valid CIDR block",
@@ -689,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_values_mean_what_they_mean_to_consul() {
+    fn edge_case_values_are_interpreted_as_in_consul() {
         let keys = json!({
             "http_config": {"max_header_bytes": -1}, "limits": {"https_handshake_timeout": "0s"},
             "encrypt": "MTIzNDU2Nzg5MDEyMzQ1Nh==", "serf_lan_allowed_cidrs": ["0.0.0.0/0"], "verify_incoming_https": true,
@@ -715,7 +716,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_without_a_server_founds_nothing_and_leaves_when_it_is_stopped() {
+    fn client_agent_cannot_bootstrap_and_leaves_on_shutdown() {
         let config = durable(&json!({"server": false, "retry_join": ["127.0.0.1"]}))
             .expect("configuration should be valid");
 
@@ -726,7 +727,7 @@ mod tests {
     }
 
     #[test]
-    fn a_negative_port_closes_the_listener() {
+    fn negative_port_disables_listener() {
         assert!(
             dev(&json!({"ports": {"http": -1}}))
                 .expect("configuration should be valid")
@@ -736,27 +737,27 @@ mod tests {
     }
 
     #[test]
-    fn addresses_win_over_client_addr_for_their_protocol() {
+    fn protocol_addresses_override_client_addr() {
         let value =
             json!({"client_addr": "127.0.0.2", "addresses": {"http": "unix:///run/l.sock 127.0.0.3"}});
 
         let config = dev(&value).expect("configuration should be valid");
 
-        let shown: Vec<_> = config.http.iter().map(ToString::to_string).collect();
-        assert_eq!(shown, ["unix:///run/l.sock", "127.0.0.3:8500"]);
+        let formatted: Vec<_> = config.http.iter().map(ToString::to_string).collect();
+        assert_eq!(formatted, ["unix:///run/l.sock", "127.0.0.3:8500"]);
     }
 
     #[test]
-    fn further_listeners_serve_the_same() {
+    fn addr_adds_http_listeners() {
         let config = dev(&json!({"addr": ["127.0.0.1:4001", "localhost:4002"]}))
             .expect("configuration should be valid");
 
-        let shown: Vec<_> = config.http.iter().map(ToString::to_string).collect();
-        assert_eq!(shown, ["127.0.0.1:8500", "127.0.0.1:4001", "127.0.0.1:4002"]);
+        let formatted: Vec<_> = config.http.iter().map(ToString::to_string).collect();
+        assert_eq!(formatted, ["127.0.0.1:8500", "127.0.0.1:4001", "127.0.0.1:4002"]);
     }
 
     #[test]
-    fn https_is_served_when_there_is_a_certificate_and_closed_when_not() {
+    fn https_is_enabled_only_with_certificate() {
         let closed = dev(&json!({"ports": {"https": 8501}})).expect("configuration should be valid");
         assert!(closed.https.is_empty());
         assert!(closed.warnings[0].starts_with("ports.https: HTTPS is disabled"));
@@ -776,7 +777,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_served_unless_told_otherwise() {
+    fn ui_is_enabled_by_default() {
         for (keys, served) in [
             (json!({}), true),
             (json!({"ui": false}), false),
@@ -792,7 +793,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_served_where_it_is_told_to() {
+    fn ui_content_path_is_normalized_and_validated() {
         for (keys, path) in [
             (json!({}), None),
             (json!({"ui_content_path": "console"}), Some("/console/")),
@@ -816,7 +817,7 @@ mod tests {
     }
 
     #[test]
-    fn what_http_is_told_is_taken_over() {
+    fn http_settings_are_applied() {
         let config = dev(&json!({
             "session_ttl_min": "0s",
             "slow_operation_threshold": "250ms",
@@ -833,7 +834,7 @@ mod tests {
         .expect("configuration should be valid");
 
         assert_eq!(config.limits.session_ttl_min, limits::SESSION_TTL_MIN);
-        assert_eq!(config.log.slow_after, Duration::from_millis(250));
+        assert_eq!(config.log.slow_threshold, Duration::from_millis(250));
         assert_eq!(config.response_headers["x-a"], "b");
         assert_eq!(config.block_endpoints, ["/v1/agent"]);
         assert_eq!(config.limits.https_handshake_timeout, Duration::from_secs(7));
@@ -846,21 +847,21 @@ mod tests {
     }
 
     #[test]
-    fn rates_of_requests_are_read_as_consul_reads_them() {
+    fn request_limits_are_parsed_as_in_consul() {
         let read = |limits: Value| {
             dev(&json!({"limits": {"request_limits": limits}})).map(|c| c.limits.request_limits)
         };
 
         let default = read(json!({})).expect("configuration should be valid");
-        assert_eq!((default.mode, default.read_rate), (RequestMode::Disabled, None));
-        let given = read(json!({"mode": "enforcing", "read_rate": 2.5, "write_rate": -1}))
+        assert_eq!((default.mode, default.read_rate), (RateLimitMode::Disabled, None));
+        let parsed = read(json!({"mode": "enforcing", "read_rate": 2.5, "write_rate": -1}))
             .expect("configuration should be valid");
-        assert_eq!(given.mode, RequestMode::Enforcing);
-        assert_eq!((given.read_rate, given.write_rate), (Some(2.5), None));
+        assert_eq!(parsed.mode, RateLimitMode::Enforcing);
+        assert_eq!((parsed.read_rate, parsed.write_rate), (Some(2.5), None));
     }
 
     #[test]
-    fn only_keys_that_no_reload_takes_over_need_a_restart() {
+    fn only_non_reloadable_keys_require_restart() {
         let config = |value: Value| dev(&value).expect("configuration should be valid");
         let before = config(json!({"node_name": "n"}));
 
@@ -869,11 +870,11 @@ mod tests {
             "node_meta": {"a": "b"}, "services": [{"name": "a"}], "domain": "lictor"}),
         );
 
-        assert_eq!(before.needs_restart(&after), ["ports.http", "server"]);
+        assert_eq!(before.keys_requiring_restart(&after), ["ports.http", "server"]);
     }
 
     #[test]
-    fn larger_values_make_room_for_larger_transactions() {
+    fn txn_size_limit_grows_with_value_size_limit() {
         let config =
             dev(&json!({"limits": {"kv_max_value_size": 1_048_576}})).expect("configuration should be valid");
 

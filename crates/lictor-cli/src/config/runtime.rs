@@ -12,10 +12,10 @@ use lictor_proto::HostPort;
 use rustls::CipherSuite;
 use serde_json::Value;
 
-use super::addr::Listen;
-use super::given::Given;
-use super::schema::{self, Use};
-use super::watches::Watch;
+use super::addr::ListenAddr;
+use super::merged::MergedConfig;
+use super::schema::{self, Support};
+use super::watches::WatchConfig;
 
 /// The complete, validated configuration of an agent.
 #[derive(Debug, Clone)]
@@ -52,9 +52,9 @@ pub struct RuntimeConfig {
     /// The IP address advertised to other agents and to clients.
     pub advertise_addr: IpAddr,
     /// Listen addresses for plain HTTP.
-    pub http: Vec<Listen>,
+    pub http: Vec<ListenAddr>,
     /// Listen addresses for HTTPS.
-    pub https: Vec<Listen>,
+    pub https: Vec<ListenAddr>,
     /// The port numbers.
     pub ports: Ports,
     /// File mode of Unix sockets. If `None`, the umask applies.
@@ -81,27 +81,27 @@ pub struct RuntimeConfig {
     /// URL path of the web UI, with leading and trailing slashes. If `None`, the path is `/ui/`.
     pub ui_path: Option<String>,
     /// Whether request paths may contain non-printable characters.
-    pub unprintable_paths: bool,
+    pub allow_unprintable_paths: bool,
     /// ACL settings, or `None` if ACLs are disabled.
-    pub access: Option<Access>,
+    pub acl: Option<AclConfig>,
     /// Audit log settings, or `None` if audit logging is disabled.
-    pub audit: Option<Audit>,
+    pub audit: Option<AuditConfig>,
     /// Whether each key records the author and time of its last write (`audit.modified_by`).
-    pub notes_authors: bool,
+    pub record_modified_by: bool,
     /// Settings of a Raft-KV-Demo node. Set only by the `raft-kv-demo` command, not by a configuration key.
-    pub demo: Option<Demo>,
+    pub raft_kv_demo: Option<RaftKvDemoConfig>,
     /// Size, rate and time limits.
     pub limits: Limits,
     /// Factor from 1 to 10 by which the Raft timeouts are multiplied.
     pub raft_multiplier: u32,
     /// Autopilot settings.
-    pub autopilot: Autopilot,
+    pub autopilot: AutopilotSettings,
     /// The addresses to join and the retry policy.
     pub retry_join: RetryJoin,
     /// The cluster encryption key in base64.
     pub encrypt: Option<String>,
     /// Whether changes to the keyring are persisted across restarts.
-    pub keeps_cluster_keys: bool,
+    pub persist_keyring: bool,
     /// Whether checks registered through the HTTP API may run scripts.
     pub enable_script_checks: bool,
     /// Whether checks from configuration files may run scripts. Implied by [`Self::enable_script_checks`].
@@ -118,24 +118,26 @@ pub struct RuntimeConfig {
     /// Check definitions in API format.
     pub checks: Vec<Value>,
     /// Watch definitions.
-    pub(crate) watches: Vec<Watch>,
+    pub(crate) watches: Vec<WatchConfig>,
     /// Log settings.
     pub log: LogSettings,
     /// Path of the PID file.
     pub pid_file: Option<PathBuf>,
     /// Keys that were set but belong to features that Lictor does not implement.
-    pub absent_keys: Vec<String>,
+    pub unsupported_keys: Vec<String>,
     /// Other warnings about ignored settings, one log line each.
     pub warnings: Vec<String>,
     /// The merged keys from which this configuration was resolved.
-    pub(super) given: Given,
+    pub(super) merged: MergedConfig,
 }
 
 impl RuntimeConfig {
     /// Returns the keys that differ in `new` and take effect only after a restart.
-    pub fn needs_restart(&self, new: &Self) -> Vec<String> {
+    pub fn keys_requiring_restart(&self, new: &Self) -> Vec<String> {
         let keys = schema::leaves().filter(|(name, key)| {
-            key.usage == Use::Acted && !key.is_reloaded && self.given.value(name) != new.given.value(name)
+            key.support == Support::Implemented
+                && !key.is_reloadable
+                && self.merged.value(name) != new.merged.value(name)
         });
         keys.map(|(name, _)| name).collect()
     }
@@ -145,7 +147,7 @@ impl RuntimeConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DataDir {
     /// A directory that outlives the process.
-    Kept(PathBuf),
+    Persistent(PathBuf),
     /// A temporary directory that is removed at shutdown (development mode).
     Temporary,
 }
@@ -177,7 +179,7 @@ pub struct TlsFiles {
     /// Whether clients must present a certificate.
     pub verify_incoming: bool,
     /// Whether TLS 1.3 is required.
-    pub needs_tls13: bool,
+    pub require_tls13: bool,
     /// The cipher suites that may be negotiated.
     pub cipher_suites: Vec<CipherSuite>,
 }
@@ -198,21 +200,21 @@ pub struct PeerTls {
 
 /// ACL settings (the `acl` block).
 #[derive(Clone, Default)]
-pub struct Access {
+pub struct AclConfig {
     /// Whether a request that matches no rule is allowed.
-    pub allows_by_default: bool,
+    pub default_allow: bool,
     /// Whether listing keys requires the `list` permission.
-    pub guards_lists: bool,
+    pub enable_key_list_policy: bool,
     /// Secret ID of the management token that is created at startup, or empty for none.
     pub initial_management: String,
     /// Secret IDs of the agent's own tokens, by token kind.
     pub tokens: BTreeMap<&'static str, String>,
     /// Whether tokens set through the API are persisted across restarts.
-    pub keeps_tokens: bool,
+    pub persist_tokens: bool,
     /// How long a client agent caches a resolved token.
-    pub known_for: Duration,
+    pub cache_ttl: Duration,
     /// How a client agent authorizes requests while no server is reachable.
-    pub when_down: DownPolicy,
+    pub down_policy: DownPolicy,
 }
 
 /// How a client agent authorizes requests while it cannot resolve tokens (`acl.down_policy`).
@@ -229,29 +231,29 @@ pub enum DownPolicy {
     AsyncCache,
 }
 
-impl fmt::Debug for Access {
+impl fmt::Debug for AclConfig {
     /// Omits the token secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AclConfig")
-            .field("default_allow", &self.allows_by_default)
+            .field("default_allow", &self.default_allow)
             .finish_non_exhaustive()
     }
 }
 
 /// Audit log settings (the `audit` block).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Audit {
+pub struct AuditConfig {
     /// The audit log file, or `None` for stdout.
-    pub file: Option<FileSettings>,
+    pub file: Option<LogFileSettings>,
     /// Whether a request is rejected if its audit record cannot be written.
     pub is_enforced: bool,
     /// Whether read requests are logged too.
-    pub has_reads: bool,
+    pub include_reads: bool,
 }
 
 /// The path, mode and rotation settings of a log file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileSettings {
+pub struct LogFileSettings {
     /// Path of the active log file.
     pub path: PathBuf,
     /// File mode of new files.
@@ -268,7 +270,7 @@ pub struct FileSettings {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RequestLimits {
     /// How requests above the rate limits are handled.
-    pub mode: RequestMode,
+    pub mode: RateLimitMode,
     /// Maximum reads per second, or `None` for no limit.
     pub read_rate: Option<f64>,
     /// Maximum writes per second, or `None` for no limit.
@@ -277,7 +279,7 @@ pub struct RequestLimits {
 
 /// How requests above the rate limits are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RequestMode {
+pub enum RateLimitMode {
     /// Rates are neither measured nor limited.
     Disabled,
     /// Excess requests are served and logged.
@@ -319,7 +321,7 @@ pub struct Limits {
 
 /// Autopilot settings (the `autopilot` block).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Autopilot {
+pub struct AutopilotSettings {
     /// Whether dead servers are removed when a new server joins.
     pub cleanup_dead_servers: bool,
     /// Maximum time without contact with the leader before a server is unhealthy.
@@ -334,7 +336,7 @@ pub struct Autopilot {
 
 /// The addresses and join settings of a Raft-KV-Demo node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Demo {
+pub struct RaftKvDemoConfig {
     /// The Raft address at which other nodes reach this node.
     pub raddr: HostPort,
     /// The HTTP address at which clients reach this node.
@@ -364,7 +366,7 @@ pub struct LogSettings {
     /// Whether each line is written as a JSON object.
     pub json: bool,
     /// A file that receives the log in addition to stderr.
-    pub file: Option<FileSettings>,
+    pub file: Option<LogFileSettings>,
     /// Operations that take longer than this are logged. Zero disables these messages.
-    pub slow_after: Duration,
+    pub slow_threshold: Duration,
 }

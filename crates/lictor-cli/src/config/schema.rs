@@ -13,7 +13,7 @@ use super::definitions::{CHECK, SERVICE, WATCH};
 
 /// The type of a key's value, which also determines how values from several sources are merged.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Kind {
+pub(crate) enum ValueKind {
     /// `true` or `false`. As for all scalars, the last value wins.
     Bool,
     /// An integer.
@@ -27,7 +27,7 @@ pub(crate) enum Kind {
     /// A list of strings, or a single string. Lists are concatenated.
     Texts,
     /// A map from user-chosen names to values of one type. Maps are merged.
-    Map(&'static Kind),
+    Map(&'static ValueKind),
     /// An object or a list of objects, stored under the given plural key. Lists are concatenated.
     Objects(&'static str, &'static [Key]),
     /// Like `Objects`, for service and check definitions, which are converted to API format.
@@ -44,14 +44,14 @@ pub(crate) enum Kind {
 
 /// The level of support for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Use {
+pub(crate) enum Support {
     /// Lictor implements the key.
-    Acted,
+    Implemented,
     /// The key belongs to a feature that Lictor does not implement. It is accepted, and a warning is logged
     /// if it is set.
-    Absent,
+    Ignored,
     /// The key is not implemented, and ignoring it would be unsafe. Setting it is an error with this message.
-    Refused(&'static str),
+    Rejected(&'static str),
     /// The key is irrelevant to Lictor and is ignored without a warning.
     Silent,
 }
@@ -60,24 +60,24 @@ pub(crate) enum Use {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Key {
     pub(crate) name: &'static str,
-    pub(crate) kind: Kind,
-    pub(crate) usage: Use,
+    pub(crate) kind: ValueKind,
+    pub(crate) support: Support,
     /// Description in Markdown, used in the documentation and as the flag's help.
-    pub(crate) text: &'static str,
+    pub(crate) description: &'static str,
     /// The name and value placeholder of the corresponding flag.
     pub(crate) flag: Option<(&'static str, &'static str)>,
     /// The default value.
     pub(crate) default: Option<&'static str>,
     /// A description of the default, for keys whose default is not a constant in the schema.
-    pub(crate) otherwise: &'static str,
+    pub(crate) default_description: &'static str,
     /// Whether a reload applies changes to the key.
-    pub(crate) is_reloaded: bool,
+    pub(crate) is_reloadable: bool,
 }
 
 impl Key {
     /// Returns whether `name` refers to this key. Case and underscores are ignored, so `NodeName` matches
     /// `node_name`.
-    pub(super) fn is_called(&self, name: &str) -> bool {
+    pub(super) fn matches(&self, name: &str) -> bool {
         fn letters(name: &str) -> impl Iterator<Item = u8> {
             let letters = name.bytes().filter(|byte| *byte != b'_');
             letters.map(|byte| byte.to_ascii_lowercase())
@@ -95,77 +95,79 @@ impl Key {
         self
     }
 
-    const fn otherwise(mut self, words: &'static str) -> Self {
-        self.otherwise = words;
+    const fn default_description(mut self, description: &'static str) -> Self {
+        self.default_description = description;
         self
     }
 
-    const fn reloaded(mut self) -> Self {
-        self.is_reloaded = true;
+    const fn reloadable(mut self) -> Self {
+        self.is_reloadable = true;
         self
     }
 }
 
-pub(super) const fn key(name: &'static str, kind: Kind, text: &'static str) -> Key {
+pub(super) const fn key(name: &'static str, kind: ValueKind, description: &'static str) -> Key {
     Key {
         name,
         kind,
-        usage: Use::Acted,
-        text,
+        support: Support::Implemented,
+        description,
         flag: None,
         default: None,
-        otherwise: "",
-        is_reloaded: false,
+        default_description: "",
+        is_reloadable: false,
     }
 }
 
-const fn absent(name: &'static str) -> Key {
+const fn ignored(name: &'static str) -> Key {
     Key {
-        usage: Use::Absent,
-        ..key(name, Kind::Any, "")
+        support: Support::Ignored,
+        ..key(name, ValueKind::Any, "")
     }
 }
 
 /// Defines an ignored key for which Consul has a flag.
-const fn absent_flag(name: &'static str, flag: &'static str, kind: Kind) -> Key {
+const fn ignored_flag(name: &'static str, flag: &'static str, kind: ValueKind) -> Key {
     Key {
-        usage: Use::Absent,
+        support: Support::Ignored,
         ..key(name, kind, "accepted for compatibility with Consul and ignored").flag(flag, "VALUE")
     }
 }
 
 /// Marks an unimplemented key as an error, because operators rely on it for security.
-const fn refused(key: Key, why: &'static str) -> Key {
+const fn rejected(key: Key, message: &'static str) -> Key {
     Key {
-        usage: Use::Refused(why),
+        support: Support::Rejected(message),
         ..key
     }
 }
 
 const fn silent(name: &'static str) -> Key {
     Key {
-        usage: Use::Silent,
-        ..key(name, Kind::Any, "")
+        support: Support::Silent,
+        ..key(name, ValueKind::Any, "")
     }
 }
 
-use Kind::{Bool, Definitions, Duration, Int, Map as MapOf, Named, Number, Object, Objects, Text, Texts};
+use ValueKind::{
+    Bool, Definitions, Duration, Int, Map as MapOf, Named, Number, Object, Objects, Text, Texts,
+};
 
-pub(super) const WHO_MAY_JOIN: &str = "not supported, so agents from any network could still join; protect the cluster with an encryption \
+pub(super) const ALLOWED_CIDRS_UNSUPPORTED: &str = "not supported, so agents from any network could still join; protect the cluster with an encryption \
  key (encrypt) or TLS certificates, restrict its ports with a firewall, and remove this key";
 
 /// The top-level keys.
 #[rustfmt::skip]
 pub(crate) const ROOT: &[Key] = &[
     key("acl", Object(ACL), ""),
-    key("acl_agent_master_token", Text, "deprecated alias of `acl.tokens.agent_recovery`").reloaded(),
-    key("acl_agent_token", Text, "deprecated alias of `acl.tokens.agent`").reloaded(),
+    key("acl_agent_master_token", Text, "deprecated alias of `acl.tokens.agent_recovery`").reloadable(),
+    key("acl_agent_token", Text, "deprecated alias of `acl.tokens.agent`").reloadable(),
     key("acl_datacenter", Text, "deprecated; setting it enables ACLs unless `acl.enabled` is false, as in Consul"),
     key("acl_default_policy", Text, "deprecated alias of `acl.default_policy`"),
     key("acl_down_policy", Text, "deprecated alias of `acl.down_policy`"),
     key("acl_enable_key_list_policy", Bool, "deprecated alias of `acl.enable_key_list_policy`"),
     key("acl_master_token", Text, "deprecated alias of `acl.tokens.initial_management`"),
-    key("acl_token", Text, "deprecated alias of `acl.tokens.default`").reloaded(),
+    key("acl_token", Text, "deprecated alias of `acl.tokens.default`").reloadable(),
     key("acl_ttl", Duration, "deprecated alias of `acl.token_ttl`"),
     key("addr", Texts,
         "additional addresses on which to serve the HTTP API, for example on etcd's port 4001")
@@ -173,22 +175,22 @@ pub(crate) const ROOT: &[Key] = &[
     key("addresses", Object(ADDRESSES), ""),
     key("advertise_addr", Text,
         "IP address advertised to other agents and to clients")
-        .flag("advertise", "IP").otherwise("`bind_addr`, or the address of the default route"),
+        .flag("advertise", "IP").default_description("`bind_addr`, or the address of the default route"),
     key("audit", Object(AUDIT), ""),
     key("auto_config", Object(AUTO_CONFIG), ""),
     key("auto_encrypt", Object(AUTO_ENCRYPT), ""),
     key("autopilot", Object(AUTOPILOT), ""),
     key("bind_addr", Text,
         "IP address to bind for communication between agents")
-        .flag("bind", "IP").otherwise("`0.0.0.0`; `127.0.0.1` with `-dev`"),
+        .flag("bind", "IP").default_description("`0.0.0.0`; `127.0.0.1` with `-dev`"),
     key("bootstrap", Bool, "bootstrap a cluster with this server as its only member").flag("bootstrap", "").default("false"),
     key("bootstrap_expect", Int,
         "number of servers to wait for before bootstrapping the cluster; 1 is equivalent to `bootstrap`")
         .flag("bootstrap-expect", "COUNT").default("0"),
-    key("ca_file", Text, "deprecated alias of `tls.defaults.ca_file`").reloaded(),
-    key("ca_path", Text, "deprecated alias of `tls.defaults.ca_path`").reloaded(),
-    key("cert_file", Text, "deprecated alias of `tls.defaults.cert_file`").reloaded(),
-    key("check", Definitions("checks", CHECK), "a health check definition, or a list of them").reloaded(),
+    key("ca_file", Text, "deprecated alias of `tls.defaults.ca_file`").reloadable(),
+    key("ca_path", Text, "deprecated alias of `tls.defaults.ca_path`").reloadable(),
+    key("cert_file", Text, "deprecated alias of `tls.defaults.cert_file`").reloadable(),
+    key("check", Definitions("checks", CHECK), "a health check definition, or a list of them").reloadable(),
     key("check_output_max_size", Int,
         "maximum size of a health check's output in bytes; longer output is truncated")
         .flag("check_output_max_size", "BYTES").default("4096"),
@@ -196,13 +198,13 @@ pub(crate) const ROOT: &[Key] = &[
         "maximum delay before a health check's changed output is synced to the catalog while its \
          status is unchanged; `0s` syncs immediately")
         .default("5m"),
-    key("checks", Definitions("checks", CHECK), "a list of health check definitions").reloaded(),
+    key("checks", Definitions("checks", CHECK), "a list of health check definitions").reloadable(),
     key("client_addr", Text,
         "space-separated IP addresses to bind for HTTP and HTTPS; use `unix://PATH` for a Unix socket")
         .flag("client", "ADDRESSES").default("127.0.0.1"),
     key("cors", Texts,
         "comma-separated origins that may make [cross-origin (CORS) requests](#pages-of-other-origins)")
-        .flag("cors", "ORIGINS").otherwise("none").reloaded(),
+        .flag("cors", "ORIGINS").default_description("none").reloadable(),
     key("data_dir", Text,
         "directory for persistent data; created if missing and accessible only to its owner; \
          required without `-dev`")
@@ -213,7 +215,7 @@ pub(crate) const ROOT: &[Key] = &[
         .flag("default-query-time", "DURATION").default("300s"),
     key("disable_http_unprintable_char_filter", Bool,
         "allow non-printable characters in request paths, to access keys that contain them")
-        .default("false").reloaded(),
+        .default("false").reloadable(),
     key("disable_keyring_file", Bool, "do not persist the keyring, so that a restart reverts to the `encrypt` key")
         .flag("disable-keyring-file", "").default("false"),
     key("discard_check_output", Bool, "discard the output of health checks instead of storing it").default("false"),
@@ -228,14 +230,14 @@ pub(crate) const ROOT: &[Key] = &[
         .flag("enable-script-checks", "").default("false"),
     key("encrypt", Text, "cluster encryption key from `lictor keygen`; must be the same on all agents").flag("encrypt", "KEY"),
     key("http_config", Object(HTTP_CONFIG), ""),
-    key("key_file", Text, "deprecated alias of `tls.defaults.key_file`").reloaded(),
-    key("leave_on_terminate", Bool, "leave the cluster gracefully on SIGTERM").otherwise("false; true for a client agent"),
+    key("key_file", Text, "deprecated alias of `tls.defaults.key_file`").reloadable(),
+    key("leave_on_terminate", Bool, "leave the cluster gracefully on SIGTERM").default_description("false; true for a client agent"),
     key("limits", Object(LIMITS), ""),
     key("log_file", Text, "file to append the log to in addition to stderr; for a directory, the file is `consul.log` in it").flag("log-file", "FILE"),
     key("log_json", Bool, "write the log as JSON, one object per line").flag("log-json", "").default("false"),
     key("log_level", Text,
         "minimum log level: `trace`, `debug`, `info`, `warn`, `err` or `off`")
-        .flag("log-level", "LEVEL").default("info").reloaded(),
+        .flag("log-level", "LEVEL").default("info").reloadable(),
     key("log_rotate_bytes", Int, "rotate the log file before it exceeds this size in bytes; 0 disables rotation by size")
         .flag("log-rotate-bytes", "BYTES").default("0"),
     key("log_rotate_duration", Duration, "rotate the log file when it reaches this age; `0s` disables rotation by age")
@@ -245,138 +247,138 @@ pub(crate) const ROOT: &[Key] = &[
     key("max_query_time", Duration,
         "maximum timeout of a blocking query")
         .flag("max-query-time", "DURATION").default("600s"),
-    key("node_id", Text, "ID of this node, as a UUID").flag("node-id", "UUID").otherwise("generated once and stored in the data directory"),
+    key("node_id", Text, "ID of this node, as a UUID").flag("node-id", "UUID").default_description("generated once and stored in the data directory"),
     key("node_meta", MapOf(&Text),
         "metadata of this node, up to 64 key-value pairs")
-        .flag("node-meta", "KEY:VALUE").otherwise("none").reloaded(),
-    key("node_name", Text, "name of this node, unique in the cluster").flag("node", "NAME").otherwise("the host name"),
+        .flag("node-meta", "KEY:VALUE").default_description("none").reloadable(),
+    key("node_name", Text, "name of this node, unique in the cluster").flag("node", "NAME").default_description("the host name"),
     key("performance", Object(PERFORMANCE), ""),
     key("pid_file", Text, "file that holds the process ID while the agent runs").flag("pid-file", "FILE"),
     key("ports", Object(PORTS), ""),
     key("primary_datacenter", Text,
-        "must equal `datacenter` if ACLs are enabled, because ACLs are not replicated between datacenters").otherwise("`datacenter`"),
+        "must equal `datacenter` if ACLs are enabled, because ACLs are not replicated between datacenters").default_description("`datacenter`"),
     key("retry_interval", Duration,
         "interval between join attempts while no address responds")
-        .flag("retry-interval", "DURATION").otherwise("less than a second"),
+        .flag("retry-interval", "DURATION").default_description("less than a second"),
     key("retry_join", Texts, "addresses of servers to join at startup; retried until one responds").flag("retry-join", "ADDRESS"),
     key("retry_max", Int,
         "maximum number of join attempts before the agent exits with code 1; 0 retries forever")
         .flag("retry-max", "COUNT").default("0"),
-    key("serf_lan", Text, "IP address to bind for `ports.serf_lan`").flag("serf-lan-bind", "IP").otherwise("`bind_addr`"),
-    key("serf_wan", Text, "IP address to bind for `ports.serf_wan`").flag("serf-wan-bind", "IP").otherwise("`bind_addr`"),
+    key("serf_lan", Text, "IP address to bind for `ports.serf_lan`").flag("serf-lan-bind", "IP").default_description("`bind_addr`"),
+    key("serf_wan", Text, "IP address to bind for `ports.serf_wan`").flag("serf-wan-bind", "IP").default_description("`bind_addr`"),
     key("server", Bool,
         "run as a server instead of a [client agent](operations.md#an-agent-on-every-host)")
-        .flag("server", "").otherwise("false; true with `-dev`"),
-    key("service", Definitions("services", SERVICE), "a service definition, or a list of them").reloaded(),
-    key("services", Definitions("services", SERVICE), "a list of service definitions").reloaded(),
+        .flag("server", "").default_description("false; true with `-dev`"),
+    key("service", Definitions("services", SERVICE), "a service definition, or a list of them").reloadable(),
+    key("services", Definitions("services", SERVICE), "a list of service definitions").reloadable(),
     key("session_ttl_min", Duration,
         "minimum session TTL, at most 24h; the leader's setting applies to all servers")
         .default("10s"),
     key("skip_leave_on_interrupt", Bool,
         "shut down on SIGINT without leaving the cluster")
-        .otherwise("true; false for a client agent"),
+        .default_description("true; false for a client agent"),
     key("slow_operation_threshold", Duration,
         "[log](observability.md#slow-operations) requests, Raft log syncs and applies that take \
          longer than this; `0s` disables these messages (Lictor extension)")
-        .default("1s").reloaded(),
+        .default("1s").reloadable(),
     key("start_join", Texts, "alias of `retry_join`: addresses of servers to join at startup").flag("join", "ADDRESS"),
     key("tls", Object(TLS), ""),
-    key("tls_cipher_suites", Text, "deprecated alias of `tls.defaults.tls_cipher_suites`").reloaded(),
-    key("tls_min_version", Text, "deprecated alias of `tls.defaults.tls_min_version`").reloaded(),
-    key("ui", Bool, "serve the web UI; deprecated alias of `ui_config.enabled`").flag("ui", "").reloaded(),
+    key("tls_cipher_suites", Text, "deprecated alias of `tls.defaults.tls_cipher_suites`").reloadable(),
+    key("tls_min_version", Text, "deprecated alias of `tls.defaults.tls_min_version`").reloadable(),
+    key("ui", Bool, "serve the web UI; deprecated alias of `ui_config.enabled`").flag("ui", "").reloadable(),
     key("ui_config", Object(UI_CONFIG), ""),
-    key("ui_content_path", Text, "URL path of the web UI; deprecated alias of `ui_config.content_path`").flag("ui-content-path", "PATH").reloaded(),
+    key("ui_content_path", Text, "URL path of the web UI; deprecated alias of `ui_config.content_path`").flag("ui-content-path", "PATH").reloadable(),
     key("unix_sockets", Object(UNIX_SOCKETS), ""),
-    key("verify_incoming", Bool, "deprecated alias of `tls.https.verify_incoming`").reloaded(),
-    key("verify_incoming_https", Bool, "deprecated alias of `tls.https.verify_incoming`; overrides `verify_incoming`").reloaded(),
+    key("verify_incoming", Bool, "deprecated alias of `tls.https.verify_incoming`").reloadable(),
+    key("verify_incoming_https", Bool, "deprecated alias of `tls.https.verify_incoming`; overrides `verify_incoming`").reloadable(),
     key("verify_incoming_rpc", Bool, "deprecated alias of `tls.internal_rpc.verify_incoming`"),
     key("verify_outgoing", Bool, "deprecated alias of `tls.defaults.verify_outgoing`"),
     key("verify_server_hostname", Bool, "deprecated alias of `tls.defaults.verify_server_hostname`"),
     key("watches", Objects("watches", WATCH), "[watches](#watches) that run a command or send an HTTP request when data changes")
-        .otherwise("none").reloaded(),
-    absent("acl_disabled_ttl"),
-    absent("acl_enforce_version_8"),
-    absent("acl_replication_token"),
-    absent("advertise_addr_ipv4"),
-    absent("advertise_addr_ipv6"),
-    absent_flag("advertise_addr_wan", "advertise-wan", Text),
-    absent("advertise_addr_wan_ipv4"),
-    absent("advertise_addr_wan_ipv6"),
-    absent("advertise_reconnect_timeout"),
-    absent("ae_interval"),
-    absent_flag("alt_domain", "alt-domain", Text),
-    absent_flag("auto_reload_config", "auto-reload-config", Bool),
-    absent("cache"),
-    absent("check_deregister_interval_min"),
-    absent("check_reap_interval"),
-    absent("cloud"),
-    absent("config_entries"),
-    absent("connect"),
-    absent("consul"),
-    absent("default_intention_policy"),
-    absent("disable_coordinates"),
-    absent("disable_remote_exec"),
-    absent("discovery_max_stale"),
-    absent("dns_config"),
-    absent("enable_acl_replication"),
-    absent("enable_agent_tls_for_checks"),
-    absent("enable_central_service_config"),
-    absent("enable_debug"),
-    absent_flag("enable_syslog", "syslog", Bool),
-    absent("encrypt_verify_incoming"),
-    absent("encrypt_verify_outgoing"),
-    absent("experiments"),
-    absent("gossip_lan"),
-    absent("gossip_wan"),
-    absent("license_path"),
-    absent("locality"),
-    absent_flag("non_voting_server", "non-voting-server", Bool),
-    absent("partition"),
-    absent("peering"),
-    absent_flag("primary_gateways", "primary-gateway", Texts),
-    absent("primary_gateways_interval"),
-    absent_flag("protocol", "protocol", Int),
-    absent("raft_boltdb"),
-    absent("raft_logstore"),
-    absent("raft_prevote_disabled"),
-    absent_flag("raft_protocol", "raft-protocol", Int),
-    absent("raft_snapshot_interval"),
-    absent("raft_snapshot_threshold"),
-    absent("raft_trailing_logs"),
-    absent_flag("read_replica", "read-replica", Bool),
-    absent("reap"),
-    absent("reconnect_timeout"),
-    absent("reconnect_timeout_wan"),
-    absent_flag("recursors", "recursor", Texts),
-    absent_flag("rejoin_after_leave", "rejoin", Bool),
-    absent_flag("retry_interval_wan", "retry-interval-wan", Text),
-    absent_flag("retry_join_wan", "retry-join-wan", Texts),
-    absent_flag("retry_max_wan", "retry-max-wan", Int),
-    absent("rpc"),
-    absent_flag("segment", "segment", Text),
-    absent("segment_limit"),
-    absent("segment_name_limit"),
-    absent("segments"),
-    refused(absent_flag("serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs", Texts), WHO_MAY_JOIN),
-    refused(absent_flag("serf_wan_allowed_cidrs", "serf-wan-allowed-cidrs", Texts), WHO_MAY_JOIN),
-    absent("server_name"),
-    absent("server_rejoin_age_max"),
-    absent("snapshot_agent"),
-    absent_flag("start_join_wan", "join-wan", Texts),
-    absent("sync_coordinate_interval_min"),
-    absent("sync_coordinate_rate_target"),
-    absent("syslog_facility"),
-    absent("tagged_addresses"),
-    absent("telemetry"),
-    absent("tls_prefer_server_cipher_suites"),
-    absent("translate_wan_addrs"),
-    absent_flag("ui_dir", "ui-dir", Text),
-    absent("use_streaming_backend"),
-    absent("xds"),
+        .default_description("none").reloadable(),
+    ignored("acl_disabled_ttl"),
+    ignored("acl_enforce_version_8"),
+    ignored("acl_replication_token"),
+    ignored("advertise_addr_ipv4"),
+    ignored("advertise_addr_ipv6"),
+    ignored_flag("advertise_addr_wan", "advertise-wan", Text),
+    ignored("advertise_addr_wan_ipv4"),
+    ignored("advertise_addr_wan_ipv6"),
+    ignored("advertise_reconnect_timeout"),
+    ignored("ae_interval"),
+    ignored_flag("alt_domain", "alt-domain", Text),
+    ignored_flag("auto_reload_config", "auto-reload-config", Bool),
+    ignored("cache"),
+    ignored("check_deregister_interval_min"),
+    ignored("check_reap_interval"),
+    ignored("cloud"),
+    ignored("config_entries"),
+    ignored("connect"),
+    ignored("consul"),
+    ignored("default_intention_policy"),
+    ignored("disable_coordinates"),
+    ignored("disable_remote_exec"),
+    ignored("discovery_max_stale"),
+    ignored("dns_config"),
+    ignored("enable_acl_replication"),
+    ignored("enable_agent_tls_for_checks"),
+    ignored("enable_central_service_config"),
+    ignored("enable_debug"),
+    ignored_flag("enable_syslog", "syslog", Bool),
+    ignored("encrypt_verify_incoming"),
+    ignored("encrypt_verify_outgoing"),
+    ignored("experiments"),
+    ignored("gossip_lan"),
+    ignored("gossip_wan"),
+    ignored("license_path"),
+    ignored("locality"),
+    ignored_flag("non_voting_server", "non-voting-server", Bool),
+    ignored("partition"),
+    ignored("peering"),
+    ignored_flag("primary_gateways", "primary-gateway", Texts),
+    ignored("primary_gateways_interval"),
+    ignored_flag("protocol", "protocol", Int),
+    ignored("raft_boltdb"),
+    ignored("raft_logstore"),
+    ignored("raft_prevote_disabled"),
+    ignored_flag("raft_protocol", "raft-protocol", Int),
+    ignored("raft_snapshot_interval"),
+    ignored("raft_snapshot_threshold"),
+    ignored("raft_trailing_logs"),
+    ignored_flag("read_replica", "read-replica", Bool),
+    ignored("reap"),
+    ignored("reconnect_timeout"),
+    ignored("reconnect_timeout_wan"),
+    ignored_flag("recursors", "recursor", Texts),
+    ignored_flag("rejoin_after_leave", "rejoin", Bool),
+    ignored_flag("retry_interval_wan", "retry-interval-wan", Text),
+    ignored_flag("retry_join_wan", "retry-join-wan", Texts),
+    ignored_flag("retry_max_wan", "retry-max-wan", Int),
+    ignored("rpc"),
+    ignored_flag("segment", "segment", Text),
+    ignored("segment_limit"),
+    ignored("segment_name_limit"),
+    ignored("segments"),
+    rejected(ignored_flag("serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs", Texts), ALLOWED_CIDRS_UNSUPPORTED),
+    rejected(ignored_flag("serf_wan_allowed_cidrs", "serf-wan-allowed-cidrs", Texts), ALLOWED_CIDRS_UNSUPPORTED),
+    ignored("server_name"),
+    ignored("server_rejoin_age_max"),
+    ignored("snapshot_agent"),
+    ignored_flag("start_join_wan", "join-wan", Texts),
+    ignored("sync_coordinate_interval_min"),
+    ignored("sync_coordinate_rate_target"),
+    ignored("syslog_facility"),
+    ignored("tagged_addresses"),
+    ignored("telemetry"),
+    ignored("tls_prefer_server_cipher_suites"),
+    ignored("translate_wan_addrs"),
+    ignored_flag("ui_dir", "ui-dir", Text),
+    ignored("use_streaming_backend"),
+    ignored("xds"),
     // These keys are irrelevant to Lictor: they control Consul's update check, host-based node ID, reporting
     // and version string.
     silent("disable_anonymous_signature"),
-    Key { usage: Use::Silent, ..absent_flag("disable_host_node_id", "disable-host-node-id", Bool) },
+    Key { support: Support::Silent, ..ignored_flag("disable_host_node_id", "disable-host-node-id", Bool) },
     silent("disable_update_check"),
     silent("reporting"),
     silent("revision"),
@@ -387,50 +389,50 @@ pub(crate) const ROOT: &[Key] = &[
 
 #[rustfmt::skip]
 const ACL: &[Key] = &[
-    key("default_policy", Text, "decision for requests that match no ACL rule: `allow` or `deny`").otherwise("`allow`"),
+    key("default_policy", Text, "decision for requests that match no ACL rule: `allow` or `deny`").default_description("`allow`"),
     key("down_policy", Text,
         "how a client agent authorizes requests while no server is reachable: `allow`, `deny`, or \
          use expired cached tokens (`extend-cache`, `async-cache`)")
-        .otherwise("`extend-cache`"),
-    key("enable_key_list_policy", Bool, "require the `list` permission for listing keys").otherwise("false"),
+        .default_description("`extend-cache`"),
+    key("enable_key_list_policy", Bool, "require the `list` permission for listing keys").default_description("false"),
     key("enable_token_persistence", Bool, "persist tokens that are set through `/v1/agent/token/` across restarts")
-        .otherwise("false"),
-    key("enabled", Bool, "enforce [ACLs](security.md), which limit each request to the permissions of its token").otherwise("false"),
+        .default_description("false"),
+    key("enabled", Bool, "enforce [ACLs](security.md), which limit each request to the permissions of its token").default_description("false"),
     key("policy_ttl", Duration, "how long a client agent caches a policy; the shortest of the token, policy and role TTLs \
-     applies to all three").otherwise("`acl.token_ttl`"),
+     applies to all three").default_description("`acl.token_ttl`"),
     key("role_ttl", Duration, "how long a client agent caches a role; the shortest of the token, policy and role TTLs applies \
-     to all three").otherwise("`acl.token_ttl`"),
+     to all three").default_description("`acl.token_ttl`"),
     key("token_ttl", Duration, "how long a client agent caches a resolved token").default("30s"),
     key("tokens", Object(ACL_TOKENS), ""),
-    absent("enable_token_replication"),
-    refused(absent("msp_disable_bootstrap"),
+    ignored("enable_token_replication"),
+    rejected(ignored("msp_disable_bootstrap"),
         "not supported, so any client could still bootstrap ACLs; set acl.tokens.initial_management \
          instead"),
 ];
 
 #[rustfmt::skip]
 const ACL_TOKENS: &[Key] = &[
-    key("agent", Text, "token that the agent uses for its own requests").otherwise("`acl.tokens.default`").reloaded(),
-    key("agent_master", Text, "deprecated alias of `acl.tokens.agent_recovery`").reloaded(),
-    key("agent_recovery", Text, "token that grants access to this agent's endpoints even while no server is reachable").reloaded(),
+    key("agent", Text, "token that the agent uses for its own requests").default_description("`acl.tokens.default`").reloadable(),
+    key("agent_master", Text, "deprecated alias of `acl.tokens.agent_recovery`").reloadable(),
+    key("agent_recovery", Text, "token that grants access to this agent's endpoints even while no server is reachable").reloadable(),
     key("config_file_service_registration", Text, "token for registering the services and checks in configuration files that have no token of their own")
-        .otherwise("`acl.tokens.default`").reloaded(),
-    key("default", Text, "token used for requests that carry no token").otherwise("the anonymous token").reloaded(),
+        .default_description("`acl.tokens.default`").reloadable(),
+    key("default", Text, "token used for requests that carry no token").default_description("the anonymous token").reloadable(),
     key("initial_management", Text,
-        "secret ID of a management token that the first leader creates").otherwise("none; use `lictor acl bootstrap`"),
+        "secret ID of a management token that the first leader creates").default_description("none; use `lictor acl bootstrap`"),
     key("master", Text, "deprecated alias of `acl.tokens.initial_management`"),
-    absent("dns"),
-    absent("managed_service_provider"),
-    absent("replication"),
+    ignored("dns"),
+    ignored("managed_service_provider"),
+    ignored("replication"),
 ];
 
 #[rustfmt::skip]
 const ADDRESSES: &[Key] = &[
-    key("http", Text, "addresses to bind for HTTP, overriding `client_addr`").otherwise("`client_addr`"),
-    key("https", Text, "addresses to bind for HTTPS, overriding `client_addr`").otherwise("`client_addr`"),
-    absent("dns"),
-    absent("grpc"),
-    absent("grpc_tls"),
+    key("http", Text, "addresses to bind for HTTP, overriding `client_addr`").default_description("`client_addr`"),
+    key("https", Text, "addresses to bind for HTTPS, overriding `client_addr`").default_description("`client_addr`"),
+    ignored("dns"),
+    ignored("grpc"),
+    ignored("grpc_tls"),
 ];
 
 #[rustfmt::skip]
@@ -439,7 +441,7 @@ const AUDIT: &[Key] = &[
     key("modified_by", Bool, "record [the author and time of the last write](security.md#who-wrote-a-key) with each key; \
      independent of `audit.enabled` (Lictor extension)")
         .default("false")
-        .reloaded(),
+        .reloadable(),
     key("reads", Bool, "also write audit records for reads; denied reads are always recorded (Lictor extension)").default("false"),
     key("sink", Named(AUDIT_SINK), ""),
 ];
@@ -461,25 +463,25 @@ const AUDIT_SINK: &[Key] = &[
 
 #[rustfmt::skip]
 const AUTO_CONFIG: &[Key] = &[
-    refused(absent("enabled"),
+    rejected(ignored("enabled"),
         "not supported: servers do not distribute configuration; set this agent's encryption key \
          (encrypt), certificate and ACL settings (acl) directly"),
-    absent("authorization"),
-    absent("dns_sans"),
-    absent("intro_token"),
-    absent("intro_token_file"),
-    absent("ip_sans"),
-    absent("server_addresses"),
+    ignored("authorization"),
+    ignored("dns_sans"),
+    ignored("intro_token"),
+    ignored("intro_token_file"),
+    ignored("ip_sans"),
+    ignored("server_addresses"),
 ];
 
 #[rustfmt::skip]
 const AUTO_ENCRYPT: &[Key] = &[
     key("tls", Bool, "use mutual TLS for connections to servers; certificates are not issued automatically, so \
      `cert_file` is required")
-        .otherwise("false"),
-    absent("allow_tls"),
-    absent("dns_san"),
-    absent("ip_san"),
+        .default_description("false"),
+    ignored("allow_tls"),
+    ignored("dns_san"),
+    ignored("ip_san"),
 ];
 
 #[rustfmt::skip]
@@ -491,9 +493,9 @@ const AUTOPILOT: &[Key] = &[
     key("server_stabilization_time", Duration,
         "time for which a new server must be healthy before it is promoted to voter")
         .default("10s"),
-    absent("disable_upgrade_migration"),
-    absent("redundancy_zone_tag"),
-    absent("upgrade_version_tag"),
+    ignored("disable_upgrade_migration"),
+    ignored("redundancy_zone_tag"),
+    ignored("upgrade_version_tag"),
 ];
 
 #[rustfmt::skip]
@@ -501,37 +503,37 @@ const HTTP_CONFIG: &[Key] = &[
     key("allow_write_http_from", Texts,
         "networks, such as `10.0.0.0/8`, that may send HTTP write requests and read the keyring; \
          other clients, including those on Unix sockets, get status 403")
-        .flag("allow-write-http-from", "CIDR").otherwise("all").reloaded(),
+        .flag("allow-write-http-from", "CIDR").default_description("all").reloadable(),
     key("allowed_hosts", Texts,
         "additional host names, such as `*.example.com`, that [loopback clients may \
          use](#pages-of-other-origins) in the `Host` header (Lictor extension)")
-        .otherwise("none").reloaded(),
+        .default_description("none").reloadable(),
     key("block_endpoints", Texts,
         "path prefixes to reject with status 403; blocked keys are also rejected through `/v1/txn`, \
          `/v1/snapshot`, `/v1/locks` and `/v1/kv-watch`")
-        .otherwise("none").reloaded(),
-    key("max_header_bytes", Int, "maximum size of a request's headers in bytes").otherwise("64 KiB"),
+        .default_description("none").reloadable(),
+    key("max_header_bytes", Int, "maximum size of a request's headers in bytes").default_description("64 KiB"),
     key("response_headers", MapOf(&Text),
         "headers to add to every HTTP response; headers set by the API take precedence, except for `Vary`")
-        .otherwise("none").reloaded(),
-    absent("use_cache"),
+        .default_description("none").reloadable(),
+    ignored("use_cache"),
 ];
 
 #[rustfmt::skip]
 const LIMITS: &[Key] = &[
-    key("http_max_conns_per_client", Int, "maximum number of HTTP connections per client address; 0 or less disables the limit").reloaded().default("200"),
+    key("http_max_conns_per_client", Int, "maximum number of HTTP connections per client address; 0 or less disables the limit").reloadable().default("200"),
     key("https_handshake_timeout", Duration, "timeout of a TLS handshake on the HTTPS port; 0 means one minute").default("5s"),
     key("kv_max_value_size", Int, "maximum size of a KV value in bytes, at most 2 MiB").default("524288"),
     key("request_limits", Object(REQUEST_LIMITS), ""),
     key("txn_max_ops", Int, "maximum number of operations in a transaction, at most 8192 (Lictor extension)").default("128"),
     key("txn_max_req_len", Int,
         "maximum size of a transaction's request body in bytes, at most 2 MiB")
-        .otherwise("524288, or `limits.kv_max_value_size` if that is larger"),
-    absent("rpc_client_timeout"),
-    absent("rpc_handshake_timeout"),
-    absent("rpc_max_burst"),
-    absent("rpc_max_conns_per_client"),
-    absent("rpc_rate"),
+        .default_description("524288, or `limits.kv_max_value_size` if that is larger"),
+    ignored("rpc_client_timeout"),
+    ignored("rpc_handshake_timeout"),
+    ignored("rpc_max_burst"),
+    ignored("rpc_max_conns_per_client"),
+    ignored("rpc_rate"),
 ];
 
 #[rustfmt::skip]
@@ -551,9 +553,9 @@ const PERFORMANCE: &[Key] = &[
         "factor from 1 to 10 for the Raft timeouts; at 1, a failed leader is replaced within 0.3 to \
          0.6 s (Consul's default is 5)")
         .default("1"),
-    absent("grpc_keepalive_interval"),
-    absent("grpc_keepalive_timeout"),
-    absent("rpc_hold_timeout"),
+    ignored("grpc_keepalive_interval"),
+    ignored("grpc_keepalive_timeout"),
+    ignored("rpc_hold_timeout"),
 ];
 
 #[rustfmt::skip]
@@ -561,23 +563,23 @@ const PORTS: &[Key] = &[
     key("http", Int, "port of the HTTP API; 0 or less disables it").flag("http-port", "PORT").default("8500"),
     key("https", Int,
         "port of the HTTPS API; requires a certificate")
-        .flag("https-port", "PORT").otherwise("none"),
+        .flag("https-port", "PORT").default_description("none"),
     key("serf_lan", Int, "port on which other agents join the cluster, as listed in their `retry_join`").flag("serf-lan-port", "PORT").default("8301"),
     key("serf_wan", Int,
         "additional port on which [servers of other datacenters](compatibility.md#http-api) can join")
-        .flag("serf-wan-port", "PORT").otherwise("none"),
+        .flag("serf-wan-port", "PORT").default_description("none"),
     key("server", Int,
         "server RPC port, used for traffic between agents and shown in `/v1/status/leader`")
         .flag("server-port", "PORT").default("8300"),
-    absent_flag("dns", "dns-port", Int),
-    absent_flag("grpc", "grpc-port", Int),
-    absent_flag("grpc_tls", "grpc-tls-port", Int),
-    absent("expose_max_port"),
-    absent("expose_min_port"),
-    absent("proxy_max_port"),
-    absent("proxy_min_port"),
-    absent("sidecar_max_port"),
-    absent("sidecar_min_port"),
+    ignored_flag("dns", "dns-port", Int),
+    ignored_flag("grpc", "grpc-port", Int),
+    ignored_flag("grpc_tls", "grpc-tls-port", Int),
+    ignored("expose_max_port"),
+    ignored("expose_min_port"),
+    ignored("proxy_max_port"),
+    ignored("proxy_min_port"),
+    ignored("sidecar_max_port"),
+    ignored("sidecar_min_port"),
 ];
 
 #[rustfmt::skip]
@@ -589,23 +591,23 @@ const TLS: &[Key] = &[
         "TLS settings of the HTTPS listener; `verify_outgoing` and `verify_server_hostname` have no \
          effect here"),
     key("internal_rpc", Object(TLS_INTERNAL_RPC), "[TLS settings for connections between agents](operations.md#protecting-it)"),
-    absent("grpc"),
+    ignored("grpc"),
 ];
 
 #[rustfmt::skip]
 const TLS_LISTENER: &[Key] = &[
-    key("ca_file", Text, "PEM file of the CA certificates for verifying client certificates").reloaded(),
-    key("ca_path", Text, "directory of PEM files with CA certificates, used if `ca_file` is not set").reloaded(),
-    key("cert_file", Text, "PEM file of the agent's certificate").reloaded(),
-    key("key_file", Text, "PEM file of the private key for `cert_file`").reloaded(),
-    key("verify_incoming", Bool, "require HTTPS clients to present a certificate").otherwise("false").reloaded(),
-    key("verify_outgoing", Bool, "in `tls.defaults`, the default for `tls.internal_rpc.verify_outgoing`; has no effect on HTTPS").otherwise("false"),
-    key("verify_server_hostname", Bool, "in `tls.defaults`, the default for `tls.internal_rpc.verify_server_hostname`; has no effect on HTTPS").otherwise("false"),
+    key("ca_file", Text, "PEM file of the CA certificates for verifying client certificates").reloadable(),
+    key("ca_path", Text, "directory of PEM files with CA certificates, used if `ca_file` is not set").reloadable(),
+    key("cert_file", Text, "PEM file of the agent's certificate").reloadable(),
+    key("key_file", Text, "PEM file of the private key for `cert_file`").reloadable(),
+    key("verify_incoming", Bool, "require HTTPS clients to present a certificate").default_description("false").reloadable(),
+    key("verify_outgoing", Bool, "in `tls.defaults`, the default for `tls.internal_rpc.verify_outgoing`; has no effect on HTTPS").default_description("false"),
+    key("verify_server_hostname", Bool, "in `tls.defaults`, the default for `tls.internal_rpc.verify_server_hostname`; has no effect on HTTPS").default_description("false"),
     key("tls_cipher_suites", Text,
         "comma-separated TLS 1.2 cipher suites to offer, by their Go names; TLS 1.3 suites are \
          always offered")
-        .otherwise("all").reloaded(),
-    key("tls_min_version", Text, "minimum TLS version: `TLSv1_2` or `TLSv1_3`; older versions are never used").otherwise("`TLSv1_2`").reloaded(),
+        .default_description("all").reloadable(),
+    key("tls_min_version", Text, "minimum TLS version: `TLSv1_2` or `TLSv1_3`; older versions are never used").default_description("`TLSv1_2`").reloadable(),
 ];
 
 /// The keys of `tls.internal_rpc`, which applies to connections between agents.
@@ -613,16 +615,16 @@ const TLS_LISTENER: &[Key] = &[
 const TLS_INTERNAL_RPC: &[Key] = &[
     key("ca_file", Text,
         "PEM file of the CA certificates for [verifying other agents](operations.md#protecting-it)")
-        .otherwise("`tls.defaults.ca_file`")
-        .reloaded(),
-    key("ca_path", Text, "directory of PEM files with CA certificates, used if `ca_file` is not set").reloaded(),
-    key("cert_file", Text, "PEM file of the certificate that this agent presents to other agents").otherwise("`tls.defaults.cert_file`").reloaded(),
-    key("key_file", Text, "PEM file of the private key for `cert_file`").otherwise("`tls.defaults.key_file`").reloaded(),
+        .default_description("`tls.defaults.ca_file`")
+        .reloadable(),
+    key("ca_path", Text, "directory of PEM files with CA certificates, used if `ca_file` is not set").reloadable(),
+    key("cert_file", Text, "PEM file of the certificate that this agent presents to other agents").default_description("`tls.defaults.cert_file`").reloadable(),
+    key("key_file", Text, "PEM file of the private key for `cert_file`").default_description("`tls.defaults.key_file`").reloadable(),
     key("verify_incoming", Bool,
         "enable mutual TLS between agents, including verification of server names")
-        .otherwise("false"),
-    key("verify_outgoing", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").otherwise("`tls.defaults.verify_outgoing`"),
-    key("verify_server_hostname", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").otherwise("`tls.defaults.verify_server_hostname`"),
+        .default_description("false"),
+    key("verify_outgoing", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").default_description("`tls.defaults.verify_outgoing`"),
+    key("verify_server_hostname", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").default_description("`tls.defaults.verify_server_hostname`"),
     // Connections between agents always use TLS 1.3.
     silent("tls_cipher_suites"),
     silent("tls_min_version"),
@@ -630,37 +632,37 @@ const TLS_INTERNAL_RPC: &[Key] = &[
 
 #[rustfmt::skip]
 const UI_CONFIG: &[Key] = &[
-    key("enabled", Bool, "serve the web UI at `/ui/` and `/mod/dashboard/`").otherwise("true").reloaded(),
-    key("content_path", Text, "URL path at which the web UI is served").otherwise("`/ui/`").reloaded(),
-    absent("dashboard_url_templates"),
-    absent("dir"),
-    absent("metrics_provider"),
-    absent("metrics_provider_files"),
-    absent("metrics_provider_options_json"),
-    absent("metrics_proxy"),
+    key("enabled", Bool, "serve the web UI at `/ui/` and `/mod/dashboard/`").default_description("true").reloadable(),
+    key("content_path", Text, "URL path at which the web UI is served").default_description("`/ui/`").reloadable(),
+    ignored("dashboard_url_templates"),
+    ignored("dir"),
+    ignored("metrics_provider"),
+    ignored("metrics_provider_files"),
+    ignored("metrics_provider_options_json"),
+    ignored("metrics_proxy"),
 ];
 
 #[rustfmt::skip]
 const UNIX_SOCKETS: &[Key] = &[
-    key("mode", Text, "file mode of Unix sockets, as a quoted octal number").otherwise("determined by the umask"),
-    key("group", Text, "group that owns Unix sockets, by name or numeric ID").otherwise("the process's group"),
-    key("user", Text, "user that owns Unix sockets, by name or numeric ID").otherwise("the process's user"),
+    key("mode", Text, "file mode of Unix sockets, as a quoted octal number").default_description("determined by the umask"),
+    key("group", Text, "group that owns Unix sockets, by name or numeric ID").default_description("the process's group"),
+    key("user", Text, "user that owns Unix sockets, by name or numeric ID").default_description("the process's user"),
 ];
 
 /// Returns all leaf keys with their dotted names.
 pub(crate) fn leaves() -> impl Iterator<Item = (String, &'static Key)> {
-    fn below(keys: &'static [Key], path: &str, found: &mut Vec<(String, &'static Key)>) {
+    fn collect_leaves(keys: &'static [Key], path: &str, found: &mut Vec<(String, &'static Key)>) {
         for key in keys {
             let name = format!("{path}{}", key.name);
             match key.kind {
-                Object(inner) | Named(inner) => below(inner, &format!("{name}."), found),
+                Object(inner) | Named(inner) => collect_leaves(inner, &format!("{name}."), found),
                 _ => found.push((name, key)),
             }
         }
     }
     static LEAVES: LazyLock<Vec<(String, &'static Key)>> = LazyLock::new(|| {
         let mut found = Vec::new();
-        below(ROOT, "", &mut found);
+        collect_leaves(ROOT, "", &mut found);
         found
     });
     LEAVES.iter().map(|(name, key)| (name.clone(), *key))
@@ -682,11 +684,11 @@ pub(crate) fn set(map: &mut Map<String, Value>, name: &str, value: Value) {
 }
 
 /// Returns the key most similar to a misspelled name, if any is similar enough to suggest.
-pub(crate) fn closest(keys: &[Key], wrong: &str) -> Option<&'static str> {
-    const ALIKE: f64 = 0.85;
+pub(crate) fn closest(keys: &[Key], misspelled: &str) -> Option<&'static str> {
+    const SIMILARITY_MIN: f64 = 0.85;
     keys.iter()
-        .map(|key| (strsim::jaro_winkler(key.name, wrong), key.name))
-        .filter(|(likeness, _)| *likeness >= ALIKE)
+        .map(|key| (strsim::jaro_winkler(key.name, misspelled), key.name))
+        .filter(|(similarity, _)| *similarity >= SIMILARITY_MIN)
         .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, name)| name)
 }
@@ -696,44 +698,44 @@ mod tests {
     use super::*;
 
     /// Renders the table of keys for `docs/configuration.md`.
-    fn page() -> String {
-        let mut page =
+    fn render_table() -> String {
+        let mut table =
             "| key | flag | default | reload | meaning |\n| --- | --- | --- | --- | --- |\n".to_owned();
-        for (name, key) in leaves().filter(|(_, key)| key.usage == Use::Acted) {
+        for (name, key) in leaves().filter(|(_, key)| key.support == Support::Implemented) {
             let flag = match key.flag {
                 Some((flag, value)) => format!("`-{flag} {value}").trim_end().to_owned() + "`",
                 None => String::new(),
             };
             let default = key.default.map(|value| format!("`{value}`"));
-            let default = default.unwrap_or_else(|| key.otherwise.to_owned());
-            let reload = if key.is_reloaded { "yes" } else { "" };
-            page.extend([format!(
+            let default = default.unwrap_or_else(|| key.default_description.to_owned());
+            let reload = if key.is_reloadable { "yes" } else { "" };
+            table.extend([format!(
                 "| `{name}` | {flag} | {default} | {reload} | {} |\n",
-                key.text
+                key.description
             )]);
         }
-        page.replace("|  |", "| |").replace("|  |", "| |")
+        table.replace("|  |", "| |").replace("|  |", "| |")
     }
 
     /// Run `LICTOR_WRITE_DOCS=1 cargo test -p lictor-cli` to regenerate the table.
     #[test]
-    fn the_page_on_configuration_has_this_table() {
+    fn configuration_docs_table_is_up_to_date() {
         const BEGIN: &str = "<!-- From lictor-cli/src/config/schema.rs -->\n\n";
         let root = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR");
         let path = std::path::PathBuf::from(root).join("../../docs/configuration.md");
-        let text = std::fs::read_to_string(&path).expect("failed to read docs/configuration.md");
-        let (before, after) = text
+        let description = std::fs::read_to_string(&path).expect("failed to read docs/configuration.md");
+        let (before, after) = description
             .split_once(BEGIN)
             .expect("docs/configuration.md should contain the table marker");
         let (_, after) = after
             .split_once("\n\n")
             .expect("the table should be followed by a blank line");
-        let wanted = format!("{before}{BEGIN}{}\n{after}", page());
+        let expected = format!("{before}{BEGIN}{}\n{after}", render_table());
 
         if std::env::var_os("LICTOR_WRITE_DOCS").is_some() {
-            std::fs::write(&path, &wanted).expect("failed to write docs/configuration.md");
+            std::fs::write(&path, &expected).expect("failed to write docs/configuration.md");
         }
-        let is_same = text == wanted || std::env::var_os("LICTOR_WRITE_DOCS").is_some();
+        let is_same = description == expected || std::env::var_os("LICTOR_WRITE_DOCS").is_some();
         assert!(
             is_same,
             "docs/configuration.md is not up to date: run this test with LICTOR_WRITE_DOCS=1"
@@ -751,7 +753,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_of_the_finger_is_met_with_the_right_name() {
+    fn misspelled_key_gets_a_suggestion() {
         assert_eq!(closest(ROOT, "datacentre"), Some("datacenter"));
         assert_eq!(closest(ROOT, "quux"), None);
     }

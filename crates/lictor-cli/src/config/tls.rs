@@ -9,21 +9,21 @@ use std::{fs, io};
 use rustls::crypto::ring::ALL_CIPHER_SUITES;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
-use super::given::Given;
+use super::merged::MergedConfig;
 use super::resolve::{Result, invalid};
 use super::runtime::{PeerTls, TlsFiles};
 
 /// The certificate and key paths of one `tls` section.
-struct Files {
+struct TlsPaths {
     /// A CA file or a directory of CA files.
     ca: Option<PathBuf>,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
 }
 
-impl Files {
-    fn of(section: &str, given: &Given) -> Self {
-        let first = |name| text(section, given, name).map(PathBuf::from);
+impl TlsPaths {
+    fn from_section(section: &str, merged: &MergedConfig) -> Self {
+        let first = |name| text(section, merged, name).map(PathBuf::from);
         Self {
             ca: first("ca_file").or_else(|| first("ca_path")),
             cert: first("cert_file"),
@@ -34,15 +34,15 @@ impl Files {
 
 /// Returns a setting from the section, from `tls.defaults`, or from the deprecated top-level key, in that
 /// order.
-fn text<'a>(section: &str, given: &'a Given, name: &str) -> Option<&'a str> {
-    let own = given.text(&format!("tls.{section}.{name}"));
-    own.or_else(|| given.text(&format!("tls.defaults.{name}")))
-        .or_else(|| given.text(name))
+fn text<'a>(section: &str, merged: &'a MergedConfig, name: &str) -> Option<&'a str> {
+    let own = merged.text(&format!("tls.{section}.{name}"));
+    own.or_else(|| merged.text(&format!("tls.defaults.{name}")))
+        .or_else(|| merged.text(name))
 }
 
 /// Returns whether HTTPS clients must use TLS 1.3.
-fn needs_tls13(given: &Given) -> Result<bool> {
-    match text("https", given, "tls_min_version").unwrap_or_default() {
+fn require_tls13(merged: &MergedConfig) -> Result<bool> {
+    match text("https", merged, "tls_min_version").unwrap_or_default() {
         "" | "TLS_AUTO" | "TLSv1_0" | "TLSv1_1" | "TLSv1_2" | "tls10" | "tls11" | "tls12" => Ok(false),
         "TLSv1_3" | "tls13" => Ok(true),
         other => invalid(format!(
@@ -53,17 +53,17 @@ fn needs_tls13(given: &Given) -> Result<bool> {
 
 /// Returns the allowed cipher suites. As in Consul, TLS 1.3 suites are not configurable. Unsupported names
 /// are ignored, because configurations often list old suites for old clients.
-fn cipher_suites(given: &Given) -> Result<Vec<CipherSuite>> {
-    let named = text("https", given, "tls_cipher_suites");
+fn cipher_suites(merged: &MergedConfig) -> Result<Vec<CipherSuite>> {
+    let named = text("https", merged, "tls_cipher_suites");
     let named: Option<Vec<&str>> = named.map(|names| names.split(',').map(str::trim).collect());
     let is_named = |suite: &SupportedCipherSuite| {
         let name = format!("{:?}", suite.suite());
         named.as_ref().is_none_or(|names| names.contains(&name.as_str()))
     };
-    let is_new = |suite: &SupportedCipherSuite| suite.tls13().is_some();
+    let is_tls13 = |suite: &SupportedCipherSuite| suite.tls13().is_some();
     let all = ALL_CIPHER_SUITES.iter();
-    let allowed: Vec<_> = all.filter(|suite| is_new(suite) || is_named(suite)).collect();
-    if allowed.iter().all(|suite| is_new(suite)) {
+    let allowed: Vec<_> = all.filter(|suite| is_tls13(suite) || is_named(suite)).collect();
+    if allowed.iter().all(|suite| is_tls13(suite)) {
         return invalid(
             "tls_cipher_suites: none of the listed suites is supported; add one such as \
              TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, or set tls_min_version = \"TLSv1_3\" to allow \
@@ -74,15 +74,15 @@ fn cipher_suites(given: &Given) -> Result<Vec<CipherSuite>> {
 }
 
 /// Returns the value of the first boolean key in `names` that is set, or `false` if none is.
-fn first(given: &Given, names: &[&str]) -> bool {
-    names.iter().find_map(|name| given.flag(name)).unwrap_or(false)
+fn first_flag(merged: &MergedConfig, names: &[&str]) -> bool {
+    names.iter().find_map(|name| merged.flag(name)).unwrap_or(false)
 }
 
 /// Returns the TLS settings of the HTTPS listener, or `None` if no certificate is configured.
-pub(super) fn https(given: &Given) -> Result<Option<TlsFiles>> {
-    let files = Files::of("https", given);
-    let verify_incoming = first(
-        given,
+pub(super) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
+    let files = TlsPaths::from_section("https", merged);
+    let verify_incoming = first_flag(
+        merged,
         &[
             "tls.https.verify_incoming",
             "verify_incoming_https",
@@ -98,14 +98,14 @@ pub(super) fn https(given: &Given) -> Result<Option<TlsFiles>> {
         );
     }
     // Validate these even without a certificate, so that a typo does not stay hidden until one is added.
-    let (needs_tls13, cipher_suites) = (needs_tls13(given)?, cipher_suites(given)?);
+    let (require_tls13, cipher_suites) = (require_tls13(merged)?, cipher_suites(merged)?);
     match (files.cert, files.key) {
         (Some(cert_file), Some(key_file)) => Ok(Some(TlsFiles {
             cert_file,
             key_file,
             ca_file: files.ca,
             verify_incoming,
-            needs_tls13,
+            require_tls13,
             cipher_suites,
         })),
         // Like Consul, ignore a key without a certificate.
@@ -119,8 +119,8 @@ pub(super) fn https(given: &Given) -> Result<Option<TlsFiles>> {
 /// Verification is all or nothing: both sides present a certificate, and a server's certificate must have a
 /// server name. A client agent therefore needs its own certificate, whereas in Consul it can omit one or
 /// obtain one from a server.
-pub(super) fn between_servers(given: &Given, server: bool) -> Result<Option<PeerTls>> {
-    let is_asked_for = [
+pub(super) fn internal_rpc(merged: &MergedConfig, server: bool) -> Result<Option<PeerTls>> {
+    let verify_keys = [
         // The general `verify_incoming` applies only to HTTPS clients, whose certificates need no server
         // name.
         &["tls.internal_rpc.verify_incoming", "verify_incoming_rpc"][..],
@@ -136,10 +136,10 @@ pub(super) fn between_servers(given: &Given, server: bool) -> Result<Option<Peer
         ],
         &["auto_encrypt.tls"],
     ];
-    if !is_asked_for.iter().any(|names| first(given, names)) {
+    if !verify_keys.iter().any(|names| first_flag(merged, names)) {
         return Ok(None);
     }
-    let files = Files::of("internal_rpc", given);
+    let files = TlsPaths::from_section("internal_rpc", merged);
     let (Some(ca_file), Some(cert_file), Some(key_file)) = (files.ca, files.cert, files.key) else {
         if !server {
             return invalid(
@@ -154,7 +154,7 @@ pub(super) fn between_servers(given: &Given, server: bool) -> Result<Option<Peer
              requires ca_file, cert_file and key_file",
         );
     };
-    let domain = given.text("domain").unwrap_or_default().trim_end_matches('.');
+    let domain = merged.text("domain").unwrap_or_default().trim_end_matches('.');
     Ok(Some(PeerTls {
         ca_file,
         cert_file,
@@ -165,14 +165,14 @@ pub(super) fn between_servers(given: &Given, server: bool) -> Result<Option<Peer
 
 /// Rejects a configuration that would protect the server RPC port in Consul but leaves it unauthenticated in
 /// Lictor.
-pub(super) fn check_open_port(given: &Given) -> Result<()> {
+pub(super) fn check_rpc_port_protected(merged: &MergedConfig) -> Result<()> {
     let names = [
         "tls.internal_rpc.verify_incoming",
         "verify_incoming_rpc",
         "tls.defaults.verify_incoming",
         "verify_incoming",
     ];
-    if first(given, &names) && given.text("encrypt").is_none() {
+    if first_flag(merged, &names) && merged.text("encrypt").is_none() {
         return invalid(
             "verify_incoming does not protect the server RPC port: set \
              tls.internal_rpc.verify_incoming to true or configure an encryption key (encrypt); to \
@@ -208,15 +208,15 @@ mod tests {
 
     use super::*;
 
-    fn merged(value: Value) -> Given {
+    fn merged(value: Value) -> MergedConfig {
         match value {
-            Value::Object(map) => Given::new(map),
+            Value::Object(map) => MergedConfig::new(map),
             other => panic!("expected a JSON object, got {other}"),
         }
     }
 
     #[test]
-    fn servers_verify_each_other_when_any_verification_is_asked_for() {
+    fn any_verify_key_enables_internal_rpc_tls() {
         let files = json!({"ca_file": "ca.pem", "cert_file": "c.pem", "key_file": "k.pem"});
         for (key, value) in [
             ("verify_incoming_rpc", json!(true)),
@@ -225,25 +225,25 @@ mod tests {
             ("tls", json!({"internal_rpc": {"verify_server_hostname": true}})),
             ("tls", json!({"defaults": {"verify_outgoing": true}})),
         ] {
-            let mut given = files.clone();
-            given[key] = value;
+            let mut keys = files.clone();
+            keys[key] = value;
 
-            let tls = between_servers(&merged(given), true).expect("configuration should be valid");
+            let tls = internal_rpc(&merged(keys), true).expect("configuration should be valid");
 
             assert_eq!(tls.map(|tls| tls.domain).as_deref(), Some("lictor"), "{key}");
         }
-        let mut clients_alone = files.clone();
-        clients_alone["verify_incoming"] = json!(true);
-        for open in [files, clients_alone] {
+        let mut https_only = files.clone();
+        https_only["verify_incoming"] = json!(true);
+        for open in [files, https_only] {
             assert_eq!(
-                between_servers(&merged(open), true).expect("configuration should be valid"),
+                internal_rpc(&merged(open), true).expect("configuration should be valid"),
                 None
             );
         }
     }
 
     #[test]
-    fn the_files_between_servers_may_be_others_than_those_of_https() {
+    fn internal_rpc_and_https_can_use_different_files() {
         let raw = merged(json!({
             "domain": "example.", "key_file": "old.key",
             "tls": {
@@ -253,7 +253,7 @@ mod tests {
             },
         }));
 
-        let tls = between_servers(&raw, true)
+        let tls = internal_rpc(&raw, true)
             .expect("configuration should be valid")
             .expect("mutual TLS should be enabled");
 
@@ -271,10 +271,10 @@ mod tests {
     }
 
     #[test]
-    fn verification_between_servers_needs_all_files() {
+    fn internal_rpc_tls_requires_ca_cert_and_key() {
         let raw = merged(json!({"verify_outgoing": true, "ca_file": "ca.pem"}));
 
-        let error = between_servers(&raw, true).expect_err("missing TLS files should be an error");
+        let error = internal_rpc(&raw, true).expect_err("missing TLS files should be an error");
 
         assert!(
             error
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_agent_is_told_to_bring_a_certificate_of_its_own() {
+    fn client_agent_requires_own_certificate() {
         let raw = merged(json!({
             "tls": {
                 "defaults": {"ca_file": "ca.pem", "verify_incoming": true, "verify_outgoing": true},
@@ -293,7 +293,7 @@ mod tests {
             },
         }));
 
-        let error = between_servers(&raw, false)
+        let error = internal_rpc(&raw, false)
             .expect_err("missing TLS files should be an error")
             .to_string();
 
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_cannot_be_verified_without_certificates() {
+    fn verify_incoming_requires_ca_cert_and_key() {
         for keys in [
             json!({"verify_incoming": true}),
             json!({"verify_incoming_https": true, "ca_file": "ca.pem"}),
@@ -321,17 +321,17 @@ mod tests {
     }
 
     #[test]
-    fn what_tls_clients_must_speak_is_read_from_the_nearest_place() {
+    fn tls_version_and_cipher_suites_come_from_most_specific_key() {
         let read = |mut keys: Value| {
             keys["cert_file"] = json!("c.pem");
             keys["key_file"] = json!("k.pem");
             let read = https(&merged(keys)).map_err(|error| error.to_string())?;
             let tls = read.expect("HTTPS should be configured");
-            Ok::<_, String>((tls.needs_tls13, tls.cipher_suites.len()))
+            Ok::<_, String>((tls.require_tls13, tls.cipher_suites.len()))
         };
         let all = ALL_CIPHER_SUITES.len();
 
-        for (keys, wanted) in [
+        for (keys, expected) in [
             (json!({}), (false, all)),
             (json!({"tls_min_version": "tls13"}), (true, all)),
             (
@@ -347,7 +347,7 @@ mod tests {
                 (false, 4),
             ),
         ] {
-            assert_eq!(read(keys.clone()), Ok(wanted), "{keys}");
+            assert_eq!(read(keys.clone()), Ok(expected), "{keys}");
         }
         for keys in [
             json!({"tls_min_version": "TLS1.3"}),
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_without_a_certificate_is_overlooked() {
+    fn key_without_certificate_is_ignored() {
         let raw = merged(json!({"key_file": "k.pem"}));
 
         assert_eq!(https(&raw).expect("configuration should be valid"), None);

@@ -9,36 +9,36 @@ use serde_json::Value;
 use super::parse_duration;
 use crate::args::client::ClientArgs;
 use crate::args::watch::WatchArgs;
-use crate::client::hook::Hook;
-use crate::commands::watch::query;
+use crate::client::webhook::Webhook;
+use crate::commands::watch::build_query;
 
-const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A watch defined in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Watch {
+pub(crate) struct WatchConfig {
     /// The data to watch and the command to run.
     pub(crate) args: WatchArgs,
     /// The HTTP handler to notify instead of running a command.
-    pub(crate) hook: Option<Hook>,
+    pub(crate) webhook: Option<Webhook>,
 }
 
-impl Watch {
+impl WatchConfig {
     /// Parses a watch definition that has been checked against the schema.
     ///
     /// # Errors
     ///
     /// Returns a message that describes the invalid setting.
-    pub(super) fn read(value: &Value) -> Result<Self, String> {
+    pub(super) fn parse(value: &Value) -> Result<Self, String> {
         let text = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
-        let some = |name: &str| Some(text(name)).filter(|text| !text.is_empty());
+        let non_empty = |name: &str| Some(text(name)).filter(|text| !text.is_empty());
         let texts = |name: &str| {
             let texts = value[name].as_array().into_iter().flatten();
             texts
                 .filter_map(|text| text.as_str().map(str::to_owned))
                 .collect::<Vec<_>>()
         };
-        let (program, line) = (texts("args"), some("handler"));
+        let (program, shell_command) = (texts("args"), non_empty("handler"));
         let args = WatchArgs {
             kind: text("type"),
             key: text("key"),
@@ -52,19 +52,19 @@ impl Watch {
             state: text("state"),
             name: text("name"),
             filter: text("filter"),
-            shell: Some(line.is_some()),
-            child: program.iter().cloned().chain(line.clone()).collect(),
+            shell: Some(shell_command.is_some()),
+            child: program.iter().cloned().chain(shell_command.clone()).collect(),
             client: ClientArgs {
-                token: some("token"),
-                datacenter: some("datacenter"),
+                token: non_empty("token"),
+                datacenter: non_empty("datacenter"),
                 stale: value["stale"].as_bool(),
                 ..ClientArgs::default()
             },
         };
-        query(&args)?;
-        let hook = match (&*text("handler_type"), args.child.is_empty()) {
-            ("http", true) => Some(hook(&value["http_handler_config"])?),
-            ("" | "script", false) if program.is_empty() || line.is_none() => None,
+        build_query(&args)?;
+        let webhook = match (&*text("handler_type"), args.child.is_empty()) {
+            ("http", true) => Some(parse_webhook(&value["http_handler_config"])?),
+            ("" | "script", false) if program.is_empty() || shell_command.is_none() => None,
             ("" | "script" | "http", _) => {
                 return Err(
                     "specify exactly one of args, handler, or handler_type = \"http\" with \
@@ -78,11 +78,11 @@ impl Watch {
                 ));
             }
         };
-        Ok(Self { args, hook })
+        Ok(Self { args, webhook })
     }
 }
 
-fn hook(value: &Value) -> Result<Hook, String> {
+fn parse_webhook(value: &Value) -> Result<Webhook, String> {
     let text = |name: &str| value[name].as_str().filter(|text| !text.is_empty());
     let url = text("path").unwrap_or_default();
     let uri = url
@@ -101,14 +101,14 @@ fn hook(value: &Value) -> Result<Hook, String> {
         }
     }
     let method = text("method").unwrap_or("POST");
-    Ok(Hook {
+    Ok(Webhook {
         url: uri.ok_or_else(|| {
             format!("http_handler_config.path: {url:?} is not an absolute URL such as \"https://host/hook\"")
         })?,
         method: Method::try_from(method)
             .map_err(|_| format!("http_handler_config.method: {method:?} is not a valid HTTP method"))?,
         headers,
-        timeout: text("timeout").map_or(Ok(HOOK_TIMEOUT), parse_duration)?,
+        timeout: text("timeout").map_or(Ok(WEBHOOK_TIMEOUT), parse_duration)?,
         skip_verify: value["tls_skip_verify"].as_bool().unwrap_or(false),
     })
 }
@@ -120,33 +120,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watch_runs_a_program_or_a_line_or_tells_somebody() {
-        let read = |value: Value| Watch::read(&value);
+    fn watch_handler_is_program_shell_command_or_http() {
+        let read = |value: Value| WatchConfig::parse(&value);
 
         let program = read(json!({"type": "key", "key": "a", "args": ["sh", "-c", "x"]}))
             .expect("configuration should be valid");
         assert_eq!((program.args.shell, program.args.child.len()), (Some(false), 3));
-        let line =
+        let shell_command =
             read(json!({"type": "service", "service": "a", "passingonly": true, "handler": "cat >> f"}));
         assert_eq!(
-            line.expect("configuration should be valid").args.shell,
+            shell_command.expect("configuration should be valid").args.shell,
             Some(true)
         );
-        let hook = json!({"type": "nodes", "handler_type": "http",
+        let webhook = json!({"type": "nodes", "handler_type": "http",
             "http_handler_config": {"path": "https://h:1/a?b", "header": {"X-A": ["1", "2"]}, "timeout": "3s"}});
-        let hook = read(hook)
+        let webhook = read(webhook)
             .expect("configuration should be valid")
-            .hook
+            .webhook
             .expect("watch should have an HTTP handler");
         assert_eq!(
-            (hook.method, hook.headers.len(), hook.timeout),
+            (webhook.method, webhook.headers.len(), webhook.timeout),
             (Method::POST, 2, Duration::from_secs(3))
         );
     }
 
     #[test]
-    fn a_watch_that_makes_no_sense_is_refused() {
-        for (value, why) in [
+    fn invalid_watch_is_rejected() {
+        for (value, expected) in [
             (json!({"args": ["x"]}), "Watch type must be specified"),
             (json!({"type": "key", "args": ["x"]}), "Must specify a single key"),
             (json!({"type": "nodes"}), "specify exactly one of args, handler"),
@@ -163,8 +163,8 @@ mod tests {
                 "http_handler_config.path: \"\"",
             ),
         ] {
-            let error = Watch::read(&value).expect_err(why);
-            assert!(error.starts_with(why), "{error}");
+            let error = WatchConfig::parse(&value).expect_err(expected);
+            assert!(error.starts_with(expected), "{error}");
         }
     }
 }

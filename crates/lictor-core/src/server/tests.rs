@@ -2,11 +2,11 @@
 
 use lictor_proto::v1::{MembersContext, NodeRow, Register, ServerRow, SessionCreate, SessionRow};
 use lictor_proto::{SessionId, Term};
-use lictor_raft::{Config, LogWriter as _, MemLog, MemReader, MemWriter, StateMark};
+use lictor_raft::{Config, LogWriter as _, MemLog, MemReader, MemWriter, StateMetadata};
 use lictor_state::{Effects, State};
 
 use super::*;
-use crate::{Heard, Nodes};
+use crate::{LastContacts, MonitoredNodes};
 
 const TICK: Duration = Duration::from_millis(20);
 
@@ -16,10 +16,10 @@ struct Pair {
     is_disk_full: bool,
     /// State from which the leader arms its timers. No entries are applied to it.
     state: State,
-    holds: fn(&Action) -> bool,
+    should_hold: fn(&Action) -> bool,
     held: Vec<Action>,
     /// `Debug` output of the leader's remaining actions, which the harness records instead of executing.
-    did: Vec<String>,
+    recorded: Vec<String>,
 }
 
 fn row(raft_id: u64) -> ServerRow {
@@ -60,17 +60,23 @@ fn state(sessions: u128) -> State {
 }
 
 impl Pair {
-    fn elected(sessions: u128, holds: fn(&Action) -> bool) -> Self {
-        let roster = Arc::new(Roster::founding([row(1), row(2)]));
+    fn elected(sessions: u128, should_hold: fn(&Action) -> bool) -> Self {
+        let membership = Arc::new(ClusterMembership::initial([row(1), row(2)]));
         let servers = [(1, 15), (2, 29)].map(|(id, ticks)| {
             let config = Config {
                 election_ticks_fixed: Some(ticks),
                 ..Config::new(RaftId(id), 1)
             };
-            let mark = StateMark::fresh(roster.members().clone());
+            let mark = StateMetadata::bootstrap(membership.members().clone());
             let (raft, log) = lictor_raft::open(MemLog::default(), config, &mark).unwrap();
             (
-                Server::new(raft, TICK, Arc::clone(&roster), Arc::default(), Duration::ZERO),
+                Server::new(
+                    raft,
+                    TICK,
+                    Arc::clone(&membership),
+                    Arc::default(),
+                    Duration::ZERO,
+                ),
                 log,
             )
         });
@@ -80,11 +86,11 @@ impl Pair {
             now,
             is_disk_full: false,
             state,
-            holds,
+            should_hold,
             held: Vec::new(),
-            did: Vec::new(),
+            recorded: Vec::new(),
         };
-        pair.pass(400);
+        pair.advance(400);
         assert!(pair.leader().raft.status().is_leader);
         pair
     }
@@ -93,39 +99,39 @@ impl Pair {
         &self.servers[0].0
     }
 
-    fn pass(&mut self, ms: u32) {
+    fn advance(&mut self, ms: u32) {
         for _ in 0..ms / 20 {
             self.now += TICK;
-            self.tell(0, Event::Due);
-            self.tell(1, Event::Due);
+            self.deliver(0, Event::TimerDue);
+            self.deliver(1, Event::TimerDue);
         }
     }
 
-    fn tell(&mut self, who: usize, event: Event) {
-        let mut events = VecDeque::from([(who, event)]);
-        while let Some((who, event)) = events.pop_front() {
-            let moment = Moment {
+    fn deliver(&mut self, server_index: usize, event: Event) {
+        let mut events = VecDeque::from([(server_index, event)]);
+        while let Some((server_index, event)) = events.pop_front() {
+            let context = StepContext {
                 now: self.now,
-                is_disk_full: who == 0 && self.is_disk_full,
-                is_waited_for: &|_| false,
+                is_disk_full: server_index == 0 && self.is_disk_full,
+                has_local_waiter: &|_| false,
             };
             let mut actions = Vec::new();
-            self.servers[who].0.turn([event], moment, &mut actions);
+            self.servers[server_index].0.step([event], context, &mut actions);
             for action in actions {
-                events.extend(self.carry_out(who, action));
+                events.extend(self.execute(server_index, action));
             }
         }
     }
 
-    fn carry_out(&mut self, who: usize, action: Action) -> Vec<(usize, Event)> {
-        let (server, log) = &mut self.servers[who];
-        let to_other = |message| (1 - who, Input::Peer(message).into());
+    fn execute(&mut self, server_index: usize, action: Action) -> Vec<(usize, Event)> {
+        let (server, log) = &mut self.servers[server_index];
+        let to_other = |message| (1 - server_index, Input::Peer(message).into());
         match action {
-            action if who == 0 && (self.holds)(&action) => self.held.push(action),
+            action if server_index == 0 && (self.should_hold)(&action) => self.held.push(action),
             Action::Raft(Output::Send(message)) => return vec![to_other(message)],
             Action::Raft(Output::Append(task)) => {
                 log.append(std::slice::from_ref(&task)).unwrap();
-                let persisted = [(who, Input::Persisted(task.ready_no).into())];
+                let persisted = [(server_index, Input::Persisted(task.ready_no).into())];
                 return persisted
                     .into_iter()
                     .chain(task.messages.into_iter().map(to_other))
@@ -133,45 +139,50 @@ impl Pair {
             }
             Action::Raft(Output::Apply(entries)) => {
                 let index = entries.last().unwrap().index;
-                return vec![(who, Input::Applied { index, conf: None }.into())];
+                return vec![(server_index, Input::Applied { index, conf: None }.into())];
             }
-            Action::Arm(reign) => {
-                server.timers.arm(reign, &self.state, MonoTime::of(self.now));
-                return vec![(who, Event::Armed(reign))];
+            Action::ArmTimers(epoch) => {
+                server
+                    .timers
+                    .arm(epoch, &self.state, MonoTime::from_elapsed(self.now));
+                return vec![(server_index, Event::TimersArmed(epoch))];
             }
-            action if who == 0 => self.did.push(format!("{action:?}")),
+            action if server_index == 0 => self.recorded.push(format!("{action:?}")),
             _ => {}
         }
         Vec::new()
     }
 
-    fn let_go(&mut self) {
-        self.holds = nothing;
+    fn release_held(&mut self) {
+        self.should_hold = hold_nothing;
         for action in std::mem::take(&mut self.held) {
-            for (who, event) in self.carry_out(0, action) {
-                self.tell(who, event);
+            for (server_index, event) in self.execute(0, action) {
+                self.deliver(server_index, event);
             }
         }
     }
 
-    fn show(&mut self, roster: Arc<Roster>, said: Vec<ServerRow>) {
-        let heard = Heard::from([(RaftId(2), Duration::ZERO)]);
-        let signs = Signs {
-            roster,
+    fn report_health(&mut self, membership: Arc<ClusterMembership>, reported: Vec<ServerRow>) {
+        let last_contacts = LastContacts::from([(RaftId(2), Duration::ZERO)]);
+        let input = AutopilotInput {
+            membership,
             autopilot: Arc::default(),
-            heard,
-            said,
-            nodes: Nodes::default(),
+            last_contacts,
+            updated_members: reported,
+            nodes: MonitoredNodes::default(),
         };
-        self.tell(0, Event::Seen(self.leader().reign, Box::new(signs)));
+        self.deliver(0, Event::HealthCollected(self.leader().epoch, Box::new(input)));
     }
 
     fn count(&self, action: &str) -> usize {
-        self.did.iter().filter(|did| did.starts_with(action)).count()
+        self.recorded
+            .iter()
+            .filter(|recorded| recorded.starts_with(action))
+            .count()
     }
 
-    fn renews(&self) -> bool {
-        let (id, now) = (SessionId([0; 16]), MonoTime::of(self.now));
+    fn can_renew(&self) -> bool {
+        let (id, now) = (SessionId([0; 16]), MonoTime::from_elapsed(self.now));
         self.leader()
             .timers
             .with(|timers| timers.renew(id, now))
@@ -179,118 +190,118 @@ impl Pair {
     }
 }
 
-fn nothing(_: &Action) -> bool {
+fn hold_nothing(_: &Action) -> bool {
     false
 }
 
-fn messages(action: &Action) -> bool {
+fn hold_messages(action: &Action) -> bool {
     matches!(action, Action::Raft(Output::Send(_)))
 }
 
-fn applying(action: &Action) -> bool {
+fn hold_apply(action: &Action) -> bool {
     matches!(action, Action::Raft(Output::Apply(_)))
 }
 
-fn arming(action: &Action) -> bool {
-    matches!(action, Action::Arm(_))
+fn hold_arm_timers(action: &Action) -> bool {
+    matches!(action, Action::ArmTimers(_))
 }
 
 #[test]
-fn a_leader_serves_once_its_no_op_is_applied_and_its_timers_are_armed() {
-    for holds in [applying, arming] {
-        let mut pair = Pair::elected(1, holds);
-        assert_eq!((pair.count("SetRole(Leader)"), pair.renews()), (0, false));
+fn leader_serves_after_no_op_is_applied_and_timers_are_armed() {
+    for should_hold in [hold_apply, hold_arm_timers] {
+        let mut pair = Pair::elected(1, should_hold);
+        assert_eq!((pair.count("SetRole(Leader)"), pair.can_renew()), (0, false));
 
-        pair.let_go();
+        pair.release_held();
 
-        assert_eq!((pair.count("SetRole(Leader)"), pair.renews()), (1, true));
+        assert_eq!((pair.count("SetRole(Leader)"), pair.can_renew()), (1, true));
     }
 }
 
 #[test]
-fn r16_who_is_deposed_wrong_or_stopping_renews_and_ends_nothing_although_it_is_armed_late() {
-    for (holds, reigns) in [(nothing as fn(&Action) -> bool, 1), (arming, 0)] {
-        for end in [Event::Transfer(None), Event::Wrong, Event::Stop] {
-            let mut pair = Pair::elected(1, holds);
+fn former_leader_neither_renews_nor_expires_sessions_even_if_armed_late() {
+    for (should_hold, epochs) in [(hold_nothing as fn(&Action) -> bool, 1), (hold_arm_timers, 0)] {
+        for end in [Event::TransferLeadership(None), Event::StateMismatch, Event::Stop] {
+            let mut pair = Pair::elected(1, should_hold);
 
-            pair.tell(0, end);
-            pair.let_go();
-            pair.pass(3000);
+            pair.deliver(0, end);
+            pair.release_held();
+            pair.advance(3000);
 
-            assert!(!pair.renews() && pair.servers[1].0.role == Role::Leads);
+            assert!(!pair.can_renew() && pair.servers[1].0.role == Role::Leader);
             assert_eq!(
                 (pair.count("SetRole(Leader)"), pair.count("SessionsExpired")),
-                (reigns, 0)
+                (epochs, 0)
             );
         }
     }
 }
 
 #[test]
-fn a_leader_whose_state_was_wrong_serves_again_once_it_is_mended() {
-    let mut pair = Pair::elected(1, nothing);
-    pair.holds = messages;
+fn leader_serves_again_after_resync() {
+    let mut pair = Pair::elected(1, hold_nothing);
+    pair.should_hold = hold_messages;
 
-    pair.tell(0, Event::Wrong);
+    pair.deliver(0, Event::StateMismatch);
     assert_eq!((pair.leader().role, pair.count("Resync")), (Role::NoLeader, 1));
-    pair.tell(0, Event::Mended);
+    pair.deliver(0, Event::Resynced);
 
-    assert_eq!((pair.leader().role, pair.renews()), (Role::Leads, true));
+    assert_eq!((pair.leader().role, pair.can_renew()), (Role::Leader, true));
 }
 
 #[test]
-fn r16_under_a_lease_an_expiry_needs_no_round() {
-    let mut pair = Pair::elected(1, nothing);
-    pair.pass(1880);
+fn expiry_under_lease_needs_no_read_index() {
+    let mut pair = Pair::elected(1, hold_nothing);
+    pair.advance(1880);
     assert_eq!(pair.count("SessionsExpired"), 0);
 
-    pair.holds = messages;
-    pair.pass(60);
+    pair.should_hold = hold_messages;
+    pair.advance(60);
 
     assert_eq!(pair.count("SessionsExpired(1)"), 1);
 }
 
 /// If a slow ReadIndex request counted as a stall, a loaded server would expire sessions late.
 #[test]
-fn r16_without_a_lease_an_expiry_waits_for_a_round_with_the_voters_however_long() {
-    let mut pair = Pair::elected(1, nothing);
-    pair.pass(1500);
-    pair.holds = messages;
+fn expiry_without_lease_waits_for_read_index() {
+    let mut pair = Pair::elected(1, hold_nothing);
+    pair.advance(1500);
+    pair.should_hold = hold_messages;
 
     for _ in 0..5 {
         pair.now += Duration::from_millis(400);
-        pair.tell(0, Event::Due);
+        pair.deliver(0, Event::TimerDue);
         assert!(
-            pair.leader().wakes_at() > Some(pair.now),
+            pair.leader().next_deadline() > Some(pair.now),
             "next deadline must be in the future, or the Raft thread would spin"
         );
     }
     assert_eq!(pair.count("SessionsExpired"), 0);
-    pair.let_go();
+    pair.release_held();
 
     assert_eq!(pair.count("SessionsExpired(1)"), 1);
 }
 
 #[test]
-fn a_mass_expiry_goes_at_the_pace_of_apply() {
-    let mut pair = Pair::elected(2048, nothing);
-    pair.holds = applying;
+fn mass_expiry_is_paced_by_apply() {
+    let mut pair = Pair::elected(2048, hold_nothing);
+    pair.should_hold = hold_apply;
 
-    pair.pass(3000);
+    pair.advance(3000);
     assert_eq!(pair.count("SessionsExpired(256)"), 4);
-    pair.let_go();
+    pair.release_held();
 
     assert_eq!(pair.count("SessionsExpired(256)"), 8);
 }
 
 #[test]
-fn r16_what_a_leader_concluded_is_proposed_in_its_term_only() {
-    let mut pair = Pair::elected(0, nothing);
+fn term_bound_proposal_is_rejected_in_other_terms() {
+    let mut pair = Pair::elected(0, hold_nothing);
     let now = pair.leader().raft.status().term.0;
 
     for (id, term) in [(1, now - 1), (2, now)] {
         let (id, data) = (ProposalId(id), vec![1]);
-        pair.tell(0, Event::ProposeIn(Term(term), Proposal { id, data }));
+        pair.deliver(0, Event::ProposeInTerm(Term(term), Proposal { id, data }));
     }
 
     assert_eq!(
@@ -303,18 +314,23 @@ fn r16_what_a_leader_concluded_is_proposed_in_its_term_only() {
 }
 
 #[test]
-fn reads_gather_while_enough_rounds_of_their_proof_are_under_way() {
-    let mut pair = Pair::elected(0, nothing);
-    pair.holds = messages;
+fn reads_are_batched_at_in_flight_limit_of_their_policy() {
+    let mut pair = Pair::elected(0, hold_nothing);
+    pair.should_hold = hold_messages;
 
-    for proof in [Proof::Quorum, Proof::Quorum, Proof::Quorum, Proof::Lease] {
-        pair.tell(0, Event::Read(proof));
+    for policy in [
+        ReadPolicy::ReadIndex,
+        ReadPolicy::ReadIndex,
+        ReadPolicy::ReadIndex,
+        ReadPolicy::LeaseRead,
+    ] {
+        pair.deliver(0, Event::Read(policy));
     }
     assert_eq!(
         (pair.count("ReadIndexStarted("), pair.count("ReadIndexFinished")),
         (3, 0)
     );
-    pair.let_go();
+    pair.release_held();
 
     assert_eq!(
         (pair.count("ReadIndexStarted("), pair.count("ReadIndexFinished")),
@@ -324,75 +340,79 @@ fn reads_gather_while_enough_rounds_of_their_proof_are_under_way() {
 
 /// Proposing a member's new address would add the member back if it had just been removed.
 #[test]
-fn nothing_follows_from_signs_of_members_that_have_changed_since() {
-    let mut pair = Pair::elected(0, nothing);
-    let roster = Arc::clone(&pair.leader().roster);
+fn autopilot_ignores_input_for_outdated_membership() {
+    let mut pair = Pair::elected(0, hold_nothing);
+    let membership = Arc::clone(&pair.leader().membership);
 
-    for (roster, changes) in [(Arc::new((*roster).clone()), 0), (roster, 1)] {
-        pair.show(roster, vec![ServerRow { port: 9, ..row(2) }]);
+    for (membership, changes) in [(Arc::new((*membership).clone()), 0), (membership, 1)] {
+        pair.report_health(membership, vec![ServerRow { port: 9, ..row(2) }]);
 
         assert_eq!(pair.count("Raft(ApplyConf"), changes);
     }
 }
 
 #[test]
-fn a_view_is_let_go_when_another_takes_its_place_when_nobody_comes_for_it_and_with_the_leadership() {
-    let mut pair = Pair::elected(0, nothing);
+fn snapshot_is_unpinned_on_replacement_timeout_or_leader_change() {
+    let mut pair = Pair::elected(0, hold_nothing);
     let (pins, mut actions) = (&mut pair.servers[0].0.pins, Vec::new());
     for to in [3, 3, 4] {
         pins.pin(RaftId(to), pair.now, &mut actions);
     }
-    assert!(matches!(actions[1], Action::Unpin(1)));
+    assert!(matches!(actions[1], Action::UnpinSnapshot(1)));
 
-    pair.tell(0, Event::Fetching(3));
-    pair.pass(61_000);
+    pair.deliver(0, Event::SnapshotFetchStarted(3));
+    pair.advance(61_000);
     assert_eq!(
         (pair.count("UnpinSnapshot(2)"), pair.count("UnpinSnapshot(3)")),
         (1, 0)
     );
-    pair.tell(0, Event::Transfer(None));
+    pair.deliver(0, Event::TransferLeadership(None));
     assert_eq!(pair.count("UnpinSnapshot(3)"), 1);
 }
 
 /// Autopilot runs are far apart in this test, but not far enough to count as a stall.
 #[test]
-fn a_leader_with_a_full_disk_proposes_nothing_and_hands_over() {
-    let mut pair = Pair::elected(1, nothing);
+fn leader_with_full_disk_proposes_nothing_and_transfers_leadership() {
+    let mut pair = Pair::elected(1, hold_nothing);
     pair.is_disk_full = true;
 
     for _ in 0..5 {
-        assert_eq!(pair.leader().role, Role::Leads);
-        pair.show(Arc::clone(&pair.leader().roster), Vec::new());
-        pair.pass(2100);
+        assert_eq!(pair.leader().role, Role::Leader);
+        pair.report_health(Arc::clone(&pair.leader().membership), Vec::new());
+        pair.advance(2100);
     }
 
     assert_eq!(
         (pair.count("Proposed"), pair.leader().role),
-        (0, Role::Follows(RaftId(2)))
+        (0, Role::Follower(RaftId(2)))
     );
 }
 
 #[test]
-fn who_was_taken_out_while_it_asked_to_join_comes_back_by_invitation_only() {
-    let mut pair = Pair::elected(0, nothing);
+fn removed_server_rejoins_only_at_operator_request() {
+    let mut pair = Pair::elected(0, hold_nothing);
     let context = MembersContext {
-        taken_out: vec![3],
+        removed_by_operator: vec![3],
         ..MembersContext::default()
     };
-    let roster = &pair.leader().roster;
-    let (roster, _) = roster.changed(roster.members().clone(), LogIndex(2), &context.encode_to_vec());
-    pair.tell(0, Event::Roster(Arc::new(roster)));
+    let membership = &pair.leader().membership;
+    let (membership, _) = membership.apply_change(
+        membership.members().clone(),
+        LogIndex(2),
+        &context.encode_to_vec(),
+    );
+    pair.deliver(0, Event::MembershipChanged(Arc::new(membership)));
 
-    for (is_invited, changes) in [(false, 0), (true, 1)] {
-        let (server, heard) = (row(3), Heard::new());
-        pair.tell(
+    for (is_operator_request, changes) in [(false, 0), (true, 1)] {
+        let (server, last_contacts) = (row(3), LastContacts::new());
+        pair.deliver(
             0,
-            Event::TakeIn(
+            Event::AddMember(
                 ProposalId(1),
-                Box::new(Joiner {
+                Box::new(AddMemberRequest {
                     server,
-                    is_invited,
-                    heard,
+                    is_operator_request,
+                    last_contacts,
                 }),
             ),
         );

@@ -16,38 +16,38 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use lictor_acl::{Access as Level, Authorizer, Last, Otherwise, Policy as Rules, Resource as Kind};
-use lictor_agent::Purpose;
+use lictor_acl::{Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Resource as Kind, ScanCursor};
+use lictor_agent::TokenKind;
 use lictor_node::Node;
 use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
-use lictor_proto::{ACCESS_LEVEL, Command, LogIndex, SessionId, go};
-use lictor_state::{Area, State};
+use lictor_proto::{ACL_CLUSTER_VERSION, Command, LogIndex, SessionId, go_compat};
+use lictor_state::{State, WatchScope};
 use parking_lot::{Mutex, RwLock};
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::{Policy, Reply};
+use crate::response::error::ApiError;
+use crate::response::reply::{AclPolicyHeader, Reply};
 
-mod given;
-mod in_order;
+mod key_filter;
+mod policy_resolution;
 mod secret;
 
-pub(crate) use given::{Reason, Source};
-pub(crate) use in_order::KeysInOrder;
+pub(crate) use key_filter::SortedKeyFilter;
+pub(crate) use policy_resolution::{RuleSource, SourcedRule};
 use secret::Secret;
 
 /// Secret ID of the anonymous token, which applies to requests without a token.
 pub(crate) const ANONYMOUS: &str = "anonymous";
 /// Maximum number of cached tokens, and separately of cached policies. A full cache is cleared entirely;
 /// resolving a token again takes a few microseconds.
-const KNOWN_MAX: usize = 64 * 1024;
+const CACHE_MAX_ENTRIES: usize = 64 * 1024;
 
 /// ACL settings.
 #[derive(Clone, Default)]
-pub struct AccessControl {
+pub struct AclSettings {
     /// Whether access is allowed when no rule matches (Consul's `acl.default_policy`).
-    pub allows_by_default: bool,
+    pub default_allow: bool,
     /// Whether listing keys requires the `list` permission (Consul's `acl.enable_key_list_policy`).
-    pub guards_lists: bool,
+    pub enable_key_list_policy: bool,
     /// Secret ID of a management token that the first leader creates (Consul's
     /// `acl.tokens.initial_management`). Empty if not configured.
     pub initial_management: String,
@@ -55,14 +55,14 @@ pub struct AccessControl {
     /// (Consul's `acl-bootstrap-reset` in `data_dir`). `None` without a data directory.
     pub bootstrap_reset: Option<PathBuf>,
     /// How long a client agent caches a token that a server has resolved (Consul's `acl.token_ttl`).
-    pub known_for: Duration,
+    pub token_ttl: Duration,
     /// How a client agent treats tokens while no server is reachable (Consul's `acl.down_policy`).
-    pub when_down: WhenDown,
+    pub down_policy: DownPolicy,
 }
 
 /// How a client agent authorizes requests when no server is reachable to resolve their tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum WhenDown {
+pub enum DownPolicy {
     /// Allows all requests.
     Allow,
     /// Denies all requests.
@@ -75,12 +75,12 @@ pub enum WhenDown {
     AsyncCache,
 }
 
-impl fmt::Debug for AccessControl {
+impl fmt::Debug for AclSettings {
     /// Omits the management token's secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AccessControl")
-            .field("default_allow", &self.allows_by_default)
-            .field("enable_key_list_policy", &self.guards_lists)
+            .field("default_allow", &self.default_allow)
+            .field("enable_key_list_policy", &self.enable_key_list_policy)
             .finish_non_exhaustive()
     }
 }
@@ -88,17 +88,17 @@ impl fmt::Debug for AccessControl {
 /// The permission that a route requires. Handlers perform the check themselves, because the resource name
 /// comes from the request. [`RequestAuthorizer::finish_route`] verifies that they did.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Takes {
+pub(crate) enum RequiredPermission {
     /// No permission. The route returns public information or describes the caller's own token.
-    Nothing,
+    Public,
     /// Reads are filtered to the rows that the token may read. Writes require a permission check.
-    Sight,
+    Filtered,
     /// A permission on this kind of resource.
-    Right(Kind),
+    Requires(Kind),
     /// Permissions that depend on the request body or on the rows that it refers to.
-    Rights,
+    Dynamic,
     /// The permissions of each operation in the request, which may contain no operations.
-    Each,
+    PerOp,
 }
 
 /// The type of access that a request needs.
@@ -160,9 +160,9 @@ impl Resource<'_> {
 
 /// The reason why a token could not be resolved.
 #[derive(Debug, Clone, thiserror::Error)]
-enum Refusal {
+enum TokenError {
     #[error("ACL not found")]
-    Unknown,
+    NotFound,
     #[error(
         "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
     )]
@@ -170,81 +170,81 @@ enum Refusal {
     /// One of the token's policies cannot be parsed. It cannot be skipped, because it might contain a deny
     /// rule.
     #[error("{0}")]
-    Unreadable(String),
+    InvalidPolicy(String),
     /// A client agent could not reach a server to resolve the token.
     #[error("Permission denied: no server is reachable to resolve the ACL token")]
-    Untold,
+    NoServer,
     #[error(
         "Permission denied: ACLs are enabled on this agent but not on the servers; set acl.enabled \
          on the servers"
     )]
-    Uncontrolled,
+    DisabledOnServers,
 }
 
-impl From<&Refusal> for ApiError {
-    fn from(refusal: &Refusal) -> Self {
-        match refusal {
-            Refusal::Unreadable(_) => Self::internal(refusal.to_string()),
-            _ => Self::forbidden(refusal.to_string()),
+impl From<&TokenError> for ApiError {
+    fn from(error: &TokenError) -> Self {
+        match error {
+            TokenError::InvalidPolicy(_) => Self::internal(error.to_string()),
+            _ => Self::forbidden(error.to_string()),
         }
     }
 }
 
 /// A token with its compiled permissions, and the indexes at which they were computed.
-struct Grants {
+struct ResolvedToken {
     /// `None` if there is no token row, for example for an anonymous request when the anonymous token does
     /// not exist.
     token: Option<Arc<AclTokenRow>>,
     authorizer: Authorizer,
-    policies_at: u64,
+    policies_index: u64,
     replaced_at: LogIndex,
     /// Index of the token table at which this entry was last validated.
-    tokens_at: AtomicU64,
+    tokens_index: AtomicU64,
     /// On a client agent, the time at which the cache entry expires.
-    until: Option<Instant>,
+    expires_at: Option<Instant>,
 }
 
-impl Grants {
+impl ResolvedToken {
     /// Returns `true` if this cache entry is still up to date.
-    fn hold(&self, state: &State) -> bool {
-        if let Some(until) = self.until {
-            return Instant::now() < until && !self.is_over();
+    fn is_valid(&self, state: &State) -> bool {
+        if let Some(expires_at) = self.expires_at {
+            return Instant::now() < expires_at && !self.is_expired();
         }
-        let tokens_at = state.area_index(Area::AclTokens).0;
-        if self.policies_at != state.area_index(Area::AclPolicies).0
+        let tokens_index = state.scope_index(WatchScope::AclTokens).0;
+        if self.policies_index != state.scope_index(WatchScope::AclPolicies).0
             || self.replaced_at != state.replaced_at()
-            || self.is_over()
+            || self.is_expired()
         {
             return false;
         }
-        if self.tokens_at.load(Ordering::Relaxed) == tokens_at {
+        if self.tokens_index.load(Ordering::Relaxed) == tokens_index {
             return true;
         }
         // The token table changed, but most likely for another token.
-        let holds = self.token.as_ref().is_some_and(|token| {
+        let is_unchanged = self.token.as_ref().is_some_and(|token| {
             let now = state.acl_token(&token.accessor);
             now.is_some_and(|now| now.modify_index == token.modify_index)
         });
-        if holds {
-            self.tokens_at.store(tokens_at, Ordering::Relaxed);
+        if is_unchanged {
+            self.tokens_index.store(tokens_index, Ordering::Relaxed);
         }
-        holds
+        is_unchanged
     }
 
     /// Creates a client agent's cache entry, which expires after `ttl`.
-    fn of_agent(token: Option<AclTokenRow>, authorizer: Authorizer, lasts: Duration) -> Self {
+    fn with_ttl(token: Option<AclTokenRow>, authorizer: Authorizer, ttl: Duration) -> Self {
         Self {
             token: token.map(Arc::new),
             authorizer,
-            policies_at: 0,
+            policies_index: 0,
             replaced_at: LogIndex(0),
-            tokens_at: AtomicU64::new(0),
-            until: Some(Instant::now() + lasts),
+            tokens_index: AtomicU64::new(0),
+            expires_at: Some(Instant::now() + ttl),
         }
     }
 
-    fn is_over(&self) -> bool {
-        self.token.as_ref().is_some_and(|token| is_over(token))
+    fn is_expired(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| is_expired(token))
     }
 
     fn is_anonymous(&self) -> bool {
@@ -252,13 +252,13 @@ impl Grants {
     }
 
     /// Builds Consul's 403 error for a missing permission.
-    fn refusal(&self, right: &Right<'_>, access: Level) -> ApiError {
-        let kind = right.kind;
-        let lacks = format!("lacks permission '{}:{}'", kind.word(), access.word());
-        let on = if kind.is_single() {
+    fn permission_denied(&self, permission: &Permission<'_>, access: Level) -> ApiError {
+        let kind = permission.kind;
+        let lacks = format!("lacks permission '{}:{}'", kind.as_str(), access.as_str());
+        let on = if kind.is_singleton() {
             String::new()
         } else {
-            format!(" on {}", go::quote(&right.name))
+            format!(" on {}", go_compat::quote(&permission.name))
         };
         ApiError::forbidden(match self.token.as_ref().filter(|_| !self.is_anonymous()) {
             Some(token) => format!(
@@ -274,7 +274,7 @@ impl Grants {
 }
 
 /// Returns `true` if the token has expired. The leader deletes expired tokens shortly afterwards.
-pub(crate) fn is_over(token: &AclTokenRow) -> bool {
+pub(crate) fn is_expired(token: &AclTokenRow) -> bool {
     token.expires_ns != 0 && token.expires_ns <= now_ns()
 }
 
@@ -283,126 +283,140 @@ pub(crate) fn now_ns() -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-const fn bit(kind: Kind) -> u32 {
+const fn kind_bit(kind: Kind) -> u32 {
     1 << kind as u32
 }
 
-struct Tokens {
+struct TokenResolver {
     node: Node,
-    settings: AccessControl,
+    settings: AclSettings,
     /// This agent's own tokens.
-    own: Arc<lictor_agent::Tokens>,
+    agent_tokens: Arc<lictor_agent::Tokens>,
     /// Cache of resolved tokens by secret. The map's hasher uses a random per-process key.
-    known: RwLock<HashMap<Secret, Arc<Grants>>>,
+    token_cache: RwLock<HashMap<Secret, Arc<ResolvedToken>>>,
     /// Cache of parsed policies by ID, each with the modify index at which it was parsed.
-    rules: Mutex<HashMap<Bytes, (u64, Arc<Rules>)>>,
+    policy_cache: Mutex<HashMap<Bytes, (u64, Arc<Rules>)>>,
 }
 
-impl Tokens {
+impl TokenResolver {
     /// Returns the secret that the client sent, or else this agent's default token.
     fn or_default(&self, sent: Option<String>) -> String {
-        sent.unwrap_or_else(|| self.own.get(Purpose::Default))
+        sent.unwrap_or_else(|| self.agent_tokens.get(TokenKind::Default))
     }
 
-    fn grants(&self, secret: &Secret) -> Result<Arc<Grants>, Refusal> {
+    fn resolve(&self, secret: &Secret) -> Result<Arc<ResolvedToken>, TokenError> {
         let state = self.node.view();
         let secret = secret.or_anonymous();
-        let known = self.known.read().get(secret).cloned();
+        let cached = self.token_cache.read().get(secret).cloned();
         if self.node.is_client() {
             // On a client agent, `resolve_on_client` has already filled the cache.
-            return known.or_else(|| self.recovery(secret)).ok_or(Refusal::Unknown);
+            return cached
+                .or_else(|| self.recovery(secret))
+                .ok_or(TokenError::NotFound);
         }
-        if let Some(grants) = known.as_ref().filter(|grants| grants.hold(&state)) {
-            return Ok(Arc::clone(grants));
+        if let Some(resolved) = cached.as_ref().filter(|resolved| resolved.is_valid(&state)) {
+            return Ok(Arc::clone(resolved));
         }
-        let token = state.acl_token_of(&secret.0).filter(|token| !is_over(token));
+        let token = state
+            .acl_token_by_secret(&secret.0)
+            .filter(|token| !is_expired(token));
         if token.is_none() && &*secret.0 != ANONYMOUS {
-            if let Some(grants) = self.recovery(secret) {
-                return Ok(grants);
+            if let Some(resolved) = self.recovery(secret) {
+                return Ok(resolved);
             }
             // Take the write lock only if there is an entry to remove, so that requests with invalid tokens
             // cannot block others.
-            if known.is_some() {
-                self.known.write().remove(secret);
+            if cached.is_some() {
+                self.token_cache.write().remove(secret);
             }
             return Err(match state.acl_bootstrap_index() {
-                0 => Refusal::NotBootstrapped,
-                _ => Refusal::Unknown,
+                0 => TokenError::NotBootstrapped,
+                _ => TokenError::NotFound,
             });
         }
-        let whole = token.map(|token| state.acl_whole(token)).unwrap_or_default();
-        let policies = whole.policies.iter().filter_map(|id| state.acl_policy(id));
-        let grants = Grants {
-            authorizer: self.authorizer(&whole, policies.map(|policy| &**policy))?,
+        let expanded = token
+            .map(|token| state.acl_expand_roles(token))
+            .unwrap_or_default();
+        let policies = expanded.policies.iter().filter_map(|id| state.acl_policy(id));
+        let resolved = ResolvedToken {
+            authorizer: self.authorizer(&expanded, policies.map(|policy| &**policy))?,
             token: token.cloned(),
-            policies_at: state.area_index(Area::AclPolicies).0,
+            policies_index: state.scope_index(WatchScope::AclPolicies).0,
             replaced_at: state.replaced_at(),
-            tokens_at: AtomicU64::new(state.area_index(Area::AclTokens).0),
-            until: None,
+            tokens_index: AtomicU64::new(state.scope_index(WatchScope::AclTokens).0),
+            expires_at: None,
         };
-        Ok(self.keep(secret.clone(), grants))
+        Ok(self.cache(secret.clone(), resolved))
     }
 
-    fn keep(&self, secret: Secret, grants: Grants) -> Arc<Grants> {
-        let grants = Arc::new(grants);
-        let mut known = self.known.write();
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+    fn cache(&self, secret: Secret, resolved: ResolvedToken) -> Arc<ResolvedToken> {
+        let resolved = Arc::new(resolved);
+        let mut cached = self.token_cache.write();
+        if cached.len() >= CACHE_MAX_ENTRIES {
+            cached.clear();
         }
-        known.insert(secret, Arc::clone(&grants));
-        grants
+        cached.insert(secret, Arc::clone(&resolved));
+        resolved
     }
 
     /// Returns the permissions of the agent recovery token if `secret` is that token.
-    fn recovery(&self, secret: &Secret) -> Option<Arc<Grants>> {
-        let recovery = self.own.get(Purpose::AgentRecovery);
+    fn recovery(&self, secret: &Secret) -> Option<Arc<ResolvedToken>> {
+        let recovery = self.agent_tokens.get(TokenKind::AgentRecovery);
         if recovery.is_empty() || *secret != Secret(recovery.into()) {
             return None;
         }
-        let node = go::quote(self.node.identity().node.as_bytes());
+        let node = go_compat::quote(self.node.identity().node.as_bytes());
         let rules = format!("agent {node} {{ policy = \"write\" }} node_prefix \"\" {{ policy = \"read\" }}");
         let rules = Rules::parse(&rules).ok()?;
-        Some(Arc::new(Grants::of_agent(
+        Some(Arc::new(ResolvedToken::with_ttl(
             None,
-            Authorizer::new([&rules], Otherwise::Deny),
+            Authorizer::new([&rules], DefaultPolicy::Deny),
             Duration::ZERO,
         )))
     }
 
     /// Resolves a token on a client agent, from the cache or else from a server.
-    async fn look_up(self: &Arc<Self>, secret: &Secret) -> Result<Arc<Grants>, Refusal> {
+    async fn resolve_on_client(self: &Arc<Self>, secret: &Secret) -> Result<Arc<ResolvedToken>, TokenError> {
         let secret = secret.or_anonymous();
-        if let Some(grants) = self.recovery(secret) {
-            return Ok(grants);
+        if let Some(resolved) = self.recovery(secret) {
+            return Ok(resolved);
         }
-        let known = self.known.read().get(secret).cloned();
-        match known.filter(|grants| !grants.is_over()) {
-            Some(grants) if grants.hold(&self.node.view()) => Ok(grants),
-            Some(grants) if self.settings.when_down == WhenDown::AsyncCache => {
-                let (tokens, secret) = (Arc::clone(self), secret.clone());
-                tokio::spawn(async move { tokens.ask(secret, None).await });
-                Ok(grants)
+        let cached = self.token_cache.read().get(secret).cloned();
+        match cached.filter(|resolved| !resolved.is_expired()) {
+            Some(resolved) if resolved.is_valid(&self.node.view()) => Ok(resolved),
+            Some(resolved) if self.settings.down_policy == DownPolicy::AsyncCache => {
+                let (resolver, secret) = (Arc::clone(self), secret.clone());
+                tokio::spawn(async move { resolver.fetch_from_server(secret, None).await });
+                Ok(resolved)
             }
-            known => self.ask(secret.clone(), known).await,
+            cached => self.fetch_from_server(secret.clone(), cached).await,
         }
     }
 
-    async fn ask(&self, secret: Secret, known: Option<Arc<Grants>>) -> Result<Arc<Grants>, Refusal> {
-        let lasts = self.settings.known_for;
-        let Some(granted) = self.node.granted(&secret.0).await else {
-            return match (self.settings.when_down, known) {
-                (WhenDown::Allow, _) => Ok(Arc::new(Grants::of_agent(None, Authorizer::management(), lasts))),
-                (WhenDown::ExtendCache | WhenDown::AsyncCache, Some(known)) => Ok(known),
-                _ => Err(Refusal::Untold),
+    async fn fetch_from_server(
+        &self,
+        secret: Secret,
+        cached: Option<Arc<ResolvedToken>>,
+    ) -> Result<Arc<ResolvedToken>, TokenError> {
+        let ttl = self.settings.token_ttl;
+        let Some(granted) = self.node.resolve_token(&secret.0).await else {
+            return match (self.settings.down_policy, cached) {
+                (DownPolicy::Allow, _) => Ok(Arc::new(ResolvedToken::with_ttl(
+                    None,
+                    Authorizer::management(),
+                    ttl,
+                ))),
+                (DownPolicy::ExtendCache | DownPolicy::AsyncCache, Some(cached)) => Ok(cached),
+                _ => Err(TokenError::NoServer),
             };
         };
-        if !granted.is_controlled {
-            return Err(Refusal::Uncontrolled);
+        if !granted.acl_enabled {
+            return Err(TokenError::DisabledOnServers);
         }
-        let token = granted.token.filter(|token| !is_over(token));
+        let token = granted.token.filter(|token| !is_expired(token));
         if token.is_none() && &*secret.0 != ANONYMOUS {
-            self.known.write().remove(&secret);
-            return Err(Refusal::Unknown);
+            self.token_cache.write().remove(&secret);
+            return Err(TokenError::NotFound);
         }
         // Fill in the secret, because it identifies the anonymous token.
         let token = token.map(|token| AclTokenRow {
@@ -410,7 +424,7 @@ impl Tokens {
             ..token
         });
         let authorizer = self.authorizer(&token.clone().unwrap_or_default(), &granted.policies)?;
-        Ok(self.keep(secret, Grants::of_agent(token, authorizer, lasts)))
+        Ok(self.cache(secret, ResolvedToken::with_ttl(token, authorizer, ttl)))
     }
 
     /// Builds the authorizer for a token whose roles have already been expanded into `token` and `policies`.
@@ -418,13 +432,13 @@ impl Tokens {
         &self,
         token: &AclTokenRow,
         policies: impl IntoIterator<Item = &'a AclPolicyRow>,
-    ) -> Result<Authorizer, Refusal> {
+    ) -> Result<Authorizer, TokenError> {
         let mut rules = Vec::new();
         self.add_policies(policies, &mut rules)?;
-        rules.extend(Source::named_by(token).filter_map(|source| self.made_of(source)));
+        rules.extend(RuleSource::attached_to(token).filter_map(|source| self.templated_rules(source)));
         Ok(Authorizer::new(
             rules.iter().map(|rules| &**rules),
-            self.otherwise(),
+            self.default_policy(),
         ))
     }
 
@@ -432,26 +446,26 @@ impl Tokens {
         &self,
         policies: impl IntoIterator<Item = &'a AclPolicyRow>,
         to: &mut Vec<Arc<Rules>>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), TokenError> {
         for policy in policies {
-            if !self.is_here(&policy.datacenters) {
+            if !self.applies_to_local_dc(&policy.datacenters) {
                 continue;
             }
-            let mut read = self.rules.lock();
-            let rules = match read.get(&policy.id) {
+            let mut cache = self.policy_cache.lock();
+            let rules = match cache.get(&policy.id) {
                 Some((index, rules)) if *index == policy.modify_index => Arc::clone(rules),
                 _ => {
-                    let rules = Rules::parse(&policy.rules).map_err(|why| {
-                        Refusal::Unreadable(format!(
-                            "failed to parse the rules of ACL policy {:?}: {why}",
+                    let rules = Rules::parse(&policy.rules).map_err(|reason| {
+                        TokenError::InvalidPolicy(format!(
+                            "failed to parse the rules of ACL policy {:?}: {reason}",
                             policy.name
                         ))
                     })?;
                     let rules = Arc::new(rules);
-                    if read.len() >= KNOWN_MAX {
-                        read.clear();
+                    if cache.len() >= CACHE_MAX_ENTRIES {
+                        cache.clear();
                     }
-                    read.insert(policy.id.clone(), (policy.modify_index, Arc::clone(&rules)));
+                    cache.insert(policy.id.clone(), (policy.modify_index, Arc::clone(&rules)));
                     rules
                 }
             };
@@ -461,38 +475,43 @@ impl Tokens {
     }
 
     /// Returns `true` if a datacenter restriction is empty or includes the local datacenter.
-    fn is_here(&self, datacenters: &[String]) -> bool {
+    fn applies_to_local_dc(&self, datacenters: &[String]) -> bool {
         datacenters.is_empty() || datacenters.contains(&self.node.identity().datacenter)
     }
 }
 
 /// The server-wide ACL subsystem. Holds `None` when ACLs are disabled.
 #[derive(Clone, Default)]
-pub(crate) struct Acl(Option<Arc<Tokens>>);
+pub(crate) struct Acl(Option<Arc<TokenResolver>>);
 
 impl Acl {
     /// Creates the ACL subsystem, which is disabled if `settings` is `None`. Also installs the hook that
     /// authorizes registrations from client agents.
-    pub(crate) fn new(node: &Node, own: &Arc<lictor_agent::Tokens>, settings: Option<AccessControl>) -> Self {
-        let tokens = settings.map(|settings| {
-            Arc::new(Tokens {
+    pub(crate) fn new(
+        node: &Node,
+        agent_tokens: &Arc<lictor_agent::Tokens>,
+        settings: Option<AclSettings>,
+    ) -> Self {
+        let resolver = settings.map(|settings| {
+            Arc::new(TokenResolver {
                 node: node.clone(),
                 settings,
-                own: Arc::clone(own),
-                known: RwLock::default(),
-                rules: Mutex::default(),
+                agent_tokens: Arc::clone(agent_tokens),
+                token_cache: RwLock::default(),
+                policy_cache: Mutex::default(),
             })
         });
-        if let Some(tokens) = &tokens {
+        if let Some(resolver) = &resolver {
             // Use a weak reference to avoid a cycle: the resolver holds the node.
-            let tokens = Arc::downgrade(tokens);
-            node.guard_agents(Box::new(move |secret, command| {
-                let tokens = tokens.upgrade().ok_or("server is shutting down")?;
-                let reader = Reader(Some(Asker::new(&tokens, secret.to_owned(), Access::Write)));
-                reader.may_register(command).map_err(ApiError::into_text)
+            let resolver = Arc::downgrade(resolver);
+            node.set_agent_authorizer(Box::new(move |secret, command| {
+                let resolver = resolver.upgrade().ok_or("server is shutting down")?;
+                let authz =
+                    RequestAuthorizer(Some(AuthzState::new(&resolver, secret.to_owned(), Access::Write)));
+                authz.authorize_registration(command).map_err(ApiError::into_text)
             }));
         }
-        Self(tokens)
+        Self(resolver)
     }
 
     /// Returns `true` if ACLs are enabled. If they are not, request tokens are not parsed.
@@ -502,41 +521,42 @@ impl Acl {
 
     /// Returns `true` if a cached token allows reading `key` in `state`. This fast path avoids creating a
     /// [`RequestAuthorizer`] for the most common request. `false` means that the full check must decide.
-    pub(crate) fn lets_read(
+    pub(crate) fn allows_cached_key_read(
         &self,
         state: &State,
         key: &[u8],
         secret: impl FnOnce() -> Option<String>,
     ) -> bool {
-        let Some(tokens) = &self.0 else { return true };
-        let secret = Secret(tokens.or_default(secret()).into());
-        let known = tokens.known.read();
-        let grants = known.get(secret.or_anonymous());
-        grants
-            .is_some_and(|grants| grants.hold(state) && grants.authorizer.allows(Kind::Key, Level::Read, key))
+        let Some(resolver) = &self.0 else { return true };
+        let secret = Secret(resolver.or_default(secret()).into());
+        let cached = resolver.token_cache.read();
+        let resolved = cached.get(secret.or_anonymous());
+        resolved.is_some_and(|resolved| {
+            resolved.is_valid(state) && resolved.authorizer.allows(Kind::Key, Level::Read, key)
+        })
     }
 
     /// Returns `true` if the leader has yet to create the configured initial management token.
-    pub(crate) fn is_founding(&self) -> bool {
-        self.0.as_ref().is_some_and(|tokens| {
-            let (node, first) = (&tokens.node, &tokens.settings.initial_management);
-            !first.is_empty()
+    pub(crate) fn is_initial_token_pending(&self) -> bool {
+        self.0.as_ref().is_some_and(|resolver| {
+            let (node, initial_token) = (&resolver.node, &resolver.settings.initial_management);
+            !initial_token.is_empty()
                 && node.view().acl_bootstrap_index() == 0
-                && node.roster().level() >= ACCESS_LEVEL
+                && node.membership().cluster_version() >= ACL_CLUSTER_VERSION
         })
     }
 
     /// On a client agent, returns the default token to attach to forwarded requests that have none.
-    pub(crate) fn token_to_pass_on(&self) -> Option<String> {
-        let tokens = self.0.as_ref().filter(|tokens| tokens.node.is_client())?;
-        Some(tokens.own.get(Purpose::Default)).filter(|secret| !secret.is_empty())
+    pub(crate) fn default_token_to_forward(&self) -> Option<String> {
+        let resolver = self.0.as_ref().filter(|resolver| resolver.node.is_client())?;
+        Some(resolver.agent_tokens.get(TokenKind::Default)).filter(|secret| !secret.is_empty())
     }
 
     /// Returns the value of the `X-Consul-Default-ACL-Policy` response header.
-    pub(crate) fn policy(&self) -> Policy {
+    pub(crate) fn policy_header(&self) -> AclPolicyHeader {
         match &self.0 {
-            Some(tokens) if !tokens.settings.allows_by_default => Policy::Deny,
-            _ => Policy::Allow,
+            Some(resolver) if !resolver.settings.default_allow => AclPolicyHeader::Deny,
+            _ => AclPolicyHeader::Allow,
         }
     }
 }
@@ -544,120 +564,123 @@ impl Acl {
 /// Authorizes one request on behalf of its token. Every row of a list is checked here before it is returned.
 /// Clones share their state.
 #[derive(Clone, Default)]
-pub(crate) struct Reader(Option<Arc<Asker>>);
+pub(crate) struct RequestAuthorizer(Option<Arc<AuthzState>>);
 
-struct Asker {
-    tokens: Arc<Tokens>,
+struct AuthzState {
+    resolver: Arc<TokenResolver>,
     /// The secret that the client sent, or else the agent's default token. Empty if there is neither.
     secret: Secret,
     /// Resolved on first use, and again each time a blocking query wakes up.
-    grants: RwLock<Option<Result<Arc<Grants>, Refusal>>>,
+    resolved: RwLock<Option<Result<Arc<ResolvedToken>, TokenError>>>,
     /// Whether any row was filtered from the response.
-    hid: AtomicBool,
+    has_filtered: AtomicBool,
     /// Bit set of the resource kinds for which the handler has checked a permission.
-    asked: AtomicU32,
+    checked_kinds: AtomicU32,
     /// For a read, the permissions checked so far. They are checked again when a blocking query wakes up.
-    needed: Option<Mutex<Vec<Right<'static>>>>,
+    recheck: Option<Mutex<Vec<Permission<'static>>>>,
 }
 
 /// A permission on one resource.
 #[derive(Debug, Clone, PartialEq)]
-struct Right<'a> {
+struct Permission<'a> {
     kind: Kind,
     access: Access,
     name: Cow<'a, [u8]>,
     /// Whether the permission covers all resources whose name starts with `name`.
-    is_below: bool,
+    is_prefix: bool,
 }
 
-impl fmt::Debug for Reader {
+impl fmt::Debug for RequestAuthorizer {
     /// Formats a key that differs between tokens that may see different rows. The response caches depend on
     /// this. Never includes the secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(asker) = &self.0 else {
+        let Some(inner) = &self.0 else {
             return f.write_str("unrestricted");
         };
-        match asker.grants() {
-            Ok(grants) => {
-                let token = grants.token.as_ref();
+        match inner.resolve() {
+            Ok(resolved) => {
+                let token = resolved.token.as_ref();
                 let token = token.map(|token| (&token.accessor, token.modify_index));
-                write!(f, "{token:?} {}", grants.policies_at)
+                write!(f, "{token:?} {}", resolved.policies_index)
             }
             Err(_) => f.write_str("unresolved"),
         }
     }
 }
 
-impl Asker {
+impl AuthzState {
     /// Creates the state for one request. For a read, checked permissions are recorded so that they can be
     /// checked again later.
-    fn new(tokens: &Arc<Tokens>, secret: String, comes_to: Access) -> Arc<Self> {
+    fn new(resolver: &Arc<TokenResolver>, secret: String, access: Access) -> Arc<Self> {
         Arc::new(Self {
-            tokens: Arc::clone(tokens),
+            resolver: Arc::clone(resolver),
             secret: Secret(secret.into()),
-            grants: RwLock::new(None),
-            hid: AtomicBool::new(false),
-            asked: AtomicU32::new(0),
-            needed: (comes_to == Access::Read).then(Mutex::default),
+            resolved: RwLock::new(None),
+            has_filtered: AtomicBool::new(false),
+            checked_kinds: AtomicU32::new(0),
+            recheck: (access == Access::Read).then(Mutex::default),
         })
     }
 
-    fn permit(&self, right: &Right<'_>) -> Result<(), ApiError> {
-        let grants = self.grants().map_err(|refusal| ApiError::from(&refusal))?;
-        let (authorizer, name) = (&grants.authorizer, &*right.name);
-        let (level, is_allowed) = match (right.is_below, right.access) {
+    fn check_permission(&self, permission: &Permission<'_>) -> Result<(), ApiError> {
+        let resolved = self.resolve().map_err(|error| ApiError::from(&error))?;
+        let (authorizer, name) = (&resolved.authorizer, &*permission.name);
+        let (level, is_allowed) = match (permission.is_prefix, permission.access) {
             // Without the key list policy, listing needs no permission; rows are filtered individually.
-            (true, Access::Read) if !self.tokens.settings.guards_lists => return Ok(()),
+            (true, Access::Read) if !self.resolver.settings.enable_key_list_policy => return Ok(()),
             (true, Access::Read) => (Level::List, authorizer.key_list(name)),
             (true, Access::Write) => (Level::Write, authorizer.key_write_prefix(name)),
-            (false, Access::Read) => (Level::Read, authorizer.allows(right.kind, Level::Read, name)),
-            (false, Access::Write) => (Level::Write, authorizer.allows(right.kind, Level::Write, name)),
+            (false, Access::Read) => (Level::Read, authorizer.allows(permission.kind, Level::Read, name)),
+            (false, Access::Write) => (
+                Level::Write,
+                authorizer.allows(permission.kind, Level::Write, name),
+            ),
         };
         if is_allowed {
             Ok(())
         } else {
-            Err(grants.refusal(right, level))
+            Err(resolved.permission_denied(permission, level))
         }
     }
 
-    fn grants(&self) -> Result<Arc<Grants>, Refusal> {
-        if let Some(grants) = &*self.grants.read() {
-            return grants.clone();
+    fn resolve(&self) -> Result<Arc<ResolvedToken>, TokenError> {
+        if let Some(resolved) = &*self.resolved.read() {
+            return resolved.clone();
         }
-        let grants = self.tokens.grants(&self.secret);
-        *self.grants.write() = Some(grants.clone());
-        grants
+        let resolved = self.resolver.resolve(&self.secret);
+        *self.resolved.write() = Some(resolved.clone());
+        resolved
     }
 }
 
-impl Reader {
+impl RequestAuthorizer {
     /// Creates an authorizer for a write. `secret` returns the secret that the client sent: empty selects the
     /// anonymous token, and `None` selects this agent's default token.
     pub(crate) fn new(acl: &Acl, secret: impl FnOnce() -> Option<String>) -> Self {
-        let asker = |tokens| Asker::new(tokens, tokens.or_default(secret()), Access::Write);
-        Self(acl.0.as_ref().map(asker))
+        let inner = |resolver| AuthzState::new(resolver, resolver.or_default(secret()), Access::Write);
+        Self(acl.0.as_ref().map(inner))
     }
 
     /// Creates an authorizer for a read, which may block. Its permissions are checked again whenever it wakes
     /// up.
-    pub(crate) fn of_read(acl: &Acl, secret: impl FnOnce() -> Option<String>) -> Self {
-        let asker = |tokens| Asker::new(tokens, tokens.or_default(secret()), Access::Read);
-        Self(acl.0.as_ref().map(asker))
+    pub(crate) fn for_read(acl: &Acl, secret: impl FnOnce() -> Option<String>) -> Self {
+        let inner = |resolver| AuthzState::new(resolver, resolver.or_default(secret()), Access::Read);
+        Self(acl.0.as_ref().map(inner))
     }
 
     /// On a client agent, resolves the token through a server. Must complete before any permission check.
-    pub(crate) async fn look_up(&self) {
-        if let Some(asker) = &self.0
-            && asker.tokens.node.is_client()
+    pub(crate) async fn prefetch(&self) {
+        if let Some(inner) = &self.0
+            && inner.resolver.node.is_client()
         {
-            let grants = asker.tokens.look_up(&asker.secret).await;
-            *asker.grants.write() = Some(grants);
+            let resolved = inner.resolver.resolve_on_client(&inner.secret).await;
+            *inner.resolved.write() = Some(resolved);
         }
     }
 
     /// Checks that the token permits a registration that a client agent proposes. The node row and its
     /// `serfHealth` check need no permission, because they describe the agent itself.
-    fn may_register(&self, command: &Command) -> Result<(), ApiError> {
+    fn authorize_registration(&self, command: &Command) -> Result<(), ApiError> {
         let Command::Register(register) = command else {
             return Ok(());
         };
@@ -665,8 +688,8 @@ impl Reader {
         if let Some(service) = &register.service {
             self.authorize(Resource::Service(&service.service), Access::Write)?;
         }
-        let Some(asker) = &self.0 else { return Ok(()) };
-        let view = asker.tokens.node.view();
+        let Some(inner) = &self.0 else { return Ok(()) };
+        let view = inner.resolver.node.view();
         for check in register
             .checks
             .iter()
@@ -678,16 +701,18 @@ impl Reader {
                     .service(node, &check.service_id)
                     .map(|service| &service.service),
             };
-            let of = service.map_or(Resource::Node(node), |service| Resource::Service(service));
-            self.authorize(of, Access::Write)?;
+            let resource = service.map_or(Resource::Node(node), |service| Resource::Service(service));
+            self.authorize(resource, Access::Write)?;
         }
         Ok(())
     }
 
     /// Creates a fresh read authorizer for the same token.
-    pub(crate) fn again(&self) -> Self {
-        let again = |asker: &Arc<Asker>| Asker::new(&asker.tokens, self.secret().to_owned(), Access::Read);
-        Self(self.0.as_ref().map(again))
+    pub(crate) fn fork_for_read(&self) -> Self {
+        let fork = |inner: &Arc<AuthzState>| {
+            AuthzState::new(&inner.resolver, self.secret().to_owned(), Access::Read)
+        };
+        Self(self.0.as_ref().map(fork))
     }
 
     /// Creates an authorizer for a different token.
@@ -695,18 +720,18 @@ impl Reader {
         Self(
             self.0
                 .as_ref()
-                .map(|asker| Asker::new(&asker.tokens, secret.to_owned(), Access::Write)),
+                .map(|inner| AuthzState::new(&inner.resolver, secret.to_owned(), Access::Write)),
         )
     }
 
     /// Returns the token's secret, or an empty string if the request has no token or ACLs are disabled.
     pub(crate) fn secret(&self) -> &str {
-        self.0.as_ref().map_or("", |asker| &asker.secret.0)
+        self.0.as_ref().map_or("", |inner| &inner.secret.0)
     }
 
     /// Returns the token, or `None` if ACLs are disabled or the token does not exist.
     pub(crate) fn token(&self) -> Option<Arc<AclTokenRow>> {
-        self.0.as_ref()?.grants().ok()?.token.clone()
+        self.0.as_ref()?.resolve().ok()?.token.clone()
     }
 
     /// Resolves the token again and rechecks the recorded permissions, which may have been revoked while a
@@ -716,15 +741,15 @@ impl Reader {
     ///
     /// Returns 403 if the token no longer exists or has lost a permission.
     pub(crate) fn refresh(&self) -> Result<(), ApiError> {
-        let Some(asker) = &self.0 else { return Ok(()) };
-        asker.hid.store(false, Ordering::Relaxed);
-        *asker.grants.write() = None;
-        self.check()?;
-        let needed = asker.needed.as_ref().map(|needed| needed.lock());
-        needed
+        let Some(inner) = &self.0 else { return Ok(()) };
+        inner.has_filtered.store(false, Ordering::Relaxed);
+        *inner.resolved.write() = None;
+        self.check_token()?;
+        let recheck = inner.recheck.as_ref().map(|recheck| recheck.lock());
+        recheck
             .iter()
-            .flat_map(|needed| needed.iter())
-            .try_for_each(|right| asker.permit(right))
+            .flat_map(|recheck| recheck.iter())
+            .try_for_each(|permission| inner.check_permission(permission))
     }
 
     /// Checks that the token exists.
@@ -732,12 +757,9 @@ impl Reader {
     /// # Errors
     ///
     /// Returns 403 `ACL not found` if it does not.
-    pub(crate) fn check(&self) -> Result<(), ApiError> {
-        let Some(asker) = &self.0 else { return Ok(()) };
-        asker
-            .grants()
-            .map(drop)
-            .map_err(|refusal| ApiError::from(&refusal))
+    pub(crate) fn check_token(&self) -> Result<(), ApiError> {
+        let Some(inner) = &self.0 else { return Ok(()) };
+        inner.resolve().map(drop).map_err(|error| ApiError::from(&error))
     }
 
     /// Checks that the token has `access` to `resource`.
@@ -746,21 +768,23 @@ impl Reader {
     ///
     /// Returns 403 with Consul's message if the permission is missing or the token does not exist.
     pub(crate) fn authorize(&self, resource: Resource<'_>, access: Access) -> Result<(), ApiError> {
-        let Some(asker) = &self.0 else { return Ok(()) };
-        asker.asked.fetch_or(bit(resource.kind()), Ordering::Relaxed);
-        let right = Right {
+        let Some(inner) = &self.0 else { return Ok(()) };
+        inner
+            .checked_kinds
+            .fetch_or(kind_bit(resource.kind()), Ordering::Relaxed);
+        let permission = Permission {
             kind: resource.kind(),
             access,
             name: resource.name().into(),
-            is_below: matches!(resource, Resource::KeyPrefix(_)),
+            is_prefix: matches!(resource, Resource::KeyPrefix(_)),
         };
-        asker.permit(&right)?;
-        if let Some(needed) = &asker.needed {
-            let mut needed = needed.lock();
-            if !needed.contains(&right) {
-                needed.push(Right {
-                    name: right.name.into_owned().into(),
-                    ..right
+        inner.check_permission(&permission)?;
+        if let Some(recheck) = &inner.recheck {
+            let mut recheck = recheck.lock();
+            if !recheck.contains(&permission) {
+                recheck.push(Permission {
+                    name: permission.name.into_owned().into(),
+                    ..permission
                 });
             }
         }
@@ -773,79 +797,90 @@ impl Reader {
     ///
     /// Returns 403 if the token does not exist.
     pub(crate) fn allows(&self, kind: Kind, level: Level, name: &[u8]) -> Result<bool, ApiError> {
-        let Some(asker) = &self.0 else { return Ok(true) };
-        let grants = asker.grants().map_err(|refusal| ApiError::from(&refusal))?;
-        Ok(grants.authorizer.allows(kind, level, name))
+        let Some(inner) = &self.0 else { return Ok(true) };
+        let resolved = inner.resolve().map_err(|error| ApiError::from(&error))?;
+        Ok(resolved.authorizer.allows(kind, level, name))
     }
 
     /// Returns `true` if the token may read token secrets, which requires `acl:write`.
-    pub(crate) fn sees_secrets(&self) -> bool {
+    pub(crate) fn can_read_secrets(&self) -> bool {
         self.allows(Kind::Acl, Level::Write, b"").unwrap_or(false)
     }
 
     /// Returns `true` if the token may read `resource`. Otherwise marks the response as filtered.
-    pub(crate) fn sees(&self, resource: Resource<'_>) -> bool {
-        let Some(asker) = &self.0 else { return true };
+    pub(crate) fn can_read(&self, resource: Resource<'_>) -> bool {
+        let Some(inner) = &self.0 else { return true };
         let (kind, name) = (resource.kind(), resource.name());
-        let sees = asker.grants().is_ok_and(|grants| match resource {
+        let is_readable = inner.resolve().is_ok_and(|resolved| match resource {
             // A change to a whole prefix is visible to any token that may read at least part of it.
-            Resource::KeyPrefix(_) => grants.authorizer.allows_below(kind, Level::Read, name) != Some(false),
-            _ => grants.authorizer.allows(kind, Level::Read, name),
+            Resource::KeyPrefix(_) => {
+                resolved.authorizer.allows_prefix(kind, Level::Read, name) != Some(false)
+            }
+            _ => resolved.authorizer.allows(kind, Level::Read, name),
         });
-        if !sees {
-            asker.hid.store(true, Ordering::Relaxed);
+        if !is_readable {
+            inner.has_filtered.store(true, Ordering::Relaxed);
         }
-        sees
+        is_readable
     }
 
     /// Returns `true` if the token may read at least one key under `prefix`. Also determines up front whether
     /// any key will be filtered, because a streamed list sends its headers before all rows are checked.
-    pub(crate) fn sees_any_below(&self, state: &State, prefix: &[u8]) -> bool {
+    pub(crate) fn can_read_any_under(&self, state: &State, prefix: &[u8]) -> bool {
         let mut rows = state.kv_list(prefix);
-        let Some(asker) = &self.0 else {
+        let Some(inner) = &self.0 else {
             return rows.next().is_some();
         };
-        let Ok(grants) = asker.grants() else { return false };
-        if let Some(sees_all) = grants.authorizer.allows_below(Kind::Key, Level::Read, prefix) {
+        let Ok(resolved) = inner.resolve() else {
+            return false;
+        };
+        if let Some(all_readable) = resolved.authorizer.allows_prefix(Kind::Key, Level::Read, prefix) {
             let has_rows = rows.next().is_some();
-            asker.hid.fetch_or(has_rows && !sees_all, Ordering::Relaxed);
-            return has_rows && sees_all;
+            inner
+                .has_filtered
+                .fetch_or(has_rows && !all_readable, Ordering::Relaxed);
+            return has_rows && all_readable;
         }
-        let (mut sees, mut hides, mut last) = (false, false, Last::default());
+        let (mut is_readable, mut any_denied, mut last) = (false, false, ScanCursor::default());
         for row in rows {
-            let authorizer = &grants.authorizer;
-            let is_seen = authorizer.allows_next(Kind::Key, Level::Read, row.key(), &mut last);
-            sees |= is_seen;
-            hides |= !is_seen;
-            if sees && hides {
+            let authorizer = &resolved.authorizer;
+            let is_allowed = authorizer.allows_next(Kind::Key, Level::Read, row.key(), &mut last);
+            is_readable |= is_allowed;
+            any_denied |= !is_allowed;
+            if is_readable && any_denied {
                 break;
             }
         }
-        asker.hid.fetch_or(hides, Ordering::Relaxed);
-        sees
+        inner.has_filtered.fetch_or(any_denied, Ordering::Relaxed);
+        is_readable
     }
 
     /// Returns `true` if any row has been filtered from the response so far.
-    fn has_hidden(&self) -> bool {
+    fn has_filtered_rows(&self) -> bool {
         self.0
             .as_ref()
-            .is_some_and(|asker| asker.hid.load(Ordering::Relaxed))
+            .is_some_and(|inner| inner.has_filtered.load(Ordering::Relaxed))
     }
 
     /// Finalizes a handler's reply. As a safety net, replaces a successful reply with 403 if the handler did
     /// not check the permission that its route requires.
-    pub(crate) fn finish_route(&self, takes: Takes, is_read: bool, reply: Reply) -> Result<Reply, ApiError> {
-        let Some(asker) = &self.0 else { return Ok(reply) };
-        let asked = asker.asked.load(Ordering::Relaxed);
-        let has_asked = match takes {
-            Takes::Nothing | Takes::Each => true,
-            Takes::Sight => is_read || asked != 0,
-            Takes::Right(kind) => asked & bit(kind) != 0,
-            Takes::Rights => asked != 0,
+    pub(crate) fn finish_route(
+        &self,
+        required: RequiredPermission,
+        is_read: bool,
+        reply: Reply,
+    ) -> Result<Reply, ApiError> {
+        let Some(inner) = &self.0 else { return Ok(reply) };
+        let checked_kinds = inner.checked_kinds.load(Ordering::Relaxed);
+        let was_checked = match required {
+            RequiredPermission::Public | RequiredPermission::PerOp => true,
+            RequiredPermission::Filtered => is_read || checked_kinds != 0,
+            RequiredPermission::Requires(kind) => checked_kinds & kind_bit(kind) != 0,
+            RequiredPermission::Dynamic => checked_kinds != 0,
         };
-        if reply.status().is_success() && !has_asked {
+        if reply.status().is_success() && !was_checked {
             tracing::error!(
-                ?takes,
+                ?required,
                 "handler did not check the ACL permission that its route requires; denying the \
                  request; this is a bug"
             );
@@ -857,16 +892,20 @@ impl Reader {
     /// Finalizes a reply. Returns an error if the token could not be resolved, and otherwise adds the
     /// filtered-by-ACLs header if necessary.
     pub(crate) fn finish(&self, reply: Reply) -> Result<Reply, ApiError> {
-        let Some(asker) = &self.0 else { return Ok(reply) };
-        match &*asker.grants.read() {
-            Some(Err(refusal)) => Err(refusal.into()),
-            _ => Ok(self.marked(reply)),
+        let Some(inner) = &self.0 else { return Ok(reply) };
+        match &*inner.resolved.read() {
+            Some(Err(error)) => Err(error.into()),
+            _ => Ok(self.mark_if_filtered(reply)),
         }
     }
 
     /// Adds the filtered-by-ACLs header if rows were filtered. Requests without a token never get the header.
-    pub(crate) fn marked(&self, reply: Reply) -> Reply {
-        let is_told = self.has_hidden() && !self.secret().is_empty();
-        if is_told { reply.filtered() } else { reply }
+    pub(crate) fn mark_if_filtered(&self, reply: Reply) -> Reply {
+        let needs_header = self.has_filtered_rows() && !self.secret().is_empty();
+        if needs_header {
+            reply.with_filtered_by_acls()
+        } else {
+            reply
+        }
     }
 }

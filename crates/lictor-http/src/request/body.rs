@@ -11,27 +11,27 @@ use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{EXPECT, HeaderMap};
-use lictor_telemetry::journey;
+use lictor_telemetry::request_trace;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::answer::error::ApiError;
+use crate::response::error::ApiError;
 
 /// Time allowance earned per received byte. Sets a minimum upload rate of 500 bytes per second.
 const TIME_PER_BYTE: Duration = Duration::from_millis(2);
 
 /// Returns the error that Consul sends on `route` when the request body ends prematurely.
-pub(crate) fn broken_off(route: &str) -> ApiError {
-    const WHY: &str = "unexpected EOF";
+pub(crate) fn unexpected_eof(route: &str) -> ApiError {
+    const MESSAGE: &str = "unexpected EOF";
     match route {
         // These routes take the body as raw bytes.
-        "/v1/kv/" | "/v1/event/fire/" => ApiError::internal(WHY),
-        "/v1/snapshot" => ApiError::internal(format!("failed to decompress snapshot: {WHY}")),
-        "/v1/txn" => ApiError::bad_request(format!("Failed to parse body: {WHY}")),
+        "/v1/kv/" | "/v1/event/fire/" => ApiError::internal(MESSAGE),
+        "/v1/snapshot" => ApiError::internal(format!("failed to decompress snapshot: {MESSAGE}")),
+        "/v1/txn" => ApiError::bad_request(format!("Failed to parse body: {MESSAGE}")),
         "/v1/operator/autopilot/configuration" => {
-            ApiError::bad_request(format!("Error parsing autopilot config: {WHY}"))
+            ApiError::bad_request(format!("Error parsing autopilot config: {MESSAGE}"))
         }
-        _ => ApiError::decode(WHY),
+        _ => ApiError::decode(MESSAGE),
     }
 }
 
@@ -39,17 +39,17 @@ pub(crate) fn broken_off(route: &str) -> ApiError {
 /// background: closing a connection with unread data causes a TCP reset, and the client may then miss the
 /// response.
 #[derive(Debug)]
-pub(crate) struct Unread {
+pub(crate) struct UnreadBody {
     body: Option<Incoming>,
     /// The client sent `Expect` and is waiting for `100 Continue`, which draining would trigger.
-    is_held_back: bool,
+    expects_continue: bool,
 }
 
-impl Unread {
+impl UnreadBody {
     pub(crate) fn new(body: Incoming, headers: &HeaderMap) -> Self {
         Self {
             body: Some(body),
-            is_held_back: headers.contains_key(EXPECT),
+            expects_continue: headers.contains_key(EXPECT),
         }
     }
 
@@ -66,17 +66,17 @@ impl Unread {
     }
 }
 
-impl Drop for Unread {
+impl Drop for UnreadBody {
     fn drop(&mut self) {
-        const BYTES_MAX: usize = 4 << 20;
-        const PATIENCE: Duration = Duration::from_secs(1);
+        const DRAIN_MAX_BYTES: usize = 4 << 20;
+        const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
         if let Some(mut body) = self.body.take()
             && !body.is_end_stream()
-            && !self.is_held_back
+            && !self.expects_continue
         {
-            tokio::spawn(timeout(PATIENCE, async move {
+            tokio::spawn(timeout(DRAIN_TIMEOUT, async move {
                 let mut len = 0;
-                while len < BYTES_MAX
+                while len < DRAIN_MAX_BYTES
                     && let Some(Ok(frame)) = body.frame().await
                 {
                     len += frame.data_ref().map_or(0, Bytes::len);
@@ -88,21 +88,21 @@ impl Drop for Unread {
 
 /// A request body that a client agent forwards to a server. Records whether the client aborted it.
 #[derive(Debug)]
-pub(crate) struct PassedOn {
+pub(crate) struct ForwardedRequestBody {
     body: Incoming,
-    broke_off: Arc<AtomicBool>,
+    aborted: Arc<AtomicBool>,
 }
 
-impl PassedOn {
+impl ForwardedRequestBody {
     /// Wraps a body. Also returns a flag that is set if the client aborts the body.
     pub(crate) fn new(body: Incoming) -> (Self, Arc<AtomicBool>) {
-        let broke_off = Arc::new(AtomicBool::new(false));
-        let watched = Arc::clone(&broke_off);
-        (Self { body, broke_off }, watched)
+        let aborted = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&aborted);
+        (Self { body, aborted }, flag)
     }
 }
 
-impl Body for PassedOn {
+impl Body for ForwardedRequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -112,7 +112,7 @@ impl Body for PassedOn {
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let Poll::Ready(Some(Err(_))) = polled {
-            self.broke_off.store(true, Ordering::Release);
+            self.aborted.store(true, Ordering::Release);
         }
         polled
     }
@@ -143,20 +143,23 @@ pub(crate) async fn read<B>(
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let from = Instant::now();
-    let mut due = from + grace;
+    let started = Instant::now();
+    let mut deadline = started + grace;
     let mut first = Bytes::new();
     let mut rest = BytesMut::new();
-    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    if announced > limit_bytes {
-        return Err(too_large(announced, limit_bytes));
+    let declared_len = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+    if declared_len > limit_bytes {
+        return Err(too_large(declared_len, limit_bytes));
     }
     // The timer is registered only if no frame is ready.
-    while let Some(frame) = timeout_at(due, body.frame()).await.map_err(|_| too_slow())? {
-        let Ok(data) = frame.map_err(|_| broken_off(route))?.into_data() else {
+    while let Some(frame) = timeout_at(deadline, body.frame())
+        .await
+        .map_err(|_| timed_out())?
+    {
+        let Ok(data) = frame.map_err(|_| unexpected_eof(route))?.into_data() else {
             continue;
         };
-        due += TIME_PER_BYTE * u32::try_from(data.len()).unwrap_or(u32::MAX);
+        deadline += TIME_PER_BYTE * u32::try_from(data.len()).unwrap_or(u32::MAX);
         let len = first.len() + rest.len() + data.len();
         if len > limit_bytes {
             return Err(too_large(len, limit_bytes));
@@ -165,13 +168,13 @@ where
             first = data;
         } else {
             if rest.is_empty() {
-                rest.reserve(announced.max(len));
+                rest.reserve(declared_len.max(len));
                 rest.extend_from_slice(&std::mem::take(&mut first));
             }
             rest.extend_from_slice(&data);
         }
     }
-    journey::add(journey::Stage::Body, from.elapsed());
+    request_trace::add(request_trace::Stage::Body, started.elapsed());
     Ok(if rest.is_empty() { first } else { rest.freeze() })
 }
 
@@ -181,31 +184,34 @@ where
 /// # Errors
 ///
 /// Returns 408 on timeout, or [`unexpected_eof`] if the client aborts.
-pub(crate) async fn pour<B>(
+pub(crate) async fn stream_to<B>(
     mut body: B,
     grace: Duration,
     route: &str,
-    to: mpsc::Sender<Bytes>,
+    sender: mpsc::Sender<Bytes>,
 ) -> Result<(), ApiError>
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let mut due = Instant::now() + grace;
-    while let Some(frame) = timeout_at(due, body.frame()).await.map_err(|_| too_slow())? {
-        let frame = frame.map_err(|_| broken_off(route))?;
+    let mut deadline = Instant::now() + grace;
+    while let Some(frame) = timeout_at(deadline, body.frame())
+        .await
+        .map_err(|_| timed_out())?
+    {
+        let frame = frame.map_err(|_| unexpected_eof(route))?;
         let Ok(data) = frame.into_data() else { continue };
         let earned = TIME_PER_BYTE * u32::try_from(data.len()).unwrap_or(u32::MAX);
         // Time spent waiting for the consumer, such as a slow disk, does not count against the client.
-        let handed_on_from = Instant::now();
-        if to.send(data).await.is_err() {
+        let send_started = Instant::now();
+        if sender.send(data).await.is_err() {
             return Ok(());
         }
-        due += earned + handed_on_from.elapsed();
+        deadline += earned + send_started.elapsed();
     }
     Ok(())
 }
 
-fn too_slow() -> ApiError {
+fn timed_out() -> ApiError {
     ApiError::new(StatusCode::REQUEST_TIMEOUT, "Timeout while reading request body")
 }
 
@@ -217,7 +223,7 @@ fn too_large(len_bytes: usize, limit_bytes: usize) -> ApiError {
 
 /// Returns the 413 error for a configurable limit. As in Consul, the message links to the setting's
 /// documentation.
-pub(crate) fn over_setting(len_bytes: u64, limit_bytes: usize, setting: &str) -> ApiError {
+pub(crate) fn exceeds_setting(len_bytes: u64, limit_bytes: usize, setting: &str) -> ApiError {
     ApiError::too_large(format!(
         "Request body({len_bytes} bytes) too large, max size: {limit_bytes} bytes. \
          See https://www.consul.io/docs/agent/config/config-files#{setting}."
@@ -236,12 +242,12 @@ mod tests {
     const GRACE: Duration = Duration::from_secs(30);
 
     /// A body that yields each chunk after a delay.
-    struct Slow {
-        pieces: VecDeque<(Duration, usize)>,
+    struct SlowBody {
+        chunks: VecDeque<(Duration, usize)>,
         pause: Option<Pin<Box<Sleep>>>,
     }
 
-    impl Body for Slow {
+    impl Body for SlowBody {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -249,23 +255,23 @@ mod tests {
             mut self: Pin<&mut Self>,
             cx: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            let Some((pause, len)) = self.pieces.front().copied() else {
+            let Some((pause, len)) = self.chunks.front().copied() else {
                 return Poll::Ready(None);
             };
             let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(pause)));
             std::task::ready!(pause.as_mut().poll(cx));
             self.pause = None;
-            self.pieces.pop_front();
+            self.chunks.pop_front();
             Poll::Ready(Some(Ok(Frame::data(vec![b'x'; len].into()))))
         }
     }
 
-    async fn read_of(pieces: impl IntoIterator<Item = (u64, usize)>) -> Result<usize, String> {
-        let pieces = pieces
+    async fn read_chunks(chunks: impl IntoIterator<Item = (u64, usize)>) -> Result<usize, String> {
+        let chunks = chunks
             .into_iter()
             .map(|(seconds, len)| (Duration::from_secs(seconds), len));
-        let body = Slow {
-            pieces: pieces.collect(),
+        let body = SlowBody {
+            chunks: chunks.collect(),
             pause: None,
         };
         let read = read(body, 1 << 20, GRACE, "/v1/kv/").await;
@@ -274,19 +280,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_body_over_a_slow_line_has_all_the_time_it_needs() {
+    async fn large_body_on_slow_link_does_not_time_out() {
         // 1000 bytes per second for almost nine minutes.
-        assert_eq!(read_of([(10, 10_000); 52]).await, Ok(520_000));
+        assert_eq!(read_chunks([(10, 10_000); 52]).await, Ok(520_000));
         // Almost everything at once, then a pause that the received bytes have earned.
-        assert_eq!(read_of([(0, 100_000), (220, 1)]).await, Ok(100_001));
+        assert_eq!(read_chunks([(0, 100_000), (220, 1)]).await, Ok(100_001));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_trickles_is_given_up() {
-        let refused = Err("Timeout while reading request body".to_owned());
+    async fn trickled_body_times_out() {
+        let timed_out_error = Err("Timeout while reading request body".to_owned());
 
-        assert_eq!(read_of([(60, 1)]).await, refused);
-        assert_eq!(read_of([(1, 1); 60]).await, refused);
-        assert_eq!(read_of([(10, 4000); 60]).await, refused);
+        assert_eq!(read_chunks([(60, 1)]).await, timed_out_error);
+        assert_eq!(read_chunks([(1, 1); 60]).await, timed_out_error);
+        assert_eq!(read_chunks([(10, 4000); 60]).await, timed_out_error);
     }
 }

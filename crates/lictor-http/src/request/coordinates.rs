@@ -11,7 +11,7 @@ use serde_json::Value;
 pub(crate) struct Coordinates(Mutex<BTreeMap<String, Value>>);
 
 impl Coordinates {
-    pub(crate) fn of(&self, node: &str) -> Option<Value> {
+    pub(crate) fn get(&self, node: &str) -> Option<Value> {
         self.0.lock().get(&node.to_lowercase()).cloned()
     }
 
@@ -23,7 +23,7 @@ impl Coordinates {
             return;
         }
         if all.insert(node.to_lowercase(), coordinate).is_none() {
-            all.retain(|known, _| state.node(known).is_some());
+            all.retain(|name, _| state.node(name).is_some());
         }
     }
 }

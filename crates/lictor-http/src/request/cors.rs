@@ -18,13 +18,13 @@ const EXPOSED: HeaderValue =
 const MAX_AGE_SECONDS: HeaderValue = HeaderValue::from_static("600");
 
 /// The CORS headers to add to a response.
-pub(crate) type Grant = Arc<HeaderMap>;
+pub(crate) type CorsHeaders = Arc<HeaderMap>;
 
 /// The origins that are allowed to read responses. Empty by default.
 #[derive(Debug, Clone, Default)]
 pub struct Cors {
-    all: Option<Grant>,
-    listed: Vec<(HeaderValue, Grant)>,
+    all: Option<CorsHeaders>,
+    listed: Vec<(HeaderValue, CorsHeaders)>,
 }
 
 impl Cors {
@@ -33,9 +33,9 @@ impl Cors {
         let mut cors = Self::default();
         for origin in origins {
             if origin == "*" {
-                cors.all = Some(Arc::new(grant(&origin)));
+                cors.all = Some(Arc::new(headers_for_origin(&origin)));
             } else {
-                let mut headers = grant(&origin);
+                let mut headers = headers_for_origin(&origin);
                 headers.insert(header::VARY, HeaderValue::from_static("Origin"));
                 cors.listed.push((origin, Arc::new(headers)));
             }
@@ -44,7 +44,7 @@ impl Cors {
     }
 
     /// Returns `true` if no origin is allowed.
-    pub(crate) fn is_off(&self) -> bool {
+    pub(crate) fn is_disabled(&self) -> bool {
         self.all.is_none() && self.listed.is_empty()
     }
 
@@ -55,7 +55,7 @@ impl Cors {
 
     /// Returns the CORS headers for a request, or `None` if its origin is not allowed. Origins are compared
     /// byte for byte.
-    pub(crate) fn grant(&self, request: &HeaderMap) -> Option<Grant> {
+    pub(crate) fn headers_for(&self, request: &HeaderMap) -> Option<CorsHeaders> {
         if self.all.is_some() {
             return self.all.clone();
         }
@@ -63,11 +63,11 @@ impl Cors {
         let mut listed = self.listed.iter();
         listed
             .find(|(allowed, _)| allowed == origin)
-            .map(|(_, grant)| Arc::clone(grant))
+            .map(|(_, cors_headers)| Arc::clone(cors_headers))
     }
 }
 
-fn grant(origin: &HeaderValue) -> HeaderMap {
+fn headers_for_origin(origin: &HeaderValue) -> HeaderMap {
     [
         (header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone()),
         (header::ACCESS_CONTROL_ALLOW_METHODS, METHODS),
@@ -83,12 +83,12 @@ pub(crate) const PREFLIGHT: (HeaderName, HeaderValue) = (header::ACCESS_CONTROL_
 
 /// Adds CORS headers to a response. They override operator-configured headers, except that `Vary` is
 /// appended.
-pub(crate) fn allow(answer: &mut HeaderMap, grant: &HeaderMap) {
-    for (name, value) in grant {
+pub(crate) fn apply(response: &mut HeaderMap, cors_headers: &HeaderMap) {
+    for (name, value) in cors_headers {
         if name == header::VARY {
-            answer.append(name, value.clone());
+            response.append(name, value.clone());
         } else {
-            answer.insert(name, value.clone());
+            response.insert(name, value.clone());
         }
     }
 }
@@ -97,21 +97,21 @@ pub(crate) fn allow(answer: &mut HeaderMap, grant: &HeaderMap) {
 mod tests {
     use super::*;
 
-    fn granted(list: &[&'static str], origin: Option<&'static str>) -> Option<HeaderValue> {
+    fn allowed_origin(list: &[&'static str], origin: Option<&'static str>) -> Option<HeaderValue> {
         let cors = Cors::new(list.iter().map(|text| HeaderValue::from_static(text)));
         let mut request = HeaderMap::new();
         if let Some(origin) = origin {
             request.insert(header::ORIGIN, HeaderValue::from_static(origin));
         }
-        let grant = cors.grant(&request)?;
-        Some(grant[header::ACCESS_CONTROL_ALLOW_ORIGIN].clone())
+        let cors_headers = cors.headers_for(&request)?;
+        Some(cors_headers[header::ACCESS_CONTROL_ALLOW_ORIGIN].clone())
     }
 
     #[test]
-    fn a_star_allows_every_origin_and_requests_without_one() {
+    fn wildcard_allows_any_origin_and_requests_without_one() {
         for origin in [None, Some("http://a.example"), Some("null")] {
             assert_eq!(
-                granted(&["http://a.example", "*"], origin).unwrap(),
+                allowed_origin(&["http://a.example", "*"], origin).unwrap(),
                 "*",
                 "{origin:?}"
             );
@@ -119,11 +119,11 @@ mod tests {
     }
 
     #[test]
-    fn listed_origins_are_compared_to_the_letter() {
+    fn listed_origins_must_match_exactly() {
         let list = ["http://a.example", "https://b.example:8443"];
 
         assert_eq!(
-            granted(&list, Some("http://a.example")).unwrap(),
+            allowed_origin(&list, Some("http://a.example")).unwrap(),
             "http://a.example"
         );
         for origin in [
@@ -134,18 +134,18 @@ mod tests {
             Some("https://b.example"),
             Some("null"),
         ] {
-            assert_eq!(granted(&list, origin), None, "{origin:?}");
+            assert_eq!(allowed_origin(&list, origin), None, "{origin:?}");
         }
     }
 
     #[test]
-    fn without_origins_nothing_is_allowed() {
-        assert!(Cors::new([]).is_off());
-        assert_eq!(granted(&[], Some("http://a.example")), None);
+    fn empty_list_allows_no_origin() {
+        assert!(Cors::new([]).is_disabled());
+        assert_eq!(allowed_origin(&[], Some("http://a.example")), None);
     }
 
     #[test]
-    fn what_an_answer_depends_on_is_added_to_what_it_depended_on_before() {
+    fn vary_is_appended_and_other_headers_are_replaced() {
         let cors = Cors::new([HeaderValue::from_static("http://a.example")]);
         let mut headers = HeaderMap::new();
         headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
@@ -153,7 +153,7 @@ mod tests {
         let mut request = HeaderMap::new();
         request.insert(header::ORIGIN, HeaderValue::from_static("http://a.example"));
 
-        allow(&mut headers, &cors.grant(&request).unwrap());
+        apply(&mut headers, &cors.headers_for(&request).unwrap());
 
         let vary: Vec<_> = headers.get_all(header::VARY).iter().collect();
         assert_eq!(vary, ["Accept-Encoding", "Origin"]);

@@ -11,21 +11,21 @@ use hyper::http::request::Parts;
 use lictor_node::{Consistency, ReadMeta};
 use smallvec::SmallVec;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::{Indent, Layout};
-use crate::request::acl::{Access, Acl, Reader, Resource, now_ns};
-use crate::request::body::{self, Unread};
+use crate::request::acl::{Access, Acl, RequestAuthorizer, Resource, now_ns};
+use crate::request::body::{self, UnreadBody};
+use crate::request::enterprise::{EnterpriseCheck, EnterpriseHeaders};
 use crate::request::form;
 use crate::request::query::Query;
-use crate::request::rendered::Question;
-use crate::request::scope::{Named, Scope};
+use crate::request::response_cache::ResponseCacheKey;
 use crate::request::shared::{Limits, Shared};
+use crate::response::error::ApiError;
+use crate::response::reply::{BodyFormat, Indent};
 use lictor_proto::v1::Author;
-use lictor_proto::{AUTHOR_LEVEL, Command, go};
+use lictor_proto::{AUTHOR_CLUSTER_VERSION, Command, go_compat};
 
 const X_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 /// Internal marker header. A server sets it on requests that a client agent has forwarded.
-const X_OF_AGENT: HeaderName = HeaderName::from_static("x-lictor-of-agent");
+const X_FROM_AGENT: HeaderName = HeaderName::from_static("x-lictor-of-agent");
 const X_EXPLAIN: HeaderName = HeaderName::from_static("x-lictor-explain");
 
 /// Maximum idle time of an event stream. Heartbeats let both sides detect a dead connection.
@@ -64,10 +64,10 @@ impl Verb {
 
 /// Number of times that a request polls for the initial management token to be created. The next constant is
 /// the polling interval.
-const FOUNDING_LOOKS: usize = 100;
-const FOUNDING_PAUSE: Duration = Duration::from_millis(10);
+const INITIAL_TOKEN_POLLS: usize = 100;
+const INITIAL_TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Path prefixes that a server handles locally, even when the cluster has no leader.
-const WITHOUT_LEADER: [&str; 6] = [
+const LOCAL_PATH_PREFIXES: [&str; 6] = [
     "/v1/agent/",
     "/v1/status/",
     "/v1/event/list",
@@ -78,27 +78,27 @@ const WITHOUT_LEADER: [&str; 6] = [
 
 /// The parts of the request headers that handlers need.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct HeaderFacts {
+pub(crate) struct ParsedHeaders {
     /// Whether the client accepts gzip.
     pub(crate) gzip: bool,
     /// Which Consul Enterprise headers are set.
-    pub(crate) named: Named,
+    pub(crate) enterprise: EnterpriseHeaders,
     /// Whether the `Cache-Control` header is malformed.
     pub(crate) bad_cache_control: bool,
     /// Whether a `Content-Type` header is present.
     pub(crate) content_type: bool,
 }
 
-impl HeaderFacts {
-    pub(crate) fn read(headers: &HeaderMap) -> Self {
+impl ParsedHeaders {
+    pub(crate) fn parse(headers: &HeaderMap) -> Self {
         Self {
             gzip: headers
                 .get(header::ACCEPT_ENCODING)
                 .is_some_and(|v| accepts_gzip(v.as_bytes())),
-            named: Named::read(headers),
+            enterprise: EnterpriseHeaders::parse(headers),
             bad_cache_control: headers
                 .get(header::CACHE_CONTROL)
-                .is_some_and(|v| !cache_control_parses(v.as_bytes())),
+                .is_some_and(|v| !is_valid_cache_control(v.as_bytes())),
             content_type: headers.contains_key(header::CONTENT_TYPE),
         }
     }
@@ -126,11 +126,11 @@ impl ReadOptions {
 
 /// How an event stream invokes a read handler.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Follow {
+pub(crate) enum StreamRead {
     /// Respond immediately. The client has seen the state at this index.
-    Now(u64),
+    Initial(u64),
     /// Block until there is a change after this index, or until the heartbeat interval elapses.
-    Change(u64),
+    NextChange(u64),
 }
 
 /// The context of one request, passed to its handler.
@@ -140,22 +140,22 @@ pub(crate) struct Ctx {
     pub(crate) route: &'static str,
     pub(crate) verb: Verb,
     /// Whether the response to a write should explain its outcome (`?explain`).
-    pub(crate) explains: bool,
+    pub(crate) explain: bool,
     /// Set if an event stream is running this read.
-    follow: Option<Follow>,
-    facts: HeaderFacts,
+    stream_read: Option<StreamRead>,
+    parsed_headers: ParsedHeaders,
     /// Offset in `target` at which the path parameter ends and the query starts.
     query_at: u32,
     /// The decoded path parameter followed by the raw query, in one allocation.
     target: Arc<[u8]>,
-    reader: Reader,
-    body: Option<Unread>,
+    authz: RequestAuthorizer,
+    body: Option<UnreadBody>,
     /// Node name of the client agent that forwarded the request, if any.
     agent: Option<Arc<str>>,
     /// The form encoding of the body, if it is a form.
-    form: Option<form::Kind>,
+    form: Option<form::Encoding>,
     /// Result of the read barrier that [`Self::sync_for_acl`] has already performed.
-    read: Option<Box<ReadMeta>>,
+    read_meta: Option<Box<ReadMeta>>,
 }
 
 impl Ctx {
@@ -166,36 +166,38 @@ impl Ctx {
         param: &[u8],
         query: &[u8],
         headers: &HeaderMap,
-        body: Unread,
+        body: UnreadBody,
     ) -> Self {
         let mut target = SmallVec::<[u8; 256]>::from_slice(param);
         target.extend_from_slice(query);
         let secret = || token(Query::new(query), headers);
-        let reader = match verb {
-            Verb::Get => Reader::of_read(&shared.acl, secret),
-            _ => Reader::new(&shared.acl, secret),
+        let authz = match verb {
+            Verb::Get => RequestAuthorizer::for_read(&shared.acl, secret),
+            _ => RequestAuthorizer::new(&shared.acl, secret),
         };
         Self {
             route,
             verb,
-            explains: verb != Verb::Get && asks_to_explain(Query::new(query), headers),
-            follow: None,
-            facts: HeaderFacts::read(headers),
+            explain: verb != Verb::Get && is_explain_requested(Query::new(query), headers),
+            stream_read: None,
+            parsed_headers: ParsedHeaders::parse(headers),
             // Cannot overflow: the request head is at most 64 KiB.
             query_at: u32::try_from(param.len()).unwrap_or(u32::MAX),
             target: Arc::from(target.as_slice()),
-            reader,
+            authz,
             body: Some(body),
             agent: None,
             // Read requests have no meaningful body.
-            form: (verb != Verb::Get).then(|| form::Kind::of(headers)).flatten(),
-            read: None,
+            form: (verb != Verb::Get)
+                .then(|| form::Encoding::from_headers(headers))
+                .flatten(),
+            read_meta: None,
             shared,
         }
     }
 
     /// Records the client agent that forwarded the request, if any.
-    pub(crate) fn of_agent(mut self, agent: Option<Arc<str>>) -> Self {
+    pub(crate) fn forwarded_by(mut self, agent: Option<Arc<str>>) -> Self {
         self.agent = agent;
         self
     }
@@ -207,38 +209,38 @@ impl Ctx {
     }
 
     /// Returns a copy of the request, without its body, for one iteration of an event stream.
-    pub(crate) fn following(&self, follow: Follow) -> Self {
+    pub(crate) fn for_stream(&self, stream_read: StreamRead) -> Self {
         Self {
             shared: Arc::clone(&self.shared),
             route: self.route,
             verb: self.verb,
-            explains: false,
-            follow: Some(follow),
-            facts: self.facts,
+            explain: false,
+            stream_read: Some(stream_read),
+            parsed_headers: self.parsed_headers,
             query_at: self.query_at,
             target: Arc::clone(&self.target),
-            reader: self.reader.again(),
+            authz: self.authz.fork_for_read(),
             agent: self.agent.clone(),
             form: None,
-            read: None,
+            read_meta: None,
             body: None,
         }
     }
 
     /// Returns `true` if an event stream is waiting for a change and needs no reply body without one.
-    pub(crate) fn follows_change(&self) -> bool {
-        matches!(self.follow, Some(Follow::Change(_)))
+    pub(crate) fn stream_awaits_change(&self) -> bool {
+        matches!(self.stream_read, Some(StreamRead::NextChange(_)))
     }
 
     /// Returns the last index that the event stream's client has seen.
-    pub(crate) fn followed(&self) -> Option<u64> {
-        self.follow
-            .map(|(Follow::Now(index) | Follow::Change(index))| index)
+    pub(crate) fn stream_index(&self) -> Option<u64> {
+        self.stream_read
+            .map(|(StreamRead::Initial(index) | StreamRead::NextChange(index))| index)
     }
 
     /// Returns the last index that the client has seen, from the event stream or from `?index`.
-    pub(crate) fn since(&self, options: ReadOptions) -> u64 {
-        self.followed().unwrap_or(options.min_index)
+    pub(crate) fn client_index(&self, options: ReadOptions) -> u64 {
+        self.stream_index().unwrap_or(options.min_index)
     }
 
     /// Returns the decoded part of the path after the route's prefix, such as a key, ID or name.
@@ -262,23 +264,23 @@ impl Ctx {
 
     /// Returns the response cache key for this request at `index`. Requests with equal keys get identical
     /// responses.
-    pub(crate) fn question(&self, index: u64) -> Question {
-        Question {
+    pub(crate) fn cache_key(&self, index: u64) -> ResponseCacheKey {
+        ResponseCacheKey {
             route: self.route,
             target: Arc::clone(&self.target),
-            layout: self.layout(),
-            reader: self.shared.acl.is_enabled().then(|| format!("{:?}", self.reader)),
-            followed: self.followed(),
+            format: self.body_format(),
+            permissions: self.shared.acl.is_enabled().then(|| format!("{:?}", self.authz)),
+            stream_index: self.stream_index(),
             index,
         }
     }
 
-    pub(crate) fn layout(&self) -> Layout {
-        if self.follow.is_some() {
+    pub(crate) fn body_format(&self) -> BodyFormat {
+        if self.stream_read.is_some() {
             // The data of a server-sent event must not contain line breaks.
-            return Layout::default();
+            return BodyFormat::default();
         }
-        layout(self.query(), self.facts, &self.shared)
+        body_format(self.query(), self.parsed_headers, &self.shared)
     }
 
     /// Prepares for ACL checks. On a client agent, resolves the token. On a server, performs the request's
@@ -288,28 +290,32 @@ impl Ctx {
     /// # Errors
     ///
     /// Returns an error if the read barrier fails, for example because there is no leader.
-    pub(crate) async fn catch_up(&mut self) -> Result<(), ApiError> {
-        self.reader.look_up().await;
+    pub(crate) async fn sync_for_acl(&mut self) -> Result<(), ApiError> {
+        self.authz.prefetch().await;
         if !self.shared.acl.is_enabled() || self.shared.node.is_client() {
             return Ok(());
         }
         // Invalid read options are reported later by the handler.
-        let asked = self
+        let requested = self
             .read_options()
             .map_or(Consistency::Stale, |options| options.consistency);
-        match (asked, self.verb) {
-            _ if WITHOUT_LEADER.iter().any(|path| self.route.starts_with(path)) => {}
+        match (requested, self.verb) {
+            _ if LOCAL_PATH_PREFIXES
+                .iter()
+                .any(|path| self.route.starts_with(path)) => {}
             (Consistency::Stale, Verb::Get) => {}
-            (Consistency::Stale, _) => self.read = Some(Box::new(self.gate(Consistency::Default).await?)),
-            _ => self.read = Some(Box::new(self.gate(asked).await?)),
+            (Consistency::Stale, _) => {
+                self.read_meta = Some(Box::new(self.read_barrier(Consistency::Default).await?))
+            }
+            _ => self.read_meta = Some(Box::new(self.read_barrier(requested).await?)),
         }
         // A client that has waited for a leader expects the initial management token to work, so wait briefly
         // for its creation.
-        for _ in 0..FOUNDING_LOOKS {
-            if !self.shared.acl.is_founding() || self.shared.node.leader().is_none() {
+        for _ in 0..INITIAL_TOKEN_POLLS {
+            if !self.shared.acl.is_initial_token_pending() || self.shared.node.leader().is_none() {
                 break;
             }
-            tokio::time::sleep(FOUNDING_PAUSE).await;
+            tokio::time::sleep(INITIAL_TOKEN_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -319,17 +325,17 @@ impl Ctx {
     /// # Errors
     ///
     /// Returns an error if there is no leader or the server is shutting down.
-    pub(crate) async fn gate(&self, consistency: Consistency) -> Result<ReadMeta, ApiError> {
-        let known = self.read.as_deref().copied();
-        match known.or_else(|| self.shared.node.try_read(consistency)) {
+    pub(crate) async fn read_barrier(&self, consistency: Consistency) -> Result<ReadMeta, ApiError> {
+        let cached = self.read_meta.as_deref().copied();
+        match cached.or_else(|| self.shared.node.try_read(consistency)) {
             Some(meta) => Ok(meta),
             None => Ok(self.shared.node.read(consistency).await?),
         }
     }
 
     /// Returns the authorizer for this request's token.
-    pub(crate) fn reader(&self) -> &Reader {
-        &self.reader
+    pub(crate) fn authz(&self) -> &RequestAuthorizer {
+        &self.authz
     }
 
     /// Checks that the request's token has `access` to `resource`.
@@ -338,14 +344,16 @@ impl Ctx {
     ///
     /// Returns 403 with Consul's message if the permission is missing.
     pub(crate) fn authorize(&self, resource: Resource<'_>, access: Access) -> Result<(), ApiError> {
-        self.reader.authorize(resource, access)
+        self.authz.authorize(resource, access)
     }
 
     /// Adds the token's accessor ID and the current time to the command, if author recording is enabled.
-    pub(crate) fn signed(&self, mut command: Command) -> Command {
+    pub(crate) fn with_author(&self, mut command: Command) -> Command {
         // During a rolling upgrade, older servers cannot decode the author field.
-        if self.shared.options().notes_authors && self.shared.node.roster().level() >= AUTHOR_LEVEL {
-            let token = self.reader.token();
+        if self.shared.options().record_authors
+            && self.shared.node.membership().cluster_version() >= AUTHOR_CLUSTER_VERSION
+        {
+            let token = self.authz.token();
             command.set_author(Author {
                 accessor: token.map(|token| token.accessor.clone()).unwrap_or_default(),
                 at_ms: now_ns() / 1_000_000,
@@ -360,9 +368,9 @@ impl Ctx {
     ///
     /// Returns 400 with Consul's message for an invalid parameter.
     pub(crate) fn read_options(&self) -> Result<ReadOptions, ApiError> {
-        let options = plain_read_options(self.query(), self.facts, &self.shared.limits)?;
-        self.refuse_paid_features()?;
-        Ok(self.followed_options(options))
+        let options = parse_read_options(self.query(), self.parsed_headers, &self.shared.limits)?;
+        self.reject_enterprise_params()?;
+        Ok(self.apply_stream_options(options))
     }
 
     /// Parses `?index` and `?wait` for endpoints without consistency modes. Rejects Consul Enterprise
@@ -372,17 +380,17 @@ impl Ctx {
     ///
     /// Returns 400 with Consul's message for an invalid parameter.
     pub(crate) fn wait_options(&self) -> Result<ReadOptions, ApiError> {
-        let options = with_waits(Consistency::Default, self.query(), &self.shared.limits)?;
-        self.refuse_paid_features()?;
-        Ok(self.followed_options(options))
+        let options = parse_blocking_options(Consistency::Default, self.query(), &self.shared.limits)?;
+        self.reject_enterprise_params()?;
+        Ok(self.apply_stream_options(options))
     }
 
     /// Overrides the blocking parameters if an event stream is running this read.
-    fn followed_options(&self, mut options: ReadOptions) -> ReadOptions {
-        match self.follow {
+    fn apply_stream_options(&self, mut options: ReadOptions) -> ReadOptions {
+        match self.stream_read {
             None => {}
-            Some(Follow::Now(_)) => options.min_index = 0,
-            Some(Follow::Change(index)) => (options.min_index, options.wait) = (index, HEARTBEAT),
+            Some(StreamRead::Initial(_)) => options.min_index = 0,
+            Some(StreamRead::NextChange(index)) => (options.min_index, options.wait) = (index, HEARTBEAT),
         }
         options
     }
@@ -392,8 +400,8 @@ impl Ctx {
     /// # Errors
     ///
     /// Returns 400 with Consul's message if one of them is set.
-    pub(crate) fn refuse_paid_features(&self) -> Result<(), ApiError> {
-        Scope::of(self.route).refuse(self.query(), self.facts.named)
+    pub(crate) fn reject_enterprise_params(&self) -> Result<(), ApiError> {
+        EnterpriseCheck::for_route(self.route).reject(self.query(), self.parsed_headers.enterprise)
     }
 
     /// Checks that the request targets the local datacenter.
@@ -407,22 +415,22 @@ impl Ctx {
 
     /// Returns the declared body length, or `None` for a chunked body.
     pub(crate) fn content_length(&self) -> Option<u64> {
-        self.body.as_ref().map_or(Some(0), Unread::len)
+        self.body.as_ref().map_or(Some(0), UnreadBody::len)
     }
 
     /// Returns `true` if the request has a `Content-Type` header.
-    pub(crate) fn names_type(&self) -> bool {
-        self.facts.content_type
+    pub(crate) fn has_content_type(&self) -> bool {
+        self.parsed_headers.content_type
     }
 
     /// Returns the form encoding that `Content-Type` declares, if any.
-    pub(crate) fn form(&self) -> Option<form::Kind> {
+    pub(crate) fn form(&self) -> Option<form::Encoding> {
         self.form
     }
 
     /// Takes the body for streaming. Returns `None` if it has already been taken.
     pub(crate) fn take_body(&mut self) -> Option<Incoming> {
-        self.body.as_mut().and_then(Unread::take)
+        self.body.as_mut().and_then(UnreadBody::take)
     }
 
     /// Reads the whole body. Returns an empty body if it has already been taken.
@@ -442,23 +450,23 @@ impl Ctx {
 }
 
 /// Determines the indentation and compression of the response body.
-pub(crate) fn layout(query: Query<'_>, facts: HeaderFacts, shared: &Shared) -> Layout {
+pub(crate) fn body_format(query: Query<'_>, parsed_headers: ParsedHeaders, shared: &Shared) -> BodyFormat {
     let indent = match (query.has("pretty"), shared.options().indent_json) {
         (true, _) => Indent::Pretty,
         (false, true) => Indent::Development,
         (false, false) => Indent::None,
     };
-    Layout {
+    BodyFormat {
         indent,
-        gzip: facts.gzip,
+        gzip: parsed_headers.gzip,
     }
 }
 
 /// Implements [`Ctx::check_datacenter`]. An empty name means the local datacenter, and `?datacenter` takes
 /// precedence over `?dc`.
 pub(crate) fn check_datacenter(query: Query<'_>, shared: &Shared) -> Result<(), ApiError> {
-    let asked = query.non_empty("datacenter").or_else(|| query.non_empty("dc"));
-    match asked {
+    let requested = query.non_empty("datacenter").or_else(|| query.non_empty("dc"));
+    match requested {
         Some(name) if *name != *shared.node.identity().datacenter => Err(ApiError::no_path_to_datacenter()),
         _ => Ok(()),
     }
@@ -467,34 +475,39 @@ pub(crate) fn check_datacenter(query: Query<'_>, shared: &Shared) -> Result<(), 
 /// Like [`Ctx::read_options`], for a route that rejects both namespaces and partitions.
 pub(crate) fn read_options(
     query: Query<'_>,
-    facts: HeaderFacts,
+    parsed_headers: ParsedHeaders,
     limits: &Limits,
 ) -> Result<ReadOptions, ApiError> {
-    let options = plain_read_options(query, facts, limits)?;
-    Scope::All.refuse(query, facts.named)?;
+    let options = parse_read_options(query, parsed_headers, limits)?;
+    EnterpriseCheck::All.reject(query, parsed_headers.enterprise)?;
     Ok(options)
 }
 
-fn plain_read_options(
+fn parse_read_options(
     query: Query<'_>,
-    facts: HeaderFacts,
+    parsed_headers: ParsedHeaders,
     limits: &Limits,
 ) -> Result<ReadOptions, ApiError> {
     let consistency = consistency(query)?;
-    if facts.bad_cache_control {
+    if parsed_headers.bad_cache_control {
         return Err(ApiError::bad_request("Invalid Cache-Control header."));
     }
-    with_waits(consistency, query, limits)
+    parse_blocking_options(consistency, query, limits)
 }
 
-fn with_waits(consistency: Consistency, query: Query<'_>, limits: &Limits) -> Result<ReadOptions, ApiError> {
+fn parse_blocking_options(
+    consistency: Consistency,
+    query: Query<'_>,
+    limits: &Limits,
+) -> Result<ReadOptions, ApiError> {
     let mut options = ReadOptions {
         consistency,
         min_index: 0,
         wait: limits.wait_default,
     };
     if let Some(wait) = query.non_empty("wait") {
-        let nanos = go::parse_duration(&wait).map_err(|_| ApiError::bad_request("Invalid wait time"))?;
+        let nanos =
+            go_compat::parse_duration(&wait).map_err(|_| ApiError::bad_request("Invalid wait time"))?;
         // A zero or negative wait selects the default.
         if let Ok(nanos @ 1..) = u64::try_from(nanos) {
             options.wait = Duration::from_nanos(nanos).min(limits.wait_max);
@@ -502,7 +515,7 @@ fn with_waits(consistency: Consistency, query: Query<'_>, limits: &Limits) -> Re
     }
     if let Some(index) = query.non_empty("index") {
         options.min_index =
-            go::parse_uint(index.as_bytes()).map_err(|_| ApiError::bad_request("Invalid index"))?;
+            go_compat::parse_uint(index.as_bytes()).map_err(|_| ApiError::bad_request("Invalid index"))?;
     }
     Ok(options)
 }
@@ -511,8 +524,8 @@ fn consistency(query: Query<'_>) -> Result<Consistency, ApiError> {
     let mut stale = query.has("stale");
     let consistent = query.has("consistent");
     if let Some(max_stale) = query.non_empty("max_stale") {
-        let nanos = go::parse_duration(&max_stale).map_err(|_| {
-            let quoted = go::quote(max_stale.as_bytes());
+        let nanos = go_compat::parse_duration(&max_stale).map_err(|_| {
+            let quoted = go_compat::quote(max_stale.as_bytes());
             ApiError::bad_request(format!("Invalid max_stale value {quoted}"))
         })?;
         // A zero or negative `max_stale` does not enable stale reads.
@@ -536,7 +549,7 @@ fn consistency(query: Query<'_>) -> Result<Consistency, ApiError> {
 }
 
 /// Returns `true` if `?explain` is present, or if `X-Lictor-Explain` has a value other than `0` or empty.
-fn asks_to_explain(query: Query<'_>, headers: &HeaderMap) -> bool {
+fn is_explain_requested(query: Query<'_>, headers: &HeaderMap) -> bool {
     let header = headers.get(X_EXPLAIN).map(|value| value.as_bytes().trim_ascii());
     header.is_some_and(|value| !matches!(value, b"" | b"0")) || query.has("explain")
 }
@@ -546,16 +559,16 @@ fn asks_to_explain(query: Query<'_>, headers: &HeaderMap) -> bool {
 pub(crate) fn token(query: Query<'_>, headers: &HeaderMap) -> Option<String> {
     query_token(query)
         .or_else(|| header_token(headers).map(String::from))
-        .or_else(|| headers.contains_key(&X_OF_AGENT).then(String::new))
+        .or_else(|| headers.contains_key(&X_FROM_AGENT).then(String::new))
 }
 
 /// Ensures that a forwarded request without a token uses the client agent's default token, not the server's.
 /// The client agent attaches its default token, and the server marks the request so that its own default does
 /// not apply.
-pub(crate) fn name_token(acl: &Acl, is_of_agent: bool, parts: &mut Parts) {
-    if is_of_agent {
-        parts.headers.insert(X_OF_AGENT, HeaderValue::from_static(""));
-    } else if let Some(secret) = acl.token_to_pass_on()
+pub(crate) fn apply_agent_default_token(acl: &Acl, is_from_agent: bool, parts: &mut Parts) {
+    if is_from_agent {
+        parts.headers.insert(X_FROM_AGENT, HeaderValue::from_static(""));
+    } else if let Some(secret) = acl.default_token_to_forward()
         && token(
             Query::new(parts.uri.query().unwrap_or_default().as_bytes()),
             &parts.headers,
@@ -594,8 +607,8 @@ fn accepts_gzip(value: &[u8]) -> bool {
     };
     value.split(',').any(|coding| {
         let mut parts = coding.split(';').map(str::trim);
-        let named = parts.next().is_some_and(|name| name.eq_ignore_ascii_case("gzip"));
-        named
+        let is_gzip = parts.next().is_some_and(|name| name.eq_ignore_ascii_case("gzip"));
+        is_gzip
             && parts.all(|part| match part.split_once('=') {
                 Some((name, weight)) if name.trim().eq_ignore_ascii_case("q") => {
                     weight.trim().parse::<f32>().is_ok_and(|q| q > 0.0)
@@ -607,7 +620,7 @@ fn accepts_gzip(value: &[u8]) -> bool {
 
 /// Validates `Cache-Control` as Consul does: `max-age` and `stale-if-error` must be seconds, and other
 /// directives are ignored.
-fn cache_control_parses(value: &[u8]) -> bool {
+fn is_valid_cache_control(value: &[u8]) -> bool {
     let Ok(value) = std::str::from_utf8(value) else {
         return false;
     };
@@ -634,11 +647,11 @@ mod tests {
 
     fn parsed(query: &str) -> Result<ReadOptions, String> {
         let (query, limits) = (Query::new(query.as_bytes()), Limits::default());
-        read_options(query, HeaderFacts::default(), &limits).map_err(|e| e.text().to_owned())
+        read_options(query, ParsedHeaders::default(), &limits).map_err(|e| e.text().to_owned())
     }
 
     #[test]
-    fn gzip_must_be_named_with_a_weight() {
+    fn gzip_must_be_listed_with_nonzero_weight() {
         for value in ["gzip", "deflate, gzip;q=1.0", "GZIP;q=0.5"] {
             assert!(accepts_gzip(value.as_bytes()), "{value}");
         }
@@ -648,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_and_index_are_refused_in_consuls_words() {
+    fn invalid_wait_and_index_get_consul_error_messages() {
         for query in ["wait=10", "wait=1d", "index=5&wait=x"] {
             assert_eq!(parsed(query).unwrap_err(), "Invalid wait time", "{query}");
         }
@@ -662,7 +675,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_consistency_modes_are_refused() {
+    fn conflicting_consistency_modes_are_rejected() {
         assert!(
             parsed("stale&consistent")
                 .unwrap_err()
@@ -693,22 +706,22 @@ mod tests {
     }
 
     #[test]
-    fn cache_control_must_carry_numbers() {
+    fn cache_control_durations_must_be_numbers() {
         for value in [
             "max-age=30",
             "must-revalidate",
             "no-cache",
             "max-age=0, must-revalidate",
         ] {
-            assert!(cache_control_parses(value.as_bytes()), "{value}");
+            assert!(is_valid_cache_control(value.as_bytes()), "{value}");
         }
         for value in ["max-age=junk", "stale-if-error=x"] {
-            assert!(!cache_control_parses(value.as_bytes()), "{value}");
+            assert!(!is_valid_cache_control(value.as_bytes()), "{value}");
         }
     }
 
     #[test]
-    fn bearer_is_the_only_scheme_that_is_a_token() {
+    fn only_bearer_authorization_is_a_token() {
         let token = |name: HeaderName, value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());

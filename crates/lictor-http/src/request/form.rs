@@ -9,16 +9,16 @@ use super::query::Query;
 
 /// The supported form encodings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum Encoding {
     /// `application/x-www-form-urlencoded`.
     UrlEncoded,
     /// `multipart/form-data`.
     Multipart,
 }
 
-impl Kind {
+impl Encoding {
     /// Returns the encoding that `Content-Type` declares, or `None` if the body is not a form.
-    pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let value = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
         let media_type = value.split(';').next().unwrap_or_default().trim();
         if media_type.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
@@ -41,10 +41,10 @@ pub(crate) enum Form {
 }
 
 impl Form {
-    pub(crate) fn new(kind: Kind, body: Bytes) -> Self {
+    pub(crate) fn new(kind: Encoding, body: Bytes) -> Self {
         match kind {
-            Kind::UrlEncoded => Self::UrlEncoded(body),
-            Kind::Multipart => Self::Multipart(fields(&body)),
+            Encoding::UrlEncoded => Self::UrlEncoded(body),
+            Encoding::Multipart => Self::Multipart(fields(&body)),
         }
     }
 
@@ -69,10 +69,10 @@ fn fields(body: &Bytes) -> Vec<(Vec<u8>, Bytes)> {
     let Some(end) = find(body, b"\r\n").filter(|_| body.starts_with(b"--")) else {
         return fields;
     };
-    let mark = [b"\r\n", &body[..end]].concat();
+    let boundary = [b"\r\n", &body[..end]].concat();
     let mut rest = body.slice(end..);
     while let Some(part) = rest.strip_prefix(b"\r\n").map(|part| rest.slice_ref(part)) {
-        let Some(end) = find(&part, &mark) else { break };
+        let Some(end) = find(&part, &boundary) else { break };
         let (head, value) = match find(&part[..end], b"\r\n\r\n") {
             Some(at) => (&part[..at], part.slice(at + 4..end)),
             None => (&part[..0], Bytes::new()),
@@ -80,7 +80,7 @@ fn fields(body: &Bytes) -> Vec<(Vec<u8>, Bytes)> {
         if let Some(name) = field_name(head) {
             fields.push((name, value));
         }
-        rest = part.slice(end + mark.len()..);
+        rest = part.slice(end + boundary.len()..);
     }
     fields
 }
@@ -92,10 +92,10 @@ fn field_name(head: &[u8]) -> Option<Vec<u8>> {
         let (name, value) = line.split_once(':')?;
         name.eq_ignore_ascii_case("Content-Disposition").then_some(value)
     })?;
-    let parameter = |wanted: &str| {
+    let parameter = |key: &str| {
         disposition.split(';').find_map(|part| {
             let (name, value) = part.trim().split_once('=')?;
-            name.eq_ignore_ascii_case(wanted)
+            name.eq_ignore_ascii_case(key)
                 .then(|| value.trim_matches('"').as_bytes().to_vec())
         })
     };
@@ -118,8 +118,8 @@ mod tests {
         --x42\r\nContent-Disposition: form-data; name=\"ttl\"\r\n\r\n60\r\n--x42--\r\n";
 
     #[test]
-    fn the_fields_of_a_multipart_form_are_found_and_its_files_are_not() {
-        let form = Form::new(Kind::Multipart, Bytes::from_static(MULTIPART));
+    fn multipart_fields_are_parsed_and_files_are_skipped() {
+        let form = Form::new(Encoding::Multipart, Bytes::from_static(MULTIPART));
 
         assert_eq!(form.get("value").as_deref(), Some(&b"b\r\nar"[..]));
         assert_eq!(form.get("ttl").as_deref(), Some(&b"60"[..]));
@@ -127,33 +127,33 @@ mod tests {
     }
 
     #[test]
-    fn a_form_that_is_none_has_no_fields() {
+    fn malformed_multipart_body_is_tolerated() {
         for end in 0..MULTIPART.len() {
-            let form = Form::new(Kind::Multipart, Bytes::from_static(&MULTIPART[..end]));
+            let form = Form::new(Encoding::Multipart, Bytes::from_static(&MULTIPART[..end]));
             let Form::Multipart(fields) = form else {
                 panic!("expected a multipart form")
             };
             assert!(fields.len() <= 2, "{end}");
         }
         for body in ["", "--", "--\r\n", "\r\n\r\n", "x=y", "--a\r\n\r\n--a\r\n\r\n--a"] {
-            let form = Form::new(Kind::Multipart, Bytes::from_static(body.as_bytes()));
+            let form = Form::new(Encoding::Multipart, Bytes::from_static(body.as_bytes()));
             assert_eq!(form.get("x"), None, "{body:?}");
         }
     }
 
     #[test]
-    fn other_bodies_are_no_forms() {
+    fn encoding_is_detected_from_content_type() {
         let kind = |text: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_static(text));
-            Kind::of(&headers)
+            Encoding::from_headers(&headers)
         };
         assert_eq!(
             kind("Application/X-www-form-urlencoded; charset=utf-8"),
-            Some(Kind::UrlEncoded)
+            Some(Encoding::UrlEncoded)
         );
-        assert_eq!(kind("multipart/form-data; boundary=x"), Some(Kind::Multipart));
+        assert_eq!(kind("multipart/form-data; boundary=x"), Some(Encoding::Multipart));
         assert_eq!(kind("application/json"), None);
-        assert_eq!(Kind::of(&HeaderMap::new()), None);
+        assert_eq!(Encoding::from_headers(&HeaderMap::new()), None);
     }
 }

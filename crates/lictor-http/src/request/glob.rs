@@ -32,10 +32,8 @@ impl Glob {
             return Err(format!("pattern is longer than {PATTERN_MAX_BYTES} bytes"));
         }
         let pattern = std::str::from_utf8(pattern).map_err(|_| "pattern is not valid UTF-8".to_owned())?;
-        let expression = expression(pattern)?;
-        let regex = RegexBuilder::new(&expression)
-            .size_limit(COMPILED_MAX_BYTES)
-            .build();
+        let source = to_regex(pattern)?;
+        let regex = RegexBuilder::new(&source).size_limit(COMPILED_MAX_BYTES).build();
         // The generated regex can fail to compile only because of a reversed character range or its size.
         regex
             .map(Self)
@@ -47,7 +45,7 @@ impl Glob {
     }
 }
 
-fn expression(pattern: &str) -> Result<String, String> {
+fn to_regex(pattern: &str) -> Result<String, String> {
     let mut out = String::from(r"\A");
     let mut rest = pattern.chars().peekable();
     while let Some(c) = rest.next() {
@@ -142,14 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pattern_is_refused() {
+    fn invalid_patterns_are_rejected() {
         for pattern in [&b"[a"[..], b"[", b"[!", b"a\\", b"[z-a]", b"\xff", &[b'a'; 257]] {
             assert!(Glob::new(pattern).is_err(), "{pattern:?}");
         }
     }
 
     #[test]
-    fn no_pattern_takes_long() {
+    fn pathological_pattern_matches_quickly() {
         let pattern = Glob::new("**a".repeat(80).as_bytes()).unwrap();
 
         assert!(!pattern.is_match("a".repeat(20_000).replace("aaaa", "aaab").as_bytes()));

@@ -9,10 +9,12 @@ use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use hyper::{Method, StatusCode};
-use lictor_telemetry::{Counter, Distribution, Durations, Kind, Limiter, Page, shard};
+use lictor_telemetry::{
+    Counter, DurationHistogram, HistogramSnapshot, LogLimiter, MetricKind, MetricsEncoder, shard,
+};
 
 /// Route number for requests that match no route.
-pub(crate) const OTHER: u16 = 0;
+pub(crate) const UNMATCHED_ROUTE: u16 = 0;
 /// Number of shards per counter.
 const SHARDS: usize = 8;
 /// Label values for the status classes.
@@ -21,10 +23,10 @@ const METHODS: [&str; 5] = ["GET", "PUT", "POST", "DELETE", "other"];
 /// Sampling interval for timing requests that have no query string. These take a few microseconds, so two
 /// clock reads would be a large overhead. Untimed requests are recorded with the last duration sampled on
 /// their thread.
-const TIMED_EACH: u32 = 16;
+const SAMPLE_INTERVAL: u32 = 16;
 /// Maximum number of slow-request, and separately of failed-request, log lines per [`LOG_RATE_WINDOW`].
-const LINES_MAX: u32 = 10;
-const LINES_PER: Duration = Duration::from_secs(10);
+const LOG_RATE_MAX_LINES: u32 = 10;
+const LOG_RATE_WINDOW: Duration = Duration::from_secs(10);
 
 /// Metrics of the HTTP server, updated by all of its threads.
 #[derive(Debug)]
@@ -32,54 +34,54 @@ pub(crate) struct Metrics {
     /// Route labels, indexed by route number.
     routes: Vec<&'static str>,
     /// Request metrics, indexed by route and method.
-    cells: Box<[OnceLock<Box<Cell>>]>,
-    received: [Share; SHARDS],
-    sent: [Share; SHARDS],
+    endpoints: Box<[OnceLock<Box<EndpointMetrics>>]>,
+    received: [CounterShard; SHARDS],
+    sent: [CounterShard; SHARDS],
     pub(crate) opened: Counter,
     pub(crate) closed: Counter,
     pub(crate) refused: Counter,
     /// HTTP/2 connections closed because the client stopped reading.
     pub(crate) stalled: Counter,
     /// Streamed responses rejected because a limit was reached.
-    pub(crate) answers_refused: Counter,
+    pub(crate) responses_refused: Counter,
     pub(crate) streams_refused: Counter,
     /// Requests that this client agent is currently forwarding to a server. The next field counts those
     /// rejected because the connection pool was full.
-    pub(crate) passed_on: AtomicUsize,
-    pub(crate) not_passed_on: Counter,
+    pub(crate) forwarded: AtomicUsize,
+    pub(crate) forwards_refused: Counter,
     pub(crate) slow: Counter,
-    pub(crate) slow_lines: Limiter,
+    pub(crate) slow_log_limiter: LogLimiter,
     /// Rate limiter for log lines about failed requests.
-    pub(crate) failed_lines: Limiter,
+    pub(crate) error_log_limiter: LogLimiter,
     started: Instant,
 }
 
 /// A counter aligned to its own cache line, to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Share(Counter);
+struct CounterShard(Counter);
 
 /// Sharded request metrics for one route and method.
 #[derive(Debug, Default)]
-struct Cell([CellShare; SHARDS]);
+struct EndpointMetrics([EndpointShard; SHARDS]);
 
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct CellShare {
+struct EndpointShard {
     by_class: [Counter; CLASSES.len()],
-    durations: Durations,
+    durations: DurationHistogram,
 }
 
 /// The metric labels of a request: route and method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct RequestLabels {
     pub(crate) route: u16,
     method: u8,
 }
 
-impl Asked {
+impl RequestLabels {
     /// Creates labels for a request whose route has not been looked up yet.
-    pub(crate) fn by(method: &Method) -> Self {
+    pub(crate) fn for_method(method: &Method) -> Self {
         let method = match *method {
             Method::GET => 0,
             Method::PUT => 1,
@@ -87,7 +89,10 @@ impl Asked {
             Method::DELETE => 3,
             _ => 4,
         };
-        Self { route: OTHER, method }
+        Self {
+            route: UNMATCHED_ROUTE,
+            method,
+        }
     }
 
     /// Returns the value of the `method` label.
@@ -98,17 +103,17 @@ impl Asked {
 
 thread_local! {
     /// Number of requests until the next timed sample, and the last sampled duration.
-    static PLAIN: ThreadCell<(u32, Duration)> = const { ThreadCell::new((0, Duration::ZERO)) };
+    static SAMPLER: ThreadCell<(u32, Duration)> = const { ThreadCell::new((0, Duration::ZERO)) };
 }
 
 /// Returns the start time if this request is to be timed. Requests with `is_sampled` set are timed only once
 /// per sampling interval.
-pub(crate) fn begin(is_plain: bool) -> Option<Instant> {
-    if !is_plain {
+pub(crate) fn start_timer(is_sampled: bool) -> Option<Instant> {
+    if !is_sampled {
         return Some(Instant::now());
     }
-    let (left, last) = PLAIN.get();
-    PLAIN.set((left.checked_sub(1).unwrap_or(TIMED_EACH - 1), last));
+    let (left, last) = SAMPLER.get();
+    SAMPLER.set((left.checked_sub(1).unwrap_or(SAMPLE_INTERVAL - 1), last));
     (left == 0).then(Instant::now)
 }
 
@@ -116,7 +121,7 @@ impl Metrics {
     /// Creates the metrics. `routes` holds the route labels, indexed by route number.
     pub(crate) fn new(routes: Vec<&'static str>) -> Self {
         Self {
-            cells: (0..routes.len() * METHODS.len())
+            endpoints: (0..routes.len() * METHODS.len())
                 .map(|_| OnceLock::new())
                 .collect(),
             routes,
@@ -126,13 +131,13 @@ impl Metrics {
             closed: Counter::new(),
             refused: Counter::new(),
             stalled: Counter::new(),
-            answers_refused: Counter::new(),
+            responses_refused: Counter::new(),
             streams_refused: Counter::new(),
-            passed_on: AtomicUsize::new(0),
-            not_passed_on: Counter::new(),
+            forwarded: AtomicUsize::new(0),
+            forwards_refused: Counter::new(),
             slow: Counter::new(),
-            slow_lines: Limiter::new(LINES_MAX, LINES_PER),
-            failed_lines: Limiter::new(LINES_MAX, LINES_PER),
+            slow_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
+            error_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
             started: Instant::now(),
         }
     }
@@ -150,52 +155,57 @@ impl Metrics {
     }
 
     /// Records bytes received from a client.
-    pub(crate) fn received(&self, bytes: usize) {
+    pub(crate) fn record_received(&self, bytes: usize) {
         self.received[shard(SHARDS)].0.add(bytes as u64);
     }
 
     /// Records bytes sent to a client.
-    pub(crate) fn sent(&self, bytes: usize) {
+    pub(crate) fn record_sent(&self, bytes: usize) {
         self.sent[shard(SHARDS)].0.add(bytes as u64);
     }
 
     /// Records a completed request. `duration` is `None` if it would not reflect this server's latency.
-    pub(crate) fn answered(&self, asked: Asked, status: StatusCode, took: Option<Duration>) {
-        let at = usize::from(asked.route) * METHODS.len() + usize::from(asked.method);
-        let cell = self.cells[at].get_or_init(Box::default);
-        let share = &cell.0[shard(SHARDS)];
+    pub(crate) fn record_request(
+        &self,
+        request: RequestLabels,
+        status: StatusCode,
+        duration: Option<Duration>,
+    ) {
+        let at = usize::from(request.route) * METHODS.len() + usize::from(request.method);
+        let endpoint = self.endpoints[at].get_or_init(Box::default);
+        let slot = &endpoint.0[shard(SHARDS)];
         let class = usize::from(status.as_u16() / 100).clamp(1, CLASSES.len());
-        share.by_class[class - 1].one();
-        if let Some(took) = took {
-            share.durations.take(took);
+        slot.by_class[class - 1].inc();
+        if let Some(duration) = duration {
+            slot.durations.observe(duration);
         }
     }
 
     /// Records a request that completed synchronously. `timed` is its duration, if it was timed.
-    pub(crate) fn answered_now(
+    pub(crate) fn record_sync_request(
         &self,
-        asked: Asked,
+        request: RequestLabels,
         status: StatusCode,
-        is_plain: bool,
+        is_sampled: bool,
         timed: Option<Duration>,
     ) {
-        let (left, last) = PLAIN.get();
-        if let Some(took) = timed.filter(|_| is_plain) {
-            PLAIN.set((left, took));
+        let (left, last) = SAMPLER.get();
+        if let Some(duration) = timed.filter(|_| is_sampled) {
+            SAMPLER.set((left, duration));
         }
-        self.answered(asked, status, Some(timed.unwrap_or(last)));
+        self.record_request(request, status, Some(timed.unwrap_or(last)));
     }
 
     /// Exports all HTTP metrics.
-    pub(crate) fn add_to(&self, page: &mut Page) {
+    pub(crate) fn export(&self, encoder: &mut MetricsEncoder) {
         let help = "Total number of completed HTTP requests, by method, route and status class.";
-        let requests = page.family(Kind::Counter, "lictor.http.requests_total", help);
-        for (labels, cell) in self.cells() {
+        let requests = encoder.family(MetricKind::Counter, "lictor.http.requests_total", help);
+        for (labels, endpoint) in self.endpoints() {
             for (class, name) in CLASSES.iter().enumerate() {
-                let count = cell
+                let count = endpoint
                     .0
                     .iter()
-                    .map(|share| share.by_class[class].get())
+                    .map(|slot| slot.by_class[class].get())
                     .sum::<u64>();
                 if count > 0 {
                     requests.count(&[labels[0], labels[1], ("status", name)], count);
@@ -204,45 +214,49 @@ impl Metrics {
         }
         let help = "HTTP request latency in seconds, from receiving the headers until the response is \
              ready. Excludes the time that blocking queries wait for a change.";
-        let durations = page.family(Kind::Histogram, "lictor.http.request_duration_seconds", help);
-        for (labels, cell) in self.cells() {
-            durations.distribution(&labels, cell.durations());
+        let durations = encoder.family(
+            MetricKind::Histogram,
+            "lictor.http.request_duration_seconds",
+            help,
+        );
+        for (labels, endpoint) in self.endpoints() {
+            durations.distribution(&labels, endpoint.durations());
         }
         let help = "HTTP request latency in milliseconds, excluding the time that blocking queries wait for a \
          change.";
-        let consul = page.family(Kind::Summary, "consul.api.http", help);
-        for ([(_, method), (_, route)], cell) in self.cells() {
+        let consul = encoder.family(MetricKind::Summary, "consul.api.http", help);
+        for ([(_, method), (_, route)], endpoint) in self.endpoints() {
             let path = route.trim_start_matches('/').replace('/', "_");
-            consul.distribution(&[("method", method), ("path", &path)], cell.durations());
+            consul.distribution(&[("method", method), ("path", &path)], endpoint.durations());
         }
-        self.add_writes(page);
-        let total = |shares: &[Share]| shares.iter().map(|share| share.0.get()).sum();
-        page.counter(
+        self.export_write_summaries(encoder);
+        let total = |shards: &[CounterShard]| shards.iter().map(|slot| slot.0.get()).sum();
+        encoder.counter(
             "lictor.http.received_bytes_total",
             "Total bytes received on HTTP connections.",
             total(&self.received),
         );
-        page.counter(
+        encoder.counter(
             "lictor.http.sent_bytes_total",
             "Total bytes sent on HTTP connections.",
             total(&self.sent),
         );
-        page.counter(
+        encoder.counter(
             "lictor.http.connections_opened_total",
             "Total number of accepted HTTP connections.",
             self.opened.get(),
         );
-        page.gauge(
+        encoder.gauge(
             "lictor.http.connections",
             "Number of open HTTP client connections.",
             self.connections(),
         );
-        page.counter(
+        encoder.counter(
             "lictor.http.connections_refused_total",
             "Total number of HTTP connections rejected by the per-client or server-wide connection limit.",
             self.refused.get(),
         );
-        page.counter(
+        encoder.counter(
             "lictor.http.connections_stalled_total",
             "Total number of HTTP/2 connections closed because the client stopped reading responses.",
             self.stalled.get(),
@@ -250,12 +264,12 @@ impl Metrics {
     }
 
     /// Exports Consul's latency summaries for write endpoints.
-    fn add_writes(&self, page: &mut Page) {
-        let of = |routes: &[&str], methods: &[&str]| {
-            let mut all = Durations::default().read();
-            for ([(_, method), (_, route)], cell) in self.cells() {
+    fn export_write_summaries(&self, encoder: &mut MetricsEncoder) {
+        let merged = |routes: &[&str], methods: &[&str]| {
+            let mut all = DurationHistogram::default().snapshot();
+            for ([(_, method), (_, route)], endpoint) in self.endpoints() {
                 if routes.contains(&route) && methods.contains(&method) {
-                    all.merge(&cell.durations());
+                    all.merge(&endpoint.durations());
                 }
             }
             all
@@ -264,54 +278,56 @@ impl Metrics {
             (
                 "consul.kvs.apply",
                 "Latency of KV write and delete requests, in milliseconds.",
-                of(&["/v1/kv/"], &["PUT", "DELETE"]),
+                merged(&["/v1/kv/"], &["PUT", "DELETE"]),
             ),
             (
                 "consul.txn.apply",
                 "Latency of transaction requests, in milliseconds.",
-                of(&["/v1/txn"], &["PUT"]),
+                merged(&["/v1/txn"], &["PUT"]),
             ),
             (
                 "consul.session.apply",
                 "Latency of session create and destroy requests, in milliseconds.",
-                of(&["/v1/session/create", "/v1/session/destroy/"], &["PUT"]),
+                merged(&["/v1/session/create", "/v1/session/destroy/"], &["PUT"]),
             ),
             (
                 "consul.session.renew",
                 "Latency of session renewal requests, in milliseconds.",
-                of(&["/v1/session/renew/"], &["PUT"]),
+                merged(&["/v1/session/renew/"], &["PUT"]),
             ),
             (
                 "consul.catalog.register",
                 "Latency of catalog register requests, in milliseconds.",
-                of(&["/v1/catalog/register"], &["PUT"]),
+                merged(&["/v1/catalog/register"], &["PUT"]),
             ),
             (
                 "consul.catalog.deregister",
                 "Latency of catalog deregister requests, in milliseconds.",
-                of(&["/v1/catalog/deregister"], &["PUT"]),
+                merged(&["/v1/catalog/deregister"], &["PUT"]),
             ),
         ];
         for (name, help, values) in summaries {
-            page.family(Kind::Summary, name, help).distribution(&[], values);
+            encoder
+                .family(MetricKind::Summary, name, help)
+                .distribution(&[], values);
         }
     }
 
     /// Returns the metrics of each route and method that has received a request, with its labels.
-    fn cells(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], &Cell)> {
-        self.cells.iter().enumerate().filter_map(|(at, cell)| {
+    fn endpoints(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], &EndpointMetrics)> {
+        self.endpoints.iter().enumerate().filter_map(|(at, endpoint)| {
             let (route, method) = (at / METHODS.len(), at % METHODS.len());
             let labels = [("method", METHODS[method]), ("route", self.routes[route])];
-            Some((labels, &**cell.get()?))
+            Some((labels, &**endpoint.get()?))
         })
     }
 }
 
-impl Cell {
-    fn durations(&self) -> Distribution {
-        let mut all = self.0[0].durations.read();
-        for share in &self.0[1..] {
-            all.merge(&share.durations.read());
+impl EndpointMetrics {
+    fn durations(&self) -> HistogramSnapshot {
+        let mut all = self.0[0].durations.snapshot();
+        for slot in &self.0[1..] {
+            all.merge(&slot.durations.snapshot());
         }
         all
     }
@@ -322,21 +338,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_of_many_plain_reads_is_timed_and_all_are_counted() {
+    fn sampled_requests_are_all_counted_but_not_all_timed() {
         let metrics = Metrics::new(vec!["other", "/v1/kv/"]);
-        let mut asked = Asked::by(&Method::GET);
-        asked.route = 1;
+        let mut request = RequestLabels::for_method(&Method::GET);
+        request.route = 1;
 
         let timed = (0..64).filter(|_| {
-            let began = begin(true);
-            metrics.answered_now(asked, StatusCode::OK, true, began.map(|began| began.elapsed()));
-            began.is_some()
+            let started = start_timer(true);
+            metrics.record_sync_request(
+                request,
+                StatusCode::OK,
+                true,
+                started.map(|started| started.elapsed()),
+            );
+            started.is_some()
         });
 
         assert_eq!(timed.count(), 4);
-        let mut page = Page::default();
-        metrics.add_to(&mut page);
-        let text = page.prometheus();
+        let mut encoder = MetricsEncoder::default();
+        metrics.export(&mut encoder);
+        let text = encoder.prometheus();
         let labels = "method=\"GET\",route=\"/v1/kv/\"";
         assert!(
             text.contains(&format!(
@@ -357,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_has_a_query_is_timed() {
-        assert!((0..20).all(|_| begin(false).is_some()));
+    fn unsampled_requests_are_always_timed() {
+        assert!((0..20).all(|_| start_timer(false).is_some()));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use lictor_proto::go;
+use lictor_proto::go_compat;
 
 /// Removes repeated slashes and dot segments, keeping a trailing slash. Returns `None` if the path is already
 /// clean. Operates on the raw path, so percent-encoded slashes and dots are not affected.
@@ -75,10 +75,10 @@ pub(crate) fn decoded(path: &str) -> Result<Cow<'_, [u8]>, BadPath> {
         }
     }
     let bytes: Vec<u8> = percent_encoding::percent_decode_str(path).collect();
-    let prints = bytes
+    let is_printable = bytes
         .utf8_chunks()
-        .all(|chunk| chunk.valid().chars().all(go::is_print));
-    if prints {
+        .all(|chunk| chunk.valid().chars().all(go_compat::is_print));
+    if is_printable {
         Ok(Cow::Owned(bytes))
     } else {
         Err(BadPath::Unprintable)
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn clean_paths_stay() {
+    fn clean_paths_are_unchanged() {
         for path in [
             "/",
             "/v1/kv/",
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn unprintable_characters_are_refused_and_invalid_utf8_is_not() {
+    fn unprintable_characters_are_rejected_but_invalid_utf8_is_not() {
         for path in ["/a%00b", "/a%0A", "/a%7F", "/%C2%85", "/%E2%80%A8"] {
             assert_eq!(decoded(path), Err(BadPath::Unprintable), "{path}");
         }

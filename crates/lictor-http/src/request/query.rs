@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_value_counts_and_names_are_case_sensitive() {
+    fn first_value_wins_and_names_are_case_sensitive() {
         let query = Query::new(b"index=5&index=6&Raw&a=b=c&&e%78t=%2Fx+y");
 
         assert_eq!(query.get("index").as_deref(), Some(&b"5"[..]));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_count_by_presence() {
+    fn flags_are_set_by_presence() {
         for raw in ["raw", "raw=", "raw=false", "x=1&raw=0"] {
             assert!(Query::new(raw.as_bytes()).has("raw"), "{raw}");
         }
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn semicolons_and_broken_escapes_are_refused() {
+    fn semicolons_and_malformed_escapes_are_invalid() {
         for raw in ["%zz", "raw;keys", "x=%", "x=%2", "%"] {
             assert!(!Query::new(raw.as_bytes()).is_valid(), "{raw}");
         }

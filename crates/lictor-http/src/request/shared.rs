@@ -14,22 +14,22 @@ use hyper::header::HeaderMap;
 use ipnet::IpNet;
 use lictor_agent::Agent;
 use lictor_node::{Node, Topic};
-use lictor_state::Area;
+use lictor_state::WatchScope;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::level_filters::LevelFilter;
 
-use super::acl::{AccessControl, Acl};
+use super::acl::{Acl, AclSettings};
 use super::audit::Audit;
 use super::coordinates::Coordinates;
 use super::cors::Cors;
 use super::metrics::Metrics;
+use super::origin_check::AllowedHosts;
 use super::query::Query;
-use super::rate::{Rates, RequestLimits};
-use super::rendered::Rendered;
-use super::strangers::Hosts;
-use crate::answer::error::ApiError;
-use crate::answer::reply::Policy;
-use crate::answer::writers::Writers;
+use super::rate_limit::{RateLimiter, RequestLimits};
+use super::response_cache::ResponseCache;
+use crate::response::error::ApiError;
+use crate::response::reply::AclPolicyHeader;
+use crate::response::writer_pool::WriterPool;
 
 /// Maximum number of concurrent event streams on this server.
 const STREAMS_MAX: usize = 10_000;
@@ -45,7 +45,7 @@ pub struct Limits {
     /// Request rate limits across all clients.
     pub requests: RequestLimits,
     /// Maximum number of concurrent streamed responses. Further ones get 429.
-    pub long_answers_max: usize,
+    pub streamed_responses_max: usize,
     /// Maximum bytes of streamed responses buffered for slow clients. Above it, new streamed responses
     /// get 429.
     pub unsent_max_bytes: usize,
@@ -81,7 +81,7 @@ impl Default for Limits {
             connections_per_client: 200,
             connections_max: 0,
             requests: RequestLimits::default(),
-            long_answers_max: 4096,
+            streamed_responses_max: 4096,
             unsent_max_bytes: 256 * 1024 * 1024,
             header_timeout: Duration::from_secs(10),
             body_grace: Duration::from_secs(30),
@@ -101,7 +101,7 @@ impl Default for Limits {
 impl Limits {
     /// Returns how long a client may take to read one chunk of a streamed response. A client that reads
     /// nothing at all hits the connection's shorter write timeout first.
-    pub(crate) fn piece_timeout(&self) -> Duration {
+    pub(crate) fn chunk_timeout(&self) -> Duration {
         10 * self.write_timeout
     }
 }
@@ -123,22 +123,22 @@ pub struct Options {
     pub blocked_prefixes: Vec<String>,
     /// Networks from which writes are allowed (Consul's `http_config.allow_write_http_from`). An empty list
     /// allows all clients. Unix socket clients belong to no network.
-    pub writers: Vec<IpNet>,
+    pub allow_write_from: Vec<IpNet>,
     /// Origins that may read responses (CORS).
     pub cors: Cors,
     /// Host names that loopback clients may use in the `Host` header.
-    pub hosts: Hosts,
+    pub allowed_hosts: AllowedHosts,
     /// ACL settings, or `None` if ACLs are disabled. Read only at startup.
-    pub access: Option<AccessControl>,
+    pub acl: Option<AclSettings>,
     /// Whether to store the author and time of each KV write with the key.
-    pub notes_authors: bool,
+    pub record_authors: bool,
     /// Whether to serve the web UI (Consul's `ui_config.enabled`).
-    pub page: bool,
+    pub ui_enabled: bool,
     /// Path of the web UI, with leading and trailing slashes (Consul's `ui_config.content_path`). Defaults to
     /// `/ui/`.
-    pub page_home: Option<String>,
+    pub ui_content_path: Option<String>,
     /// Whether paths may contain unprintable characters (Consul's `disable_http_unprintable_char_filter`).
-    pub takes_unprintable_paths: bool,
+    pub allow_unprintable_paths: bool,
     /// Whether to also serve the Raft-KV-Demo endpoints.
     pub raft_kv_demo: bool,
     /// Source of log lines for `/v1/agent/monitor`. If `None`, that endpoint returns an error.
@@ -150,59 +150,63 @@ impl Options {
     pub(crate) fn is_blocked(&self, path: &[u8], query: Query<'_>) -> bool {
         let is_blocked = |prefix: &String| {
             let prefix = prefix.as_bytes();
-            path.starts_with(prefix) || is_of_keys(prefix) && reaches(path, query, prefix)
+            path.starts_with(prefix) || overlaps_kv(prefix) && can_reach_blocked_keys(path, query, prefix)
         };
         self.blocked_prefixes.iter().any(is_blocked)
     }
 
     /// Returns `true` if writes are allowed from `client`. `None` denotes a Unix socket client.
     pub(crate) fn may_write(&self, client: Option<IpAddr>) -> bool {
-        let within = |client| self.writers.iter().any(|network| network.contains(&client));
-        self.writers.is_empty() || client.is_some_and(within)
+        let is_allowed = |client| {
+            self.allow_write_from
+                .iter()
+                .any(|network| network.contains(&client))
+        };
+        self.allow_write_from.is_empty() || client.is_some_and(is_allowed)
     }
 }
 
-const KEYS: &[u8] = b"/v1/kv/";
+const KV_PREFIX: &[u8] = b"/v1/kv/";
 
-fn is_of_keys(prefix: &[u8]) -> bool {
-    prefix.starts_with(KEYS) || KEYS.starts_with(prefix)
+fn overlaps_kv(prefix: &[u8]) -> bool {
+    prefix.starts_with(KV_PREFIX) || KV_PREFIX.starts_with(prefix)
 }
 
 /// Returns `true` if a request could read or modify keys under the `blocked` KV prefix through another path.
 /// Endpoints that can address any key are blocked entirely; a transaction, for example, names its keys in the
 /// body, which a client agent does not parse.
-fn reaches(path: &[u8], query: Query<'_>, blocked: &[u8]) -> bool {
-    const OTHERS: [&[u8]; 5] = [
+fn can_reach_blocked_keys(path: &[u8], query: Query<'_>, blocked: &[u8]) -> bool {
+    const ANY_KEY_ENDPOINTS: [&[u8]; 5] = [
         b"/key",
         b"/v1/kv-watch",
         b"/v1/locks",
         b"/v1/snapshot",
         b"/v1/txn",
     ];
-    const OF_MANY: [&str; 4] = ["recurse", "keys", "export", "import"];
-    let is_above = path.starts_with(KEYS) && blocked.starts_with(path);
-    is_above && OF_MANY.iter().any(|name| query.has(name))
-        || OTHERS.iter().any(|other| path.starts_with(other))
+    const MULTI_KEY_PARAMS: [&str; 4] = ["recurse", "keys", "export", "import"];
+    let is_ancestor = path.starts_with(KV_PREFIX) && blocked.starts_with(path);
+    is_ancestor && MULTI_KEY_PARAMS.iter().any(|name| query.has(name))
+        || ANY_KEY_ENDPOINTS.iter().any(|other| path.starts_with(other))
 }
 
 /// A source of live log output, for `/v1/agent/monitor`.
 #[derive(Clone)]
-pub struct Monitor(Arc<Watch>);
+pub struct Monitor(Arc<Subscribe>);
 
 /// Subscribes to log lines at or above a level, as text or JSON. Returns `None` if there are too many
 /// subscribers.
-type Watch = dyn Fn(LevelFilter, bool) -> Option<mpsc::Receiver<Bytes>> + Send + Sync;
+type Subscribe = dyn Fn(LevelFilter, bool) -> Option<mpsc::Receiver<Bytes>> + Send + Sync;
 
 impl Monitor {
     /// Creates a monitor. `subscribe` receives the minimum log level and whether to format lines as JSON. It
     /// returns `None` if there are too many subscribers.
     pub fn new(
-        watch: impl Fn(LevelFilter, bool) -> Option<mpsc::Receiver<Bytes>> + Send + Sync + 'static,
+        subscribe: impl Fn(LevelFilter, bool) -> Option<mpsc::Receiver<Bytes>> + Send + Sync + 'static,
     ) -> Self {
-        Self(Arc::new(watch))
+        Self(Arc::new(subscribe))
     }
 
-    pub(crate) fn watch(&self, level: LevelFilter, is_json: bool) -> Option<mpsc::Receiver<Bytes>> {
+    pub(crate) fn subscribe(&self, level: LevelFilter, is_json: bool) -> Option<mpsc::Receiver<Bytes>> {
         (self.0)(level, is_json)
     }
 }
@@ -221,12 +225,12 @@ pub(crate) struct Shared {
     pub(crate) limits: Limits,
     pub(crate) acl: Acl,
     pub(crate) audit: Option<Arc<Audit>>,
-    pub(crate) rendered: Rendered,
+    pub(crate) response_cache: ResponseCache,
     pub(crate) coordinates: Coordinates,
-    pub(crate) streams: Streams,
+    pub(crate) streams: EventStreamLimiter,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) writers: Writers,
-    pub(crate) rates: Rates,
+    pub(crate) writer_pool: WriterPool,
+    pub(crate) rate_limiter: RateLimiter,
     stopping: AtomicBool,
 }
 
@@ -244,8 +248,8 @@ impl Shared {
         limits: Limits,
         routes: Vec<&'static str>,
     ) -> io::Result<Self> {
-        let rates = Rates::new(limits.requests);
-        let acl = Acl::new(&node, agent.tokens(), options.access.clone());
+        let rate_limiter = RateLimiter::new(limits.requests);
+        let acl = Acl::new(&node, agent.tokens(), options.acl.clone());
         Ok(Self {
             node,
             agent,
@@ -253,19 +257,19 @@ impl Shared {
             limits,
             acl,
             audit: audit.map(Arc::new),
-            rendered: Rendered::default(),
+            response_cache: ResponseCache::default(),
             coordinates: Coordinates::default(),
-            streams: Streams::default(),
+            streams: EventStreamLimiter::default(),
             metrics: Arc::new(Metrics::new(routes)),
-            writers: Writers::start()?,
-            rates,
+            writer_pool: WriterPool::start()?,
+            rate_limiter,
             stopping: AtomicBool::new(false),
         })
     }
 
     /// Watch topic for tasks that must end at shutdown. No node has this name, so only a shutdown or a
     /// snapshot restore fires it.
-    pub(crate) const END: Topic<'static> = Topic::Row(Area::Node, b"\0");
+    pub(crate) const SHUTDOWN_TOPIC: Topic<'static> = Topic::Row(WatchScope::Node, b"\0");
 
     /// Returns the current API options.
     pub(crate) fn options(&self) -> Guard<Arc<Options>> {
@@ -291,43 +295,43 @@ impl Shared {
     /// # Errors
     ///
     /// Returns 429 if [`Limits::streamed_responses_max`] or [`Limits::unsent_max_bytes`] has been reached.
-    pub(crate) fn admit_long_answer(&self) -> Result<(), ApiError> {
-        let load = self.writers.load();
-        if load.answers.load(Ordering::Relaxed) < self.limits.long_answers_max
+    pub(crate) fn admit_streamed_response(&self) -> Result<(), ApiError> {
+        let load = self.writer_pool.load();
+        if load.responses.load(Ordering::Relaxed) < self.limits.streamed_responses_max
             && load.unsent_bytes.load(Ordering::Relaxed) < self.limits.unsent_max_bytes
         {
             return Ok(());
         }
-        self.metrics.answers_refused.one();
+        self.metrics.responses_refused.inc();
         let text = "too many large responses are being streamed by this server, try again later\n";
         Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text))
     }
 
     /// Returns the value of the `X-Consul-Default-ACL-Policy` response header.
-    pub(crate) fn policy(&self) -> Policy {
-        self.acl.policy()
+    pub(crate) fn policy_header(&self) -> AclPolicyHeader {
+        self.acl.policy_header()
     }
 }
 
 /// Limits the number of concurrent event streams.
 #[derive(Debug)]
-pub(crate) struct Streams(Arc<Semaphore>);
+pub(crate) struct EventStreamLimiter(Arc<Semaphore>);
 
-impl Default for Streams {
+impl Default for EventStreamLimiter {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(STREAMS_MAX)))
     }
 }
 
-impl Streams {
+impl EventStreamLimiter {
     /// Returns the current and maximum number of event streams.
     pub(crate) fn depth(&self) -> (usize, usize) {
         (STREAMS_MAX - self.0.available_permits(), STREAMS_MAX)
     }
 
-    pub(crate) fn enter(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        let entered = Arc::clone(&self.0).try_acquire_owned();
-        entered.map_err(|_| {
+    pub(crate) fn acquire(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        let permit = Arc::clone(&self.0).try_acquire_owned();
+        permit.map_err(|_| {
             let text = "too many event streams on this server\n";
             ApiError::new(StatusCode::TOO_MANY_REQUESTS, text)
         })

@@ -9,35 +9,35 @@ use lictor_agent::decode::{DecodeError, Object};
 use lictor_node::Topic;
 use lictor_proto::v1::{AclDelete, AclIdentity, AclSet, AclTemplate, acl_delete, acl_set};
 use lictor_proto::{Command, SessionId};
-use lictor_state::{Area, Outcome, State};
+use lictor_state::{Outcome, State, WatchScope};
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
-use crate::routes::blocking::{self, ViewOf};
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
+use crate::routes::blocking::{self, FnView};
 use crate::wire::decode;
 
+mod auth_methods;
 mod authorize;
-mod bindings;
+mod binding_rules;
 mod explain;
-pub(crate) mod found;
+pub(crate) mod leader_tasks;
 mod login;
-mod methods;
 mod policies;
 mod roles;
 mod templates;
 mod tokens;
 
+pub(crate) use auth_methods::{auth_method, create_auth_method, list_auth_methods};
 pub(crate) use authorize::{authorize, replication};
-pub(crate) use bindings::{binding, bindings, create_binding};
+pub(crate) use binding_rules::{binding_rule, create_binding_rule, list_binding_rules};
 pub(crate) use explain::explain;
 pub(crate) use login::{login, logout, oidc};
-pub(crate) use methods::{create_method, method, methods};
 pub(crate) use policies::{create_policy, policies, policy, policy_by_name};
 pub(crate) use roles::{create_role, role, role_by_name, roles};
 pub(crate) use templates::{preview, template, templates};
@@ -47,20 +47,20 @@ pub(crate) use tokens::{bootstrap, create_token, token, token_self, tokens};
 const BODY_MAX_BYTES: usize = 1 << 20;
 
 /// ID of the built-in `global-management` policy.
-pub(crate) const MANAGEMENT: [u8; 16] = id(1);
+pub(crate) const MANAGEMENT_POLICY_ID: [u8; 16] = builtin_id(1);
 /// ID of the built-in `builtin/global-read-only` policy.
-pub(crate) const READ_ONLY: [u8; 16] = id(2);
+pub(crate) const READ_ONLY_POLICY_ID: [u8; 16] = builtin_id(2);
 /// Accessor ID of the anonymous token, which applies to requests without a token.
-pub(crate) const ANONYMOUS: [u8; 16] = id(2);
+pub(crate) const ANONYMOUS_ACCESSOR_ID: [u8; 16] = builtin_id(2);
 
-const fn id(last: u8) -> [u8; 16] {
+const fn builtin_id(last: u8) -> [u8; 16] {
     let mut id = [0; 16];
     id[15] = last;
     id
 }
 
 /// Returns a 401 error if ACLs are disabled.
-fn check_on(ctx: &Ctx) -> Result<(), ApiError> {
+fn check_enabled(ctx: &Ctx) -> Result<(), ApiError> {
     if ctx.shared.acl.is_enabled() {
         Ok(())
     } else {
@@ -69,17 +69,17 @@ fn check_on(ctx: &Ctx) -> Result<(), ApiError> {
 }
 
 /// Reads the request body as a JSON object. `kind` names the object type in error messages.
-async fn body(ctx: &mut Ctx, what: &str) -> Result<Object, ApiError> {
+async fn body(ctx: &mut Ctx, kind: &str) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let value = decode::value(&decode::text(&body)).map_err(|why| undecoded(what, &why))?;
-    Object::new(value, what).map_err(|why| undecoded(what, &why))
+    let value = decode::value(&decode::text(&body)).map_err(|cause| decode_error(kind, &cause))?;
+    Object::new(value, kind).map_err(|cause| decode_error(kind, &cause))
 }
 
-fn undecoded(what: &str, why: &dyn std::fmt::Display) -> ApiError {
-    ApiError::bad_request(format!("{what} decoding failed: {why}"))
+fn decode_error(kind: &str, cause: &dyn std::fmt::Display) -> ApiError {
+    ApiError::bad_request(format!("{kind} decoding failed: {cause}"))
 }
 
-fn may_write(ctx: &Ctx) -> Result<(), ApiError> {
+fn authorize_write(ctx: &Ctx) -> Result<(), ApiError> {
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Acl, Access::Write)
 }
@@ -116,7 +116,7 @@ async fn propose(ctx: &Ctx, command: Command) -> Result<bool, ApiError> {
 /// blocking.
 async fn read<T: Serialize>(
     ctx: &Ctx,
-    area: Area,
+    area: WatchScope,
     missing: impl Fn() -> ApiError,
     find: impl Fn(&State) -> Option<T>,
 ) -> Result<Reply, ApiError> {
@@ -125,12 +125,12 @@ async fn read<T: Serialize>(
         .map_err(ApiError::with_failed_read_headers)?;
     ctx.authorize(Resource::Acl, Access::Read)
         .map_err(ApiError::with_failed_read_headers)?;
-    ctx.gate(options.consistency).await?;
+    ctx.read_barrier(options.consistency).await?;
     if find(&ctx.shared.node.view()).is_none() {
         return Err(missing());
     }
-    let view = ViewOf {
-        index: |state: &State| state.area_index(area).0,
+    let view = FnView {
+        index: |state: &State| state.scope_index(area).0,
         render: |state: &Arc<State>| {
             find(state).map_or_else(|| missing().into_reply(), |found| Reply::json(&found))
         },
@@ -139,29 +139,29 @@ async fn read<T: Serialize>(
 }
 
 /// Parses a UUID into its 16 bytes. `kind` names the object type in the error message.
-fn parse_id(text: &str, what: &str) -> Result<Bytes, ApiError> {
+fn parse_id(text: &str, kind: &str) -> Result<Bytes, ApiError> {
     let id = Uuid::try_parse(text).ok().filter(|_| text.len() == 36);
-    let refused = || ApiError::internal(format!("failed acl {what} lookup: {text:?} is not a valid UUID"));
-    let id = id.ok_or_else(|| refused().with_failed_read_headers())?;
+    let invalid = || ApiError::internal(format!("failed acl {kind} lookup: {text:?} is not a valid UUID"));
+    let id = id.ok_or_else(|| invalid().with_failed_read_headers())?;
     Ok(Bytes::copy_from_slice(id.as_bytes()))
 }
 
 /// Returns whether a write creates an object: either it has no ID, or it has `?create` and the ID does not
 /// exist yet.
-fn makes(ctx: &Ctx, id: Option<&Bytes>, is_known: impl Fn(&[u8]) -> bool) -> bool {
+fn is_create(ctx: &Ctx, id: Option<&Bytes>, is_known: impl Fn(&[u8]) -> bool) -> bool {
     id.is_none_or(|id| ctx.query().has("create") && !is_known(id))
 }
 
 /// Rejects a policy or role whose body has an ID that differs from the ID in the URL.
-fn check_given_id(what: &str, id: Option<&Bytes>, given: &str) -> Result<(), ApiError> {
+fn check_body_id(kind: &str, id: Option<&Bytes>, body_id: &str) -> Result<(), ApiError> {
     match id {
-        _ if given.is_empty() => Ok(()),
+        _ if body_id.is_empty() => Ok(()),
         None => Err(ApiError::bad_request(format!(
             "Cannot specify the ID when creating a new {}",
-            what.to_lowercase()
+            kind.to_lowercase()
         ))),
-        Some(id) if given != show_id(id) => Err(ApiError::bad_request(format!(
-            "{what} ID in URL and payload do not match"
+        Some(id) if body_id != format_id(id) => Err(ApiError::bad_request(format!(
+            "{kind} ID in URL and payload do not match"
         ))),
         Some(_) => Ok(()),
     }
@@ -171,7 +171,7 @@ fn new_id() -> Bytes {
     Bytes::copy_from_slice(Uuid::new_v4().as_bytes())
 }
 
-fn show_id(id: &[u8]) -> String {
+fn format_id(id: &[u8]) -> String {
     SessionId::from_slice(id).unwrap_or_default().to_string()
 }
 
@@ -185,9 +185,9 @@ struct Link {
 }
 
 /// Converts IDs to links, omitting policies or roles that no longer exist.
-fn show_links<'a>(ids: &[Bytes], name: impl Fn(&[u8]) -> Option<&'a str>) -> Vec<Link> {
+fn to_links<'a>(ids: &[Bytes], name: impl Fn(&[u8]) -> Option<&'a str>) -> Vec<Link> {
     let link = |id: &Bytes| {
-        let (id, name) = (show_id(id), name(id)?.to_owned());
+        let (id, name) = (format_id(id), name(id)?.to_owned());
         Some(Link { id, name })
     };
     ids.iter().filter_map(link).collect()
@@ -196,7 +196,7 @@ fn show_links<'a>(ids: &[Bytes], name: impl Fn(&[u8]) -> Option<&'a str>) -> Vec
 /// The policies, roles, identities and templated policies that a request attaches to a token or role. Links
 /// are unresolved (ID, name) pairs.
 #[derive(Debug, Default)]
-struct Given {
+struct Attachments {
     policies: Vec<(String, String)>,
     roles: Vec<(String, String)>,
     services: Vec<AclIdentity>,
@@ -204,40 +204,40 @@ struct Given {
     templates: Vec<AclTemplate>,
 }
 
-impl Given {
-    fn read(from: &mut Object) -> Result<Self, DecodeError> {
-        let mut given = Self {
-            policies: links(from, "Policies")?,
+impl Attachments {
+    fn read(object: &mut Object) -> Result<Self, DecodeError> {
+        let mut attachments = Self {
+            policies: links(object, "Policies")?,
             ..Self::default()
         };
-        for mut service in from.objects("ServiceIdentities")? {
-            given.services.push(AclIdentity {
-                name: service.text("ServiceName")?,
-                datacenters: service.texts("Datacenters")?.unwrap_or_default(),
+        for mut service in object.objects("ServiceIdentities")? {
+            attachments.services.push(AclIdentity {
+                name: service.string("ServiceName")?,
+                datacenters: service.strings("Datacenters")?.unwrap_or_default(),
             });
             service.finish()?;
         }
-        for mut node in from.objects("NodeIdentities")? {
-            let (name, datacenter) = (node.text("NodeName")?, node.text("Datacenter")?);
-            given.nodes.push(AclIdentity {
+        for mut node in object.objects("NodeIdentities")? {
+            let (name, datacenter) = (node.string("NodeName")?, node.string("Datacenter")?);
+            attachments.nodes.push(AclIdentity {
                 name,
                 datacenters: vec![datacenter],
             });
             node.finish()?;
         }
-        for mut template in from.objects("TemplatedPolicies")? {
+        for mut template in object.objects("TemplatedPolicies")? {
             let variables = template.take("TemplateVariables").unwrap_or_default();
             let mut variables = Object::new(variables, "TemplateVariables")?;
-            given.templates.push(AclTemplate {
-                template: template.text("TemplateName")?,
-                name: variables.text("Name")?,
-                datacenters: template.texts("Datacenters")?.unwrap_or_default(),
+            attachments.templates.push(AclTemplate {
+                template: template.string("TemplateName")?,
+                name: variables.string("Name")?,
+                datacenters: template.strings("Datacenters")?.unwrap_or_default(),
             });
             variables.finish()?;
             template.skip(&["TemplateID"]);
             template.finish()?;
         }
-        Ok(given)
+        Ok(attachments)
     }
 
     /// Validates the identities and templated policies.
@@ -245,16 +245,16 @@ impl Given {
     /// # Errors
     ///
     /// Returns a 500 error with Consul's text, prefixed with `Invalid {kind}`.
-    fn check(&self, what: &str) -> Result<(), ApiError> {
-        let refused = |why: String| Err(ApiError::internal(format!("Invalid {what}: {why}")));
+    fn check(&self, kind: &str) -> Result<(), ApiError> {
+        let invalid = |cause: String| Err(ApiError::internal(format!("Invalid {kind}: {cause}")));
         for service in &self.services {
             if service.name.is_empty() {
-                return refused(
+                return invalid(
                     "Service identity is missing the service name field on this token".to_owned(),
                 );
             }
-            if !is_identity(&service.name) {
-                return refused(format!(
+            if !is_valid_identity_name(&service.name) {
+                return invalid(format!(
                     "Service identity {:?} has an invalid name. Only lowercase alphanumeric characters, '-' and '_' are allowed",
                     service.name
                 ));
@@ -262,26 +262,26 @@ impl Given {
         }
         for node in &self.nodes {
             if node.name.is_empty() || node.datacenters.iter().any(String::is_empty) {
-                return refused(
+                return invalid(
                     "Node identity is missing the node name or datacenter field on this token".to_owned(),
                 );
             }
-            if !is_identity(&node.name) {
-                return refused(format!(
+            if !is_valid_identity_name(&node.name) {
+                return invalid(format!(
                     "Node identity has an invalid name. Only lowercase alphanumeric characters, '-' and '_' are allowed: {:?}",
                     node.name
                 ));
             }
         }
         for template in &self.templates {
-            let Some(kind) = lictor_acl::Template::named(&template.template) else {
-                return refused(format!(
+            let Some(builtin) = lictor_acl::Template::from_name(&template.template) else {
+                return invalid(format!(
                     "no such ACL templated policy with Name {:?}",
                     template.template
                 ));
             };
-            if kind.needs_name() && template.name.is_empty() {
-                return refused(format!(
+            if builtin.needs_name() && template.name.is_empty() {
+                return invalid(format!(
                     "templated policy {:?} requires the Name variable",
                     template.template
                 ));
@@ -291,26 +291,26 @@ impl Given {
     }
 }
 
-fn is_identity(name: &str) -> bool {
+fn is_valid_identity_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let ends = name.starts_with(is_plain) && name.ends_with(is_plain);
-    ends && name.len() <= 256 && name.chars().all(|c| is_plain(c) || c == '-' || c == '_')
+    let has_valid_ends = name.starts_with(is_plain) && name.ends_with(is_plain);
+    has_valid_ends && name.len() <= 256 && name.chars().all(|c| is_plain(c) || c == '-' || c == '_')
 }
 
 /// Decodes a list of links of the form `[{"ID": ..., "Name": ...}]`.
-fn links(from: &mut Object, field: &str) -> Result<Vec<(String, String)>, DecodeError> {
+fn links(object: &mut Object, field: &str) -> Result<Vec<(String, String)>, DecodeError> {
     let link = |mut link: Object| {
-        let found = (link.text("ID")?, link.text("Name")?);
+        let found = (link.string("ID")?, link.string("Name")?);
         link.finish()?;
         Ok(found)
     };
-    from.objects(field)?.into_iter().map(link).collect()
+    object.objects(field)?.into_iter().map(link).collect()
 }
 
 /// Resolves links by ID or by name, and returns the IDs without duplicates.
 fn resolve<'a>(
     links: &[(String, String)],
-    what: &str,
+    kind: &str,
     by_id: impl Fn(&[u8]) -> Option<&'a Bytes>,
     by_name: impl Fn(&str) -> Option<&'a Bytes>,
 ) -> Result<Vec<Bytes>, ApiError> {
@@ -323,7 +323,7 @@ fn resolve<'a>(
             let found = parsed.and_then(|id| by_id(id.as_bytes()));
             found.ok_or_else(|| format!("with ID {id:?}"))
         };
-        let id = found.map_err(|which| ApiError::internal(format!("No such ACL {what} {which}")))?;
+        let id = found.map_err(|which| ApiError::internal(format!("No such ACL {kind} {which}")))?;
         if !ids.contains(id) {
             ids.push(id.clone());
         }
@@ -351,47 +351,47 @@ struct NodeIdentity {
 struct TemplatedPolicy {
     template_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    template_variables: Option<Variables>,
+    template_variables: Option<TemplateVariables>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     datacenters: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct Variables {
+struct TemplateVariables {
     name: String,
 }
 
-impl Variables {
+impl TemplateVariables {
     /// Returns the template variables for `name`, or `None` if `name` is empty.
-    fn of(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         let name = Some(name).filter(|name| !name.is_empty())?.to_owned();
         Some(Self { name })
     }
 }
 
-fn show_services(services: &[AclIdentity]) -> Vec<ServiceIdentity> {
-    let show = |service: &AclIdentity| ServiceIdentity {
+fn to_service_identities(services: &[AclIdentity]) -> Vec<ServiceIdentity> {
+    let convert = |service: &AclIdentity| ServiceIdentity {
         service_name: service.name.clone(),
         datacenters: service.datacenters.clone(),
     };
-    services.iter().map(show).collect()
+    services.iter().map(convert).collect()
 }
 
-fn show_nodes(nodes: &[AclIdentity]) -> Vec<NodeIdentity> {
-    let show = |node: &AclIdentity| NodeIdentity {
+fn to_node_identities(nodes: &[AclIdentity]) -> Vec<NodeIdentity> {
+    let convert = |node: &AclIdentity| NodeIdentity {
         node_name: node.name.clone(),
         datacenter: node.datacenters.concat(),
     };
-    nodes.iter().map(show).collect()
+    nodes.iter().map(convert).collect()
 }
 
-fn show_templates(templates: &[AclTemplate]) -> Vec<TemplatedPolicy> {
-    let show = |template: &AclTemplate| TemplatedPolicy {
+fn to_templated_policies(templates: &[AclTemplate]) -> Vec<TemplatedPolicy> {
+    let convert = |template: &AclTemplate| TemplatedPolicy {
         template_name: template.template.clone(),
-        template_variables: Variables::of(&template.name),
+        template_variables: TemplateVariables::from_name(&template.name),
         datacenters: template.datacenters.clone(),
     };
-    templates.iter().map(show).collect()
+    templates.iter().map(convert).collect()
 }
 
 /// Computes the `Hash` field of an ACL object. Clients only compare it with an earlier value to detect
@@ -404,7 +404,7 @@ fn hash(parts: &impl std::fmt::Debug) -> String {
 }
 
 /// Formats Unix time in nanoseconds as RFC 3339 in UTC.
-pub(crate) fn show_time(ns: u64) -> String {
+pub(crate) fn format_time(ns: u64) -> String {
     let time = OffsetDateTime::from_unix_timestamp_nanos(ns.into()).unwrap_or(OffsetDateTime::UNIX_EPOCH);
     time.format(&Rfc3339).unwrap_or_default()
 }

@@ -13,7 +13,7 @@ pub(crate) use checks::{
     checks, deregister as deregister_check, fail, pass, register as register_check, update, warn,
 };
 pub(crate) use health::{by_id, by_name};
-pub(crate) use info::{about, ca_roots, host, version};
+pub(crate) use info::{agent_self, ca_roots, host, version};
 pub(crate) use members::{force_leave, join, leave, members, reload};
 pub(crate) use metrics::metrics;
 pub(crate) use monitor::monitor;
@@ -24,10 +24,10 @@ pub(crate) use services::{
 pub(crate) use token::set as set_token;
 
 use hyper::StatusCode;
-use lictor_agent::{Error, LocalError, ReadError, Secret};
+use lictor_agent::{DefinitionError, Error, LocalError, Secret};
 
-use crate::answer::error::ApiError;
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
 use crate::wire::decode;
 
 /// Maximum body size of a service or check registration.
@@ -58,8 +58,8 @@ impl From<Error> for ApiError {
     }
 }
 
-impl From<ReadError> for ApiError {
-    fn from(error: ReadError) -> Self {
+impl From<DefinitionError> for ApiError {
+    fn from(error: DefinitionError) -> Self {
         Self::bad_request(error.to_string())
     }
 }
@@ -67,14 +67,14 @@ impl From<ReadError> for ApiError {
 /// Reads the request body as JSON.
 async fn json_body(ctx: &mut Ctx) -> Result<serde_json::Value, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    decode::value(&decode::text(&body)).map_err(|why| ApiError::decode(&why))
+    decode::value(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))
 }
 
 /// Returns the token that a client agent uses to sync this registration to the catalog. It is empty on a
 /// server, which needs no token.
 fn token(ctx: &Ctx) -> Secret {
     let secret = if ctx.shared.node.is_client() {
-        ctx.reader().secret()
+        ctx.authz().secret()
     } else {
         ""
     };
@@ -85,10 +85,10 @@ fn token(ctx: &Ctx) -> Secret {
 fn enable(ctx: &Ctx) -> Result<bool, ApiError> {
     match ctx.query().text("enable").as_deref() {
         None => Err(ApiError::bad_request("Missing value for enable")),
-        Some(text) => super::truth(text).ok_or_else(|| {
+        Some(text) => super::parse_bool(text).ok_or_else(|| {
             ApiError::bad_request(format!(
                 "Invalid value for enable: {}",
-                lictor_proto::go::quote(text.as_bytes())
+                lictor_proto::go_compat::quote(text.as_bytes())
             ))
         }),
     }

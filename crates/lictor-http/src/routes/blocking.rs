@@ -17,13 +17,13 @@ use std::time::Duration;
 
 use lictor_node::{ReadMeta, Topic, Waiter};
 use lictor_proto::LogIndex;
-use lictor_state::{Area, State};
-use lictor_telemetry::journey;
+use lictor_state::{State, WatchScope};
+use lictor_telemetry::request_trace;
 use tokio::time::Sleep;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::{Meta, Reply};
 use crate::request::ctx::{Ctx, ReadOptions};
+use crate::response::error::ApiError;
+use crate::response::reply::{QueryHeaders, Reply};
 
 /// A query that is evaluated against one snapshot of the state.
 pub(crate) trait View {
@@ -54,12 +54,12 @@ pub(crate) trait View {
 }
 
 /// A [`View`] built from two closures.
-pub(crate) struct ViewOf<I, R> {
+pub(crate) struct FnView<I, R> {
     pub(crate) index: I,
     pub(crate) render: R,
 }
 
-impl<I: Fn(&State) -> u64, R: Fn(&Arc<State>) -> Reply> View for ViewOf<I, R> {
+impl<I: Fn(&State) -> u64, R: Fn(&Arc<State>) -> Reply> View for FnView<I, R> {
     fn index(&self, state: &State) -> u64 {
         (self.index)(state)
     }
@@ -80,15 +80,17 @@ pub(crate) async fn read(
     topics: &[Topic<'_>],
     view: &impl View,
 ) -> Result<Reply, ApiError> {
-    let meta = ctx.gate(options.consistency).await?;
-    ctx.reader().check().map_err(ApiError::with_failed_read_headers)?;
+    let meta = ctx.read_barrier(options.consistency).await?;
+    ctx.authz()
+        .check_token()
+        .map_err(ApiError::with_failed_read_headers)?;
     if options.min_index == 0 {
         let state = ctx.shared.node.view();
         let index = view.index(&state);
         let reply = view
             .render_for(&state, meta)
             .unwrap_or_else(|| view.render(&state));
-        return Ok(reply.with_meta(Meta::new(index, meta)));
+        return Ok(reply.with_meta(QueryHeaders::new(index, meta)));
     }
     wait(ctx, options, topics, view).await
 }
@@ -102,8 +104,8 @@ async fn wait(
     let shared = &*ctx.shared;
     let mut waiter = shared.node.watches().register(topics)?;
     let mut deadline = None;
-    let mut last_round = false;
-    let mut seen = Seen::default();
+    let mut timed_out = false;
+    let mut last_read = LastRead::default();
     loop {
         {
             let state = shared.node.view();
@@ -115,83 +117,83 @@ async fn wait(
             } else {
                 index
             };
-            let changed = seen.changed(
+            let changed = last_read.changed(
                 options.min_index,
                 newest,
                 view.is_missing(&state),
                 state.replaced_at(),
             );
-            if changed || last_round || shared.is_stopping() {
-                if !changed && ctx.follows_change() {
+            if changed || timed_out || shared.is_stopping() {
+                if !changed && ctx.stream_awaits_change() {
                     return Ok(Reply::unchanged());
                 }
-                let read = shared.node.contact();
+                let read = shared.node.leader_contact();
                 let reply = match view.render_for(&state, read) {
                     Some(reply) => reply,
                     // Identical queries that were woken at the same index share one rendered response.
-                    None if woken => shared
-                        .rendered
-                        .get(ctx.question(index), || ctx.reader().marked(view.render(&state))),
+                    None if woken => shared.response_cache.get_or_render(ctx.cache_key(index), || {
+                        ctx.authz().mark_if_filtered(view.render(&state))
+                    }),
                     None => view.render(&state),
                 };
-                return Ok(reply.with_meta(Meta::new(index, read)));
+                return Ok(reply.with_meta(QueryHeaders::new(index, read)));
             }
         }
-        let sleep = deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(lengthened(options.wait))));
-        let _asked_to = journey::waiting(journey::Stage::Change);
+        let sleep = deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(with_jitter(options.wait))));
+        let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);
         tokio::select! {
             biased;
             () = waiter.changed() => {}
-            () = sleep.as_mut() => last_round = true,
+            () = sleep.as_mut() => timed_out = true,
         }
-        ctx.reader().refresh()?;
+        ctx.authz().refresh()?;
     }
 }
 
 /// The result of a blocking query's previous evaluation.
 #[derive(Debug, Default)]
-struct Seen {
+struct LastRead {
     was_missing: bool,
     replaced_at: Option<LogIndex>,
 }
 
-impl Seen {
+impl LastRead {
     /// Returns whether the query should respond now. `replaced_at` identifies the last replacement of the
     /// whole state, such as a snapshot restore.
     fn changed(&mut self, min_index: u64, index: u64, is_missing: bool, replaced_at: LogIndex) -> bool {
         let still_missing = std::mem::replace(&mut self.was_missing, is_missing) && is_missing;
         // After a restore, indexes may stay below the client's index permanently, so respond regardless of
         // the index.
-        let other_state = self
+        let was_replaced = self
             .replaced_at
             .replace(replaced_at)
             .is_some_and(|before| before != replaced_at);
-        other_state || (index > min_index && !still_missing)
+        was_replaced || (index > min_index && !still_missing)
     }
 }
 
 /// Ends a blocking query on data outside the state store when its wait times out or the server shuts down.
-pub(crate) struct Patience<'a> {
+pub(crate) struct WaitDeadline<'a> {
     ctx: &'a Ctx,
     wait: Duration,
-    asleep: Option<(Waiter, Pin<Box<Sleep>>)>,
-    is_over: bool,
+    sleeping: Option<(Waiter, Pin<Box<Sleep>>)>,
+    is_expired: bool,
 }
 
-impl<'a> Patience<'a> {
+impl<'a> WaitDeadline<'a> {
     /// Creates a deadline. The timer starts at the first call to [`Self::wait`].
     pub(crate) fn new(ctx: &'a Ctx, wait: Duration) -> Self {
         Self {
             ctx,
             wait,
-            asleep: None,
-            is_over: false,
+            sleeping: None,
+            is_expired: false,
         }
     }
 
     /// Returns whether the query must stop blocking and respond with the current data.
-    pub(crate) fn is_over(&self) -> bool {
-        self.is_over || self.ctx.shared.is_stopping()
+    pub(crate) fn is_expired(&self) -> bool {
+        self.is_expired || self.ctx.shared.is_stopping()
     }
 
     /// Waits until [`Self::is_expired`] may have changed. This method is cancel safe: the timer keeps
@@ -200,35 +202,38 @@ impl<'a> Patience<'a> {
     /// # Errors
     ///
     /// Fails if too many blocking queries are already waiting.
-    pub(crate) async fn run_out(&mut self) -> Result<(), ApiError> {
+    pub(crate) async fn wait(&mut self) -> Result<(), ApiError> {
         let shared = &self.ctx.shared;
-        let (waiter, sleep) = match &mut self.asleep {
-            Some(asleep) => asleep,
-            asleep => {
+        let (waiter, sleep) = match &mut self.sleeping {
+            Some(sleeping) => sleeping,
+            sleeping => {
                 // No node has this name, so only a shutdown or a restore wakes this waiter.
-                let waiter = shared.node.watches().register(&[Topic::Row(Area::Node, b"\0")])?;
-                asleep.insert((waiter, Box::pin(tokio::time::sleep(lengthened(self.wait)))))
+                let waiter = shared
+                    .node
+                    .watches()
+                    .register(&[Topic::Row(WatchScope::Node, b"\0")])?;
+                sleeping.insert((waiter, Box::pin(tokio::time::sleep(with_jitter(self.wait)))))
             }
         };
         if shared.is_stopping() {
             return Ok(());
         }
-        let _asked_to = journey::waiting(journey::Stage::Change);
+        let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);
         tokio::select! {
             () = waiter.changed() => {}
-            () = sleep.as_mut() => self.is_over = true,
+            () = sleep.as_mut() => self.is_expired = true,
         }
         Ok(())
     }
 }
 
 /// Adds up to `wait / 16` of random jitter, so that queries that started together do not time out together.
-fn lengthened(wait: Duration) -> Duration {
+fn with_jitter(wait: Duration) -> Duration {
     static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let random = SEED.hash_one(COUNT.fetch_add(1, Ordering::Relaxed));
-    let most_us = u64::try_from(wait.as_micros() / 16).unwrap_or(u64::MAX).max(1);
-    wait + Duration::from_micros(random % most_us)
+    let jitter_max_us = u64::try_from(wait.as_micros() / 16).unwrap_or(u64::MAX).max(1);
+    wait + Duration::from_micros(random % jitter_max_us)
 }
 
 #[cfg(test)]
@@ -236,25 +241,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_index_is_told_but_not_of_what_stays_missing() {
+    fn newer_index_ends_wait_unless_object_stays_missing() {
         let state = LogIndex(0);
-        let mut seen = Seen::default();
-        assert!(!seen.changed(5, 5, false, state));
-        assert!(seen.changed(5, 6, false, state));
+        let mut last_read = LastRead::default();
+        assert!(!last_read.changed(5, 5, false, state));
+        assert!(last_read.changed(5, 6, false, state));
         // The key is deleted, stays missing while the table's index advances, and then reappears.
-        assert!(seen.changed(5, 7, true, state));
-        assert!(!seen.changed(5, 8, true, state));
-        assert!(seen.changed(5, 9, false, state));
+        assert!(last_read.changed(5, 7, true, state));
+        assert!(!last_read.changed(5, 8, true, state));
+        assert!(last_read.changed(5, 9, false, state));
     }
 
     /// A snapshot restore wakes every blocking query, even if the restored indexes are lower than the
     /// client's.
     #[test]
-    fn r9_a_state_that_took_the_place_of_another_is_told_though_its_indexes_are_lower() {
-        let mut seen = Seen::default();
-        assert!(!seen.changed(100, 90, true, LogIndex(0)));
+    fn restore_ends_wait_even_with_lower_index() {
+        let mut last_read = LastRead::default();
+        assert!(!last_read.changed(100, 90, true, LogIndex(0)));
 
-        assert!(seen.changed(100, 7, true, LogIndex(120)));
-        assert!(!seen.changed(100, 7, true, LogIndex(120)));
+        assert!(last_read.changed(100, 7, true, LogIndex(120)));
+        assert!(!last_read.changed(100, 7, true, LogIndex(120)));
     }
 }

@@ -8,17 +8,17 @@ use hyper::header::{self, HeaderName, HeaderValue};
 use lictor_node::Topic;
 use lictor_proto::Command;
 use lictor_proto::v1::{Deregister, NodeRow, Register, ServiceRow};
-use lictor_state::{Area, Outcome, State};
+use lictor_state::{Outcome, State, WatchScope};
 use serde::Serialize;
 
-use crate::answer::error::ApiError;
-use crate::answer::list::{self, Writer};
-use crate::answer::reply::Reply;
-use crate::request::acl::{Access, Reader, Resource};
+use crate::request::acl::{Access, RequestAuthorizer, Resource};
 use crate::request::ctx::{Ctx, ReadOptions};
 use crate::request::filter::{Field, Filter, Row, Validate, fields};
-use crate::routes::blocking::{self, ViewOf};
-use crate::routes::rights;
+use crate::response::error::ApiError;
+use crate::response::list::{self, ListWriter};
+use crate::response::reply::Reply;
+use crate::routes::blocking::{self, FnView};
+use crate::routes::catalog_acl;
 use crate::wire;
 use crate::wire::catalog::{CatalogService, Service};
 use crate::wire::json;
@@ -30,7 +30,7 @@ const BODY_MAX_BYTES: usize = 512 * 1024;
 
 /// Handles `GET /v1/catalog/datacenters`: returns only the local datacenter.
 pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
-    Ok(as_cached(
+    Ok(with_cache_headers(
         &ctx,
         Reply::json(&[&ctx.shared.node.identity().datacenter]),
     ))
@@ -38,7 +38,7 @@ pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Adds the headers of Consul's agent cache if the request has `?cached`. Lictor serves every read from
 /// current in-memory state, so it always reports a hit with age 0.
-fn as_cached(ctx: &Ctx, reply: Reply) -> Reply {
+fn with_cache_headers(ctx: &Ctx, reply: Reply) -> Reply {
     if !ctx.query().has("cached") {
         return reply;
     }
@@ -50,80 +50,84 @@ fn as_cached(ctx: &Ctx, reply: Reply) -> Reply {
 
 /// Handles `GET /v1/catalog/nodes`.
 pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
-    let params = List::new(&ctx, fields::NODE)?;
-    let view = ViewOf {
-        index: |state: &State| state.area_index(Area::Nodes).0,
+    let params = ListParams::new(&ctx, fields::NODE)?;
+    let view = FnView {
+        index: |state: &State| state.scope_index(WatchScope::Nodes).0,
         render: |state: &Arc<State>| {
-            let (state, sieve) = (Arc::clone(state), Arc::clone(&params.sieve));
-            list::of(async move |mut out: Writer| {
-                for near in sieve.rounds() {
+            let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
+            list::json_array(async move |mut out: ListWriter| {
+                for near in selector.passes() {
                     for node in state.nodes() {
-                        let is_shown =
-                            sieve.is_in(near, node) && sieve.shows_node(node) && sieve.keeps(&**node);
-                        out.row(is_shown, |text| json::push(text, &wire::catalog::Node::of(node)))
-                            .await;
+                        let is_included = selector.is_in_pass(near, node)
+                            && selector.includes_node(node)
+                            && selector.matches(&**node);
+                        out.row(is_included, |text| {
+                            json::push(text, &wire::catalog::Node::from_row(node))
+                        })
+                        .await;
                     }
                 }
                 out
             })
         },
     };
-    params.read(&ctx, Topic::Row(Area::Nodes, b""), &view).await
+    params.read(&ctx, Topic::Row(WatchScope::Nodes, b""), &view).await
 }
 
 /// Handles `GET /v1/catalog/services`: returns each service name with the tags of all its instances.
 pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
-    let params = List::new(&ctx, fields::CATALOG_SERVICE)?;
-    let view = ViewOf {
-        index: |state: &State| state.area_index(Area::Services).0,
+    let params = ListParams::new(&ctx, fields::CATALOG_SERVICE)?;
+    let view = FnView {
+        index: |state: &State| state.scope_index(WatchScope::Services).0,
         render: |state: &Arc<State>| {
-            let (state, sieve) = (Arc::clone(state), Arc::clone(&params.sieve));
-            list::within("{", "}", async move |mut out: Writer| {
+            let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
+            list::embedded_json_array("{", "}", async move |mut out: ListWriter| {
                 let mut names: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
                 for service in state.services() {
                     if let Some(node) = state.node(&service.node)
-                        && sieve.meta_matches(node)
-                        && sieve.keeps(&fields::CatalogService { node, service })
-                        && sieve.reader.sees(Resource::Service(&service.service))
+                        && selector.meta_matches(node)
+                        && selector.matches(&fields::CatalogService { node, service })
+                        && selector.reader.can_read(Resource::Service(&service.service))
                     {
                         let tags = service.tags.iter().map(String::as_str);
                         names.entry(&service.service).or_default().extend(tags);
                     }
-                    out.pass().await;
+                    out.skip_row().await;
                 }
                 for (name, tags) in &names {
-                    out.entry(|text| push_named(text, name, tags)).await;
+                    out.entry(|text| push_member(text, name, tags)).await;
                 }
                 out
             })
         },
     };
     params
-        .read_cached(&ctx, Topic::Row(Area::Services, b""), &view)
+        .read_cached(&ctx, Topic::Row(WatchScope::Services, b""), &view)
         .await
 }
 
 /// Handles `GET /v1/catalog/service/:service`.
 pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
-    let name = wanted(&ctx, "Missing service name")?;
-    let params = List::new(&ctx, fields::CATALOG_SERVICE)?;
-    let view = ViewOf {
+    let name = required_name(&ctx, "Missing service name")?;
+    let params = ListParams::new(&ctx, fields::CATALOG_SERVICE)?;
+    let view = FnView {
         index: |state: &State| state.service_index(&name).0,
         render: |state: &Arc<State>| {
-            let (state, sieve, name) = (Arc::clone(state), Arc::clone(&params.sieve), name.clone());
-            list::of(async move |mut out: Writer| {
-                for near in sieve.rounds() {
+            let (state, selector, name) = (Arc::clone(state), Arc::clone(&params.selector), name.clone());
+            list::json_array(async move |mut out: ListWriter| {
+                for near in selector.passes() {
                     for service in state.services_named(&name) {
-                        let node = sieve
+                        let node = selector
                             .node_of(&state, service)
-                            .filter(|node| sieve.is_in(near, node));
+                            .filter(|node| selector.is_in_pass(near, node));
                         let Some(node) = node else {
-                            out.pass().await;
+                            out.skip_row().await;
                             continue;
                         };
-                        let is_shown = sieve.keeps(&fields::CatalogService { node, service });
-                        let shown = |text: &mut _| json::push(text, &CatalogService::of(node, service));
-                        out.row(is_shown, shown).await;
+                        let is_included = selector.matches(&fields::CatalogService { node, service });
+                        let encode =
+                            |text: &mut _| json::push(text, &CatalogService::from_rows(node, service));
+                        out.row(is_included, encode).await;
                     }
                 }
                 out
@@ -133,7 +137,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
     params
         .read_cached(
             &ctx,
-            Topic::Row(Area::Service, name.to_lowercase().as_bytes()),
+            Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
             &view,
         )
         .await
@@ -141,24 +145,24 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/catalog/node/:node`. Responds with `null` for an unknown node.
 pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
-    let name = wanted(&ctx, "Missing node name")?;
-    let params = List::new(&ctx, fields::SERVICE)?;
-    let view = ViewOf {
+    let name = required_name(&ctx, "Missing node name")?;
+    let params = ListParams::new(&ctx, fields::SERVICE)?;
+    let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
             let Some(node) = find_node(&ctx, state, &name) else {
                 return Reply::json(&());
             };
-            let head = head_of(node, b'{');
-            let (state, sieve, node) = (Arc::clone(state), Arc::clone(&params.sieve), Arc::clone(node));
-            list::within(head, "}}", async move |mut out: Writer| {
+            let head = node_prefix(node, b'{');
+            let (state, selector, node) = (Arc::clone(state), Arc::clone(&params.selector), Arc::clone(node));
+            list::embedded_json_array(head, "}}", async move |mut out: ListWriter| {
                 let mut services: Vec<_> = state.services_of_node(&node.node).collect();
                 services.sort_by(|a, b| a.id.cmp(&b.id));
                 for service in services {
                     // As in Consul, this endpoint also checks the ACL against the service ID.
-                    let is_seen = sieve.reader.sees(Resource::Service(&service.id));
-                    out.row(is_seen && sieve.shows_service(service), |text| {
-                        push_named(text, &service.id, &Service::listed(service));
+                    let is_readable = selector.reader.can_read(Resource::Service(&service.id));
+                    out.row(is_readable && selector.includes_service(service), |text| {
+                        push_member(text, &service.id, &Service::for_list(service));
                     })
                     .await;
                 }
@@ -169,7 +173,7 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     params
         .read(
             &ctx,
-            Topic::Row(Area::Node, name.to_lowercase().as_bytes()),
+            Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes()),
             &view,
         )
         .await
@@ -177,27 +181,27 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/catalog/node-services/:node`: returns a node with its services as a list.
 pub(crate) async fn node_services(ctx: Ctx) -> Result<Reply, ApiError> {
-    let name = wanted(&ctx, "Missing node name")?;
-    let params = List::new(&ctx, fields::SERVICE)?;
-    let view = ViewOf {
+    let name = required_name(&ctx, "Missing node name")?;
+    let params = ListParams::new(&ctx, fields::SERVICE)?;
+    let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
             let Some(node) = find_node(&ctx, state, &name) else {
                 return Reply::json_bytes(&b"{\"Node\":null,\"Services\":null}"[..]);
             };
             let mut services = state.services_of_node(&node.node);
-            if !services.any(|service| params.sieve.shows_service(service)) {
-                let mut text = head_of(node, b'[');
+            if !services.any(|service| params.selector.includes_service(service)) {
+                let mut text = node_prefix(node, b'[');
                 text.truncate(text.len() - 1);
                 text.extend_from_slice(b"null}");
                 return Reply::json_bytes(text);
             }
-            let head = head_of(node, b'[');
-            let (state, sieve, node) = (Arc::clone(state), Arc::clone(&params.sieve), Arc::clone(node));
-            list::within(head, "]}", async move |mut out: Writer| {
+            let head = node_prefix(node, b'[');
+            let (state, selector, node) = (Arc::clone(state), Arc::clone(&params.selector), Arc::clone(node));
+            list::embedded_json_array(head, "]}", async move |mut out: ListWriter| {
                 for service in state.services_of_node(&node.node) {
-                    let is_shown = sieve.shows_service(service);
-                    out.row(is_shown, |text| json::push(text, &Service::listed(service)))
+                    let is_included = selector.includes_service(service);
+                    out.row(is_included, |text| json::push(text, &Service::for_list(service)))
                         .await;
                 }
                 out
@@ -207,7 +211,7 @@ pub(crate) async fn node_services(ctx: Ctx) -> Result<Reply, ApiError> {
     params
         .read(
             &ctx,
-            Topic::Row(Area::Node, name.to_lowercase().as_bytes()),
+            Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes()),
             &view,
         )
         .await
@@ -215,112 +219,112 @@ pub(crate) async fn node_services(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/catalog/connect/:service`. Lictor has no service mesh, so the list of proxies is always
 /// empty.
-pub(crate) async fn no_mesh(ctx: Ctx) -> Result<Reply, ApiError> {
-    wanted(&ctx, "Missing service name")?;
-    let params = List::new(&ctx, fields::CATALOG_SERVICE)?;
-    none_of_a_mesh(&ctx, &params).await
+pub(crate) async fn connect_service(ctx: Ctx) -> Result<Reply, ApiError> {
+    required_name(&ctx, "Missing service name")?;
+    let params = ListParams::new(&ctx, fields::CATALOG_SERVICE)?;
+    empty_mesh_list(&ctx, &params).await
 }
 
 /// Serves an empty list with the index of the services table.
-pub(super) async fn none_of_a_mesh(ctx: &Ctx, params: &List) -> Result<Reply, ApiError> {
-    let view = ViewOf {
-        index: |state: &State| state.area_index(Area::Services).0,
+pub(super) async fn empty_mesh_list(ctx: &Ctx, params: &ListParams) -> Result<Reply, ApiError> {
+    let view = FnView {
+        index: |state: &State| state.scope_index(WatchScope::Services).0,
         render: |_: &Arc<State>| Reply::json_bytes(&b"[]"[..]),
     };
     params
-        .read_cached(ctx, Topic::Row(Area::Services, b""), &view)
+        .read_cached(ctx, Topic::Row(WatchScope::Services, b""), &view)
         .await
 }
 
 /// Handles `PUT /v1/catalog/register`.
 pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let own = &ctx.shared.node.identity().datacenter;
-    let register = request::register(&body, own)?;
+    let datacenter = &ctx.shared.node.identity().datacenter;
+    let register = request::register(&body, datacenter)?;
     ctx.check_datacenter()?;
-    may_register(&ctx, &register)?;
+    authorize_register(&ctx, &register)?;
     apply(&ctx, Command::Register(register)).await
 }
 
 /// Authorizes a catalog registration. `node:write` is required only if the registration changes the node.
-fn may_register(ctx: &Ctx, register: &Register) -> Result<(), ApiError> {
+fn authorize_register(ctx: &Ctx, register: &Register) -> Result<(), ApiError> {
     if !ctx.shared.acl.is_enabled() {
         return Ok(());
     }
     let name = register.node.as_ref().map_or("", |node| &node.node);
-    let known = ctx.shared.node.view().node(name).cloned();
-    let is_kept = known.is_some() && register.skip_node_update;
-    if let Some(node) = register.node.as_ref().filter(|_| !is_kept)
-        && changes(known.as_ref(), node)
+    let existing = ctx.shared.node.view().node(name).cloned();
+    let skips_node_update = existing.is_some() && register.skip_node_update;
+    if let Some(node) = register.node.as_ref().filter(|_| !skips_node_update)
+        && changes_node(existing.as_ref(), node)
     {
-        rights::node(ctx, &node.node, &node.id)?;
+        catalog_acl::authorize_node(ctx, &node.node, &node.id)?;
     }
     if let Some(service) = &register.service {
-        rights::service(ctx, name, &service.id, &service.service)?;
+        catalog_acl::authorize_service(ctx, name, &service.id, &service.service)?;
     }
     for check in &register.checks {
         let view = ctx.shared.node.view();
-        let own = register
+        let registered = register
             .service
             .as_ref()
             .filter(|service| service.id == check.service_id);
-        let of = own.or_else(|| view.service(name, &check.service_id).map(|service| &**service));
-        rights::check(
+        let owner = registered.or_else(|| view.service(name, &check.service_id).map(|service| &**service));
+        catalog_acl::authorize_check(
             ctx,
             name,
             &check.check_id,
-            of.map_or("", |service| &service.service),
+            owner.map_or("", |service| &service.service),
         )?;
     }
     Ok(())
 }
 
 /// Returns whether a registration creates the node or changes its fields.
-fn changes(known: Option<&Arc<NodeRow>>, given: &NodeRow) -> bool {
-    known.is_none_or(|known| {
+fn changes_node(existing: Option<&Arc<NodeRow>>, requested: &NodeRow) -> bool {
+    existing.is_none_or(|existing| {
         let same = NodeRow {
             // A registration without a node ID keeps the existing ID.
-            id: if given.id.is_empty() {
+            id: if requested.id.is_empty() {
                 String::new()
             } else {
-                known.id.clone()
+                existing.id.clone()
             },
-            create_index: given.create_index,
-            modify_index: given.modify_index,
-            ..(**known).clone()
+            create_index: requested.create_index,
+            modify_index: requested.modify_index,
+            ..(**existing).clone()
         };
-        same != *given
+        same != *requested
     })
 }
 
 /// Handles `PUT /v1/catalog/deregister`. Responds with `true` even if the target does not exist.
 pub(crate) async fn deregister(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let own = &ctx.shared.node.identity().datacenter;
-    let deregister = request::deregister(&body, own)?;
+    let datacenter = &ctx.shared.node.identity().datacenter;
+    let deregister = request::deregister(&body, datacenter)?;
     ctx.check_datacenter()?;
-    may_deregister(&ctx, &deregister)?;
+    authorize_deregister(&ctx, &deregister)?;
     apply(&ctx, Command::Deregister(deregister)).await
 }
 
 /// Authorizes a deregistration. `service:write` suffices for a service instance and its checks; anything else
 /// requires `node:write`.
-fn may_deregister(ctx: &Ctx, gone: &Deregister) -> Result<(), ApiError> {
-    let may_all = rights::node(ctx, &gone.node, "");
+fn authorize_deregister(ctx: &Ctx, target: &Deregister) -> Result<(), ApiError> {
+    let node_permission = catalog_acl::authorize_node(ctx, &target.node, "");
     let view = ctx.shared.node.view();
-    let service = match view.check(&gone.node, &gone.check_id) {
+    let service = match view.check(&target.node, &target.check_id) {
         Some(check) => Some(&check.service_name),
-        None if gone.check_id.is_empty() => {
-            let service = view.service(&gone.node, &gone.service_id);
+        None if target.check_id.is_empty() => {
+            let service = view.service(&target.node, &target.service_id);
             service.map(|service| &service.service)
         }
         None => None,
     };
-    match service.filter(|name| may_all.is_err() && !name.is_empty()) {
+    match service.filter(|name| node_permission.is_err() && !name.is_empty()) {
         Some(name) => ctx.authorize(Resource::Service(name), Access::Write),
-        None => may_all,
+        None => node_permission,
     }
 }
 
@@ -332,22 +336,22 @@ async fn apply(ctx: &Ctx, command: Command) -> Result<Reply, ApiError> {
 }
 
 /// The query parameters that the catalog and health list endpoints share.
-pub(super) struct List {
+pub(super) struct ListParams {
     options: ReadOptions,
-    pub(super) sieve: Arc<Sieve>,
+    pub(super) selector: Arc<CatalogFilter>,
 }
 
 /// Selects the rows of a list by `?filter`, `?node-meta`, `?tag` and ACL permissions, and orders them by
 /// `?near`.
-pub(super) struct Sieve {
+pub(super) struct CatalogFilter {
     filter: Filter,
     meta: Vec<(String, String)>,
     tags: Vec<String>,
     near: Option<String>,
-    pub(super) reader: Reader,
+    pub(super) reader: RequestAuthorizer,
 }
 
-impl List {
+impl ListParams {
     /// Parses the query parameters.
     ///
     /// # Errors
@@ -364,14 +368,18 @@ impl List {
     /// # Errors
     ///
     /// Returns 400 or 500 with Consul's text.
-    pub(super) fn bare(ctx: &Ctx, fields: &'static [Field]) -> Result<Self, ApiError> {
+    pub(super) fn without_error_headers(ctx: &Ctx, fields: &'static [Field]) -> Result<Self, ApiError> {
         Self::parse(ctx, fields, std::convert::identity)
     }
 
-    fn parse(ctx: &Ctx, fields: &'static [Field], dress: fn(ApiError) -> ApiError) -> Result<Self, ApiError> {
-        ctx.refuse_paid_features()?;
+    fn parse(
+        ctx: &Ctx,
+        fields: &'static [Field],
+        decorate: fn(ApiError) -> ApiError,
+    ) -> Result<Self, ApiError> {
+        ctx.reject_enterprise_params()?;
         let options = ctx.read_options()?;
-        ctx.check_datacenter().map_err(dress)?;
+        ctx.check_datacenter().map_err(decorate)?;
         let query = ctx.query();
         let text = |value: Cow<'_, [u8]>| String::from_utf8_lossy(&value).into_owned();
         let filter = Filter::new(
@@ -379,7 +387,7 @@ impl List {
             fields,
             Validate::Always,
         )
-        .map_err(|error| dress(error.into()))?;
+        .map_err(|error| decorate(error.into()))?;
         let meta = query
             .all("node-meta")
             .map(text)
@@ -393,16 +401,16 @@ impl List {
         });
         // `/v1/health/node/` ignores `?node-meta`.
         let has_meta = ctx.route != "/v1/health/node/";
-        let sieve = Sieve {
+        let selector = CatalogFilter {
             filter,
             meta: meta.filter(|_| has_meta).collect(),
             tags: query.all("tag").map(text).collect(),
             near,
-            reader: ctx.reader().clone(),
+            reader: ctx.authz().clone(),
         };
         Ok(Self {
             options,
-            sieve: Arc::new(sieve),
+            selector: Arc::new(selector),
         })
     }
 
@@ -432,54 +440,54 @@ impl List {
         topic: Topic<'_>,
         view: &impl blocking::View,
     ) -> Result<Reply, ApiError> {
-        Ok(as_cached(ctx, self.read(ctx, topic, view).await?))
+        Ok(with_cache_headers(ctx, self.read(ctx, topic, view).await?))
     }
 }
 
-impl Sieve {
+impl CatalogFilter {
     /// Returns whether `row` matches `?filter`. The filter was already validated against the row's fields, so
     /// evaluation cannot fail.
-    pub(super) fn keeps(&self, row: &dyn Row) -> bool {
-        self.filter.keep(row).unwrap_or(false)
+    pub(super) fn matches(&self, row: &dyn Row) -> bool {
+        self.filter.matches(row).unwrap_or(false)
     }
 
     pub(super) fn meta_matches(&self, node: &NodeRow) -> bool {
-        let mut wanted = self.meta.iter();
-        wanted.all(|(key, value)| node.meta.get(key) == Some(value))
+        let mut required = self.meta.iter();
+        required.all(|(key, value)| node.meta.get(key) == Some(value))
     }
 
-    fn shows_node(&self, node: &NodeRow) -> bool {
-        self.meta_matches(node) && self.reader.sees(Resource::Node(&node.node))
+    fn includes_node(&self, node: &NodeRow) -> bool {
+        self.meta_matches(node) && self.reader.can_read(Resource::Node(&node.node))
     }
 
-    fn shows_service(&self, service: &ServiceRow) -> bool {
-        self.keeps(service) && self.reader.sees(Resource::Service(&service.service))
+    fn includes_service(&self, service: &ServiceRow) -> bool {
+        self.matches(service) && self.reader.can_read(Resource::Service(&service.service))
     }
 
     /// Returns the node of a service instance if the instance passes the tag, node metadata and ACL checks.
     /// The caller still applies `?filter`.
     pub(super) fn node_of<'a>(&self, state: &'a State, service: &ServiceRow) -> Option<&'a Arc<NodeRow>> {
         // Tag comparison is case-insensitive.
-        let has = |wanted: &String| service.tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
-        if !self.tags.iter().all(has) || !self.reader.sees(Resource::Service(&service.service)) {
+        let has = |required: &String| service.tags.iter().any(|tag| tag.eq_ignore_ascii_case(required));
+        if !self.tags.iter().all(has) || !self.reader.can_read(Resource::Service(&service.service)) {
             return None;
         }
-        state.node(&service.node).filter(|node| self.shows_node(node))
+        state.node(&service.node).filter(|node| self.includes_node(node))
     }
 
     /// Returns the passes to make over the list. Lictor has no network coordinates, so `?near` only sorts the
     /// named node first: one pass emits that node's rows, and a second pass emits the rest.
-    pub(super) fn rounds(&self) -> impl Iterator<Item = Option<bool>> + Send + use<> {
-        let rounds = match self.near {
+    pub(super) fn passes(&self) -> impl Iterator<Item = Option<bool>> + Send + use<> {
+        let passes = match self.near {
             Some(_) => [Some(true), Some(false)],
             None => [None; 2],
         };
-        rounds.into_iter().take(1 + usize::from(self.near.is_some()))
+        passes.into_iter().take(1 + usize::from(self.near.is_some()))
     }
 
     /// Returns whether the rows of `node` belong to this pass.
-    pub(super) fn is_in(&self, round: Option<bool>, node: &NodeRow) -> bool {
-        round.is_none_or(|is_near| {
+    pub(super) fn is_in_pass(&self, pass: Option<bool>, node: &NodeRow) -> bool {
+        pass.is_none_or(|is_near| {
             let near = self.near.as_deref().unwrap_or_default();
             node.node.eq_ignore_ascii_case(near) == is_near
         })
@@ -487,16 +495,16 @@ impl Sieve {
 }
 
 /// Encodes the start of a node response, up to and including the bracket that opens `Services`.
-fn head_of(node: &NodeRow, bracket: u8) -> Vec<u8> {
+fn node_prefix(node: &NodeRow, bracket: u8) -> Vec<u8> {
     let mut head = b"{\"Node\":".to_vec();
-    json::push(&mut head, &wire::catalog::Node::of(node));
+    json::push(&mut head, &wire::catalog::Node::from_row(node));
     head.extend_from_slice(b",\"Services\":");
     head.push(bracket);
     head
 }
 
 /// Appends a `"name":value` member of a JSON object.
-fn push_named(out: &mut Vec<u8>, name: &str, value: &impl Serialize) {
+fn push_member(out: &mut Vec<u8>, name: &str, value: &impl Serialize) {
     json::push_str(out, name.as_bytes());
     out.push(b':');
     json::push(out, value);
@@ -506,7 +514,7 @@ fn find_node<'a>(ctx: &Ctx, state: &'a State, name: &str) -> Option<&'a Arc<Node
     state
         .node(name)
         .or_else(|| state.node_by_id(name))
-        .filter(|node| ctx.reader().sees(Resource::Node(&node.node)))
+        .filter(|node| ctx.authz().can_read(Resource::Node(&node.node)))
 }
 
 /// Returns the name in the URL path after the route's prefix.
@@ -514,11 +522,11 @@ fn find_node<'a>(ctx: &Ctx, state: &'a State, name: &str) -> Option<&'a Arc<Node
 /// # Errors
 ///
 /// Returns 400 with the text `missing` if the name is empty, or the error for invalid read options.
-pub(super) fn wanted(ctx: &Ctx, missing: &'static str) -> Result<String, ApiError> {
+pub(super) fn required_name(ctx: &Ctx, missing: &'static str) -> Result<String, ApiError> {
     match ctx.param_text() {
         name if name.is_empty() => {
             // Invalid read options take precedence over the missing name.
-            ctx.refuse_paid_features()?;
+            ctx.reject_enterprise_params()?;
             ctx.read_options()?;
             Err(ApiError::bad_request(missing))
         }

@@ -7,16 +7,16 @@
 use hyper::StatusCode;
 use lictor_agent::decode::{DecodeError, Object};
 use lictor_node::Topic;
-use lictor_state::{Area, State};
+use lictor_state::{State, WatchScope};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::routes::blocking;
-use crate::routes::blocking::ViewOf;
+use crate::routes::blocking::FnView;
 use crate::wire::decode;
 
 /// Maximum body size of a coordinate update.
@@ -28,17 +28,17 @@ fn origin() -> Value {
     json!({"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1.0e-5})
 }
 
-fn placed(ctx: &Ctx, node: &str) -> Value {
-    let told = ctx.shared.coordinates.of(node);
-    json!({"Node": node, "Segment": "", "Coord": told.unwrap_or_else(origin)})
+fn node_coordinate(ctx: &Ctx, node: &str) -> Value {
+    let stored = ctx.shared.coordinates.get(node);
+    json!({"Node": node, "Segment": "", "Coord": stored.unwrap_or_else(origin)})
 }
 
 /// Handles `PUT /v1/coordinate/update`.
 pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let body = decode::value(&decode::text(&body)).map_err(|why| ApiError::decode(&why))?;
-    let (node, coordinate) = read(body).map_err(|why| ApiError::decode(&why))?;
-    ctx.refuse_paid_features()?;
+    let body = decode::value(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    let (node, coordinate) = decode_update(body).map_err(|cause| ApiError::decode(&cause))?;
+    ctx.reject_enterprise_params()?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Node(&node), Access::Write)?;
     let dimensions = coordinate["Vec"].as_array().map_or(0, Vec::len);
@@ -52,35 +52,35 @@ pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Decodes an update into the node name and the coordinate in its response form.
-fn read(body: Value) -> Result<(String, Value), String> {
+fn decode_update(body: Value) -> Result<(String, Value), String> {
     let text = |error: DecodeError| error.to_string();
     let mut entry = Object::new(body, "CoordinateUpdateRequest").map_err(text)?;
-    let node = entry.text("Node").map_err(text)?;
+    let node = entry.string("Node").map_err(text)?;
     let mut coordinate = Object::new(entry.take("Coord").unwrap_or_default(), "Coord").map_err(text)?;
     let numbers = match coordinate.take("Vec").unwrap_or_default() {
         Value::Array(numbers) if numbers.iter().all(Value::is_number) => numbers,
         Value::Null => Vec::new(),
-        other => return Err(decode::wrong_kind(&other, "Vec", "[]float64")),
+        other => return Err(decode::type_error(&other, "Vec", "[]float64")),
     };
     let mut number = |name| match coordinate.take(name) {
         None => Ok(Value::from(0)),
         Some(number) if number.is_number() => Ok(number),
-        Some(other) => Err(decode::wrong_kind(&other, name, "float64")),
+        Some(other) => Err(decode::type_error(&other, name, "float64")),
     };
     let (error, adjustment, height) = (number("Error")?, number("Adjustment")?, number("Height")?);
     coordinate.finish().map_err(text)?;
     entry.skip(&["Segment", "Datacenter", "Token"]);
     entry.finish().map_err(text)?;
-    let shown = json!({"Vec": numbers, "Error": error, "Adjustment": adjustment, "Height": height});
-    Ok((node, shown))
+    let normalized = json!({"Vec": numbers, "Error": error, "Adjustment": adjustment, "Height": height});
+    Ok((node, normalized))
 }
 
 /// Handles `GET /v1/coordinate/datacenters`.
 pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
-    let own = ctx.shared.node.identity();
-    let node = placed(&ctx, &own.node);
+    let identity = ctx.shared.node.identity();
+    let node = node_coordinate(&ctx, &identity.node);
     Ok(Reply::json(
-        &json!([{"Datacenter": own.datacenter, "AreaID": "wan", "Coordinates": [node]}]),
+        &json!([{"Datacenter": identity.datacenter, "AreaID": "wan", "Coordinates": [node]}]),
     ))
 }
 
@@ -89,14 +89,18 @@ pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
-    let view = ViewOf {
-        index: |state: &State| state.area_index(Area::Nodes).0,
+    let view = FnView {
+        index: |state: &State| state.scope_index(WatchScope::Nodes).0,
         render: |state: &Arc<State>| {
-            let nodes = state.nodes().filter(|node| may_read(&ctx, &node.node));
-            Reply::json(&nodes.map(|node| placed(&ctx, &node.node)).collect::<Vec<_>>())
+            let nodes = state.nodes().filter(|node| can_read(&ctx, &node.node));
+            Reply::json(
+                &nodes
+                    .map(|node| node_coordinate(&ctx, &node.node))
+                    .collect::<Vec<_>>(),
+            )
         },
     };
-    blocking::read(&ctx, options, &[Topic::Row(Area::Nodes, b"")], &view).await
+    blocking::read(&ctx, options, &[Topic::Row(WatchScope::Nodes, b"")], &view).await
 }
 
 /// Handles `GET /v1/coordinate/node/:node`. Responds with 404 for an unknown node.
@@ -110,13 +114,13 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     if ctx.shared.node.view().node(&name).is_none() {
         return Ok(Reply::empty(StatusCode::NOT_FOUND));
     }
-    let view = ViewOf {
+    let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
-            let node = state.node(&name).filter(|node| may_read(&ctx, &node.node));
+            let node = state.node(&name).filter(|node| can_read(&ctx, &node.node));
             Reply::json(
                 &node
-                    .map(|node| placed(&ctx, &node.node))
+                    .map(|node| node_coordinate(&ctx, &node.node))
                     .into_iter()
                     .collect::<Vec<_>>(),
             )
@@ -125,12 +129,12 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     blocking::read(
         &ctx,
         options,
-        &[Topic::Row(Area::Node, name.to_lowercase().as_bytes())],
+        &[Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes())],
         &view,
     )
     .await
 }
 
-fn may_read(ctx: &Ctx, node: &str) -> bool {
-    ctx.reader().sees(Resource::Node(node))
+fn can_read(ctx: &Ctx, node: &str) -> bool {
+    ctx.authz().can_read(Resource::Node(node))
 }

@@ -10,12 +10,12 @@ use regex::Regex;
 use serde::Serialize;
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 use crate::request::filter;
 use crate::request::shared::Shared;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::routes::blocking;
 
 /// Maximum combined size of an event's name and payload, in bytes. Matches Serf's `UserEventSizeLimit` in
@@ -28,7 +28,7 @@ const FILTERS_MAX_BYTES: usize = 512;
 /// A user event in Consul's JSON format.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Shown<'a> {
+struct EventResponse<'a> {
     #[serde(rename = "ID")]
     id: String,
     name: &'a str,
@@ -41,8 +41,8 @@ struct Shown<'a> {
     ltime: u64,
 }
 
-impl<'a> Shown<'a> {
-    fn of(event: &'a Event) -> Self {
+impl<'a> EventResponse<'a> {
+    fn from_event(event: &'a Event) -> Self {
         Self {
             id: event.id.to_string(),
             name: &event.name,
@@ -65,10 +65,10 @@ pub(crate) async fn fire(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     // Consul's error for this endpoint does not name the missing permission.
     if ctx.authorize(Resource::Event(&name), Access::Write).is_err() {
-        ctx.reader().check()?;
+        ctx.authz().check_token()?;
         return Err(ApiError::forbidden("Permission denied"));
     }
-    let filters = Filters::read(&ctx)?;
+    let filters = EventFilters::read(&ctx)?;
     let payload = ctx.body(64 * 1024).await?;
     if name.len() + payload.len() > EVENT_MAX_BYTES || filters.len() > FILTERS_MAX_BYTES {
         let text = format!(
@@ -86,7 +86,7 @@ pub(crate) async fn fire(mut ctx: Ctx) -> Result<Reply, ApiError> {
         tag_filter: filters.tag,
         ltime: 0,
     };
-    let reply = Reply::json(&Shown::of(&event));
+    let reply = Reply::json(&EventResponse::from_event(&event));
     ctx.shared
         .node
         .broadcast(&to_message(&event).encode_to_vec().into());
@@ -108,11 +108,11 @@ fn to_message(event: &Event) -> UserEvent {
 }
 
 /// Receives the user events fired on other servers. Runs until it is cancelled.
-pub(crate) async fn hear(shared: &Shared) {
-    let mut heard = shared.node.heard();
+pub(crate) async fn receive_events(shared: &Shared) {
+    let mut broadcasts = shared.node.subscribe_broadcasts();
     loop {
-        match heard.recv().await {
-            Ok(message) => take_in(shared, message),
+        match broadcasts.recv().await {
+            Ok(message) => handle_message(shared, message),
             // Delivery is best effort, as with Consul's gossip.
             Err(RecvError::Lagged(count)) => {
                 tracing::warn!(count, "dropped user events because the receiver fell behind")
@@ -122,7 +122,7 @@ pub(crate) async fn hear(shared: &Shared) {
     }
 }
 
-fn take_in(shared: &Shared, message: Bytes) {
+fn handle_message(shared: &Shared, message: Bytes) {
     if let Some((event, filters)) = from_message(message)
         && filters.match_this_agent(shared)
     {
@@ -132,11 +132,11 @@ fn take_in(shared: &Shared, message: Bytes) {
 
 /// Decodes an event received from another server. Returns `None` if the message is invalid or exceeds the
 /// limits.
-fn from_message(message: Bytes) -> Option<(Event, Filters)> {
+fn from_message(message: Bytes) -> Option<(Event, EventFilters)> {
     let message = UserEvent::decode(message).ok()?;
     let is_small = message.name.len() + message.payload.len() <= EVENT_MAX_BYTES;
     let id = uuid::Uuid::from_slice(&message.id).ok().filter(|_| is_small)?;
-    let filters = Filters::new(message.node_filter, message.service_filter, message.tag_filter).ok()?;
+    let filters = EventFilters::new(message.node_filter, message.service_filter, message.tag_filter).ok()?;
     if filters.len() > FILTERS_MAX_BYTES {
         return None;
     }
@@ -156,42 +156,42 @@ fn from_message(message: Bytes) -> Option<(Event, Filters)> {
 pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.wait_options()?;
     let query = ctx.query();
-    ctx.reader().check()?;
+    ctx.authz().check_token()?;
     let name = query.text("name").unwrap_or_default();
     let mut changed = ctx.shared.agent.events().watch();
-    let mut patience = blocking::Patience::new(&ctx, options.wait);
+    let mut deadline = blocking::WaitDeadline::new(&ctx, options.wait);
     loop {
         changed.borrow_and_update();
         let events = ctx.shared.agent.events().list(&name);
         let index = events.last().map_or(1, Event::index);
-        let is_news = options.min_index == 0 || options.min_index != index;
-        if is_news || patience.is_over() {
+        let has_changed = options.min_index == 0 || options.min_index != index;
+        if has_changed || deadline.is_expired() {
             let readable = events
                 .iter()
-                .filter(|event| ctx.reader().sees(Resource::Event(&event.name)));
-            let shown: Vec<_> = readable.map(Shown::of).collect();
+                .filter(|event| ctx.authz().can_read(Resource::Event(&event.name)));
+            let response: Vec<_> = readable.map(EventResponse::from_event).collect();
             let index_header = HeaderName::from_static("x-consul-index");
-            return Ok(Reply::json(&shown).with_header(index_header, HeaderValue::from(index)));
+            return Ok(Reply::json(&response).with_header(index_header, HeaderValue::from(index)));
         }
         tokio::select! {
             _ = changed.changed() => {}
-            over = patience.run_out() => over?,
+            result = deadline.wait() => result?,
         }
-        ctx.reader().refresh()?;
-        ctx.reader().look_up().await;
+        ctx.authz().refresh()?;
+        ctx.authz().prefetch().await;
     }
 }
 
 /// Regular expressions that select the agents that receive an event. An empty expression matches every agent.
 #[derive(Debug)]
-struct Filters {
+struct EventFilters {
     node: String,
     service: String,
     tag: String,
     patterns: [Option<Regex>; 3],
 }
 
-impl Filters {
+impl EventFilters {
     fn read(ctx: &Ctx) -> Result<Self, ApiError> {
         let text = |name: &str| ctx.query().text(name).unwrap_or_default().into_owned();
         Self::new(text("node"), text("service"), text("tag"))
@@ -233,13 +233,13 @@ impl Filters {
     }
 }
 
-fn pattern(text: &str, what: &str) -> Result<Option<Regex>, ApiError> {
+fn pattern(text: &str, kind: &str) -> Result<Option<Regex>, ApiError> {
     if text.is_empty() {
         return Ok(None);
     }
-    filter::pattern(text)
+    filter::compile_regex(text)
         .map(Some)
-        .map_err(|why| ApiError::internal(format!("Invalid {what} filter: {why}")))
+        .map_err(|cause| ApiError::internal(format!("Invalid {kind} filter: {cause}")))
 }
 
 #[cfg(test)]
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_reaches_another_server_as_it_was_fired() {
+    fn event_round_trips_and_invalid_messages_are_rejected() {
         let event = Event {
             id: uuid::Uuid::from_u128(7),
             name: "deploy".to_owned(),
@@ -259,24 +259,24 @@ mod tests {
         };
         let message = |event: &Event| Bytes::from(to_message(event).encode_to_vec());
 
-        let (heard, _) = from_message(message(&event)).unwrap();
+        let (received, _) = from_message(message(&event)).unwrap();
 
-        assert_eq!(heard, event);
+        assert_eq!(received, event);
         let huge = Event {
             payload: vec![0; EVENT_MAX_BYTES].into(),
             ..event.clone()
         };
-        let picky = Event {
+        let long_filter = Event {
             node_filter: "n".repeat(FILTERS_MAX_BYTES),
             ..event.clone()
         };
-        let wild = Event {
+        let invalid_filter = Event {
             node_filter: "(".to_owned(),
             ..event
         };
         assert!(from_message(message(&huge)).is_none());
-        assert!(from_message(message(&picky)).is_none());
-        assert!(from_message(message(&wild)).is_none());
+        assert!(from_message(message(&long_filter)).is_none());
+        assert!(from_message(message(&invalid_filter)).is_none());
         assert!(from_message(Bytes::from_static(b"junk")).is_none());
     }
 }

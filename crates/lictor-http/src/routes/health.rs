@@ -4,24 +4,24 @@ use std::sync::Arc;
 
 use lictor_node::Topic;
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow};
-use lictor_state::{Area, State};
+use lictor_state::{State, WatchScope};
 
-use super::catalog::{List, none_of_a_mesh, wanted};
-use crate::answer::error::ApiError;
-use crate::answer::list::{self, Writer};
-use crate::answer::reply::Reply;
+use super::catalog::{ListParams, empty_mesh_list, required_name};
 use crate::request::acl::Resource;
 use crate::request::ctx::Ctx;
 use crate::request::filter::fields;
-use crate::routes::blocking::ViewOf;
+use crate::response::error::ApiError;
+use crate::response::list::{self, ListWriter};
+use crate::response::reply::Reply;
+use crate::routes::blocking::FnView;
 use crate::wire;
 use crate::wire::json;
 
 /// Handles `GET /v1/health/node/:node`.
 pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
-    let name = wanted(&ctx, "Missing node name")?;
-    let params = List::new(&ctx, fields::CHECK)?;
-    let view = ViewOf {
+    let name = required_name(&ctx, "Missing node name")?;
+    let params = ListParams::new(&ctx, fields::CHECK)?;
+    let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
             let name = name.clone();
@@ -31,7 +31,7 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     params
         .read(
             &ctx,
-            Topic::Row(Area::Node, name.to_lowercase().as_bytes()),
+            Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes()),
             &view,
         )
         .await
@@ -40,22 +40,23 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/health/checks/:service`: returns the checks of a service's instances, without node
 /// checks.
 pub(crate) async fn service_checks(ctx: Ctx) -> Result<Reply, ApiError> {
-    let name = wanted(&ctx, "Missing service name")?;
-    let params = List::new(&ctx, fields::CHECK)?;
-    let view = ViewOf {
+    let name = required_name(&ctx, "Missing service name")?;
+    let params = ListParams::new(&ctx, fields::CHECK)?;
+    let view = FnView {
         index: |state: &State| state.service_index(&name).0,
         render: |state: &Arc<State>| {
             let name = name.clone();
             checks(&params, state, move |state| {
-                let of_one = |service: &Arc<ServiceRow>| state.checks_of_service(&service.node, &service.id);
-                Box::new(state.services_named(&name).flat_map(of_one))
+                let instance_checks =
+                    |service: &Arc<ServiceRow>| state.checks_of_service(&service.node, &service.id);
+                Box::new(state.services_named(&name).flat_map(instance_checks))
             })
         },
     };
     params
         .read(
             &ctx,
-            Topic::Row(Area::Service, name.to_lowercase().as_bytes()),
+            Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
             &view,
         )
         .await
@@ -63,56 +64,58 @@ pub(crate) async fn service_checks(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/health/state/:state`. The state `any` matches all checks.
 pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
-    let wanted = wanted(&ctx, "Missing check state")?;
-    let params = List::new(&ctx, fields::CHECK)?;
-    let view = ViewOf {
-        index: |state: &State| state.area_index(Area::Checks).0,
+    let status = required_name(&ctx, "Missing check state")?;
+    let params = ListParams::new(&ctx, fields::CHECK)?;
+    let view = FnView {
+        index: |state: &State| state.scope_index(WatchScope::Checks).0,
         render: |state: &Arc<State>| {
-            let wanted = wanted.clone();
+            let status = status.clone();
             checks(&params, state, move |state| {
-                let wanted = wanted.clone();
-                let is_wanted = move |check: &&Arc<CheckRow>| wanted == "any" || check.status == wanted;
-                Box::new(state.checks().filter(is_wanted))
+                let status = status.clone();
+                let has_status = move |check: &&Arc<CheckRow>| status == "any" || check.status == status;
+                Box::new(state.checks().filter(has_status))
             })
         },
     };
-    params.read(&ctx, Topic::Row(Area::Checks, b""), &view).await
+    params
+        .read(&ctx, Topic::Row(WatchScope::Checks, b""), &view)
+        .await
 }
 
 /// Handles `GET /v1/health/service/:service`: returns instances with their service and node checks.
 pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
-    let name = wanted(&ctx, "Missing service name")?;
-    let params = List::bare(&ctx, fields::SERVICE_HEALTH)?;
+    let name = required_name(&ctx, "Missing service name")?;
+    let params = ListParams::without_error_headers(&ctx, fields::SERVICE_HEALTH)?;
     let passing = passing_only(&ctx)?;
-    refuse_sameness(&ctx)?;
+    reject_sameness_group(&ctx)?;
     // Cluster peering is not supported, so a query for a peer returns an empty list.
-    let is_foreign = ctx.query().non_empty("peer").is_some();
-    let view = ViewOf {
+    let is_peer_query = ctx.query().non_empty("peer").is_some();
+    let view = FnView {
         index: |state: &State| state.service_index(&name).0,
         render: |state: &Arc<State>| {
-            if is_foreign {
+            if is_peer_query {
                 return Reply::json_bytes(&b"[]"[..]);
             }
-            let (state, sieve, name) = (Arc::clone(state), Arc::clone(&params.sieve), name.clone());
-            list::of(async move |mut out: Writer| {
-                for near in sieve.rounds() {
+            let (state, selector, name) = (Arc::clone(state), Arc::clone(&params.selector), name.clone());
+            list::json_array(async move |mut out: ListWriter| {
+                for near in selector.passes() {
                     for service in state.services_named(&name) {
-                        let node = sieve
+                        let node = selector
                             .node_of(&state, service)
-                            .filter(|node| sieve.is_in(near, node));
+                            .filter(|node| selector.is_in_pass(near, node));
                         let Some(node) = node else {
-                            out.pass().await;
+                            out.skip_row().await;
                             continue;
                         };
-                        let checks = checks_on(&state, service);
-                        let in_service = !passing || checks.iter().all(|check| check.status == "passing");
+                        let checks = instance_and_node_checks(&state, service);
+                        let is_eligible = !passing || checks.iter().all(|check| check.status == "passing");
                         let row = fields::ServiceHealth {
                             node,
                             service,
                             checks: &checks,
                         };
-                        let is_shown = in_service && sieve.keeps(&row);
-                        out.row(is_shown, |text| push_instance(text, node, service, &checks))
+                        let is_included = is_eligible && selector.matches(&row);
+                        out.row(is_included, |text| push_instance(text, node, service, &checks))
                             .await;
                     }
                 }
@@ -123,7 +126,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
     params
         .read_cached(
             &ctx,
-            Topic::Row(Area::Service, name.to_lowercase().as_bytes()),
+            Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
             &view,
         )
         .await
@@ -131,16 +134,16 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/health/connect/:service` and `/v1/health/ingress/:service`. Lictor has no service mesh,
 /// so the list is always empty.
-pub(crate) async fn no_mesh(ctx: Ctx) -> Result<Reply, ApiError> {
-    wanted(&ctx, "Missing service name")?;
-    let params = List::bare(&ctx, fields::SERVICE_HEALTH)?;
+pub(crate) async fn connect_service(ctx: Ctx) -> Result<Reply, ApiError> {
+    required_name(&ctx, "Missing service name")?;
+    let params = ListParams::without_error_headers(&ctx, fields::SERVICE_HEALTH)?;
     passing_only(&ctx)?;
-    refuse_sameness(&ctx)?;
-    none_of_a_mesh(&ctx, &params).await
+    reject_sameness_group(&ctx)?;
+    empty_mesh_list(&ctx, &params).await
 }
 
 /// Rejects `?sg` (sameness groups), as Consul Community Edition does.
-fn refuse_sameness(ctx: &Ctx) -> Result<(), ApiError> {
+fn reject_sameness_group(ctx: &Ctx) -> Result<(), ApiError> {
     match ctx.query().non_empty("sg") {
         None => Ok(()),
         Some(_) => Err(ApiError::internal(
@@ -154,49 +157,51 @@ fn passing_only(ctx: &Ctx) -> Result<bool, ApiError> {
     match ctx.query().text("passing").as_deref() {
         None => Ok(false),
         Some("") => Ok(true),
-        Some(text) => super::truth(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing")),
+        Some(text) => {
+            super::parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing"))
+        }
     }
 }
 
 /// Returns the checks of a service's node, followed by the service's own checks.
-fn checks_on(state: &State, service: &ServiceRow) -> Vec<Arc<CheckRow>> {
-    let of_node = state.checks_of_service(&service.node, "");
-    let of_service = state.checks_of_service(&service.node, &service.id);
-    of_node.chain(of_service).cloned().collect()
+fn instance_and_node_checks(state: &State, service: &ServiceRow) -> Vec<Arc<CheckRow>> {
+    let node_checks = state.checks_of_service(&service.node, "");
+    let own_checks = state.checks_of_service(&service.node, &service.id);
+    node_checks.chain(own_checks).cloned().collect()
 }
 
 fn push_instance(out: &mut Vec<u8>, node: &NodeRow, service: &ServiceRow, checks: &[Arc<CheckRow>]) {
-    let shown = wire::catalog::ServiceHealth {
-        node: wire::catalog::Node::of(node),
-        service: wire::catalog::Service::listed(service),
+    let instance = wire::catalog::ServiceHealth {
+        node: wire::catalog::Node::from_row(node),
+        service: wire::catalog::Service::for_list(service),
         checks: checks
             .iter()
-            .map(|check| wire::catalog::Check::listed(check))
+            .map(|check| wire::catalog::Check::for_list(check))
             .collect(),
     };
-    json::push(out, &shown);
+    json::push(out, &instance);
 }
 
 type Checks<'a> = Box<dyn Iterator<Item = &'a Arc<CheckRow>> + Send + 'a>;
 
 /// Renders the checks from `rows` that pass the query's filters and ACL checks.
-fn checks<R>(params: &List, state: &Arc<State>, rows: R) -> Reply
+fn checks<R>(params: &ListParams, state: &Arc<State>, rows: R) -> Reply
 where
     R: for<'a> Fn(&'a State) -> Checks<'a> + Send + 'static,
 {
-    let (state, sieve) = (Arc::clone(state), Arc::clone(&params.sieve));
-    list::of(async move |mut out: Writer| {
-        for near in sieve.rounds() {
+    let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
+    list::json_array(async move |mut out: ListWriter| {
+        for near in selector.passes() {
             for check in rows(&state) {
-                let is_shown = sieve.keeps(&**check)
-                    && sieve.reader.sees(Resource::Node(&check.node))
+                let is_included = selector.matches(&**check)
+                    && selector.reader.can_read(Resource::Node(&check.node))
                     && (check.service_name.is_empty()
-                        || sieve.reader.sees(Resource::Service(&check.service_name)))
+                        || selector.reader.can_read(Resource::Service(&check.service_name)))
                     && state
                         .node(&check.node)
-                        .is_some_and(|node| sieve.meta_matches(node) && sieve.is_in(near, node));
-                out.row(is_shown, |text| {
-                    json::push(text, &wire::catalog::Check::listed(check));
+                        .is_some_and(|node| selector.meta_matches(node) && selector.is_in_pass(near, node));
+                out.row(is_included, |text| {
+                    json::push(text, &wire::catalog::Check::for_list(check));
                 })
                 .await;
             }

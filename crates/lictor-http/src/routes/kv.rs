@@ -7,24 +7,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::HeaderMap;
-use lictor_node::{Ask, ProposeError, Topic};
+use lictor_node::{LockRequest, ProposeError, Topic};
 use lictor_proto::{Command, v1};
-use lictor_state::{Outcome, Span, State};
+use lictor_state::{KeySelector, Outcome, State};
 use tokio::time::Instant;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::{Meta, Reply};
-use crate::request::acl::{Access, Reader, Resource};
+use crate::request::acl::{Access, RequestAuthorizer, Resource};
 use crate::request::body;
-use crate::request::ctx::{self, Ctx, HeaderFacts, Verb};
-use crate::request::extras::{self, Extras};
+use crate::request::ctx::{self, Ctx, ParsedHeaders, Verb};
+use crate::request::kv_extensions::{self, KvExtensions};
 use crate::request::query::Query;
 use crate::request::shared::Shared;
+use crate::response::error::ApiError;
+use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::blocking::{self, View};
-use crate::routes::line;
-use crate::routes::table::Answer;
+use crate::routes::lock_queue;
+use crate::routes::table::HandlerFuture;
 use crate::wire::kv::{push_row, push_row_with, row_len_bound};
-use lictor_proto::go;
+use lictor_proto::go_compat;
 
 pub(crate) mod changes;
 mod explain;
@@ -42,10 +42,10 @@ const CHUNKED_SLACK_BYTES: usize = 64 * 1024;
 /// Serves a KV read synchronously, or returns `None` if it has to wait, for example for a change or for the
 /// leader. This is the server's hottest path.
 pub(crate) fn read_now(shared: &Shared, key: &[u8], query: Query<'_>, headers: &HeaderMap) -> Option<Reply> {
-    let facts = HeaderFacts::read(headers);
+    let facts = ParsedHeaders::parse(headers);
     let planned = ctx::read_options(query, facts, &shared.limits).and_then(|options| {
         // The token is resolved below, and only if this function serves the request.
-        let view = plan(key, query, options.min_index, Reader::default())?;
+        let view = plan(key, query, options.min_index, RequestAuthorizer::default())?;
         ctx::check_datacenter(query, shared)?;
         Ok((options, view))
     });
@@ -53,29 +53,29 @@ pub(crate) fn read_now(shared: &Shared, key: &[u8], query: Query<'_>, headers: &
         Ok(planned) => planned,
         Err(error) => return Some(error.into_reply()),
     };
-    if options.min_index != 0 || view.extras.is_some() && extras::look_far(query) {
+    if options.min_index != 0 || view.extras.is_some() && kv_extensions::is_expensive_read(query) {
         return None;
     }
-    let freshness = shared.node.try_read(options.consistency)?;
+    let read_meta = shared.node.try_read(options.consistency)?;
     let state = shared.node.view();
     let token = || ctx::token(query, headers);
-    let is_plain = matches!(view.form, Form::Single { .. }) && view.extras.is_none();
-    if !(is_plain && shared.acl.lets_read(&state, key, token)) {
-        view.reader = Reader::new(&shared.acl, token);
-        if let Err(refusal) = view.reader.authorize(view.resource(), Access::Read) {
-            return (!shared.acl.is_founding()).then(|| refusal.into_reply());
+    let is_plain = matches!(view.mode, ReadMode::Single { .. }) && view.extras.is_none();
+    if !(is_plain && shared.acl.allows_cached_key_read(&state, key, token)) {
+        view.reader = RequestAuthorizer::new(&shared.acl, token);
+        if let Err(denied) = view.reader.authorize(view.resource(), Access::Read) {
+            return (!shared.acl.is_initial_token_pending()).then(|| denied.into_reply());
         }
     }
     let reply = view
         .render(&state)
-        .with_meta(Meta::new(view.index(&state), freshness));
+        .with_meta(QueryHeaders::new(view.index(&state), read_meta));
     let reply = view.reader.finish(reply).unwrap_or_else(ApiError::into_reply);
-    Some(reply.prepared(ctx::layout(query, facts, shared)))
+    Some(reply.formatted(ctx::body_format(query, facts, shared)))
 }
 
 /// Dispatches a KV request by method. Each future is boxed separately, so that the many long-lived blocking
 /// reads do not pay for the size of a write's future.
-pub(crate) fn serve(ctx: Ctx) -> Answer {
+pub(crate) fn serve(ctx: Ctx) -> HandlerFuture {
     match ctx.verb {
         Verb::Put => Box::pin(put(ctx)),
         Verb::Delete => Box::pin(delete(ctx)),
@@ -86,67 +86,77 @@ pub(crate) fn serve(ctx: Ctx) -> Answer {
 /// Handles the KV reads that [`read_now`] cannot serve, such as blocking queries.
 pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    let view = plan(ctx.param(), ctx.query(), ctx.since(options), ctx.reader().clone())?;
+    let view = plan(
+        ctx.param(),
+        ctx.query(),
+        ctx.client_index(options),
+        ctx.authz().clone(),
+    )?;
     ctx.check_datacenter()?;
     ctx.authorize(view.resource(), Access::Read)?;
-    let watched = match view.form {
-        Form::Single { .. } => Topic::Key(view.key),
-        _ => Topic::Prefix(view.watched(&ctx.shared.node.view())),
+    let topic = match view.mode {
+        ReadMode::Single { .. } => Topic::Key(view.key),
+        _ => Topic::Prefix(view.watched_prefix(&ctx.shared.node.view())),
     };
-    blocking::read(&ctx, options, &[watched], &view).await
+    blocking::read(&ctx, options, &[topic], &view).await
 }
 
 /// A KV read: the keys to select and the response format.
 struct KvView<'a> {
     key: &'a [u8],
-    form: Form<'a>,
+    mode: ReadMode<'a>,
     /// Lictor's extensions to the KV API. Boxed because they are rarely used.
-    extras: Option<Box<Extras<'a>>>,
+    extras: Option<Box<KvExtensions<'a>>>,
     /// The last index that the client has seen.
     since: u64,
-    reader: Reader,
+    reader: RequestAuthorizer,
 }
 
 #[derive(Debug)]
-enum Form<'a> {
+enum ReadMode<'a> {
     Single { raw: bool },
     Recurse,
     Keys { separator: Cow<'a, [u8]> },
 }
 
-fn plan<'a>(key: &'a [u8], query: Query<'a>, since: u64, reader: Reader) -> Result<KvView<'a>, ApiError> {
-    let extras = Extras::read(query)?;
-    let form = if query.has("keys") {
+fn plan<'a>(
+    key: &'a [u8],
+    query: Query<'a>,
+    since: u64,
+    reader: RequestAuthorizer,
+) -> Result<KvView<'a>, ApiError> {
+    let extras = KvExtensions::parse(query)?;
+    let mode = if query.has("keys") {
         let separator = query.get("separator").filter(|s| !s.is_empty());
         // Consul still accepts the misspelled `seperator`; the correct spelling takes precedence.
         let separator = separator.or_else(|| query.get("seperator")).unwrap_or_default();
-        Form::Keys { separator }
+        ReadMode::Keys { separator }
     } else if query.has("recurse") || extras.as_ref().is_some_and(|extras| extras.is_export) {
-        Form::Recurse
+        ReadMode::Recurse
     } else if key.is_empty() {
         return Err(ApiError::bad_request("Missing key name"));
     } else {
-        Form::Single {
+        ReadMode::Single {
             raw: query.has("raw"),
         }
     };
     if let Some(extras) = &extras {
-        extras.check_form(&form)?;
+        extras.check_mode(&mode)?;
     }
     Ok(KvView {
         key,
-        form,
+        mode,
         extras,
         since,
         reader,
     })
 }
 
-impl Extras<'_> {
-    fn check_form(&self, form: &Form<'_>) -> Result<(), ApiError> {
-        let needs = match form {
-            Form::Single { .. } if !self.is_of_one_key() => "?recurse or ?keys",
-            Form::Keys { .. } if self.is_changed || self.is_export => "?recurse without ?keys",
+impl KvExtensions<'_> {
+    fn check_mode(&self, mode: &ReadMode<'_>) -> Result<(), ApiError> {
+        let needs = match mode {
+            ReadMode::Single { .. } if !self.applies_to_single_key() => "?recurse or ?keys",
+            ReadMode::Keys { .. } if self.is_changed || self.is_export => "?recurse without ?keys",
             _ => return Ok(()),
         };
         let text = format!("Conflicting parameters: these list options require {needs}\n");
@@ -156,8 +166,8 @@ impl Extras<'_> {
 
 impl KvView<'_> {
     fn resource(&self) -> Resource<'_> {
-        match self.form {
-            Form::Single { .. } => Resource::Key(self.key),
+        match self.mode {
+            ReadMode::Single { .. } => Resource::Key(self.key),
             _ => Resource::KeyPrefix(self.key),
         }
     }
@@ -167,20 +177,20 @@ impl KvView<'_> {
     /// If no key has the requested prefix, this is its parent prefix. Consul wakes such a query on changes to
     /// sibling keys, and clients depend on that: Spring Cloud Consul blocks on each of its prefixes in turn,
     /// including ones that do not exist.
-    fn watched(&self, state: &State) -> &[u8] {
+    fn watched_prefix(&self, state: &State) -> &[u8] {
         if self.extras.is_some() || state.kv_list(self.key).next().is_some() {
             return self.key;
         }
         let name = self.key.strip_suffix(b"/").unwrap_or(self.key);
-        let folder = name.iter().rposition(|byte| *byte == b'/');
-        &self.key[..folder.map_or(0, |at| at + 1)]
+        let parent_end = name.iter().rposition(|byte| *byte == b'/');
+        &self.key[..parent_end.map_or(0, |at| at + 1)]
     }
 }
 
 impl View for KvView<'_> {
     fn index(&self, state: &State) -> u64 {
-        match self.form {
-            Form::Single { .. } => match state.kv_get(self.key) {
+        match self.mode {
+            ReadMode::Single { .. } => match state.kv_get(self.key) {
                 Some(row) => row.modify_index(),
                 None => state.kv_table_index().0,
             },
@@ -189,14 +199,14 @@ impl View for KvView<'_> {
     }
 
     fn changed_at(&self, state: &State) -> u64 {
-        match self.form {
-            Form::Single { .. } => state.kv_key_changed(self.key).0,
-            _ => state.kv_prefix_changed(self.watched(state)).0,
+        match self.mode {
+            ReadMode::Single { .. } => state.kv_key_change_index(self.key).0,
+            _ => state.kv_prefix_change_index(self.watched_prefix(state)).0,
         }
     }
 
     fn is_missing(&self, state: &State) -> bool {
-        matches!(self.form, Form::Single { .. }) && state.kv_get(self.key).is_none()
+        matches!(self.mode, ReadMode::Single { .. }) && state.kv_get(self.key).is_none()
     }
 
     fn render(&self, state: &Arc<State>) -> Reply {
@@ -204,19 +214,19 @@ impl View for KvView<'_> {
             Some(extras) => self.render_extras(state, extras),
             None => self.render_plain(state),
         };
-        reply.shared_as(|| {
-            let of_changes = self.extras.as_ref().filter(|extras| extras.is_changed);
-            let since = of_changes.map(|_| self.since);
-            let what = (self.key, &self.form, &self.extras, since, &self.reader);
-            format!("{what:?} {:?}", state.applied())
+        reply.with_cache_key(|| {
+            let changes_query = self.extras.as_ref().filter(|extras| extras.is_changed);
+            let since = changes_query.map(|_| self.since);
+            let cache_key = (self.key, &self.mode, &self.extras, since, &self.reader);
+            format!("{cache_key:?} {:?}", state.applied())
         })
     }
 }
 
 impl KvView<'_> {
     fn render_plain(&self, state: &Arc<State>) -> Reply {
-        match &self.form {
-            Form::Single { raw } => match state.kv_get(self.key) {
+        match &self.mode {
+            ReadMode::Single { raw } => match state.kv_get(self.key) {
                 None => Reply::empty(StatusCode::NOT_FOUND),
                 Some(row) if *raw => Reply::raw(Bytes::copy_from_slice(row.value())),
                 Some(row) => {
@@ -227,44 +237,44 @@ impl KvView<'_> {
                     Reply::json_bytes(out)
                 }
             },
-            Form::Recurse | Form::Keys { .. } if self.reader.sees_any_below(state, self.key) => {
+            ReadMode::Recurse | ReadMode::Keys { .. } if self.reader.can_read_any_under(state, self.key) => {
                 self.list().reply(state, usize::MAX)
             }
             // As recorded from Consul, only the empty prefix yields an empty list instead of 404.
-            Form::Keys { .. } if self.key.is_empty() => Reply::json_bytes(Bytes::from_static(b"[]")),
+            ReadMode::Keys { .. } if self.key.is_empty() => Reply::json_bytes(Bytes::from_static(b"[]")),
             _ => Reply::empty(StatusCode::NOT_FOUND),
         }
     }
 
-    fn render_extras(&self, state: &Arc<State>, extras: &Extras<'_>) -> Reply {
-        match &self.form {
+    fn render_extras(&self, state: &Arc<State>, extras: &KvExtensions<'_>) -> Reply {
+        match &self.mode {
             // A raw value cannot carry `?explain` fields.
-            Form::Single { raw: true } if !extras.no_value => self.render_plain(state),
-            Form::Single { .. } => match state.kv_get(self.key) {
+            ReadMode::Single { raw: true } if !extras.no_value => self.render_plain(state),
+            ReadMode::Single { .. } => match state.kv_get(self.key) {
                 None => Reply::empty(StatusCode::NOT_FOUND),
                 Some(row) => {
                     let mut out = vec![b'['];
                     push_row_with(&mut out, row, !extras.no_value);
-                    if extras.is_explained {
+                    if extras.explain {
                         explain::push_author(&mut out, row, state, &self.reader);
                     }
                     out.push(b']');
                     Reply::json_bytes(out)
                 }
             },
-            Form::Recurse if extras.is_changed => {
-                let spans = [Span::Prefix(self.key)];
+            ReadMode::Recurse if extras.is_changed => {
+                let spans = [KeySelector::Prefix(self.key)];
                 changes::reply(state, &spans, self.since, !extras.no_value, &self.reader)
             }
-            Form::Recurse if extras.is_export => export::reply(state, self.key, self.reader.clone()),
+            ReadMode::Recurse if extras.is_export => export::reply(state, self.key, self.reader.clone()),
             _ if extras.is_count => self.list().count(state),
             _ => self.list().page(state),
         }
     }
 
-    fn list(&self) -> list::List {
-        let separator = match &self.form {
-            Form::Keys { separator } => Some(separator.to_vec()),
+    fn list(&self) -> list::KvList {
+        let separator = match &self.mode {
+            ReadMode::Keys { separator } => Some(separator.to_vec()),
             _ => None,
         };
         list(self.key, separator, self.extras.as_deref(), self.reader.clone())
@@ -274,23 +284,23 @@ impl KvView<'_> {
 fn list(
     prefix: &[u8],
     separator: Option<Vec<u8>>,
-    extras: Option<&Extras<'_>>,
-    reader: Reader,
-) -> list::List {
-    let list = list::List {
+    extras: Option<&KvExtensions<'_>>,
+    reader: RequestAuthorizer,
+) -> list::KvList {
+    let list = list::KvList {
         prefix: prefix.to_vec(),
         separator,
         reader,
-        ..list::List::default()
+        ..list::KvList::default()
     };
     let Some(extras) = extras else { return list };
-    list::List {
+    list::KvList {
         after: extras.after.as_ref().map(|after| after.to_vec()),
         limit: extras.limit,
         matching: extras.matching.clone(),
         is_reverse: extras.is_reverse,
         no_value: extras.no_value,
-        is_explained: extras.is_explained,
+        is_explained: extras.explain,
         ..list
     }
 }
@@ -301,9 +311,9 @@ const EXCLUSIVE: [&str; 3] = ["cas", "acquire", "release"];
 async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let query = ctx.query();
     let wait = ctx.read_options()?.wait;
-    let given = EXCLUSIVE.iter().filter(|name| query.has(name)).count();
+    let exclusive_count = EXCLUSIVE.iter().filter(|name| query.has(name)).count();
     if query.has("import") {
-        if given > 0 || query.has("flags") || query.has("ttl") {
+        if exclusive_count > 0 || query.has("flags") || query.has("ttl") {
             return Err(conflicting_flags(query));
         }
         return import::put(ctx).await;
@@ -311,25 +321,25 @@ async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
     if ctx.param().is_empty() {
         return Err(ApiError::bad_request("Missing key name"));
     }
-    if given > 1 {
+    if exclusive_count > 1 {
         return Err(conflicting_flags(query));
     }
     let limit_bytes = ctx.shared.limits.kv_value_max_bytes;
     if let Some(len) = ctx.content_length().filter(|len| *len > limit_bytes as u64) {
-        return Err(body::over_setting(len, limit_bytes, "kv_max_value_size"));
+        return Err(body::exceeds_setting(len, limit_bytes, "kv_max_value_size"));
     }
     let options = PutOptions::read(query)?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Key(ctx.param()), Access::Write)?;
     let value = ctx.body(limit_bytes + CHUNKED_SLACK_BYTES).await?;
     // Reading the body may have been slow, so check the token again.
-    ctx.reader().refresh()?;
+    ctx.authz().refresh()?;
     ctx.authorize(Resource::Key(ctx.param()), Access::Write)?;
     let key = Bytes::copy_from_slice(ctx.param());
     let is_queued = options.is_queued;
-    match ctx.signed(options.command(key, value)) {
+    match ctx.with_author(options.command(key, value)) {
         // Boxed, so that the large future of a queued acquire does not enlarge the future of every write.
-        Command::KvLock(lock) if is_queued => Box::pin(acquire(&ctx, lock, wait)).await,
+        Command::KvLock(lock) if is_queued => Box::pin(acquire_queued(&ctx, lock, wait)).await,
         command => write(&ctx, command).await,
     }
 }
@@ -352,7 +362,7 @@ impl PutOptions {
             cas: number(query, "cas")?,
             acquire: query.text("acquire").map(Cow::into_owned),
             release: query.text("release").map(Cow::into_owned),
-            ttl_ms: extras::ttl_ms(query)?,
+            ttl_ms: kv_extensions::ttl_ms(query)?,
             is_queued: query.has("queue"),
         };
         if options.is_queued && options.acquire.is_none() {
@@ -428,7 +438,7 @@ async fn delete(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 async fn write(ctx: &Ctx, command: Command) -> Result<Reply, ApiError> {
-    let proposed = if ctx.explains {
+    let proposed = if ctx.explain {
         ctx.shared.node.propose_explained(command).await
     } else {
         ctx.shared.node.propose(command).await
@@ -436,23 +446,26 @@ async fn write(ctx: &Ctx, command: Command) -> Result<Reply, ApiError> {
     match proposed {
         // During a lock-delay, an acquire returns `false` rather than an error.
         Err(ProposeError::LockDelay(_)) => Ok(Reply::bool(false)),
-        outcome => told(ctx, outcome?),
+        outcome => write_response(ctx, outcome?),
     }
 }
 
 /// Waits in the key's lock queue. Responds with `true` once the session holds the lock, or with `false` if
 /// the wait times out first.
-async fn acquire(ctx: &Ctx, lock: v1::KvLock, wait: Duration) -> Result<Reply, ApiError> {
+async fn acquire_queued(ctx: &Ctx, lock: v1::KvLock, wait: Duration) -> Result<Reply, ApiError> {
     let until = Instant::now() + wait;
-    let attempt = ctx.shared.node.stand_in_line(Ask::Key(lock)).await?;
-    told(ctx, line::outcome::<ApiError>(ctx, attempt, Some(until)).await?)
+    let attempt = ctx.shared.node.acquire_or_wait(LockRequest::Key(lock)).await?;
+    write_response(
+        ctx,
+        lock_queue::wait_for_lock::<ApiError>(ctx, attempt, Some(until)).await?,
+    )
 }
 
 /// Converts the outcome of a KV write to a response.
-fn told(ctx: &Ctx, outcome: Outcome) -> Result<Reply, ApiError> {
+fn write_response(ctx: &Ctx, outcome: Outcome) -> Result<Reply, ApiError> {
     match outcome {
         Outcome::Bool(done) => Ok(Reply::bool(done)),
-        Outcome::Explained(explained) if ctx.explains => Ok(explain::reply(&explained)),
+        Outcome::Explained(explained) if ctx.explain => Ok(explain::reply(&explained)),
         Outcome::Explained(explained) => Ok(Reply::bool(explained.done)),
         Outcome::Failed(error) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         outcome => {
@@ -466,7 +479,7 @@ fn told(ctx: &Ctx, outcome: Outcome) -> Result<Reply, ApiError> {
 fn number(query: Query<'_>, name: &str) -> Result<Option<u64>, ApiError> {
     query
         .get(name)
-        .map(|text| go::parse_uint(&text).map_err(ApiError::internal))
+        .map(|text| go_compat::parse_uint(&text).map_err(ApiError::internal))
         .transpose()
 }
 
@@ -483,13 +496,13 @@ fn conflicting_flags(query: Query<'_>) -> ApiError {
 }
 
 fn query_escape(text: &[u8]) -> String {
-    const KEPT: &percent_encoding::AsciiSet = &percent_encoding::NON_ALPHANUMERIC
+    const QUERY_ENCODE_SET: &percent_encoding::AsciiSet = &percent_encoding::NON_ALPHANUMERIC
         .remove(b'-')
         .remove(b'_')
         .remove(b'.')
         .remove(b'~')
         .remove(b' ');
-    percent_encoding::percent_encode(text, KEPT)
+    percent_encoding::percent_encode(text, QUERY_ENCODE_SET)
         .to_string()
         .replace(' ', "+")
 }
@@ -499,7 +512,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conflicting_flags_are_shown_sorted_and_encoded() {
+    fn conflicting_flags_are_sorted_and_encoded() {
         let query = Query::new(b"release=y&cas=0&acquire=a%20b/c&flags=3");
 
         let error = conflicting_flags(query);
@@ -511,15 +524,16 @@ mod tests {
     }
 
     #[test]
-    fn keys_wins_over_recurse_and_the_right_spelling_over_the_old_one() {
-        let separator = |raw: &'static str| match plan(b"p", Query::new(raw.as_bytes()), 0, Reader::default())
-        {
-            Ok(KvView {
-                form: Form::Keys { separator },
-                ..
-            }) => separator.into_owned(),
-            _ => panic!("expected a ?keys query: {raw}"),
-        };
+    fn keys_overrides_recurse_and_separator_overrides_misspelling() {
+        let separator =
+            |raw: &'static str| match plan(b"p", Query::new(raw.as_bytes()), 0, RequestAuthorizer::default())
+            {
+                Ok(KvView {
+                    mode: ReadMode::Keys { separator },
+                    ..
+                }) => separator.into_owned(),
+                _ => panic!("expected a ?keys query: {raw}"),
+            };
 
         assert_eq!(separator("recurse&keys&raw"), b"");
         assert_eq!(separator("keys&seperator=/&separator=b"), b"b");
@@ -527,17 +541,20 @@ mod tests {
     }
 
     #[test]
-    fn only_lists_do_without_a_key() {
-        assert!(plan(b"", Query::new(b"keys"), 0, Reader::default()).is_ok());
-        assert!(plan(b"", Query::new(b"recurse"), 0, Reader::default()).is_ok());
-        let error = plan(b"", Query::new(b"raw"), 0, Reader::default()).err().unwrap();
+    fn only_lists_allow_empty_key() {
+        assert!(plan(b"", Query::new(b"keys"), 0, RequestAuthorizer::default()).is_ok());
+        assert!(plan(b"", Query::new(b"recurse"), 0, RequestAuthorizer::default()).is_ok());
+        let error = plan(b"", Query::new(b"raw"), 0, RequestAuthorizer::default())
+            .err()
+            .unwrap();
         assert_eq!(error.text(), "Missing key name");
     }
 
     #[test]
-    fn what_is_for_lists_is_refused_elsewhere() {
-        let is_refused =
-            |raw: &'static str| plan(b"k", Query::new(raw.as_bytes()), 0, Reader::default()).is_err();
+    fn list_options_are_rejected_for_other_reads() {
+        let is_rejected = |raw: &'static str| {
+            plan(b"k", Query::new(raw.as_bytes()), 0, RequestAuthorizer::default()).is_err()
+        };
 
         for raw in [
             "limit=1",
@@ -546,10 +563,10 @@ mod tests {
             "keys&changed",
             "keys&export",
         ] {
-            assert!(is_refused(raw), "{raw}");
+            assert!(is_rejected(raw), "{raw}");
         }
         for raw in ["novalue", "recurse&changed&novalue", "keys&limit=1", "export"] {
-            assert!(!is_refused(raw), "{raw}");
+            assert!(!is_rejected(raw), "{raw}");
         }
     }
 }

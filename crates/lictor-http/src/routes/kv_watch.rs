@@ -5,14 +5,14 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use lictor_node::Topic;
-use lictor_state::{Span, State};
+use lictor_state::{KeySelector, State};
 
 use super::kv::changes;
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
-use crate::request::acl::{Access, Reader, Resource};
+use crate::request::acl::{Access, RequestAuthorizer, Resource};
 use crate::request::ctx::Ctx;
-use crate::request::extras::Extras;
+use crate::request::kv_extensions::KvExtensions;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::routes::blocking::{self, View};
 
 /// Maximum number of keys and prefixes in one query.
@@ -22,90 +22,90 @@ const SPANS_MAX: usize = 64;
 /// `?novalue` work as for a KV list.
 pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    let extras = Extras::read(ctx.query())?.unwrap_or_default();
-    let asked = asked(&ctx)?;
+    let extras = KvExtensions::parse(ctx.query())?.unwrap_or_default();
+    let targets = parse_targets(&ctx)?;
     ctx.check_datacenter()?;
-    let spans = disjoint(&asked);
+    let spans = disjoint(&targets);
     for span in &spans {
         let resource = match span {
-            Span::Key(key) => Resource::Key(key),
-            Span::Prefix(prefix) => Resource::KeyPrefix(prefix),
+            KeySelector::Key(key) => Resource::Key(key),
+            KeySelector::Prefix(prefix) => Resource::KeyPrefix(prefix),
         };
         ctx.authorize(resource, Access::Read)?;
     }
     let topics = spans.iter().map(|span| match *span {
-        Span::Key(key) => Topic::Key(key),
-        Span::Prefix(prefix) => Topic::Prefix(prefix),
+        KeySelector::Key(key) => Topic::Key(key),
+        KeySelector::Prefix(prefix) => Topic::Prefix(prefix),
     });
     let topics: Vec<_> = topics.collect();
-    let view = Watched {
+    let view = WatchView {
         spans: &spans,
-        since: extras.is_changed.then(|| ctx.since(options)),
+        since: extras.is_changed.then(|| ctx.client_index(options)),
         with_value: !extras.no_value,
-        reader: ctx.reader().clone(),
+        reader: ctx.authz().clone(),
     };
     blocking::read(&ctx, options, &topics, &view).await
 }
 
 /// A key or prefix to watch. The flag is true for a key.
-type Asked<'a> = (bool, Cow<'a, [u8]>);
+type WatchTarget<'a> = (bool, Cow<'a, [u8]>);
 
-fn asked(ctx: &Ctx) -> Result<Vec<Asked<'_>>, ApiError> {
+fn parse_targets(ctx: &Ctx) -> Result<Vec<WatchTarget<'_>>, ApiError> {
     let query = ctx.query();
     let keys = query.all("key").map(|key| (true, key));
-    let asked: Vec<_> = keys
+    let targets: Vec<_> = keys
         .chain(query.all("prefix").map(|prefix| (false, prefix)))
         .take(SPANS_MAX + 1)
         .collect();
-    if asked.is_empty() {
+    if targets.is_empty() {
         return Err(ApiError::bad_request("Missing key or prefix\n"));
     }
-    if asked.len() > SPANS_MAX {
+    if targets.len() > SPANS_MAX {
         let text = format!("Too many keys and prefixes: the limit is {SPANS_MAX}\n");
         return Err(ApiError::bad_request(text));
     }
-    if asked.iter().any(|(is_key, name)| *is_key && name.is_empty()) {
+    if targets.iter().any(|(is_key, name)| *is_key && name.is_empty()) {
         return Err(ApiError::bad_request("Missing key name\n"));
     }
-    Ok(asked)
+    Ok(targets)
 }
 
 /// Sorts the targets by key, and drops duplicates and targets that a prefix already covers.
-fn disjoint<'a>(asked: &'a [Asked<'_>]) -> Vec<Span<'a>> {
-    let mut sorted: Vec<_> = asked.iter().map(|(is_key, name)| (&**name, *is_key)).collect();
+fn disjoint<'a>(targets: &'a [WatchTarget<'_>]) -> Vec<KeySelector<'a>> {
+    let mut sorted: Vec<_> = targets.iter().map(|(is_key, name)| (&**name, *is_key)).collect();
     // A prefix sorts before every key that it covers.
     sorted.sort_unstable();
-    let mut spans: Vec<Span<'a>> = Vec::with_capacity(sorted.len());
+    let mut spans: Vec<KeySelector<'a>> = Vec::with_capacity(sorted.len());
     let mut covered_by: Option<&[u8]> = None;
     for (name, is_key) in sorted {
         if covered_by.is_some_and(|prefix| name.starts_with(prefix))
-            || spans.last() == Some(&Span::Key(name)) && is_key
+            || spans.last() == Some(&KeySelector::Key(name)) && is_key
         {
             continue;
         }
         spans.push(if is_key {
-            Span::Key(name)
+            KeySelector::Key(name)
         } else {
             covered_by = Some(name);
-            Span::Prefix(name)
+            KeySelector::Prefix(name)
         });
     }
     spans
 }
 
-struct Watched<'a> {
-    spans: &'a [Span<'a>],
+struct WatchView<'a> {
+    spans: &'a [KeySelector<'a>],
     /// If set, the response contains only the changes after this index.
     since: Option<u64>,
     with_value: bool,
-    reader: Reader,
+    reader: RequestAuthorizer,
 }
 
-impl View for Watched<'_> {
+impl View for WatchView<'_> {
     /// Returns the index of the last change to the watched keys and prefixes. Changes to other keys do not
     /// advance it.
     fn index(&self, state: &State) -> u64 {
-        let changed = self.spans.iter().map(|span| state.kv_changed(*span).0);
+        let changed = self.spans.iter().map(|span| state.kv_change_index(*span).0);
         changed.max().unwrap_or_default().max(1)
     }
 
@@ -122,14 +122,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_another_covers_is_watched_once() {
-        let asked = |list: &[(bool, &'static str)]| -> Vec<Asked<'static>> {
+    fn overlapping_targets_are_merged() {
+        let targets = |list: &[(bool, &'static str)]| -> Vec<WatchTarget<'static>> {
             list.iter()
                 .map(|(is_key, name)| (*is_key, Cow::Borrowed(name.as_bytes())))
                 .collect()
         };
 
-        let list = asked(&[
+        let list = targets(&[
             (true, "b/1"),
             (false, "b/"),
             (true, "a"),
@@ -139,9 +139,13 @@ mod tests {
         ]);
         assert_eq!(
             disjoint(&list),
-            [Span::Key(b"a"), Span::Key(b"b"), Span::Prefix(b"b/")]
+            [
+                KeySelector::Key(b"a"),
+                KeySelector::Key(b"b"),
+                KeySelector::Prefix(b"b/")
+            ]
         );
-        let list = asked(&[(true, "a"), (false, "")]);
-        assert_eq!(disjoint(&list), [Span::Prefix(b"")]);
+        let list = targets(&[(true, "a"), (false, "")]);
+        assert_eq!(disjoint(&list), [KeySelector::Prefix(b"")]);
     }
 }

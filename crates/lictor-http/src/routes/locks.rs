@@ -1,17 +1,17 @@
 //! Handler for `GET /v1/locks`, which lists held locks, keys in a lock-delay, and their waiters.
 
-pub(crate) mod times;
+pub(crate) mod remaining_time;
 
 use lictor_node::Topic;
-use lictor_state::{Area, KvRow, State};
+use lictor_state::{KvRow, State, WatchScope};
 use std::sync::Arc;
 
-use crate::answer::error::ApiError;
-use crate::answer::list::{self, Writer};
-use crate::answer::reply::Reply;
 use crate::request::acl::Resource;
 use crate::request::ctx::Ctx;
-use crate::routes::blocking::{self, ViewOf};
+use crate::response::error::ApiError;
+use crate::response::list::{self, ListWriter};
+use crate::response::reply::Reply;
+use crate::routes::blocking::{self, FnView};
 use crate::wire::json;
 
 /// Handles `GET /v1/locks`. Lists the held keys, ordered by session, and then the keys in a lock-delay. A
@@ -20,40 +20,40 @@ pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
-    let view = ViewOf {
+    let view = FnView {
         index: |state: &State| {
-            let waits = state.area_index(Area::LockWaits);
+            let waits = state.scope_index(WatchScope::LockQueues);
             state.kv_table_index().max(waits).0
         },
         render: |state: &Arc<State>| {
-            let (state, reader) = (Arc::clone(state), ctx.reader().clone());
-            list::of(async move |mut out: Writer| {
+            let (state, reader) = (Arc::clone(state), ctx.authz().clone());
+            list::json_array(async move |mut out: ListWriter| {
                 for row in state.kv_held() {
-                    let is_shown = reader.sees(Resource::Key(row.key()));
-                    out.row(is_shown, |text| Shown::held(row).push(text, &state))
+                    let is_readable = reader.can_read(Resource::Key(row.key()));
+                    out.row(is_readable, |text| LockInfo::from_row(row).push(text, &state))
                         .await;
                 }
                 for delay in state.lock_delays() {
                     let row = state.kv_get(&delay.key);
-                    let shown = Shown {
+                    let info = LockInfo {
                         delay_ms: delay.delay_ms,
                         modify_index: delay.set_index,
-                        ..row.map_or_else(|| Shown::named(&delay.key), Shown::held)
+                        ..row.map_or_else(|| LockInfo::for_key(&delay.key), LockInfo::from_row)
                     };
-                    let is_shown = reader.sees(Resource::Key(&delay.key));
-                    out.row(is_shown, |text| shown.push(text, &state)).await;
+                    let is_readable = reader.can_read(Resource::Key(&delay.key));
+                    out.row(is_readable, |text| info.push(text, &state)).await;
                 }
                 out
             })
         },
     };
-    let topics = [Topic::Prefix(b""), Topic::Row(Area::LockWaits, b"")];
+    let topics = [Topic::Prefix(b""), Topic::Row(WatchScope::LockQueues, b"")];
     blocking::read(&ctx, options, &topics, &view).await
 }
 
 /// One entry in the list of locks.
 #[derive(Debug, Default)]
-struct Shown<'a> {
+struct LockInfo<'a> {
     key: &'a [u8],
     session: &'a str,
     lock_index: u64,
@@ -62,20 +62,20 @@ struct Shown<'a> {
     delay_ms: u64,
 }
 
-impl<'a> Shown<'a> {
-    fn named(key: &'a [u8]) -> Self {
+impl<'a> LockInfo<'a> {
+    fn for_key(key: &'a [u8]) -> Self {
         Self {
             key,
             ..Self::default()
         }
     }
 
-    fn held(row: &'a KvRow) -> Self {
+    fn from_row(row: &'a KvRow) -> Self {
         Self {
             session: row.session().unwrap_or_default(),
             lock_index: row.lock_index(),
             modify_index: row.modify_index(),
-            ..Self::named(row.key())
+            ..Self::for_key(row.key())
         }
     }
 
@@ -92,7 +92,7 @@ impl<'a> Shown<'a> {
         out.extend_from_slice(b",\"ModifyIndex\":");
         json::push_u64(out, self.modify_index);
         out.extend_from_slice(b",\"Waiting\":[");
-        for (at, row) in state.lock_waits_of(self.key).enumerate() {
+        for (at, row) in state.lock_waiters_of(self.key).enumerate() {
             if at > 0 {
                 out.push(b',');
             }

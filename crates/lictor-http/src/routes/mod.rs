@@ -4,30 +4,30 @@ pub(crate) mod acl;
 pub(crate) mod agent;
 pub(crate) mod blocking;
 pub(crate) mod catalog;
+mod catalog_acl;
 pub(crate) mod coordinate;
-pub(crate) mod demo;
+pub(crate) mod etcd_modules;
 pub(crate) mod event;
+pub(crate) mod event_stream;
 pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod kv_watch;
-mod line;
+mod lock_queue;
 pub(crate) mod locks;
-pub(crate) mod modules;
 pub(crate) mod operator;
-pub(crate) mod prepared;
-mod read_facts;
-mod rights;
+pub(crate) mod prepared_query;
+mod query_meta;
+pub(crate) mod raft_kv_demo;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod status;
-pub(crate) mod stream;
 pub(crate) mod table;
 pub(crate) mod txn;
 pub(crate) mod usage;
-pub(crate) mod web_page;
+pub(crate) mod web_ui;
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
-fn truth(text: &str) -> Option<bool> {
+fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
         "0" | "f" | "F" | "FALSE" | "false" | "False" => Some(false),

@@ -11,53 +11,53 @@ pub(crate) use version::version;
 
 use std::sync::Arc;
 
-use lictor_node::Roster;
+use lictor_node::ClusterMembership;
 use lictor_proto::RaftId;
-use lictor_proto::v1::{Census, ServerHealth, ServerRow};
+use lictor_proto::v1::{ClusterHealthReport, ServerHealthReport, ServerRow};
 
-use crate::answer::error::ApiError;
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
 
 /// The cluster membership, combined with the leader's health report.
-struct Servers {
-    roster: Arc<Roster>,
-    census: Census,
+struct ClusterView {
+    membership: Arc<ClusterMembership>,
+    health_report: ClusterHealthReport,
 }
 
 /// The membership and health of one server.
-struct Seen<'a> {
+struct ServerView<'a> {
     row: &'a ServerRow,
-    health: ServerHealth,
+    health: ServerHealthReport,
     /// The server's RPC address, as `host:port`.
     address: String,
-    leads: bool,
-    votes: bool,
+    is_leader: bool,
+    is_voter: bool,
 }
 
-impl Servers {
-    async fn ask(ctx: &Ctx) -> Result<Self, ApiError> {
-        let census = ctx.shared.node.census().await?;
+impl ClusterView {
+    async fn fetch(ctx: &Ctx) -> Result<Self, ApiError> {
+        let health_report = ctx.shared.node.server_health().await?;
         Ok(Self {
-            roster: ctx.shared.node.roster(),
-            census,
+            membership: ctx.shared.node.membership(),
+            health_report,
         })
     }
 
-    fn iter(&self) -> impl Iterator<Item = Seen<'_>> {
-        self.roster.servers().map(|row| Seen {
+    fn iter(&self) -> impl Iterator<Item = ServerView<'_>> {
+        self.membership.servers().map(|row| ServerView {
             row,
             // A server that has just joined has no health report yet.
             health: self
-                .census
+                .health_report
                 .servers
                 .iter()
                 .find(|health| health.raft_id == row.raft_id)
                 .copied()
                 .unwrap_or_default(),
-            address: self.roster.address(RaftId(row.raft_id)).unwrap_or_default(),
-            leads: self.census.leader == row.raft_id,
-            votes: self
-                .roster
+            address: self.membership.address(RaftId(row.raft_id)).unwrap_or_default(),
+            is_leader: self.health_report.leader == row.raft_id,
+            is_voter: self
+                .membership
                 .members()
                 .voters()
                 .any(|voter| voter == RaftId(row.raft_id)),

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use lictor_node::Topic;
 use lictor_proto::v1::{SessionBehavior, SessionRow, StringList};
 use lictor_proto::{Command, SessionId, v1};
-use lictor_state::{Area, Outcome, State};
+use lictor_state::{Outcome, State, WatchScope};
 
-use crate::answer::error::ApiError;
-use crate::answer::list::{self, Writer};
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
-use crate::routes::blocking::{self, View, ViewOf};
+use crate::response::error::ApiError;
+use crate::response::list::{self, ListWriter};
+use crate::response::reply::Reply;
+use crate::routes::blocking::{self, FnView, View};
 use crate::wire::json;
 
 mod adopt;
@@ -25,21 +25,23 @@ const BODY_MAX_BYTES: usize = 512 * 1024;
 
 /// Handles `PUT /v1/session/create`.
 pub(crate) async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     // Consul ignores a chunked body here, which silently drops the name and the TTL. Lictor reads a chunked
     // body if the request has a `Content-Type`.
     let body = match ctx.content_length() {
         Some(0) => bytes::Bytes::new(),
-        None if !ctx.names_type() => bytes::Bytes::new(),
+        None if !ctx.has_content_type() => bytes::Bytes::new(),
         _ => ctx.body(BODY_MAX_BYTES).await?,
     };
-    let asked = request::decode(&body, ctx.agent_node()).map_err(|why| ApiError::decode(&why))?;
+    let request = request::decode(&body, ctx.agent_node()).map_err(|cause| ApiError::decode(&cause))?;
     ctx.check_datacenter()?;
-    let row = asked.into_row().map_err(ApiError::internal)?;
+    let row = request.into_row().map_err(ApiError::internal)?;
     {
         // ACL rules are case-sensitive but node names are not, so check the stored spelling.
         let view = ctx.shared.node.view();
-        let node = view.node(&row.node).map_or(&*row.node, |known| &*known.node);
+        let node = view
+            .node(&row.node)
+            .map_or(&*row.node, |existing| &*existing.node);
         ctx.authorize(Resource::Session(node), Access::Write)?;
     }
     let id = SessionId::from_slice(&row.id).unwrap_or_default();
@@ -50,34 +52,34 @@ pub(crate) async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `PUT /v1/session/destroy/:id`. Responds with `true` even if the session does not exist.
 pub(crate) async fn destroy(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
-    let id = wanted_session(&ctx)?;
+    ctx.reject_enterprise_params()?;
+    let id = session_param(&ctx)?;
     ctx.check_datacenter()?;
     let Some(id) = SessionId::parse(&id) else {
         return Ok(Reply::bool(true));
     };
-    may_change(&ctx, id)?;
+    authorize_write(&ctx, id)?;
     let command = Command::SessionDestroy(v1::SessionDestroy {
         id: bytes::Bytes::copy_from_slice(&id.0),
         author: None,
     });
-    apply(&ctx, ctx.signed(command)).await?;
+    apply(&ctx, ctx.with_author(command)).await?;
     Ok(Reply::bool(true))
 }
 
 /// Handles `PUT /v1/session/renew/:id`.
 pub(crate) async fn renew(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
-    let text = wanted_session(&ctx)?;
+    let text = session_param(&ctx)?;
     ctx.check_datacenter()?;
     let missing = || ApiError::not_found(format!("Session id '{text}' not found"));
     let id = SessionId::parse(&text).ok_or_else(missing)?;
-    may_change(&ctx, id)?;
+    authorize_write(&ctx, id)?;
     let row = ctx.shared.node.renew_session(id).await?.ok_or_else(missing)?;
-    Ok(one(Some(&row)))
+    Ok(render_single(Some(&row)))
 }
 
-fn may_change(ctx: &Ctx, id: SessionId) -> Result<(), ApiError> {
+fn authorize_write(ctx: &Ctx, id: SessionId) -> Result<(), ApiError> {
     let view = ctx.shared.node.view();
     view.session(id).map_or(Ok(()), |row| {
         ctx.authorize(Resource::Session(&row.node), Access::Write)
@@ -87,27 +89,27 @@ fn may_change(ctx: &Ctx, id: SessionId) -> Result<(), ApiError> {
 /// Handles `GET /v1/session/info/:id`. Responds with a list of zero or one sessions.
 pub(crate) async fn info(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    let id = SessionId::parse(&wanted_session(&ctx)?);
+    let id = SessionId::parse(&session_param(&ctx)?);
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     // A malformed ID can never match a session, so the query watches a topic that never changes.
     let topic = id.as_ref().map_or(&[][..], |id| &id.0[..]);
-    let view = OneSession { ctx: &ctx, id };
-    blocking::read(&ctx, options, &[Topic::Row(Area::Session, topic)], &view).await
+    let view = SessionInfoView { ctx: &ctx, id };
+    blocking::read(&ctx, options, &[Topic::Row(WatchScope::Session, topic)], &view).await
 }
 
-struct OneSession<'a> {
+struct SessionInfoView<'a> {
     ctx: &'a Ctx,
     id: Option<SessionId>,
 }
 
-impl OneSession<'_> {
+impl SessionInfoView<'_> {
     fn row<'s>(&self, state: &'s State) -> Option<&'s Arc<SessionRow>> {
         self.id.and_then(|id| state.session(id))
     }
 }
 
-impl View for OneSession<'_> {
+impl View for SessionInfoView<'_> {
     fn index(&self, state: &State) -> u64 {
         state.sessions_index().0
     }
@@ -122,14 +124,14 @@ impl View for OneSession<'_> {
     fn render(&self, state: &Arc<State>) -> Reply {
         let readable = |row: &&Arc<SessionRow>| {
             let resource = Resource::Session(&row.node);
-            self.ctx.reader().sees(resource)
+            self.ctx.authz().can_read(resource)
         };
-        one(self.row(state).filter(readable).map(|row| &**row))
+        render_single(self.row(state).filter(readable).map(|row| &**row))
     }
 }
 
 /// Handles `GET /v1/session/node/:node`.
-pub(crate) async fn of_node(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn list_by_node(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let node = ctx.param_text();
     if node.is_empty() {
@@ -138,17 +140,17 @@ pub(crate) async fn of_node(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     let topic = node.to_lowercase();
-    let view = ViewOf {
+    let view = FnView {
         index: |state: &State| state.sessions_index().0,
         render: |state: &Arc<State>| {
             let node = node.clone().into_owned();
-            all(&ctx, state, move |state| state.sessions_of_node(&node))
+            render_list(&ctx, state, move |state| state.sessions_of_node(&node))
         },
     };
     blocking::read(
         &ctx,
         options,
-        &[Topic::Row(Area::SessionsOfNode, topic.as_bytes())],
+        &[Topic::Row(WatchScope::SessionsOfNode, topic.as_bytes())],
         &view,
     )
     .await
@@ -159,32 +161,32 @@ pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
-    let view = ViewOf {
+    let view = FnView {
         index: |state: &State| state.sessions_index().0,
-        render: |state: &Arc<State>| all(&ctx, state, State::sessions),
+        render: |state: &Arc<State>| render_list(&ctx, state, State::sessions),
     };
-    blocking::read(&ctx, options, &[Topic::Row(Area::Sessions, b"")], &view).await
+    blocking::read(&ctx, options, &[Topic::Row(WatchScope::Sessions, b"")], &view).await
 }
 
 type Sessions<'a> = Box<dyn Iterator<Item = &'a Arc<SessionRow>> + Send + 'a>;
 
 /// Renders the sessions from `rows` that the request's token may read.
-fn all<R>(ctx: &Ctx, state: &Arc<State>, rows: R) -> Reply
+fn render_list<R>(ctx: &Ctx, state: &Arc<State>, rows: R) -> Reply
 where
     R: for<'a> Fn(&'a State) -> Sessions<'a> + Send + 'static,
 {
-    let (state, reader) = (Arc::clone(state), ctx.reader().clone());
-    list::of(async move |mut out: Writer| {
+    let (state, reader) = (Arc::clone(state), ctx.authz().clone());
+    list::json_array(async move |mut out: ListWriter| {
         for row in rows(&state) {
-            let is_shown = reader.sees(Resource::Session(&row.node));
-            out.row(is_shown, |text| push_row(text, row)).await;
+            let is_readable = reader.can_read(Resource::Session(&row.node));
+            out.row(is_readable, |text| push_row(text, row)).await;
         }
         out
     })
 }
 
 /// Renders a list of zero or one sessions.
-fn one(row: Option<&SessionRow>) -> Reply {
+fn render_single(row: Option<&SessionRow>) -> Reply {
     let mut text = vec![b'['];
     if let Some(row) = row {
         push_row(&mut text, row);
@@ -193,7 +195,7 @@ fn one(row: Option<&SessionRow>) -> Reply {
     Reply::json_bytes(text)
 }
 
-fn wanted_session(ctx: &Ctx) -> Result<String, ApiError> {
+fn session_param(ctx: &Ctx) -> Result<String, ApiError> {
     match ctx.param_text() {
         id if id.is_empty() => Err(ApiError::bad_request("Missing session")),
         id => Ok(id.into_owned()),
@@ -276,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_is_shown_in_consuls_field_order() {
+    fn session_fields_are_in_consul_order() {
         let mut row = request::decode(br#"{"Name":"n<","TTL":"10s"}"#, "node")
             .unwrap()
             .into_row()
@@ -285,24 +287,24 @@ mod tests {
         row.create_index = 7;
         row.modify_index = 9;
 
-        let shown = one(Some(&row)).body_text();
+        let body = render_single(Some(&row)).body_text();
 
         let expected = concat!(
             r#"[{"ID":"8a8a8a8a-8a8a-8a8a-8a8a-8a8a8a8a8a8a","Name":"n\u003c","Node":"node","LockDelay":15000000000,"#,
             r#""Behavior":"release","TTL":"10s","NodeChecks":["serfHealth"],"ServiceChecks":null,"#,
             r#""CreateIndex":7,"ModifyIndex":9}]"#
         );
-        assert_eq!(shown, expected);
+        assert_eq!(body, expected);
     }
 
     #[test]
-    fn check_lists_keep_null_apart_from_empty() {
-        let shown = |body: &str| {
+    fn check_lists_distinguish_null_from_empty() {
+        let render = |body: &str| {
             let row = request::decode(body.as_bytes(), "node")
                 .unwrap()
                 .into_row()
                 .unwrap();
-            one(Some(&row)).body_text()
+            render_single(Some(&row)).body_text()
         };
         for (body, part) in [
             (
@@ -330,7 +332,7 @@ mod tests {
                 r#""ServiceChecks":[{"ID":"c","Namespace":""}]"#,
             ),
         ] {
-            assert!(shown(body).contains(part), "{body}: {}", shown(body));
+            assert!(render(body).contains(part), "{body}: {}", render(body));
         }
     }
 }

@@ -1,24 +1,24 @@
 //! Handlers for `/v1/snapshot`: saving and restoring snapshots. Both directions stream, so a snapshot file is
 //! never held in memory.
 
-mod log;
+mod log_stream;
 
 use std::io;
 
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use lictor_node::{RestoreError, Upload};
+use lictor_node::{RestoreError, SnapshotUpload};
 use tokio::sync::mpsc;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::{Meta, Reply};
 use crate::request::acl::{Access, Resource};
 use crate::request::body;
 use crate::request::ctx::{Ctx, Verb};
+use crate::response::error::ApiError;
+use crate::response::reply::{QueryHeaders, Reply};
 
 /// Maximum number of body chunks queued for writing to disk.
-const PIECES_MAX: usize = 8;
+const CHUNKS_MAX: usize = 8;
 
 /// Handles `GET` and `PUT /v1/snapshot`. With `?log`, streams the log entries that follow a snapshot.
 pub(crate) async fn serve(ctx: Ctx) -> Result<Reply, ApiError> {
@@ -28,60 +28,62 @@ pub(crate) async fn serve(ctx: Ctx) -> Result<Reply, ApiError> {
     match ctx.verb {
         Verb::Put if ctx.query().has("stale") => Err(ApiError::internal("stale not allowed for restore")),
         Verb::Put => restore(ctx).await,
-        _ if ctx.query().has("log") => log::follow(&ctx).await,
+        _ if ctx.query().has("log") => log_stream::stream_log(&ctx).await,
         _ => {
             let consistency = ctx.read_options()?.consistency;
-            save(&ctx, ctx.gate(consistency).await?).await
+            save(&ctx, ctx.read_barrier(consistency).await?).await
         }
     }
 }
 
 async fn save(ctx: &Ctx, read: lictor_node::ReadMeta) -> Result<Reply, ApiError> {
-    ctx.shared.admit_long_answer()?;
-    let (node, writers) = (ctx.shared.node.clone(), &ctx.shared.writers);
-    let saved = writers.block(move || node.save()).await;
+    ctx.shared.admit_streamed_response()?;
+    let (node, writers) = (ctx.shared.node.clone(), &ctx.shared.writer_pool);
+    let saved = writers.run_blocking(move || node.save()).await;
     let saved = saved.unwrap_or_else(|| Err(io::Error::other("the server is shutting down")));
-    let saved = saved.map_err(|error| failed("save", &error))?;
+    let saved = saved.map_err(|error| snapshot_error("save", &error))?;
     let index = saved.meta().index;
-    let pieces = writers.pour(ctx.shared.limits.piece_timeout(), move |pipe| saved.send(pipe));
-    let reply = Reply::pieces(pieces).with_meta(Meta::new(index, read));
+    let chunks = writers.stream_blocking(ctx.shared.limits.chunk_timeout(), move |pipe| {
+        saved.write_to(pipe)
+    });
+    let reply = Reply::chunked(chunks).with_meta(QueryHeaders::new(index, read));
     Ok(reply.with_header(CONTENT_TYPE, HeaderValue::from_static("application/x-gzip")))
 }
 
 /// Restores a snapshot. Responds with 200 and an empty body, or with Consul's error text. An invalid snapshot
 /// leaves the state unchanged.
 async fn restore(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    let upload = ctx.shared.node.upload().map_err(|error| unstaged(&error))?;
-    let (sender, receiver) = mpsc::channel(PIECES_MAX);
+    let upload = ctx.shared.node.upload().map_err(|error| staging_error(&error))?;
+    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     let writing = tokio::task::spawn_blocking(move || write(upload, receiver));
-    let poured = match ctx.take_body() {
-        Some(body) => body::pour(body, ctx.shared.limits.body_grace, ctx.route, sender).await,
+    let received = match ctx.take_body() {
+        Some(body) => body::stream_to(body, ctx.shared.limits.body_grace, ctx.route, sender).await,
         None => Ok(()),
     };
     let upload = writing
         .await
         .map_err(io::Error::other)
         .and_then(|written| written);
-    let upload = upload.map_err(|error| unstaged(&error))?;
-    poured?;
+    let upload = upload.map_err(|error| staging_error(&error))?;
+    received?;
     ctx.shared.node.restore(upload).await?;
     let octets = HeaderValue::from_static("application/octet-stream");
     Ok(Reply::empty(StatusCode::OK).with_header(CONTENT_TYPE, octets))
 }
 
-fn write(mut upload: Upload, mut pieces: mpsc::Receiver<Bytes>) -> io::Result<Upload> {
-    while let Some(piece) = pieces.blocking_recv() {
-        upload.write(&piece)?;
+fn write(mut upload: SnapshotUpload, mut chunks: mpsc::Receiver<Bytes>) -> io::Result<SnapshotUpload> {
+    while let Some(chunk) = chunks.blocking_recv() {
+        upload.write(&chunk)?;
     }
     Ok(upload)
 }
 
-fn unstaged(error: &io::Error) -> ApiError {
-    failed("stage", error)
+fn staging_error(error: &io::Error) -> ApiError {
+    snapshot_error("stage", error)
 }
 
-fn failed(to_do: &'static str, error: &io::Error) -> ApiError {
-    let text = format!("failed to {to_do} snapshot: {error}");
+fn snapshot_error(action: &'static str, error: &io::Error) -> ApiError {
+    let text = format!("failed to {action} snapshot: {error}");
     if error.kind() == io::ErrorKind::ResourceBusy {
         return ApiError::new(StatusCode::TOO_MANY_REQUESTS, text);
     }
@@ -93,7 +95,7 @@ impl From<RestoreError> for ApiError {
     fn from(error: RestoreError) -> Self {
         match error {
             RestoreError::Propose(error) => error.into(),
-            RestoreError::Staging(error) => unstaged(&error),
+            RestoreError::Staging(error) => staging_error(&error),
             _ => Self::internal(error.to_string()),
         }
     }

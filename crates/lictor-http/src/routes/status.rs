@@ -1,8 +1,8 @@
 //! Handlers for `/v1/status`, which report the leader and the voters. They require no token.
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
 /// Handles `GET /v1/status/leader`: returns the leader's `address:port`, or an empty string if there is no
 /// leader.

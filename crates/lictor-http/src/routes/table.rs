@@ -11,20 +11,20 @@ use std::sync::LazyLock;
 use hyper::StatusCode;
 use lictor_acl::Resource::{Acl, Agent, Event, Key, Keyring, Node, Operator, Service, Session};
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
-use crate::request::acl::Takes::{self, Each, Nothing, Right, Rights, Sight};
+use crate::request::acl::RequiredPermission::{self, Dynamic, Filtered, PerOp, Public, Requires};
 use crate::request::ctx::Ctx;
 use crate::request::ctx::Verb::{self, Delete, Get, Post, Put};
-use crate::request::metrics::OTHER;
+use crate::request::metrics::UNMATCHED_ROUTE;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::routes::{
-    acl, agent, catalog, coordinate, demo, event, health, kv, kv_watch, locks, modules, operator, prepared,
-    session, snapshot, status, txn, usage,
+    acl, agent, catalog, coordinate, etcd_modules, event, health, kv, kv_watch, locks, operator,
+    prepared_query, raft_kv_demo, session, snapshot, status, txn, usage,
 };
 
 /// The future that a handler returns. Each is boxed separately, so a waiting request uses only as much memory
 /// as its own handler needs.
-pub(crate) type Answer = Pin<Box<dyn Future<Output = Result<Reply, ApiError>> + Send>>;
+pub(crate) type HandlerFuture = Pin<Box<dyn Future<Output = Result<Reply, ApiError>> + Send>>;
 
 /// An endpoint: its path, methods, required permission and handler.
 #[derive(Clone, Copy)]
@@ -34,20 +34,22 @@ pub(crate) struct Route {
     /// The supported methods, in the order of the `Allow` header.
     pub(crate) verbs: &'static [Verb],
     /// The permission that the endpoint requires when ACLs are enabled.
-    pub(crate) takes: Takes,
-    pub(crate) run: fn(Ctx) -> Answer,
+    pub(crate) permission: RequiredPermission,
+    pub(crate) run: fn(Ctx) -> HandlerFuture,
     /// The route's index in the per-route metrics; see [`label`].
     pub(crate) number: u16,
 }
 
 impl Route {
     /// Resolves the request's token, then runs the handler.
-    pub(crate) async fn answer(self, mut ctx: Ctx) -> Result<Reply, ApiError> {
-        ctx.catch_up().await?;
+    pub(crate) async fn handle(self, mut ctx: Ctx) -> Result<Reply, ApiError> {
+        ctx.sync_for_acl().await?;
         // Filtered lists check the token only per row, so reject an unknown token here in case the list is
         // empty.
-        if matches!(self.takes, Takes::Sight) {
-            ctx.reader().check().map_err(ApiError::with_failed_read_headers)?;
+        if matches!(self.permission, RequiredPermission::Filtered) {
+            ctx.authz()
+                .check_token()
+                .map_err(ApiError::with_failed_read_headers)?;
         }
         (self.run)(ctx).await
     }
@@ -64,12 +66,12 @@ impl Route {
 }
 
 /// The result of looking up a path in the route table.
-pub(crate) enum Found {
+pub(crate) enum RouteMatch {
     /// The matching route, and the offset in the path at which its parameter starts.
     Route(&'static Route, usize),
     /// The path matches a route only with a trailing slash appended.
     Redirect,
-    Nothing,
+    NotFound,
 }
 
 static TABLE: LazyLock<HashMap<&'static [u8], &'static Route>> = LazyLock::new(|| {
@@ -81,18 +83,18 @@ static TABLE: LazyLock<HashMap<&'static [u8], &'static Route>> = LazyLock::new(|
 });
 
 /// Looks up the route for a percent-decoded path.
-pub(crate) fn find(path: &[u8]) -> Found {
+pub(crate) fn find(path: &[u8]) -> RouteMatch {
     // Fast path: most requests are KV requests, and no other route has this prefix.
     if path.starts_with(KV.path.as_bytes()) {
-        return Found::Route(&KV, KV.path.len());
+        return RouteMatch::Route(&KV, KV.path.len());
     }
     if let Some(route) = TABLE.get(path) {
-        return Found::Route(route, path.len());
+        return RouteMatch::Route(route, path.len());
     }
     let mut end = path.len();
     while let Some(slash) = path[..end].iter().rposition(|b| *b == b'/') {
         if let Some(route) = TABLE.get(&path[..=slash]) {
-            return Found::Route(route, slash + 1);
+            return RouteMatch::Route(route, slash + 1);
         }
         end = slash;
         // No route is longer than this, so skip the rest of a long path.
@@ -100,11 +102,11 @@ pub(crate) fn find(path: &[u8]) -> Found {
             end = LONGEST_PREFIX;
         }
     }
-    let below: Vec<u8> = [path, b"/"].concat();
-    if TABLE.contains_key(below.as_slice()) {
-        Found::Redirect
+    let with_slash: Vec<u8> = [path, b"/"].concat();
+    if TABLE.contains_key(with_slash.as_slice()) {
+        RouteMatch::Redirect
     } else {
-        Found::Nothing
+        RouteMatch::NotFound
     }
 }
 
@@ -118,29 +120,31 @@ macro_rules! to {
 }
 
 const KV_NUMBER: u16 = 1;
-const FIRST: u16 = 2;
+const FIRST_LISTED_NUMBER: u16 = 2;
 /// The number of the first Raft-KV-Demo route.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "there are only a few hundred routes"
 )]
-pub(crate) const DEMO_FIRST: u16 = FIRST + LISTED.len() as u16;
+pub(crate) const FIRST_DEMO_NUMBER: u16 = FIRST_LISTED_NUMBER + LISTED.len() as u16;
 /// The total count of route numbers.
-const NUMBERS: usize = DEMO_FIRST as usize + demo::ROUTES_LEN;
+const ROUTE_COUNT: usize = FIRST_DEMO_NUMBER as usize + raft_kv_demo::ROUTES_LEN;
 
 /// Returns the metric label of every route, indexed by route number.
 pub(crate) fn labels() -> Vec<&'static str> {
-    (0..NUMBERS).map(label).collect()
+    (0..ROUTE_COUNT).map(label).collect()
 }
 
 /// Returns the metric label of a route number, which is the route's path.
 pub(crate) fn label(number: usize) -> &'static str {
-    let listed = number.checked_sub(FIRST.into()).and_then(|at| ROUTES.get(at));
+    let listed = number
+        .checked_sub(FIRST_LISTED_NUMBER.into())
+        .and_then(|at| ROUTES.get(at));
     match (number, listed) {
         (0, _) => "other",
         (1, _) => KV.path,
         (_, Some(route)) => route.path,
-        (_, None) => demo::label(number - usize::from(DEMO_FIRST)),
+        (_, None) => raft_kv_demo::label(number - usize::from(FIRST_DEMO_NUMBER)),
     }
 }
 
@@ -154,7 +158,7 @@ const fn numbered() -> [Route; LISTED.len()] {
     let mut at = 0;
     while at < LISTED.len() {
         routes[at] = LISTED[at];
-        routes[at].number = FIRST + at as u16;
+        routes[at].number = FIRST_LISTED_NUMBER + at as u16;
         at += 1;
     }
     routes
@@ -162,361 +166,441 @@ const fn numbered() -> [Route; LISTED.len()] {
 
 /// Responds with 501. Unsupported endpoints are in the table so that method checks and redirects match
 /// Consul's.
-async fn not_built(ctx: Ctx) -> Result<Reply, ApiError> {
+async fn not_implemented(ctx: Ctx) -> Result<Reply, ApiError> {
     let text = format!("{} is not supported by this version of Lictor\n", ctx.route);
     Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text))
 }
 
-const fn route(path: &'static str, verbs: &'static [Verb], takes: Takes, run: fn(Ctx) -> Answer) -> Route {
+const fn route(
+    path: &'static str,
+    verbs: &'static [Verb],
+    permission: RequiredPermission,
+    run: fn(Ctx) -> HandlerFuture,
+) -> Route {
     Route {
         path,
         verbs,
-        takes,
+        permission,
         run,
-        number: OTHER,
+        number: UNMATCHED_ROUTE,
     }
 }
 
-const fn later(path: &'static str, verbs: &'static [Verb]) -> Route {
-    route(path, verbs, Nothing, to!(not_built))
+const fn unsupported(path: &'static str, verbs: &'static [Verb]) -> Route {
+    route(path, verbs, Public, to!(not_implemented))
 }
 
 pub(crate) static KV: Route = Route {
     number: KV_NUMBER,
-    ..route("/v1/kv/", &[Get, Put, Delete], Right(Key), kv::serve)
+    ..route("/v1/kv/", &[Get, Put, Delete], Requires(Key), kv::serve)
 };
 
 pub(crate) static ROUTES: [Route; LISTED.len()] = numbered();
 
 const LISTED: &[Route] = &[
     // Transactions, sessions, status.
-    route("/v1/txn", &[Put], Each, to!(txn::apply)),
-    route("/v1/session/create", &[Put], Right(Session), to!(session::create)),
+    route("/v1/txn", &[Put], PerOp, to!(txn::apply)),
+    route(
+        "/v1/session/create",
+        &[Put],
+        Requires(Session),
+        to!(session::create),
+    ),
     route(
         "/v1/session/destroy/",
         &[Put],
-        Right(Session),
+        Requires(Session),
         to!(session::destroy),
     ),
-    route("/v1/session/renew/", &[Put], Right(Session), to!(session::renew)),
-    route("/v1/session/info/", &[Get], Sight, to!(session::info)),
-    route("/v1/session/node/", &[Get], Sight, to!(session::of_node)),
-    route("/v1/session/list", &[Get], Sight, to!(session::list)),
-    route("/v1/locks", &[Get], Sight, to!(locks::list)),
-    route("/v1/locks/times", &[Get], Sight, to!(locks::times::get)),
-    route("/v1/status/leader", &[Get], Nothing, to!(status::leader)),
-    route("/v1/status/peers", &[Get], Nothing, to!(status::peers)),
-    route("/v1/snapshot", &[Get, Put], Right(Acl), to!(snapshot::serve)),
+    route(
+        "/v1/session/renew/",
+        &[Put],
+        Requires(Session),
+        to!(session::renew),
+    ),
+    route("/v1/session/info/", &[Get], Filtered, to!(session::info)),
+    route("/v1/session/node/", &[Get], Filtered, to!(session::list_by_node)),
+    route("/v1/session/list", &[Get], Filtered, to!(session::list)),
+    route("/v1/locks", &[Get], Filtered, to!(locks::list)),
+    route(
+        "/v1/locks/times",
+        &[Get],
+        Filtered,
+        to!(locks::remaining_time::get),
+    ),
+    route("/v1/status/leader", &[Get], Public, to!(status::leader)),
+    route("/v1/status/peers", &[Get], Public, to!(status::peers)),
+    route("/v1/snapshot", &[Get, Put], Requires(Acl), to!(snapshot::serve)),
     // Fair locks and leader election.
     route(
         "/mod/v2/lock/",
         &[Get, Put, Post, Delete],
-        Right(Key),
-        modules::lock::serve,
+        Requires(Key),
+        etcd_modules::lock::serve,
     ),
     route(
         "/mod/v2/leader/",
         &[Get, Put, Delete],
-        Right(Key),
-        modules::leader::serve,
+        Requires(Key),
+        etcd_modules::leader::serve,
     ),
-    route("/v1/fair-locks", &[Get], Sight, to!(modules::list::list)),
+    route("/v1/fair-locks", &[Get], Filtered, to!(etcd_modules::list::list)),
     // Lictor extension.
-    route("/v1/kv-watch", &[Get], Right(Key), to!(kv_watch::get)),
+    route("/v1/kv-watch", &[Get], Requires(Key), to!(kv_watch::get)),
     // Agent.
-    route("/v1/agent/token/", &[Put], Right(Agent), to!(agent::set_token)),
-    route("/v1/agent/self", &[Get], Right(Agent), to!(agent::about)),
-    route("/v1/agent/host", &[Get], Right(Operator), to!(agent::host)),
-    route("/v1/agent/version", &[Get], Right(Agent), to!(agent::version)),
+    route("/v1/agent/token/", &[Put], Requires(Agent), to!(agent::set_token)),
+    route("/v1/agent/self", &[Get], Requires(Agent), to!(agent::agent_self)),
+    route("/v1/agent/host", &[Get], Requires(Operator), to!(agent::host)),
+    route("/v1/agent/version", &[Get], Requires(Agent), to!(agent::version)),
     route(
         "/v1/agent/maintenance",
         &[Put],
-        Right(Node),
+        Requires(Node),
         to!(agent::node_maintenance),
     ),
-    route("/v1/agent/reload", &[Put], Right(Agent), to!(agent::reload)),
-    route("/v1/agent/monitor", &[Get], Right(Agent), to!(agent::monitor)),
-    route("/v1/agent/metrics", &[Get], Right(Agent), to!(agent::metrics)),
-    later("/v1/agent/metrics/stream", &[Get]),
-    route("/v1/agent/services", &[Get], Sight, to!(agent::services)),
-    route("/v1/agent/service/", &[Get], Right(Service), to!(agent::service)),
-    route("/v1/agent/checks", &[Get], Sight, to!(agent::checks)),
-    route("/v1/agent/members", &[Get], Sight, to!(agent::members)),
-    route("/v1/agent/join/", &[Put], Right(Agent), to!(agent::join)),
-    route("/v1/agent/leave", &[Put], Right(Agent), to!(agent::leave)),
+    route("/v1/agent/reload", &[Put], Requires(Agent), to!(agent::reload)),
+    route("/v1/agent/monitor", &[Get], Requires(Agent), to!(agent::monitor)),
+    route("/v1/agent/metrics", &[Get], Requires(Agent), to!(agent::metrics)),
+    unsupported("/v1/agent/metrics/stream", &[Get]),
+    route("/v1/agent/services", &[Get], Filtered, to!(agent::services)),
+    route(
+        "/v1/agent/service/",
+        &[Get],
+        Requires(Service),
+        to!(agent::service),
+    ),
+    route("/v1/agent/checks", &[Get], Filtered, to!(agent::checks)),
+    route("/v1/agent/members", &[Get], Filtered, to!(agent::members)),
+    route("/v1/agent/join/", &[Put], Requires(Agent), to!(agent::join)),
+    route("/v1/agent/leave", &[Put], Requires(Agent), to!(agent::leave)),
     route(
         "/v1/agent/force-leave/",
         &[Put],
-        Right(Operator),
+        Requires(Operator),
         to!(agent::force_leave),
     ),
     route(
         "/v1/agent/health/service/id/",
         &[Get],
-        Right(Service),
+        Requires(Service),
         to!(agent::by_id),
     ),
     route(
         "/v1/agent/health/service/name/",
         &[Get],
-        Right(Service),
+        Requires(Service),
         to!(agent::by_name),
     ),
     route(
         "/v1/agent/check/register",
         &[Put],
-        Rights,
+        Dynamic,
         to!(agent::register_check),
     ),
     route(
         "/v1/agent/check/deregister/",
         &[Put],
-        Rights,
+        Dynamic,
         to!(agent::deregister_check),
     ),
-    route("/v1/agent/check/pass/", &[Put], Rights, to!(agent::pass)),
-    route("/v1/agent/check/warn/", &[Put], Rights, to!(agent::warn)),
-    route("/v1/agent/check/fail/", &[Put], Rights, to!(agent::fail)),
-    route("/v1/agent/check/update/", &[Put], Rights, to!(agent::update)),
-    later("/v1/agent/connect/authorize", &[Post]),
-    route(
-        "/v1/agent/connect/ca/roots",
-        &[Get],
-        Nothing,
-        to!(agent::ca_roots),
-    ),
-    later("/v1/agent/connect/ca/leaf/", &[Get]),
+    route("/v1/agent/check/pass/", &[Put], Dynamic, to!(agent::pass)),
+    route("/v1/agent/check/warn/", &[Put], Dynamic, to!(agent::warn)),
+    route("/v1/agent/check/fail/", &[Put], Dynamic, to!(agent::fail)),
+    route("/v1/agent/check/update/", &[Put], Dynamic, to!(agent::update)),
+    unsupported("/v1/agent/connect/authorize", &[Post]),
+    route("/v1/agent/connect/ca/roots", &[Get], Public, to!(agent::ca_roots)),
+    unsupported("/v1/agent/connect/ca/leaf/", &[Get]),
     route(
         "/v1/agent/service/register",
         &[Put],
-        Right(Service),
+        Requires(Service),
         to!(agent::register_service),
     ),
     route(
         "/v1/agent/service/deregister/",
         &[Put],
-        Right(Service),
+        Requires(Service),
         to!(agent::deregister_service),
     ),
     route(
         "/v1/agent/service/maintenance/",
         &[Put],
-        Right(Service),
+        Requires(Service),
         to!(agent::maintenance_service),
     ),
     // Catalog and health.
-    route("/v1/catalog/register", &[Put], Rights, to!(catalog::register)),
-    route("/v1/catalog/deregister", &[Put], Rights, to!(catalog::deregister)),
-    route("/v1/catalog/connect/", &[Get], Sight, to!(catalog::no_mesh)),
+    route("/v1/catalog/register", &[Put], Dynamic, to!(catalog::register)),
+    route(
+        "/v1/catalog/deregister",
+        &[Put],
+        Dynamic,
+        to!(catalog::deregister),
+    ),
+    route(
+        "/v1/catalog/connect/",
+        &[Get],
+        Filtered,
+        to!(catalog::connect_service),
+    ),
     route(
         "/v1/catalog/datacenters",
         &[Get],
-        Nothing,
+        Public,
         to!(catalog::datacenters),
     ),
-    route("/v1/catalog/nodes", &[Get], Sight, to!(catalog::nodes)),
-    route("/v1/catalog/services", &[Get], Sight, to!(catalog::services)),
-    route("/v1/catalog/service/", &[Get], Sight, to!(catalog::service)),
-    route("/v1/catalog/node/", &[Get], Sight, to!(catalog::node)),
+    route("/v1/catalog/nodes", &[Get], Filtered, to!(catalog::nodes)),
+    route("/v1/catalog/services", &[Get], Filtered, to!(catalog::services)),
+    route("/v1/catalog/service/", &[Get], Filtered, to!(catalog::service)),
+    route("/v1/catalog/node/", &[Get], Filtered, to!(catalog::node)),
     route(
         "/v1/catalog/node-services/",
         &[Get],
-        Sight,
+        Filtered,
         to!(catalog::node_services),
     ),
-    later("/v1/catalog/gateway-services/", &[Get]),
-    route("/v1/health/node/", &[Get], Sight, to!(health::node)),
-    route("/v1/health/checks/", &[Get], Sight, to!(health::service_checks)),
-    route("/v1/health/state/", &[Get], Sight, to!(health::state)),
-    route("/v1/health/service/", &[Get], Sight, to!(health::service)),
-    route("/v1/health/connect/", &[Get], Sight, to!(health::no_mesh)),
-    route("/v1/health/ingress/", &[Get], Sight, to!(health::no_mesh)),
+    unsupported("/v1/catalog/gateway-services/", &[Get]),
+    route("/v1/health/node/", &[Get], Filtered, to!(health::node)),
+    route(
+        "/v1/health/checks/",
+        &[Get],
+        Filtered,
+        to!(health::service_checks),
+    ),
+    route("/v1/health/state/", &[Get], Filtered, to!(health::state)),
+    route("/v1/health/service/", &[Get], Filtered, to!(health::service)),
+    route(
+        "/v1/health/connect/",
+        &[Get],
+        Filtered,
+        to!(health::connect_service),
+    ),
+    route(
+        "/v1/health/ingress/",
+        &[Get],
+        Filtered,
+        to!(health::connect_service),
+    ),
     // Events and coordinates.
-    route("/v1/event/fire/", &[Put], Right(Event), to!(event::fire)),
-    route("/v1/event/list", &[Get], Sight, to!(event::list)),
+    route("/v1/event/fire/", &[Put], Requires(Event), to!(event::fire)),
+    route("/v1/event/list", &[Get], Filtered, to!(event::list)),
     route(
         "/v1/coordinate/datacenters",
         &[Get],
-        Nothing,
+        Public,
         to!(coordinate::datacenters),
     ),
-    route("/v1/coordinate/nodes", &[Get], Sight, to!(coordinate::nodes)),
-    route("/v1/coordinate/node/", &[Get], Sight, to!(coordinate::node)),
+    route("/v1/coordinate/nodes", &[Get], Filtered, to!(coordinate::nodes)),
+    route("/v1/coordinate/node/", &[Get], Filtered, to!(coordinate::node)),
     route(
         "/v1/coordinate/update",
         &[Put],
-        Right(Node),
+        Requires(Node),
         to!(coordinate::update),
     ),
     // ACLs.
-    route("/v1/acl/bootstrap", &[Put], Nothing, to!(acl::bootstrap)),
-    route("/v1/acl/explain", &[Get], Nothing, to!(acl::explain)),
-    route("/v1/acl/replication", &[Get], Right(Acl), to!(acl::replication)),
-    route("/v1/acl/policies", &[Get], Right(Acl), to!(acl::policies)),
-    route("/v1/acl/policy", &[Put], Right(Acl), to!(acl::create_policy)),
+    route("/v1/acl/bootstrap", &[Put], Public, to!(acl::bootstrap)),
+    route("/v1/acl/explain", &[Get], Public, to!(acl::explain)),
+    route(
+        "/v1/acl/replication",
+        &[Get],
+        Requires(Acl),
+        to!(acl::replication),
+    ),
+    route("/v1/acl/policies", &[Get], Requires(Acl), to!(acl::policies)),
+    route("/v1/acl/policy", &[Put], Requires(Acl), to!(acl::create_policy)),
     route(
         "/v1/acl/policy/",
         &[Get, Put, Delete],
-        Right(Acl),
+        Requires(Acl),
         to!(acl::policy),
     ),
     route(
         "/v1/acl/policy/name/",
         &[Get],
-        Right(Acl),
+        Requires(Acl),
         to!(acl::policy_by_name),
     ),
-    route("/v1/acl/roles", &[Get], Right(Acl), to!(acl::roles)),
-    route("/v1/acl/role", &[Put], Right(Acl), to!(acl::create_role)),
-    route("/v1/acl/role/", &[Get, Put, Delete], Right(Acl), to!(acl::role)),
-    route("/v1/acl/role/name/", &[Get], Right(Acl), to!(acl::role_by_name)),
-    route("/v1/acl/binding-rules", &[Get], Right(Acl), to!(acl::bindings)),
+    route("/v1/acl/roles", &[Get], Requires(Acl), to!(acl::roles)),
+    route("/v1/acl/role", &[Put], Requires(Acl), to!(acl::create_role)),
+    route(
+        "/v1/acl/role/",
+        &[Get, Put, Delete],
+        Requires(Acl),
+        to!(acl::role),
+    ),
+    route(
+        "/v1/acl/role/name/",
+        &[Get],
+        Requires(Acl),
+        to!(acl::role_by_name),
+    ),
+    route(
+        "/v1/acl/binding-rules",
+        &[Get],
+        Requires(Acl),
+        to!(acl::list_binding_rules),
+    ),
     route(
         "/v1/acl/binding-rule",
         &[Put],
-        Right(Acl),
-        to!(acl::create_binding),
+        Requires(Acl),
+        to!(acl::create_binding_rule),
     ),
     route(
         "/v1/acl/binding-rule/",
         &[Get, Put, Delete],
-        Right(Acl),
-        to!(acl::binding),
+        Requires(Acl),
+        to!(acl::binding_rule),
     ),
-    route("/v1/acl/auth-methods", &[Get], Right(Acl), to!(acl::methods)),
-    route("/v1/acl/auth-method", &[Put], Right(Acl), to!(acl::create_method)),
+    route(
+        "/v1/acl/auth-methods",
+        &[Get],
+        Requires(Acl),
+        to!(acl::list_auth_methods),
+    ),
+    route(
+        "/v1/acl/auth-method",
+        &[Put],
+        Requires(Acl),
+        to!(acl::create_auth_method),
+    ),
     route(
         "/v1/acl/auth-method/",
         &[Get, Put, Delete],
-        Right(Acl),
-        to!(acl::method),
+        Requires(Acl),
+        to!(acl::auth_method),
     ),
-    route("/v1/acl/login", &[Post], Nothing, to!(acl::login)),
-    route("/v1/acl/logout", &[Post], Nothing, to!(acl::logout)),
+    route("/v1/acl/login", &[Post], Public, to!(acl::login)),
+    route("/v1/acl/logout", &[Post], Public, to!(acl::logout)),
+    route("/v1/acl/oidc/auth-url", &[Post], Public, to!(acl::oidc::auth_url)),
+    route("/v1/acl/oidc/callback", &[Post], Public, to!(acl::oidc::callback)),
+    route("/v1/acl/tokens", &[Get], Requires(Acl), to!(acl::tokens)),
+    route("/v1/acl/token", &[Put], Requires(Acl), to!(acl::create_token)),
+    route("/v1/acl/token/self", &[Get], Public, to!(acl::token_self)),
     route(
-        "/v1/acl/oidc/auth-url",
-        &[Post],
-        Nothing,
-        to!(acl::oidc::auth_url),
+        "/v1/acl/token/",
+        &[Get, Put, Delete],
+        Requires(Acl),
+        to!(acl::token),
     ),
-    route(
-        "/v1/acl/oidc/callback",
-        &[Post],
-        Nothing,
-        to!(acl::oidc::callback),
-    ),
-    route("/v1/acl/tokens", &[Get], Right(Acl), to!(acl::tokens)),
-    route("/v1/acl/token", &[Put], Right(Acl), to!(acl::create_token)),
-    route("/v1/acl/token/self", &[Get], Nothing, to!(acl::token_self)),
-    route("/v1/acl/token/", &[Get, Put, Delete], Right(Acl), to!(acl::token)),
     route(
         "/v1/acl/templated-policies",
         &[Get],
-        Right(Acl),
+        Requires(Acl),
         to!(acl::templates),
     ),
     route(
         "/v1/acl/templated-policy/name/",
         &[Get],
-        Right(Acl),
+        Requires(Acl),
         to!(acl::template),
     ),
     route(
         "/v1/acl/templated-policy/preview/",
         &[Post],
-        Right(Acl),
+        Requires(Acl),
         to!(acl::preview),
     ),
     // Operator endpoints.
     route(
         "/v1/operator/raft/configuration",
         &[Get],
-        Right(Operator),
+        Requires(Operator),
         to!(operator::configuration),
     ),
     route(
         "/v1/operator/raft/transfer-leader",
         &[Post],
-        Right(Operator),
+        Requires(Operator),
         to!(operator::transfer_leader),
     ),
     route(
         "/v1/operator/raft/peer",
         &[Delete],
-        Right(Operator),
+        Requires(Operator),
         to!(operator::remove_peer),
     ),
     route(
         operator::keyring::PATH,
         &[Get, Post, Put, Delete],
-        Right(Keyring),
+        Requires(Keyring),
         to!(operator::keyring::keyring),
     ),
     route(
         "/v1/operator/autopilot/configuration",
         &[Get, Put],
-        Right(Operator),
+        Requires(Operator),
         to!(operator::autopilot_configuration),
     ),
     route(
         "/v1/operator/autopilot/health",
         &[Get],
-        Right(Operator),
+        Requires(Operator),
         to!(operator::health),
     ),
     route(
         "/v1/operator/autopilot/state",
         &[Get],
-        Right(Operator),
+        Requires(Operator),
         to!(operator::state),
     ),
-    route("/v1/operator/usage", &[Get], Right(Operator), to!(usage::usage)),
+    route(
+        "/v1/operator/usage",
+        &[Get],
+        Requires(Operator),
+        to!(usage::usage),
+    ),
     route(
         "/v1/operator/version",
         &[Get],
-        Right(Operator),
+        Requires(Operator),
         to!(operator::version),
     ),
-    route("/v1/operator/adopt", &[Put], Right(Acl), to!(session::adopt)),
+    route("/v1/operator/adopt", &[Put], Requires(Acl), to!(session::adopt)),
     // Prepared queries.
-    route("/v1/query", &[Get, Post], Sight, to!(prepared::all)),
-    route("/v1/query/", &[Get, Put, Delete], Sight, to!(prepared::one)),
-    // Service mesh, peering, and Consul's internal endpoints.
-    later("/v1/config", &[Put]),
-    later("/v1/config/", &[Get, Delete]),
-    later("/v1/connect/ca/configuration", &[Get, Put]),
-    route("/v1/connect/ca/roots", &[Get], Nothing, to!(agent::ca_roots)),
-    later("/v1/connect/intentions", &[Get, Post]),
-    later("/v1/connect/intentions/match", &[Get]),
-    later("/v1/connect/intentions/check", &[Get]),
-    later("/v1/connect/intentions/exact", &[Get, Put, Delete]),
-    later("/v1/connect/intentions/", &[Get, Put, Delete]),
-    later("/v1/discovery-chain/", &[Get, Post]),
-    later("/v1/exported-services", &[Get]),
-    later("/v1/imported-services", &[Get]),
-    later("/v1/peering/token", &[Post]),
-    later("/v1/peering/establish", &[Post]),
-    later("/v1/peering/", &[Get, Delete]),
-    later("/v1/peerings", &[Get]),
     route(
-        "/v1/internal/acl/authorize",
-        &[Post],
-        Nothing,
-        to!(acl::authorize),
+        "/v1/query",
+        &[Get, Post],
+        Filtered,
+        to!(prepared_query::collection),
     ),
-    later("/v1/internal/federation-states", &[Get]),
-    later("/v1/internal/federation-states/mesh-gateways", &[Get]),
-    later("/v1/internal/federation-state/", &[Get]),
-    later("/v1/internal/service-virtual-ip", &[Put]),
-    later("/v1/internal/ui/nodes", &[Get]),
-    later("/v1/internal/ui/node/", &[Get]),
-    later("/v1/internal/ui/services", &[Get]),
-    later("/v1/internal/ui/exported-services", &[Get]),
-    later("/v1/internal/ui/catalog-overview", &[Get]),
-    later("/v1/internal/ui/gateway-services-nodes/", &[Get]),
-    later("/v1/internal/ui/gateway-intentions/", &[Get]),
-    later("/v1/internal/ui/service-topology/", &[Get]),
-    later("/v1/internal/ui/metrics-proxy/", &[Get]),
+    route(
+        "/v1/query/",
+        &[Get, Put, Delete],
+        Filtered,
+        to!(prepared_query::item),
+    ),
+    // Service mesh, peering, and Consul's internal endpoints.
+    unsupported("/v1/config", &[Put]),
+    unsupported("/v1/config/", &[Get, Delete]),
+    unsupported("/v1/connect/ca/configuration", &[Get, Put]),
+    route("/v1/connect/ca/roots", &[Get], Public, to!(agent::ca_roots)),
+    unsupported("/v1/connect/intentions", &[Get, Post]),
+    unsupported("/v1/connect/intentions/match", &[Get]),
+    unsupported("/v1/connect/intentions/check", &[Get]),
+    unsupported("/v1/connect/intentions/exact", &[Get, Put, Delete]),
+    unsupported("/v1/connect/intentions/", &[Get, Put, Delete]),
+    unsupported("/v1/discovery-chain/", &[Get, Post]),
+    unsupported("/v1/exported-services", &[Get]),
+    unsupported("/v1/imported-services", &[Get]),
+    unsupported("/v1/peering/token", &[Post]),
+    unsupported("/v1/peering/establish", &[Post]),
+    unsupported("/v1/peering/", &[Get, Delete]),
+    unsupported("/v1/peerings", &[Get]),
+    route("/v1/internal/acl/authorize", &[Post], Public, to!(acl::authorize)),
+    unsupported("/v1/internal/federation-states", &[Get]),
+    unsupported("/v1/internal/federation-states/mesh-gateways", &[Get]),
+    unsupported("/v1/internal/federation-state/", &[Get]),
+    unsupported("/v1/internal/service-virtual-ip", &[Put]),
+    unsupported("/v1/internal/ui/nodes", &[Get]),
+    unsupported("/v1/internal/ui/node/", &[Get]),
+    unsupported("/v1/internal/ui/services", &[Get]),
+    unsupported("/v1/internal/ui/exported-services", &[Get]),
+    unsupported("/v1/internal/ui/catalog-overview", &[Get]),
+    unsupported("/v1/internal/ui/gateway-services-nodes/", &[Get]),
+    unsupported("/v1/internal/ui/gateway-intentions/", &[Get]),
+    unsupported("/v1/internal/ui/service-topology/", &[Get]),
+    unsupported("/v1/internal/ui/metrics-proxy/", &[Get]),
 ];
 
 #[cfg(test)]
@@ -525,7 +609,7 @@ mod tests {
 
     fn found(path: &str) -> Option<(&'static str, usize)> {
         match find(path.as_bytes()) {
-            Found::Route(route, at) => Some((route.path, at)),
+            RouteMatch::Route(route, at) => Some((route.path, at)),
             _ => None,
         }
     }
@@ -554,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_paths_lead_nowhere_and_missing_slashes_are_redirected() {
+    fn unknown_paths_do_not_match_and_missing_slashes_redirect() {
         for path in [
             "/v1/foo",
             "/",
@@ -565,15 +649,15 @@ mod tests {
             "/V1/kv/a",
             "/x/v1/kv/a",
         ] {
-            assert!(matches!(find(path.as_bytes()), Found::Nothing), "{path}");
+            assert!(matches!(find(path.as_bytes()), RouteMatch::NotFound), "{path}");
         }
         for path in ["/v1/kv", "/v1/session/destroy"] {
-            assert!(matches!(find(path.as_bytes()), Found::Redirect), "{path}");
+            assert!(matches!(find(path.as_bytes()), RouteMatch::Redirect), "{path}");
         }
     }
 
     #[test]
-    fn every_route_stands_once_and_is_short_enough_to_be_found() {
+    fn route_paths_are_unique_and_within_length_bound() {
         let mut paths: Vec<_> = ROUTES.iter().map(|route| route.path).collect();
         paths.sort_unstable();
         let count = paths.len();
@@ -584,18 +668,18 @@ mod tests {
     }
 
     #[test]
-    fn every_route_has_a_label_of_its_own() {
+    fn route_labels_are_unique() {
         let mut labels = labels();
         labels.sort_unstable();
         labels.dedup();
 
-        assert_eq!(labels.len(), NUMBERS);
+        assert_eq!(labels.len(), ROUTE_COUNT);
         assert!(labels.contains(&"/v1/kv/") && labels.contains(&"other"));
     }
 
     #[test]
-    fn scopes_are_of_routes_that_exist() {
-        let source = include_str!("../request/scope.rs");
+    fn enterprise_parameter_rules_name_existing_routes() {
+        let source = include_str!("../request/enterprise.rs");
         let named = source
             .split('"')
             .filter(|text| text.starts_with("/v1/") && text.len() > 4);

@@ -8,16 +8,16 @@ use lictor_proto::limits::TXN_OPS_MAX;
 use lictor_proto::{Command, v1};
 use lictor_state::{Outcome, TxnError, TxnOutcome, TxnResult};
 
-use crate::answer::error::ApiError;
-use crate::answer::list::{self, Writer};
-use crate::answer::reply::{Meta, Reply};
 use crate::request::acl::{Access, Resource};
 use crate::request::body;
 use crate::request::ctx::Ctx;
-use crate::routes::rights;
+use crate::response::error::ApiError;
+use crate::response::list::{self, ListWriter};
+use crate::response::reply::{QueryHeaders, Reply};
+use crate::routes::catalog_acl;
 use crate::wire;
 use crate::wire::json;
-use lictor_proto::go;
+use lictor_proto::go_compat;
 
 mod request;
 
@@ -25,21 +25,21 @@ mod request;
 pub(crate) async fn apply(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let limit_bytes = ctx.shared.limits.txn_body_max_bytes;
     if let Some(len) = ctx.content_length().filter(|len| *len > limit_bytes as u64) {
-        return Err(body::over_setting(len, limit_bytes, "txn_max_req_len"));
+        return Err(body::exceeds_setting(len, limit_bytes, "txn_max_req_len"));
     }
     let body = ctx.body(limit_bytes).await?;
     let datacenter = &ctx.shared.node.identity().datacenter;
-    let asked = request::decode(&body, datacenter)
-        .map_err(|why| ApiError::bad_request(format!("Failed to parse body: {why}")))?;
+    let request = request::decode(&body, datacenter)
+        .map_err(|cause| ApiError::bad_request(format!("Failed to parse body: {cause}")))?;
     drop(body);
     let ops_max = ctx.shared.limits.txn_ops_max;
-    if asked.count > ops_max {
-        return Err(too_many_ops(asked.count, ops_max));
+    if request.count > ops_max {
+        return Err(too_many_ops(request.count, ops_max));
     }
-    if asked.writes {
-        write(&ctx, asked).await
+    if request.writes {
+        write(&ctx, request).await
     } else {
-        read(&ctx, asked).await
+        read(&ctx, request).await
     }
 }
 
@@ -56,27 +56,30 @@ fn too_many_ops(count: usize, ops_max: usize) -> ApiError {
 }
 
 /// Serves a read-only transaction from a snapshot of the state, at the requested consistency mode.
-async fn read(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError> {
+async fn read(ctx: &Ctx, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()?;
-    asked.errors.extend(forbidden(ctx, &asked.txn)?);
-    if !asked.errors.is_empty() {
+    request.errors.extend(permission_errors(ctx, &request.txn)?);
+    if !request.errors.is_empty() {
         let unknown = ReadMeta {
             known_leader: false,
             last_contact_ms: 0,
         };
-        return Ok(read_reply(refused(asked.errors), 0, unknown, false));
+        return Ok(read_reply(failed_outcome(request.errors), 0, unknown, false));
     }
     // All operations read from one snapshot of the state, so the results are consistent with each other.
-    let meta = ctx.gate(options.consistency).await?;
-    let (node, txn) = (ctx.shared.node.clone(), asked.txn);
+    let meta = ctx.read_barrier(options.consistency).await?;
+    let (node, txn) = (ctx.shared.node.clone(), request.txn);
     if !txn.ops.iter().any(reads_tree) {
         let mut outcome = node.view().txn_read(&txn);
         let is_filtered = filter(ctx, &mut outcome.results);
         return Ok(read_reply(outcome, 1, meta, is_filtered));
     }
     // A tree read can return many rows. Run it off the HTTP thread, so that it does not delay small requests.
-    let read = ctx.shared.writers.block(move || node.view().txn_read(&txn));
+    let read = ctx
+        .shared
+        .writer_pool
+        .run_blocking(move || node.view().txn_read(&txn));
     let mut outcome = read
         .await
         .ok_or_else(|| ApiError::internal("the server is shutting down"))?;
@@ -88,15 +91,20 @@ fn reads_tree(op: &v1::TxnOp) -> bool {
     matches!(&op.op, Some(v1::txn_op::Op::Kv(op)) if op.verb() == v1::KvVerb::GetTree)
 }
 
-async fn write(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError> {
+async fn write(ctx: &Ctx, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
-    asked.errors.extend(forbidden(ctx, &asked.txn)?);
+    request.errors.extend(permission_errors(ctx, &request.txn)?);
     // If validation or authorization fails, report only those errors and do not propose the transaction.
-    if !asked.errors.is_empty() {
-        return Ok(write_reply(refused(asked.errors)));
+    if !request.errors.is_empty() {
+        return Ok(write_reply(failed_outcome(request.errors)));
     }
-    let lock_keys = asked.lock_keys();
-    match ctx.shared.node.propose(ctx.signed(Command::Txn(asked.txn))).await {
+    let lock_keys = request.lock_keys();
+    match ctx
+        .shared
+        .node
+        .propose(ctx.with_author(Command::Txn(request.txn)))
+        .await
+    {
         Ok(Outcome::Txn(mut outcome)) => {
             filter(ctx, &mut outcome.results);
             Ok(write_reply(outcome))
@@ -108,10 +116,13 @@ async fn write(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError
         }
         Err(ProposeError::LockDelay(ops)) => {
             let delayed = |(at, key): &(usize, bytes::Bytes)| {
-                let what = format!("failed to lock key {} due to lock delay", go::quote(key));
-                ops.contains(at).then_some(TxnError { op_index: *at, what })
+                let message = format!("failed to lock key {} due to lock delay", go_compat::quote(key));
+                ops.contains(at).then_some(TxnError {
+                    op_index: *at,
+                    what: message,
+                })
             };
-            Ok(write_reply(refused(
+            Ok(write_reply(failed_outcome(
                 lock_keys.iter().filter_map(delayed).collect(),
             )))
         }
@@ -119,7 +130,7 @@ async fn write(ctx: &Ctx, mut asked: request::Request) -> Result<Reply, ApiError
     }
 }
 
-fn refused(errors: Vec<TxnError>) -> TxnOutcome {
+fn failed_outcome(errors: Vec<TxnError>) -> TxnOutcome {
     TxnOutcome {
         results: Vec::new(),
         errors,
@@ -132,14 +143,14 @@ fn refused(errors: Vec<TxnError>) -> TxnOutcome {
 /// # Errors
 ///
 /// Returns 403 if the token does not exist.
-fn forbidden(ctx: &Ctx, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError> {
+fn permission_errors(ctx: &Ctx, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError> {
     use v1::KvVerb::{CheckIndex, CheckNotExists, CheckSession, DeleteTree};
     use v1::txn_op::Op;
 
     if !ctx.shared.acl.is_enabled() {
         return Ok(Vec::new());
     }
-    ctx.reader().check()?;
+    ctx.authz().check_token()?;
     let authorized = |op: &v1::TxnOp| match &op.op {
         Some(Op::Kv(op)) => match op.verb() {
             DeleteTree => ctx.authorize(Resource::KeyPrefix(&op.key), Access::Write),
@@ -150,11 +161,11 @@ fn forbidden(ctx: &Ctx, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError> {
             _ => Ok(()),
         },
         Some(Op::Node(op)) if writes(op.verb()) => match &op.node {
-            Some(row) => rights::node(ctx, &row.node, &row.id),
+            Some(row) => catalog_acl::authorize_node(ctx, &row.node, &row.id),
             None => Ok(()),
         },
         Some(Op::Service(op)) if writes(op.verb()) => match &op.service {
-            Some(row) => rights::service(ctx, &row.node, &row.id, &row.service),
+            Some(row) => catalog_acl::authorize_service(ctx, &row.node, &row.id, &row.service),
             None => Ok(()),
         },
         Some(Op::Check(op)) if writes(op.verb()) => match &op.check {
@@ -168,20 +179,20 @@ fn forbidden(ctx: &Ctx, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError> {
                     // The same transaction may create the service.
                     (_, None) => &*row.service_name,
                 };
-                rights::check(ctx, &row.node, &row.check_id, name)
+                catalog_acl::authorize_check(ctx, &row.node, &row.check_id, name)
             }
             None => Ok(()),
         },
         _ => Ok(()),
     };
-    let refused = txn.ops.iter().enumerate().filter_map(|(op_index, op)| {
+    let errors = txn.ops.iter().enumerate().filter_map(|(op_index, op)| {
         let error = authorized(op).err()?;
         Some(TxnError {
             op_index,
             what: error.into_text(),
         })
     });
-    Ok(refused.collect())
+    Ok(errors.collect())
 }
 
 fn writes(verb: v1::CatalogVerb) -> bool {
@@ -192,13 +203,13 @@ fn writes(verb: v1::CatalogVerb) -> bool {
 fn filter(ctx: &Ctx, results: &mut Vec<TxnResult>) -> bool {
     let count = results.len();
     if ctx.shared.acl.is_enabled() {
-        let sees = |resource: Resource<'_>| ctx.authorize(resource, Access::Read).is_ok();
+        let can_read = |resource: Resource<'_>| ctx.authorize(resource, Access::Read).is_ok();
         results.retain(|result| match result {
-            TxnResult::Kv { row, .. } => sees(Resource::Key(row.key())),
-            TxnResult::Node(row) => sees(Resource::Node(&row.node)),
-            TxnResult::Service(row) => sees(Resource::Service(&row.service)),
-            TxnResult::Check(row) if row.service_name.is_empty() => sees(Resource::Node(&row.node)),
-            TxnResult::Check(row) => sees(Resource::Service(&row.service_name)),
+            TxnResult::Kv { row, .. } => can_read(Resource::Key(row.key())),
+            TxnResult::Node(row) => can_read(Resource::Node(&row.node)),
+            TxnResult::Service(row) => can_read(Resource::Service(&row.service)),
+            TxnResult::Check(row) if row.service_name.is_empty() => can_read(Resource::Node(&row.node)),
+            TxnResult::Check(row) => can_read(Resource::Service(&row.service_name)),
         });
     }
     results.len() < count
@@ -224,10 +235,10 @@ fn read_reply(outcome: TxnOutcome, index: u64, meta: ReadMeta, is_filtered: bool
         b",\"ConsistencyLevel\":\"\",\"NotModified\":false,\"Backend\":0,\"ResultsFilteredByACLs\":",
     );
     out.extend_from_slice(if is_filtered { b"true}" } else { &b"false}"[..] });
-    let meta = Meta {
+    let meta = QueryHeaders {
         index: None,
         query_backend: false,
-        ..Meta::new(0, meta)
+        ..QueryHeaders::new(0, meta)
     };
     reply(outcome, &out).with_meta(meta)
 }
@@ -237,7 +248,7 @@ fn reply(outcome: TxnOutcome, end: &[u8]) -> Reply {
     if outcome.errors.is_empty() {
         let head = b"{\"Results\":[".to_vec();
         let tail = [&b"],\"Errors\":null"[..], end].concat();
-        return list::within(head, tail, async move |mut out: Writer| {
+        return list::embedded_json_array(head, tail, async move |mut out: ListWriter| {
             for result in &outcome.results {
                 out.entry(|text| push_result(text, result)).await;
             }
@@ -269,15 +280,15 @@ fn push_result(out: &mut Vec<u8>, result: &TxnResult) {
         }
         TxnResult::Node(row) => {
             out.extend_from_slice(b"{\"Node\":");
-            json::push(out, &wire::catalog::Node::of(row));
+            json::push(out, &wire::catalog::Node::from_row(row));
         }
         TxnResult::Service(row) => {
             out.extend_from_slice(b"{\"Service\":");
-            json::push(out, &wire::catalog::Service::of(row));
+            json::push(out, &wire::catalog::Service::from_row(row));
         }
         TxnResult::Check(row) => {
             out.extend_from_slice(b"{\"Check\":");
-            json::push(out, &wire::catalog::Check::of(row));
+            json::push(out, &wire::catalog::Check::from_row(row));
         }
     }
     out.push(b'}');
@@ -292,7 +303,7 @@ mod tests {
 
         let response = reply.into_response(
             hyper::HeaderMap::new(),
-            crate::answer::reply::Policy::Allow,
+            crate::response::reply::AclPolicyHeader::Allow,
             &hyper::HeaderMap::new(),
         );
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -304,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn success_of_nothing_is_an_empty_list() {
+    fn empty_transaction_returns_empty_results() {
         assert_eq!(
             body(write_reply(TxnOutcome::default())),
             r#"{"Results":[],"Errors":null}"#
@@ -312,33 +323,33 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_has_no_results_and_names_each_operation() {
+    fn failed_transaction_reports_operation_indexes() {
         let errors = vec![TxnError {
             op_index: 2,
             what: "key \"a\" doesn't exist".to_owned(),
         }];
 
-        let shown = body(write_reply(refused(errors)));
+        let encoded = body(write_reply(failed_outcome(errors)));
 
         assert_eq!(
-            shown,
+            encoded,
             r#"{"Results":null,"Errors":[{"OpIndex":2,"What":"key \"a\" doesn't exist"}]}"#
         );
     }
 
     #[test]
-    fn a_transaction_that_reads_shows_how_fresh_it_is() {
+    fn read_only_transaction_includes_query_meta() {
         let meta = ReadMeta {
             known_leader: true,
             last_contact_ms: 0,
         };
 
-        let shown = body(read_reply(TxnOutcome::default(), 1, meta, false));
+        let encoded = body(read_reply(TxnOutcome::default(), 1, meta, false));
 
         let expected = concat!(
             r#"{"Results":[],"Errors":null,"Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"","#,
             r#""NotModified":false,"Backend":0,"ResultsFilteredByACLs":false}"#
         );
-        assert_eq!(shown, expected);
+        assert_eq!(encoded, expected);
     }
 }

@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use lictor_node::{ReadMeta, Topic};
-use lictor_state::{Area, State};
+use lictor_state::{State, WatchScope};
 use serde::Serialize;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::{Ctx, ReadOptions};
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::routes::blocking::{self, View};
-use crate::routes::read_facts::ReadFacts;
+use crate::routes::query_meta::QueryMeta;
 
 /// The service mesh categories in the report: the proxy and gateway kinds, and Connect-native instances.
-const MESH: [&str; 6] = [
+const MESH_KINDS: [&str; 6] = [
     "api-gateway",
     NATIVE,
     "connect-proxy",
@@ -25,7 +25,7 @@ const MESH: [&str; 6] = [
 ];
 const NATIVE: &str = "connect-native";
 /// Name of the service under which servers are registered.
-const SERVERS: &str = "consul";
+const SERVER_SERVICE_NAME: &str = "consul";
 
 /// The usage counts of one datacenter, with fields in Consul's order.
 #[derive(Debug, Default, Serialize)]
@@ -40,36 +40,39 @@ struct Usage {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Answer<'a> {
+struct UsageResponse<'a> {
     usage: BTreeMap<&'a str, Usage>,
     #[serde(flatten)]
-    read: ReadFacts,
+    read: QueryMeta,
 }
 
 /// Handles `GET /v1/operator/usage`. Counts only the local datacenter, so `?global` has no effect.
 pub(crate) async fn usage(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     ctx.authorize(Resource::Operator, Access::Read)?;
-    let view = Counted {
+    let view = UsageView {
         datacenter: &ctx.shared.node.identity().datacenter,
         options,
     };
-    let topics = [Topic::Row(Area::Nodes, b""), Topic::Row(Area::Services, b"")];
+    let topics = [
+        Topic::Row(WatchScope::Nodes, b""),
+        Topic::Row(WatchScope::Services, b""),
+    ];
     let reply = blocking::read(&ctx, options, &topics, &view).await?;
     Ok(reply.with_effective_consistency(options.effective_consistency()))
 }
 
-struct Counted<'a> {
+struct UsageView<'a> {
     datacenter: &'a str,
     options: ReadOptions,
 }
 
-impl View for Counted<'_> {
+impl View for UsageView<'_> {
     fn index(&self, state: &State) -> u64 {
-        let areas = [Area::Nodes, Area::Services].map(|area| state.area_index(area).0);
+        let areas = [WatchScope::Nodes, WatchScope::Services].map(|area| state.scope_index(area).0);
         areas.into_iter().max().unwrap_or_default()
     }
 
@@ -78,19 +81,19 @@ impl View for Counted<'_> {
             known_leader: true,
             last_contact_ms: 0,
         };
-        self.answer(state, read)
+        self.response(state, read)
     }
 
     fn render_for(&self, state: &State, read: ReadMeta) -> Option<Reply> {
-        Some(self.answer(state, read))
+        Some(self.response(state, read))
     }
 }
 
-impl Counted<'_> {
-    fn answer(&self, state: &State, read: ReadMeta) -> Reply {
-        Reply::json(&Answer {
+impl UsageView<'_> {
+    fn response(&self, state: &State, read: ReadMeta) -> Reply {
+        Reply::json(&UsageResponse {
             usage: [(self.datacenter, count(state))].into(),
-            read: ReadFacts::new(self.index(state).max(1), self.options, read),
+            read: QueryMeta::new(self.index(state).max(1), self.options, read),
         })
     }
 }
@@ -98,7 +101,7 @@ impl Counted<'_> {
 fn count(state: &State) -> Usage {
     let mut usage = Usage {
         nodes: state.nodes().count(),
-        connect_service_instances: MESH.map(|kind| (kind, 0)).into(),
+        connect_service_instances: MESH_KINDS.map(|kind| (kind, 0)).into(),
         ..Usage::default()
     };
     let mut names = BTreeSet::new();
@@ -114,7 +117,7 @@ fn count(state: &State) -> Usage {
         {
             *count += 1;
         }
-        if service.kind.is_empty() && service.service != SERVERS {
+        if service.kind.is_empty() && service.service != SERVER_SERVICE_NAME {
             usage.billable_service_instances += 1;
         }
     }

@@ -17,17 +17,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::clients::Slot;
-use super::head;
-use super::relay::{self, Relayed};
-use super::service::{self, Answering, Caller};
-use super::timed::{Head, Progress, Timed};
-use super::unread::Unread;
-use super::workers::{self, Event};
-use super::{Server, Stage};
-use crate::answer::body::Body;
+use super::backpressure::Backpressure;
+use super::batched_waker::{self, BatchedWaker};
+use super::conn_limit::ConnPermit;
+use super::header_validation;
+use super::service::{self, Caller, ResponseFuture};
+use super::timeouts::{HeadTracker, RequestProgress, TimeoutStream};
+use super::workers::{self, WorkerEvent};
+use super::{Server, ShutdownStage};
 use crate::request::shared::Shared;
-use crate::wire::framing::Length;
+use crate::response::body::Body;
+use crate::wire::framing::BodyLength;
 
 /// Maximum concurrent requests on one HTTP/2 connection, including blocking queries.
 const H2_STREAMS_MAX: u32 = 250;
@@ -39,23 +39,23 @@ pub(crate) const TUNNEL_STREAMS_MAX: u32 = 4096;
 const TUNNEL_WINDOWS: (u32, u32) = (256 * 1024, 256 * 1024 * 1024);
 /// HTTP/2 keep-alive ping interval, as a multiple of the header timeout. The client must acknowledge the ping
 /// within one header timeout.
-const H2_SILENCE_HEADS: u32 = 3;
+const H2_PING_INTERVAL_FACTOR: u32 = 3;
 
 /// Serves HTTP/1.1 until the client disconnects or the server shuts down.
 pub(crate) async fn serve_h1<S>(
     stream: S,
     server: Arc<Server>,
-    stage: watch::Receiver<Stage>,
-    slot: Option<Slot>,
+    stage: watch::Receiver<ShutdownStage>,
+    permit: Option<ConnPermit>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let progress = Arc::new(Progress::default());
-    let io = timed(stream, Head::http1(Arc::clone(&progress)), &server.shared);
+    let progress = Arc::new(RequestProgress::default());
+    let io = with_timeouts(stream, HeadTracker::http1(Arc::clone(&progress)), &server.shared);
     let header_max_bytes = server.shared.limits.header_max_bytes;
-    let caller = slot
+    let caller = permit
         .as_ref()
-        .map_or(Caller::Unix, |slot| Caller::At(slot.address()));
+        .map_or(Caller::Unix, |permit| Caller::Tcp(permit.address()));
     let service = H1Service {
         server,
         progress,
@@ -69,23 +69,27 @@ pub(crate) async fn serve_h1<S>(
             .serve_connection(io, service)
     );
     drive(connection.as_mut(), http1::Connection::graceful_shutdown, stage).await;
-    drop(slot);
+    drop(permit);
 }
 
 /// Serves HTTP/2 until the client disconnects or the server shuts down.
-pub(crate) async fn serve_h2<S>(stream: S, server: Arc<Server>, stage: watch::Receiver<Stage>, slot: Slot)
-where
+pub(crate) async fn serve_h2<S>(
+    stream: S,
+    server: Arc<Server>,
+    stage: watch::Receiver<ShutdownStage>,
+    permit: ConnPermit,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let caller = Caller::At(slot.address());
+    let caller = Caller::Tcp(permit.address());
     let mut http2 = http2::Builder::new(TokioExecutor::new());
     http2.max_concurrent_streams(H2_STREAMS_MAX);
     h2(stream, server, stage, caller, http2).await;
-    drop(slot);
+    drop(permit);
 }
 
 /// Serves HTTP/2 to a client agent, over a tunnel that it opened on the server RPC port.
-pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: watch::Receiver<Stage>) {
+pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: watch::Receiver<ShutdownStage>) {
     let Tunnel { agent, stream, open } = tunnel;
     let mut http2 = http2::Builder::new(TokioExecutor::new());
     http2
@@ -103,7 +107,7 @@ pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: wat
 async fn h2<S>(
     stream: S,
     server: Arc<Server>,
-    stage: watch::Receiver<Stage>,
+    stage: watch::Receiver<ShutdownStage>,
     caller: Caller,
     mut http2: http2::Builder<TokioExecutor>,
 ) where
@@ -111,17 +115,17 @@ async fn h2<S>(
 {
     let header_max_bytes = u32::try_from(server.shared.limits.header_max_bytes).unwrap_or(u32::MAX);
     let limits = &server.shared.limits;
-    let head_timeout = limits.header_timeout;
-    let io = timed(stream, Head::http2(), &server.shared);
+    let header_timeout = limits.header_timeout;
+    let io = with_timeouts(stream, HeadTracker::http2(), &server.shared);
     // Backpressure is not applied to client agents: they multiplex many clients, and one stalled client must
     // not block the rest.
-    let unread = Arc::<Unread>::default();
+    let backpressure = Arc::<Backpressure>::default();
     let is_agent = matches!(caller, Caller::Agent(_));
-    let patience = limits.write_timeout;
-    let (counting, shared) = (Arc::clone(&unread), Arc::clone(&server));
+    let stall_timeout = limits.write_timeout;
+    let (tracker, shared) = (Arc::clone(&backpressure), Arc::clone(&server));
     let caller = Arc::new(caller);
     let service = service_fn(move |request: Request<Incoming>| {
-        let (server, caller, counting) = (Arc::clone(&server), Arc::clone(&caller), Arc::clone(&counting));
+        let (server, caller, tracker) = (Arc::clone(&server), Arc::clone(&caller), Arc::clone(&tracker));
         let is_write = request.method() != Method::GET;
         async move {
             if is_write {
@@ -129,33 +133,33 @@ async fn h2<S>(
                 // before the write is executed.
                 tokio::task::yield_now().await;
             }
-            if !is_agent && !counting.has_room() {
-                counting.room().await;
+            if !is_agent && !tracker.has_capacity() {
+                tracker.wait_for_capacity().await;
             }
             let response = service::call(&server, request, &caller).await;
-            Ok::<_, Infallible>(counting.hold(response))
+            Ok::<_, Infallible>(tracker.track(response))
         }
     });
     let mut connection = pin!(
         http2
             .max_header_list_size(header_max_bytes)
             .timer(TokioTimer::new())
-            .keep_alive_interval(H2_SILENCE_HEADS * head_timeout)
-            .keep_alive_timeout(head_timeout)
+            .keep_alive_interval(H2_PING_INTERVAL_FACTOR * header_timeout)
+            .keep_alive_timeout(header_timeout)
             .serve_connection(io, service)
     );
     let driven = drive(connection.as_mut(), http2::Connection::graceful_shutdown, stage);
     tokio::select! {
         () = driven => {}
-        () = unread.stalled(patience), if !is_agent => {
-            shared.shared.metrics.stalled.one();
+        () = backpressure.stalled(stall_timeout), if !is_agent => {
+            shared.shared.metrics.stalled.inc();
         }
     }
 }
 
-fn timed<S>(stream: S, head: Head, shared: &Shared) -> TokioIo<Timed<S>> {
+fn with_timeouts<S>(stream: S, head: HeadTracker, shared: &Shared) -> TokioIo<TimeoutStream<S>> {
     let limits = &shared.limits;
-    TokioIo::new(Timed::new(
+    TokioIo::new(TimeoutStream::new(
         stream,
         head,
         limits.header_timeout,
@@ -169,15 +173,18 @@ fn timed<S>(stream: S, head: Head, shared: &Shared) -> TokioIo<Timed<S>> {
 ///
 /// The connection is borrowed because a future that owned it would be twice as large, which matters with many
 /// idle blocking queries.
-async fn drive<C>(mut connection: Pin<&mut C>, drain: fn(Pin<&mut C>), mut stage: watch::Receiver<Stage>)
-where
+async fn drive<C>(
+    mut connection: Pin<&mut C>,
+    drain: fn(Pin<&mut C>),
+    mut stage: watch::Receiver<ShutdownStage>,
+) where
     C: Future<Output = hyper::Result<()>>,
 {
     loop {
         let stop = async {
             match stage.changed().await {
                 Ok(()) => *stage.borrow_and_update(),
-                Err(_) => Stage::Kill,
+                Err(_) => ShutdownStage::Kill,
             }
         };
         tokio::select! {
@@ -189,109 +196,109 @@ where
                 return;
             }
             now = stop => match now {
-                Stage::Serve => {}
-                Stage::Drain => drain(connection.as_mut()),
-                Stage::Kill => return,
+                ShutdownStage::Serve => {}
+                ShutdownStage::Drain => drain(connection.as_mut()),
+                ShutdownStage::Kill => return,
             }
         }
     }
 }
 
 /// Consul's response body for a client that exceeds its connection limit.
-pub(crate) const TOO_MANY_OF_ONE: &str =
+pub(crate) const PER_CLIENT_LIMIT_MESSAGE: &str =
     "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
 /// Sends a 429 response to a connection that exceeds a limit; the caller then drops the connection. The write
 /// is non-blocking and best effort.
-pub(crate) fn refuse(stream: &TcpStream, text: &str) {
-    let answer = format!(
+pub(crate) fn reject(stream: &TcpStream, text: &str) {
+    let response = format!(
         "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n\
          Connection: close\r\n\r\n{text}",
         text.len()
     );
-    if let Err(error) = stream.try_write(answer.as_bytes()) {
+    if let Err(error) = stream.try_write(response.as_bytes()) {
         tracing::debug!(%error, "failed to send 429 response to a client over the connection limit");
     }
 }
 
 struct H1Service {
     server: Arc<Server>,
-    progress: Arc<Progress>,
+    progress: Arc<RequestProgress>,
     caller: Caller,
 }
 
 impl Service<Request<Incoming>> for H1Service {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = H1Answering;
+    type Future = H1ResponseFuture;
 
-    fn call(&self, mut request: Request<Incoming>) -> H1Answering {
+    fn call(&self, mut request: Request<Incoming>) -> H1ResponseFuture {
         let body_len = request.body().size_hint().exact();
-        let waits = may_wait(request.uri());
+        let may_block = is_potentially_blocking(request.uri());
         self.progress
-            .start(body_len.map_or(Length::Chunked, Length::Exact), waits);
+            .start(body_len.map_or(BodyLength::Chunked, BodyLength::Exact), may_block);
         if self.server.upstream.is_some() && request.method() != Method::GET {
             request.extensions_mut().insert(Arc::clone(&self.progress));
         }
-        let answering = match head::refusal(&request) {
-            Some(refusal) => Answering::Now(Some(refusal)),
+        let future = match header_validation::reject_invalid(&request) {
+            Some(rejection) => ResponseFuture::Ready(Some(rejection)),
             None => service::call(&self.server, request, &self.caller),
         };
-        H1Answering {
-            answering,
+        H1ResponseFuture {
+            future,
             progress: Arc::clone(&self.progress),
             waker: None,
         }
     }
 }
 
-struct H1Answering {
-    answering: Answering,
-    progress: Arc<Progress>,
+struct H1ResponseFuture {
+    future: ResponseFuture,
+    progress: Arc<RequestProgress>,
     /// The batching waker with which the handler was last polled.
-    waker: Option<Arc<Relayed>>,
+    waker: Option<Arc<BatchedWaker>>,
 }
 
-impl Future for H1Answering {
+impl Future for H1ResponseFuture {
     type Output = Result<Response<Body>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        let answer = match &this.answering {
-            Answering::Now(_) | Answering::Passed(..) => Pin::new(&mut this.answering).poll(cx),
-            Answering::Later(..) | Answering::Recorded(_) => {
-                let waker = relay::relayed(cx.waker(), &mut this.waker);
+        let response = match &this.future {
+            ResponseFuture::Ready(_) | ResponseFuture::Forwarded(..) => Pin::new(&mut this.future).poll(cx),
+            ResponseFuture::Handler(..) | ResponseFuture::Audited(_) => {
+                let waker = batched_waker::wrap(cx.waker(), &mut this.waker);
                 let waker = waker.as_ref().unwrap_or(cx.waker());
-                Pin::new(&mut this.answering).poll(&mut Context::from_waker(waker))
+                Pin::new(&mut this.future).poll(&mut Context::from_waker(waker))
             }
         };
-        workers::note(if answer.is_ready() {
-            Event::Answered
+        workers::record_event(if response.is_ready() {
+            WorkerEvent::Responded
         } else {
-            Event::Taken
+            WorkerEvent::RequestPending
         });
-        if let Poll::Ready(answer) = &answer {
-            this.progress.finish(flows(answer));
+        if let Poll::Ready(response) = &response {
+            this.progress.finish(is_open_ended(response));
         }
-        answer.map(Ok)
+        response.map(Ok)
     }
 }
 
 /// Returns `true` if a request might block, waiting for a change or in a lock queue.
-pub(crate) fn may_wait(uri: &Uri) -> bool {
+pub(crate) fn is_potentially_blocking(uri: &Uri) -> bool {
     const NAMES: [&str; 4] = ["index=", "wait=", "hash=", "queue"];
     let mut fields = uri.query().unwrap_or_default().split('&');
     uri.path().starts_with("/mod/") || fields.any(|field| NAMES.iter().any(|name| field.starts_with(name)))
 }
 
 /// Returns `true` if the response body is an open-ended stream that lasts until the client disconnects.
-fn flows(answer: &Response<Body>) -> bool {
+fn is_open_ended(response: &Response<Body>) -> bool {
     let is_text = |kind: &HeaderValue| kind.as_bytes().starts_with(b"text/");
-    match answer.body() {
-        Body::Flow(_) => answer.headers().get(CONTENT_TYPE).is_none_or(is_text),
-        Body::Passed(body) => {
-            body.size_hint().exact().is_none() && answer.headers().get(CONTENT_TYPE).is_some_and(is_text)
+    match response.body() {
+        Body::Stream(_) => response.headers().get(CONTENT_TYPE).is_none_or(is_text),
+        Body::Forwarded(body) => {
+            body.size_hint().exact().is_none() && response.headers().get(CONTENT_TYPE).is_some_and(is_text)
         }
-        Body::Whole(_) | Body::Long(..) | Body::Pieces(_) => false,
+        Body::Buffered(_) | Body::PendingList(..) | Body::Chunked(_) => false,
     }
 }

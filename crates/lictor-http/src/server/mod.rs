@@ -4,15 +4,15 @@
 //! all of them. Shutdown has two stages. In `Drain`, no connections are accepted, blocking queries return
 //! immediately and in-flight requests finish. After a timeout, `Kill` closes the remaining connections.
 
-pub(crate) mod clients;
+mod audit;
+mod backpressure;
+mod batched_waker;
 pub(crate) mod conn;
-mod head;
-mod record;
-mod relay;
+pub(crate) mod conn_limit;
+mod header_validation;
 pub(crate) mod service;
-mod timed;
+mod timeouts;
 mod trace;
-mod unread;
 mod upstream;
 mod workers;
 
@@ -29,12 +29,12 @@ use tokio::sync::{mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
-use self::clients::{Clients, Slot};
+use self::conn_limit::{ConnLimiter, ConnPermit};
 use self::upstream::Upstream;
 use self::workers::Workers;
 use crate::request::audit::Audit;
 use crate::request::shared::{Limits, Options, Shared};
-use crate::routes::acl::found;
+use crate::routes::acl::leader_tasks;
 use crate::routes::{event, table};
 
 /// A bound socket to serve the API on.
@@ -69,7 +69,7 @@ pub(crate) struct Server {
 
 /// The server's shutdown stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum ShutdownStage {
     Serve,
     Drain,
     Kill,
@@ -80,8 +80,8 @@ pub(crate) enum Stage {
 #[must_use = "dropping the handle stops the server"]
 pub struct Handle {
     server: Arc<Server>,
-    clients: Arc<Clients>,
-    stage: watch::Sender<Stage>,
+    conn_limiter: Arc<ConnLimiter>,
+    stage: watch::Sender<ShutdownStage>,
     tasks: TaskTracker,
     /// Keeps the worker threads alive until all connections are closed.
     _workers: Arc<Workers>,
@@ -95,7 +95,7 @@ pub struct Handle {
 /// Returns an error if a thread cannot be spawned.
 pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<Handle> {
     let workers = Arc::new(Workers::start()?);
-    let clients = Arc::new(Clients::new(limits.connections_per_client));
+    let conn_limiter = Arc::new(ConnLimiter::new(limits.connections_per_client));
     let shared = Shared::new(
         api.node,
         api.agent,
@@ -110,24 +110,24 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         shared: Arc::clone(&shared),
         upstream: upstream.map(Arc::new),
     });
-    let (stage, _) = watch::channel(Stage::Serve);
+    let (stage, _) = watch::channel(ShutdownStage::Serve);
     let tasks = TaskTracker::new();
     for listener in listeners {
-        let accepting = Accepting {
+        let accept_loop = AcceptLoop {
             server: Arc::clone(&server),
-            clients: Arc::clone(&clients),
+            conn_limiter: Arc::clone(&conn_limiter),
             connections_max: connections_max(&shared.limits),
             stage: stage.subscribe(),
             tasks: tasks.clone(),
             workers: Arc::clone(&workers),
         };
         match listener {
-            Listener::Plain(listener) => tasks.spawn(accepting.plain(listener)),
-            Listener::Tls(listener, config) => tasks.spawn(accepting.tls(listener, config)),
-            Listener::Unix(listener) => tasks.spawn(accepting.unix(listener)),
+            Listener::Plain(listener) => tasks.spawn(accept_loop.plain(listener)),
+            Listener::Tls(listener, config) => tasks.spawn(accept_loop.tls(listener, config)),
+            Listener::Unix(listener) => tasks.spawn(accept_loop.unix(listener)),
         };
     }
-    if let Some(tunnels) = shared.node.tunnels() {
+    if let Some(tunnels) = shared.node.take_tunnels() {
         tasks.spawn(serve_tunnels(
             tunnels,
             Arc::clone(&server),
@@ -135,27 +135,27 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
             tasks.clone(),
         ));
     }
-    if let Some(access) = &shared.options().access {
-        let keeps = found::keep(Arc::clone(&shared), access.initial_management.clone());
-        let mut until = stage.subscribe();
+    if let Some(access) = &shared.options().acl {
+        let acl_maintenance = leader_tasks::run(Arc::clone(&shared), access.initial_management.clone());
+        let mut stage_rx = stage.subscribe();
         tasks.spawn(async move {
             tokio::select! {
-                () = keeps => {}
-                _ = until.wait_for(|stage| *stage != Stage::Serve) => {}
+                () = acl_maintenance => {}
+                _ = stage_rx.wait_for(|stage| *stage != ShutdownStage::Serve) => {}
             }
         });
     }
-    let (hearing, mut until) = (Arc::clone(&shared), stage.subscribe());
+    let (event_shared, mut stage_rx) = (Arc::clone(&shared), stage.subscribe());
     tasks.spawn(async move {
         tokio::select! {
-            () = event::hear(&hearing) => {}
+            () = event::receive_events(&event_shared) => {}
             // The wait fails only if the handle was dropped, which also ends the task.
-            _ = until.wait_for(|stage| *stage != Stage::Serve) => {}
+            _ = stage_rx.wait_for(|stage| *stage != ShutdownStage::Serve) => {}
         }
     });
     Ok(Handle {
         server,
-        clients,
+        conn_limiter,
         stage,
         tasks,
         _workers: workers,
@@ -166,7 +166,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
 async fn serve_tunnels(
     mut tunnels: mpsc::Receiver<Tunnel>,
     server: Arc<Server>,
-    mut stage: watch::Receiver<Stage>,
+    mut stage: watch::Receiver<ShutdownStage>,
     tasks: TaskTracker,
 ) {
     loop {
@@ -189,7 +189,7 @@ impl Handle {
 
     /// Changes [`Limits::connections_per_client`]. Connections that are already open are not affected.
     pub fn set_connections_per_client(&self, limit: u32) {
-        self.clients.set_limit(limit);
+        self.conn_limiter.set_limit(limit);
     }
 
     /// Shuts down gracefully: stops accepting connections, makes blocking queries return immediately, and
@@ -200,7 +200,7 @@ impl Handle {
         // flag and does not block.
         let shared = &self.server.shared;
         shared.stop();
-        self.stage.send_replace(Stage::Drain);
+        self.stage.send_replace(ShutdownStage::Drain);
         shared.node.watches().wake(&[Dirty::All]);
         if let Some(upstream) = &self.server.upstream {
             upstream.stop();
@@ -213,43 +213,43 @@ impl Handle {
             tracing::warn!(
                 "timeout waiting for HTTP requests to finish during shutdown; closing their connections"
             );
-            self.stage.send_replace(Stage::Kill);
+            self.stage.send_replace(ShutdownStage::Kill);
             self.tasks.wait().await;
         }
         if let Some(audit) = &shared.audit {
-            audit.finish().await;
+            audit.flush().await;
         }
     }
 }
 
 /// The accept loop of one listener.
-struct Accepting {
+struct AcceptLoop {
     server: Arc<Server>,
-    clients: Arc<Clients>,
+    conn_limiter: Arc<ConnLimiter>,
     connections_max: u64,
-    stage: watch::Receiver<Stage>,
+    stage: watch::Receiver<ShutdownStage>,
     tasks: TaskTracker,
     workers: Arc<Workers>,
 }
 
-impl Accepting {
+impl AcceptLoop {
     async fn plain(mut self, listener: TcpListener) {
-        while let Some((stream, slot)) = self.next_tcp(&listener).await {
+        while let Some((stream, permit)) = self.next_tcp(&listener).await {
             let (server, stage) = (Arc::clone(&self.server), self.stage.clone());
             self.spawn(move || async move {
-                if let Some(stream) = adopted(TcpStream::from_std(stream)) {
-                    conn::serve_h1(stream, server, stage, Some(slot)).await;
+                if let Some(stream) = registered(TcpStream::from_std(stream)) {
+                    conn::serve_h1(stream, server, stage, Some(permit)).await;
                 }
             });
         }
     }
 
     async fn tls(mut self, listener: TcpListener, config: watch::Receiver<Arc<rustls::ServerConfig>>) {
-        while let Some((stream, slot)) = self.next_tcp(&listener).await {
+        while let Some((stream, permit)) = self.next_tcp(&listener).await {
             let (server, stage) = (Arc::clone(&self.server), self.stage.clone());
             let acceptor = TlsAcceptor::from(Arc::clone(&config.borrow()));
             self.spawn(move || async move {
-                let Some(stream) = adopted(TcpStream::from_std(stream)) else {
+                let Some(stream) = registered(TcpStream::from_std(stream)) else {
                     return;
                 };
                 let handshake = acceptor.accept(stream);
@@ -257,9 +257,9 @@ impl Accepting {
                     Ok(Ok(stream)) => {
                         let is_h2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
                         if is_h2 {
-                            conn::serve_h2(stream, server, stage, slot).await;
+                            conn::serve_h2(stream, server, stage, permit).await;
                         } else {
-                            conn::serve_h1(stream, server, stage, Some(slot)).await;
+                            conn::serve_h1(stream, server, stage, Some(permit)).await;
                         }
                     }
                     Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
@@ -279,19 +279,19 @@ impl Accepting {
                 Ok(stream) => {
                     let (server, stage) = (Arc::clone(&self.server), self.stage.clone());
                     self.spawn(move || async move {
-                        if let Some(stream) = adopted(UnixStream::from_std(stream)) {
+                        if let Some(stream) = registered(UnixStream::from_std(stream)) {
                             conn::serve_h1(stream, server, stage, None).await;
                         }
                     });
                 }
-                Err(error) => pause_after(&error).await,
+                Err(error) => back_off(&error).await,
             }
         }
     }
 
     /// Accepts the next connection that is within the connection limits. Returns `None` when the server shuts
     /// down.
-    async fn next_tcp(&mut self, listener: &TcpListener) -> Option<(std::net::TcpStream, Slot)> {
+    async fn next_tcp(&mut self, listener: &TcpListener) -> Option<(std::net::TcpStream, ConnPermit)> {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
@@ -300,7 +300,7 @@ impl Accepting {
             let (stream, address) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    pause_after(&error).await;
+                    back_off(&error).await;
                     continue;
                 }
             };
@@ -310,21 +310,21 @@ impl Accepting {
             }
             let shared = &self.server.shared;
             if shared.metrics.connections() >= self.connections_max {
-                shared.metrics.refused.one();
-                conn::refuse(
+                shared.metrics.refused.inc();
+                conn::reject(
                     &stream,
                     "This server has too many connections, please try again later\n",
                 );
                 continue;
             }
-            let Some(slot) = Clients::enter(&self.clients, canonical(address.ip())) else {
-                self.server.shared.metrics.refused.one();
-                conn::refuse(&stream, conn::TOO_MANY_OF_ONE);
+            let Some(permit) = ConnLimiter::try_acquire(&self.conn_limiter, canonical(address.ip())) else {
+                self.server.shared.metrics.refused.inc();
+                conn::reject(&stream, conn::PER_CLIENT_LIMIT_MESSAGE);
                 continue;
             };
             match stream.into_std() {
-                Ok(stream) => return Some((stream, slot)),
-                Err(error) => pause_after(&error).await,
+                Ok(stream) => return Some((stream, permit)),
+                Err(error) => back_off(&error).await,
             }
         }
     }
@@ -336,10 +336,10 @@ impl Accepting {
     {
         let token = self.tasks.token();
         let metrics = Arc::clone(&self.server.shared.metrics);
-        metrics.opened.one();
+        metrics.opened.inc();
         self.workers.spawn(move || async move {
             serve().await;
-            metrics.closed.one();
+            metrics.closed.inc();
             drop(token);
         });
     }
@@ -349,15 +349,15 @@ impl Accepting {
 /// for its own use.
 fn connections_max(limits: &Limits) -> u64 {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    let possible = files.map_or(u64::MAX, |files| files - (files / 8).max(256).min(files / 2));
+    let fd_limit = files.map_or(u64::MAX, |files| files - (files / 8).max(256).min(files / 2));
     match limits.connections_max {
-        0 => possible,
-        wanted => possible.min(wanted.into()),
+        0 => fd_limit,
+        configured => fd_limit.min(configured.into()),
     }
 }
 
 /// Unwraps a socket that was re-registered with its worker's runtime, logging any failure.
-fn adopted<S>(stream: io::Result<S>) -> Option<S> {
+fn registered<S>(stream: io::Result<S>) -> Option<S> {
     stream
         .inspect_err(|error| tracing::warn!(%error, "failed to register HTTP connection with a worker thread; dropping the connection"))
         .ok()
@@ -370,7 +370,7 @@ fn canonical(address: IpAddr) -> IpAddr {
 
 /// Logs an accept error and backs off. Errors such as file descriptor exhaustion must neither stop the
 /// listener nor make it spin.
-async fn pause_after(error: &std::io::Error) {
+async fn back_off(error: &std::io::Error) {
     tracing::warn!(%error, "failed to accept HTTP connection; will retry");
     tokio::time::sleep(Duration::from_millis(50)).await;
 }

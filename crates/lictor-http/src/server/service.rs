@@ -15,85 +15,92 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
-use lictor_telemetry::journey;
+use lictor_telemetry::request_trace;
 
 use super::Server;
+use super::audit;
 use super::conn;
-use super::record;
 use super::trace::{self, Trace};
-use crate::answer::body::Body;
-use crate::answer::error::ApiError;
-use crate::answer::reply::{Layout, Policy, Reply};
-use crate::request::body::Unread;
-use crate::request::cors::{self, Grant};
+use crate::request::body::UnreadBody;
+use crate::request::cors::{self, CorsHeaders};
 use crate::request::ctx::{self, Ctx, Verb};
-use crate::request::extras;
-use crate::request::metrics::{self, Asked};
+use crate::request::kv_extensions;
+use crate::request::metrics::{self, RequestLabels};
+use crate::request::origin_check;
 use crate::request::path::{self, BadPath};
 use crate::request::query::Query;
 use crate::request::shared::Shared;
-use crate::request::strangers;
+use crate::response::body::Body;
+use crate::response::error::ApiError;
+use crate::response::reply::{AclPolicyHeader, BodyFormat, Reply};
+use crate::routes::event_stream;
 use crate::routes::operator::keyring;
-use crate::routes::stream;
-use crate::routes::table::{self, Answer, Found, Route};
-use crate::routes::web_page;
-use crate::routes::{demo, kv};
+use crate::routes::table::{self, HandlerFuture, Route, RouteMatch};
+use crate::routes::web_ui;
+use crate::routes::{kv, raft_kv_demo};
 
 /// The future of one request's response.
-pub(crate) enum Answering {
+pub(crate) enum ResponseFuture {
     /// The response is already available. It is taken on the first poll.
-    Now(Option<Response<Body>>),
+    Ready(Option<Response<Body>>),
     /// A running handler, with the settings needed to turn its reply into a response.
-    Later(Answer, Layout, Policy, Arc<HeaderMap>, Option<Grant>, Trace),
+    Handler(
+        HandlerFuture,
+        BodyFormat,
+        AclPolicyHeader,
+        Arc<HeaderMap>,
+        Option<CorsHeaders>,
+        Trace,
+    ),
     /// A request that a client agent has forwarded to a server.
-    Passed(BoxFuture<'static, Response<Body>>, Option<Grant>, Trace),
+    Forwarded(BoxFuture<'static, Response<Body>>, Option<CorsHeaders>, Trace),
     /// Any other variant, wrapped in audit logging.
-    Recorded(BoxFuture<'static, Response<Body>>),
+    Audited(BoxFuture<'static, Response<Body>>),
 }
 
-impl Answering {
+impl ResponseFuture {
     /// Attaches CORS headers to the eventual response.
-    fn granted(mut self, grant: Grant) -> Self {
+    fn with_cors(mut self, cors_headers: CorsHeaders) -> Self {
         match &mut self {
-            Self::Now(Some(response)) => cors::allow(response.headers_mut(), &grant),
-            Self::Now(None) | Self::Recorded(_) => {}
-            Self::Later(.., slot, _) | Self::Passed(_, slot, _) => *slot = Some(grant),
+            Self::Ready(Some(response)) => cors::apply(response.headers_mut(), &cors_headers),
+            Self::Ready(None) | Self::Audited(_) => {}
+            Self::Handler(.., slot, _) | Self::Forwarded(_, slot, _) => *slot = Some(cors_headers),
         }
         self
     }
 }
 
-impl Future for Answering {
+impl Future for ResponseFuture {
     type Output = Response<Body>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut *self {
-            Self::Now(response) => match response.take() {
+            Self::Ready(response) => match response.take() {
                 Some(response) => Poll::Ready(response),
                 None => Poll::Pending,
             },
-            Self::Recorded(answer) => answer.as_mut().poll(cx),
-            Self::Passed(answer, grant, trace) => answer.as_mut().poll(cx).map(|mut response| {
+            Self::Audited(future) => future.as_mut().poll(cx),
+            Self::Forwarded(future, cors_headers, trace) => future.as_mut().poll(cx).map(|mut response| {
                 trace.end(response.status());
-                if let Some(grant) = grant {
-                    cors::allow(response.headers_mut(), grant);
+                if let Some(cors_headers) = cors_headers {
+                    cors::apply(response.headers_mut(), cors_headers);
                 }
                 response
             }),
-            Self::Later(answer, layout, policy, configured, grant, trace) => {
-                let polled = trace.enter(|| answer.as_mut().poll(cx));
+            Self::Handler(future, format, policy, configured, cors_headers, trace) => {
+                let polled = trace.enter(|| future.as_mut().poll(cx));
                 polled.map(|result| {
                     let reply = result.unwrap_or_else(ApiError::into_reply);
-                    let wrote = trace.wrote(&reply);
-                    let reply = reply.prepared(*layout);
+                    let write_index = trace.write_index(&reply);
+                    let reply = reply.formatted(*format);
                     let response = reply.into_response(HeaderMap::new(), *policy, configured);
-                    let mut response = begun(trace.shared(), response);
-                    if let Some(wrote) = wrote {
-                        response.extensions_mut().insert(wrote);
+                    let mut response = start_streaming(trace.shared(), response);
+                    if let Some(write_index) = write_index {
+                        response.extensions_mut().insert(write_index);
                     }
                     trace.end(response.status());
-                    if let Some(grant) = grant {
-                        cors::allow(response.headers_mut(), grant);
+                    if let Some(cors_headers) = cors_headers {
+                        cors::apply(response.headers_mut(), cors_headers);
                     }
                     response
                 })
@@ -106,7 +113,7 @@ impl Future for Answering {
 #[derive(Debug, Clone)]
 pub(crate) enum Caller {
     /// A TCP client with this IP address.
-    At(IpAddr),
+    Tcp(IpAddr),
     /// A client on a Unix socket.
     Unix,
     /// A request forwarded by the client agent with this node name. That agent has already applied its own
@@ -119,198 +126,224 @@ impl Caller {
     fn agent(&self) -> Option<Arc<str>> {
         match self {
             Self::Agent(agent) => Some(Arc::clone(agent)),
-            Self::At(_) | Self::Unix => None,
+            Self::Tcp(_) | Self::Unix => None,
         }
     }
 }
 
 /// The metrics state of one request.
-struct Count {
-    asked: Asked,
+struct RequestTiming {
+    labels: RequestLabels,
     /// Start time, if the request is being timed.
-    began: Option<Instant>,
+    started: Option<Instant>,
     /// Duration, if it has already been measured.
-    took: Option<Duration>,
+    duration: Option<Duration>,
 }
 
 /// Handles one request, with audit logging if it is enabled.
-pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> Answering {
+pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
     match &server.shared.audit {
-        Some(audit) => record::call(audit, server, request, caller),
-        None => untold(server, request, caller),
+        Some(audit) => audit::call(audit, server, request, caller),
+        None => call_unaudited(server, request, caller),
     }
 }
 
 /// Handles one request without audit logging.
-pub(super) fn untold(server: &Server, request: Request<Incoming>, caller: &Caller) -> Answering {
-    let is_plain = request.uri().query().is_none();
-    let mut count = Count {
-        asked: Asked::by(request.method()),
-        began: metrics::begin(is_plain),
-        took: None,
+pub(super) fn call_unaudited(server: &Server, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
+    let is_sampled = request.uri().query().is_none();
+    let mut timing = RequestTiming {
+        labels: RequestLabels::for_method(request.method()),
+        started: metrics::start_timer(is_sampled),
+        duration: None,
     };
-    let answering = granted(server, request, caller, &mut count);
+    let future = dispatch_with_cors(server, request, caller, &mut timing);
     // Requests that complete asynchronously are recorded by their `Trace`.
-    if let Answering::Now(Some(response)) = &answering {
-        let took = count.took.or_else(|| Some(count.began?.elapsed()));
+    if let ResponseFuture::Ready(Some(response)) = &future {
+        let duration = timing.duration.or_else(|| Some(timing.started?.elapsed()));
         let metrics = &server.shared.metrics;
-        metrics.answered_now(count.asked, response.status(), is_plain, took);
+        metrics.record_sync_request(timing.labels, response.status(), is_sampled, duration);
     }
-    answering
+    future
 }
 
 /// Applies the origin check and CORS, then dispatches the request.
-fn granted(server: &Server, request: Request<Incoming>, caller: &Caller, count: &mut Count) -> Answering {
+fn dispatch_with_cors(
+    server: &Server,
+    request: Request<Incoming>,
+    caller: &Caller,
+    timing: &mut RequestTiming,
+) -> ResponseFuture {
     let options = server.shared.options();
     let cors = &options.cors;
-    if let Caller::At(client) = caller
-        && let Err(why) = strangers::refuse(*client, &request, &options.hosts, cors)
+    if let Caller::Tcp(client) = caller
+        && let Err(message) = origin_check::check(*client, &request, &options.allowed_hosts, cors)
     {
-        let refusal = Reply::text(StatusCode::FORBIDDEN, why);
-        return served(&server.shared, refusal, request.into_parts().0.headers);
+        let rejection = Reply::text(StatusCode::FORBIDDEN, message);
+        return api_response(&server.shared, rejection, request.into_parts().0.headers);
     }
     // For forwarded requests, the client agent applies its own CORS configuration.
-    if cors.is_off() || matches!(caller, Caller::Agent(_)) {
-        return answer(server, request, caller, count);
+    if cors.is_disabled() || matches!(caller, Caller::Agent(_)) {
+        return dispatch(server, request, caller, timing);
     }
-    let grant = cors.grant(request.headers());
-    let answering = if request.method() == Method::OPTIONS {
-        preflight(&server.shared, request, grant.is_some())
+    let cors_headers = cors.headers_for(request.headers());
+    let future = if request.method() == Method::OPTIONS {
+        preflight(&server.shared, request, cors_headers.is_some())
     } else {
-        answer(server, request, caller, count)
+        dispatch(server, request, caller, timing)
     };
-    match grant {
-        Some(grant) => answering.granted(grant),
-        None => answering,
+    match cors_headers {
+        Some(cors_headers) => future.with_cors(cors_headers),
+        None => future,
     }
 }
 
 /// Responds to a CORS preflight. The response is never a redirect or an error, because the browser would then
 /// not send the actual request.
-fn preflight(shared: &Shared, request: Request<Incoming>, is_allowed: bool) -> Answering {
+fn preflight(shared: &Shared, request: Request<Incoming>, is_allowed: bool) -> ResponseFuture {
     let (parts, _) = request.into_parts();
     let decoded = path::decoded(parts.uri.path());
     let mut reply = match decoded.as_deref().map(table::find) {
-        Ok(Found::Route(route, _)) => wrong_method(route, &parts),
+        Ok(RouteMatch::Route(route, _)) => wrong_method(route, &parts),
         _ => Reply::empty(StatusCode::OK),
     };
     if is_allowed {
         let (name, value) = cors::PREFLIGHT;
         reply = reply.with_header(name, value);
     }
-    served(shared, reply, parts.headers)
+    api_response(shared, reply, parts.headers)
 }
 
-fn answer(server: &Server, request: Request<Incoming>, caller: &Caller, count: &mut Count) -> Answering {
+fn dispatch(
+    server: &Server,
+    request: Request<Incoming>,
+    caller: &Caller,
+    timing: &mut RequestTiming,
+) -> ResponseFuture {
     let shared = &server.shared;
     let (mut parts, body) = request.into_parts();
-    ctx::name_token(&shared.acl, matches!(caller, Caller::Agent(_)), &mut parts);
-    let mut body = Unread::new(body, &parts.headers);
+    ctx::apply_agent_default_token(&shared.acl, matches!(caller, Caller::Agent(_)), &mut parts);
+    let mut body = UnreadBody::new(body, &parts.headers);
     let path = parts.uri.path();
     if let Some(clean) = path::cleaned(path) {
-        return unserved(redirect(&parts.method, &clean, parts.uri.query()), parts.headers);
+        return non_api_response(redirect(&parts.method, &clean, parts.uri.query()), parts.headers);
     }
     let decoded = match path::decoded(path) {
         Ok(decoded) => decoded,
-        Err(BadPath::Unprintable) if shared.options().takes_unprintable_paths => {
+        Err(BadPath::Unprintable) if shared.options().allow_unprintable_paths => {
             percent_encoding::percent_decode_str(path).into()
         }
-        Err(bad) => return unserved(bad_path(&bad), parts.headers),
+        Err(bad) => return non_api_response(bad_path(&bad), parts.headers),
     };
     if shared.options().raft_kv_demo
-        && let Some(route) = demo::find(&decoded)
+        && let Some(route) = raft_kv_demo::find(&decoded)
     {
-        count.asked.route = route.number;
-        return answer_demo(shared, route, &parts, body, caller, count);
+        timing.labels.route = route.number;
+        return dispatch_demo(shared, route, &parts, body, caller, timing);
     }
     let (route, param_at) = match table::find(&decoded) {
-        Found::Route(route, at) => (route, at),
-        Found::Redirect => {
-            let below = format!("{path}/");
-            return unserved(redirect(&parts.method, &below, parts.uri.query()), parts.headers);
+        RouteMatch::Route(route, at) => (route, at),
+        RouteMatch::Redirect => {
+            let with_slash = format!("{path}/");
+            return non_api_response(
+                redirect(&parts.method, &with_slash, parts.uri.query()),
+                parts.headers,
+            );
         }
-        Found::Nothing => {
+        RouteMatch::NotFound => {
             let reply = no_route(shared, &parts, &decoded);
             let configured = &shared.options().response_headers;
-            let response = reply.into_response(parts.headers, Policy::Unserved, configured);
-            return Answering::Now(Some(response));
+            let response = reply.into_response(parts.headers, AclPolicyHeader::Omit, configured);
+            return ResponseFuture::Ready(Some(response));
         }
     };
-    count.asked.route = route.number;
+    timing.labels.route = route.number;
     let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
     if !query.is_valid() {
-        let nothing = Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "");
-        return served(shared, nothing, parts.headers);
+        let empty_error = Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "");
+        return api_response(shared, empty_error, parts.headers);
     }
-    let verb = match admitted(shared, route, &decoded, query, &parts, caller) {
+    let verb = match admit(shared, route, &decoded, query, &parts, caller) {
         Ok(verb) => verb,
-        Err(refusal) => return served(shared, *refusal, parts.headers),
+        Err(rejection) => return api_response(shared, *rejection, parts.headers),
     };
     if let Some(upstream) = &server.upstream
-        && upstream.serves(route.path)
+        && upstream.should_forward(route.path)
         && let Some(body) = body.take()
     {
-        let trace = Trace::passed(shared, count.asked, count.began, conn::may_wait(&parts.uri));
-        let passed = upstream.pass_on(shared, route.path, verb, parts, body);
-        return Answering::Passed(passed, None, trace);
+        let trace = Trace::forwarded(
+            shared,
+            timing.labels,
+            timing.started,
+            conn::is_potentially_blocking(&parts.uri),
+        );
+        let forwarded = upstream.forward(shared, route.path, verb, parts, body);
+        return ResponseFuture::Forwarded(forwarded, None, trace);
     }
-    if let Err(refusal) = shared
-        .rates
+    if let Err(rejection) = shared
+        .rate_limiter
         .admit(route.path, verb, || shared.node.status().is_leader)
     {
-        return served(shared, refusal.into_reply(), parts.headers);
+        return api_response(shared, rejection.into_reply(), parts.headers);
     }
     let param = &decoded[param_at..];
-    let is_stream = verb == Verb::Get && stream::are_wanted(&parts.headers) && !query.has("raw");
+    let is_stream = verb == Verb::Get && event_stream::is_requested(&parts.headers) && !query.has("raw");
     if route.path == kv::PATH
         && verb == Verb::Get
         && !is_stream
         && let Some(reply) = kv::read_now(shared, param, query, &parts.headers)
     {
-        note_slow_read(shared, count, param, &reply);
-        return served(shared, reply, parts.headers);
+        log_if_slow(shared, timing, param, &reply);
+        return api_response(shared, reply, parts.headers);
     }
-    let ctx = context(shared, route, verb, param, &parts, body).of_agent(caller.agent());
+    let ctx = context(shared, route, verb, param, &parts, body).forwarded_by(caller.agent());
     // The handler must not retain `parts`, because they pin hyper's read buffer.
-    handled(route, ctx, is_stream.then_some(&parts.headers), count)
+    start_handler(route, ctx, is_stream.then_some(&parts.headers), timing)
 }
 
 /// Starts the route's handler. If `stream` holds the headers of an event stream request, serves the route as
 /// an event stream.
-fn handled(route: &Route, ctx: Ctx, stream: Option<&HeaderMap>, count: &Count) -> Answering {
+fn start_handler(
+    route: &Route,
+    ctx: Ctx,
+    stream: Option<&HeaderMap>,
+    timing: &RequestTiming,
+) -> ResponseFuture {
     if let Some(headers) = stream {
-        return streamed(route, ctx, headers, count);
+        return start_event_stream(route, ctx, headers, timing);
     }
     let shared = Arc::clone(&ctx.shared);
-    let layout = ctx.layout();
+    let format = ctx.body_format();
     let configured = Arc::clone(&shared.options().response_headers);
-    let trace = Trace::of(&shared, count.asked, count.began, ctx.shared_target());
-    let is_long = ctx.verb == Verb::Get && extras::look_far(ctx.query());
-    let mut answer = run(route, ctx);
-    if is_long {
-        answer = Box::pin(aside(Arc::clone(&shared), answer));
+    let trace = Trace::local(&shared, timing.labels, timing.started, ctx.shared_target());
+    let is_expensive = ctx.verb == Verb::Get && kv_extensions::is_expensive_read(ctx.query());
+    let mut future = run(route, ctx);
+    if is_expensive {
+        future = Box::pin(offload(Arc::clone(&shared), future));
     }
-    Answering::Later(answer, layout, shared.policy(), configured, None, trace)
+    ResponseFuture::Handler(future, format, shared.policy_header(), configured, None, trace)
 }
 
 /// Runs the route's handler, wrapped in ACL enforcement if ACLs are enabled.
-fn run(route: &Route, ctx: Ctx) -> Answer {
+fn run(route: &Route, ctx: Ctx) -> HandlerFuture {
     if !ctx.shared.acl.is_enabled() {
         return (route.run)(ctx);
     }
-    let (route, reader, is_read) = (*route, ctx.reader().clone(), ctx.verb == Verb::Get);
+    let (route, reader, is_read) = (*route, ctx.authz().clone(), ctx.verb == Verb::Get);
     Box::pin(async move {
-        let reply = route.answer(ctx).await?;
-        reader.finish_route(route.takes, is_read, reply)
+        let reply = route.handle(ctx).await?;
+        reader.finish_route(route.permission, is_read, reply)
     })
 }
 
 /// Runs an expensive handler on the writer pool, so that it does not delay small requests on the connection's
 /// worker.
-async fn aside(shared: Arc<Shared>, answer: Answer) -> Result<Reply, ApiError> {
-    let done = shared.writers.run(journey::carried(answer)).await;
-    let (reply, journey) = done.ok_or_else(|| ApiError::internal("server is shutting down"))?;
-    journey::join(journey);
+async fn offload(shared: Arc<Shared>, future: HandlerFuture) -> Result<Reply, ApiError> {
+    let result = shared
+        .writer_pool
+        .run(request_trace::with_new_trace(future))
+        .await;
+    let (reply, trace) = result.ok_or_else(|| ApiError::internal("server is shutting down"))?;
+    request_trace::join(trace);
     reply
 }
 
@@ -322,12 +355,12 @@ fn bad_path(bad: &BadPath) -> Reply {
 }
 
 /// Logs a fast-path read if it was timed and turned out to be slow.
-fn note_slow_read(shared: &Shared, count: &mut Count, key: &[u8], reply: &Reply) {
-    count.took = count.began.map(|began| began.elapsed());
-    if let Some(took) = count.took
-        && shared.node.is_slow(took)
+fn log_if_slow(shared: &Shared, timing: &mut RequestTiming, key: &[u8], reply: &Reply) {
+    timing.duration = timing.started.map(|started| started.elapsed());
+    if let Some(duration) = timing.duration
+        && shared.node.is_slow(duration)
     {
-        trace::note_slow_read(shared, count.asked, key, reply.status(), took);
+        trace::log_slow_read(shared, timing.labels, key, reply.status(), duration);
     }
 }
 
@@ -337,7 +370,7 @@ fn context(
     verb: Verb,
     param: &[u8],
     parts: &Parts,
-    body: Unread,
+    body: UnreadBody,
 ) -> Ctx {
     let query = parts.uri.query().unwrap_or_default().as_bytes();
     let shared = Arc::clone(shared);
@@ -348,16 +381,16 @@ fn context(
 /// response otherwise.
 fn no_route(shared: &Shared, parts: &Parts, path: &[u8]) -> Reply {
     let options = shared.options();
-    let home = options.page_home.as_deref();
-    let page = (options.page)
-        .then(|| web_page::answer(home, &parts.method, path, parts.uri.query(), &parts.headers))
+    let home = options.ui_content_path.as_deref();
+    let page = (options.ui_enabled)
+        .then(|| web_ui::serve(home, &parts.method, path, parts.uri.query(), &parts.headers))
         .flatten();
-    page.unwrap_or_else(|| unknown(path))
+    page.unwrap_or_else(|| fallback_reply(path))
 }
 
 /// Checks the blocked endpoints, the method and the write restrictions. Returns the parsed method, or the
 /// error reply.
-fn admitted(
+fn admit(
     shared: &Shared,
     route: &Route,
     path: &[u8],
@@ -365,50 +398,67 @@ fn admitted(
     parts: &Parts,
     caller: &Caller,
 ) -> Result<Verb, Box<Reply>> {
-    check_open(shared, path, query, caller)?;
+    check_not_blocked(shared, path, query, caller)?;
     let verb = Verb::parse(&parts.method).filter(|verb| route.verbs.contains(verb));
     let verb = verb.ok_or_else(|| Box::new(wrong_method(route, parts)))?;
     // Reading the keyring is restricted like a write, because the cluster keys grant more than write access.
-    check_writer(shared, verb != Verb::Get || route.path == keyring::PATH, caller)?;
+    check_write_allowed(shared, verb != Verb::Get || route.path == keyring::PATH, caller)?;
     Ok(verb)
 }
 
 /// Serves a read as a stream of server-sent events.
-fn streamed(route: &Route, ctx: Ctx, headers: &HeaderMap, count: &Count) -> Answering {
-    let (layout, policy) = (ctx.layout(), ctx.shared.policy());
+fn start_event_stream(
+    route: &Route,
+    ctx: Ctx,
+    headers: &HeaderMap,
+    timing: &RequestTiming,
+) -> ResponseFuture {
+    let (format, policy) = (ctx.body_format(), ctx.shared.policy_header());
     let configured = Arc::clone(&ctx.shared.options().response_headers);
-    let trace = Trace::of(&ctx.shared, count.asked, count.began, ctx.shared_target());
-    let answer = Box::pin(stream::serve(ctx, *route, stream::last_id(headers)));
-    Answering::Later(answer, layout, policy, configured, None, trace)
+    let trace = Trace::local(&ctx.shared, timing.labels, timing.started, ctx.shared_target());
+    let future = Box::pin(event_stream::serve(ctx, *route, event_stream::last_id(headers)));
+    ResponseFuture::Handler(future, format, policy, configured, None, trace)
 }
 
 /// Dispatches a request for one of the Raft-KV-Demo endpoints.
-fn answer_demo(
+fn dispatch_demo(
     shared: &Arc<Shared>,
     route: &'static Route,
     parts: &Parts,
-    body: Unread,
+    body: UnreadBody,
     caller: &Caller,
-    count: &Count,
-) -> Answering {
-    let Some(verb) = demo::verb(route, &parts.method) else {
-        return unserved(wrong_method(route, parts), HeaderMap::new());
+    timing: &RequestTiming,
+) -> ResponseFuture {
+    let Some(verb) = raft_kv_demo::verb(route, &parts.method) else {
+        return non_api_response(wrong_method(route, parts), HeaderMap::new());
     };
     let (path, query) = (route.path.as_bytes(), Query::new(b""));
-    let closed = check_open(shared, path, query, caller)
-        .and_then(|()| check_writer(shared, demo::writes(route, verb), caller));
-    if let Err(refusal) = closed {
-        return unserved(*refusal, HeaderMap::new());
+    let allowed = check_not_blocked(shared, path, query, caller)
+        .and_then(|()| check_write_allowed(shared, raft_kv_demo::writes(route, verb), caller));
+    if let Err(rejection) = allowed {
+        return non_api_response(*rejection, HeaderMap::new());
     }
     let ctx = context(shared, route, verb, b"", parts, body);
-    let layout = ctx.layout();
+    let format = ctx.body_format();
     let configured = Arc::clone(&shared.options().response_headers);
-    let trace = Trace::of(shared, count.asked, count.began, ctx.shared_target());
-    Answering::Later(run(route, ctx), layout, Policy::Unserved, configured, None, trace)
+    let trace = Trace::local(shared, timing.labels, timing.started, ctx.shared_target());
+    ResponseFuture::Handler(
+        run(route, ctx),
+        format,
+        AclPolicyHeader::Omit,
+        configured,
+        None,
+        trace,
+    )
 }
 
 /// Rejects a path that `http_config.block_endpoints` blocks.
-fn check_open(shared: &Shared, path: &[u8], query: Query<'_>, caller: &Caller) -> Result<(), Box<Reply>> {
+fn check_not_blocked(
+    shared: &Shared,
+    path: &[u8],
+    query: Query<'_>,
+    caller: &Caller,
+) -> Result<(), Box<Reply>> {
     if shared.options().is_blocked(path, query) && !matches!(caller, Caller::Agent(_)) {
         let text = "Endpoint is blocked by agent configuration";
         return Err(Box::new(Reply::text(StatusCode::FORBIDDEN, text)));
@@ -417,13 +467,13 @@ fn check_open(shared: &Shared, path: &[u8], query: Query<'_>, caller: &Caller) -
 }
 
 /// Rejects a write from a network that `http_config.allow_write_http_from` does not list.
-fn check_writer(shared: &Shared, writes: bool, caller: &Caller) -> Result<(), Box<Reply>> {
+fn check_write_allowed(shared: &Shared, is_write: bool, caller: &Caller) -> Result<(), Box<Reply>> {
     let may_write = || match caller {
-        Caller::At(client) => shared.options().may_write(Some(*client)),
+        Caller::Tcp(client) => shared.options().may_write(Some(*client)),
         Caller::Unix => shared.options().may_write(None),
         Caller::Agent(_) => true,
     };
-    if writes && !may_write() {
+    if is_write && !may_write() {
         return Err(Box::new(Reply::text(
             StatusCode::FORBIDDEN,
             "Access is restricted",
@@ -432,31 +482,31 @@ fn check_writer(shared: &Shared, writes: bool, caller: &Caller) -> Result<(), Bo
     Ok(())
 }
 
-fn served(shared: &Shared, reply: Reply, reuse: HeaderMap) -> Answering {
-    let response = reply.into_response(reuse, shared.policy(), &shared.options().response_headers);
-    Answering::Now(Some(begun(shared, response)))
+fn api_response(shared: &Shared, reply: Reply, reuse: HeaderMap) -> ResponseFuture {
+    let response = reply.into_response(reuse, shared.policy_header(), &shared.options().response_headers);
+    ResponseFuture::Ready(Some(start_streaming(shared, response)))
 }
 
 /// Starts streaming the body if it is a large list. Replaces the response with 429 if the streaming limits
 /// are reached.
-fn begun(shared: &Shared, response: Response<Body>) -> Response<Body> {
-    if matches!(response.body(), Body::Long(..))
-        && let Err(refusal) = shared.admit_long_answer()
+fn start_streaming(shared: &Shared, response: Response<Body>) -> Response<Body> {
+    if matches!(response.body(), Body::PendingList(..))
+        && let Err(rejection) = shared.admit_streamed_response()
     {
         let configured = &shared.options().response_headers;
-        return refusal
+        return rejection
             .into_reply()
-            .into_response(HeaderMap::new(), shared.policy(), configured);
+            .into_response(HeaderMap::new(), shared.policy_header(), configured);
     }
-    response.map(|body| body.begun(&shared.writers, shared.limits.piece_timeout()))
+    response.map(|body| body.start_streaming(&shared.writer_pool, shared.limits.chunk_timeout()))
 }
 
 /// Builds the response to a request that did not reach the API. As in Consul, it omits the
 /// operator-configured headers.
-fn unserved(reply: Reply, reuse: HeaderMap) -> Answering {
-    Answering::Now(Some(reply.into_response(
+fn non_api_response(reply: Reply, reuse: HeaderMap) -> ResponseFuture {
+    ResponseFuture::Ready(Some(reply.into_response(
         reuse,
-        Policy::Unserved,
+        AclPolicyHeader::Omit,
         &HeaderMap::new(),
     )))
 }
@@ -474,7 +524,7 @@ fn redirect(method: &Method, path: &str, query: Option<&str>) -> Reply {
         return Reply::empty(StatusCode::BAD_REQUEST);
     };
     let reply = if matches!(*method, Method::GET | Method::HEAD) {
-        let page = format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", escaped(&target));
+        let page = format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", escape_html(&target));
         Reply::html(STATUS, page)
     } else {
         Reply::empty(STATUS)
@@ -483,7 +533,7 @@ fn redirect(method: &Method, path: &str, query: Option<&str>) -> Reply {
 }
 
 /// Escapes text for use in HTML.
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -498,7 +548,7 @@ fn escaped(text: &str) -> String {
     out
 }
 
-fn unknown(path: &[u8]) -> Reply {
+fn fallback_reply(path: &[u8]) -> Reply {
     if path == b"/" {
         return Reply::text(StatusCode::OK, "Lictor: the HTTP API is under /v1/\n");
     }

@@ -5,72 +5,77 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
-use lictor_node::Passage;
+use lictor_node::EntryTimings;
 use lictor_proto::LogIndex;
-use lictor_telemetry::Journey;
-use lictor_telemetry::journey::{self, Stage};
+use lictor_telemetry::RequestTrace;
+use lictor_telemetry::request_trace::{self, Stage};
 use tracing::Span;
 
-use crate::answer::reply::Reply;
-use crate::request::metrics::Asked;
+use crate::request::metrics::RequestLabels;
 use crate::request::shared::Shared;
+use crate::response::reply::Reply;
 use crate::routes::table;
 
 /// Maximum number of key bytes included in a log line.
-const KEY_SHOWN_BYTES: usize = 64;
+const KEY_LOGGED_BYTES: usize = 64;
 
 /// The modify index that a write produced. Passed to the audit log as a response extension.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wrote(pub(crate) u64);
+pub(crate) struct WriteIndex(pub(crate) u64);
 
 /// Timing state of one request, from its headers to its response.
 pub(crate) struct Trace {
     shared: Arc<Shared>,
-    asked: Asked,
-    began: Instant,
+    labels: RequestLabels,
+    started: Instant,
     /// The path parameter and query, and the length of the parameter.
     target: Option<(Arc<[u8]>, u32)>,
-    journey: Journey,
+    timings: RequestTrace,
     /// Set only if trace-level logging is enabled.
     span: Option<Box<Span>>,
     /// Whether the duration reflects this server's latency. `false` for a forwarded request that may block.
-    is_own: bool,
+    records_latency: bool,
 }
 
 impl Trace {
     /// Starts tracing a locally handled request. `target` holds the path parameter and query, and the length
     /// of the parameter.
-    pub(crate) fn of(
+    pub(crate) fn local(
         shared: &Arc<Shared>,
-        asked: Asked,
-        began: Option<Instant>,
+        labels: RequestLabels,
+        started: Option<Instant>,
         target: (Arc<[u8]>, u32),
     ) -> Self {
         let span = tracing::enabled!(tracing::Level::TRACE).then(|| {
-            let (route, key) = (table::label(asked.route.into()), shown(asked, &target));
-            Box::new(tracing::trace_span!("request", method = asked.method(), route, %key))
+            let (route, key) = (table::label(labels.route.into()), loggable_param(labels, &target));
+            Box::new(tracing::trace_span!("request", method = labels.method(), route, %key))
         });
         Self {
             shared: Arc::clone(shared),
-            asked,
-            began: began.unwrap_or_else(Instant::now),
+            labels,
+            started: started.unwrap_or_else(Instant::now),
             target: Some(target),
-            journey: Journey::default(),
+            timings: RequestTrace::default(),
             span,
-            is_own: true,
+            records_latency: true,
         }
     }
 
     /// Starts tracing a request that is forwarded to a server, where it may block.
-    pub(crate) fn passed(shared: &Arc<Shared>, asked: Asked, began: Option<Instant>, waits: bool) -> Self {
+    pub(crate) fn forwarded(
+        shared: &Arc<Shared>,
+        labels: RequestLabels,
+        started: Option<Instant>,
+        may_block: bool,
+    ) -> Self {
         Self {
             shared: Arc::clone(shared),
-            asked,
-            began: began.unwrap_or_else(Instant::now),
+            labels,
+            started: started.unwrap_or_else(Instant::now),
             target: None,
-            journey: Journey::default(),
+            timings: RequestTrace::default(),
             span: None,
-            is_own: !waits,
+            records_latency: !may_block,
         }
     }
 
@@ -80,44 +85,44 @@ impl Trace {
 
     /// Runs one poll of the handler within the request's span and timing context.
     pub(crate) fn enter<T>(&mut self, poll: impl FnOnce() -> T) -> T {
-        let _in = self.span.as_ref().map(|span| span.enter());
-        journey::enter(&mut self.journey, poll)
+        let _entered = self.span.as_ref().map(|span| span.enter());
+        request_trace::enter(&mut self.timings, poll)
     }
 
     /// Returns the modify index for the audit log, if auditing is enabled and the request changed the state.
-    pub(crate) fn wrote(&self, reply: &Reply) -> Option<Wrote> {
+    pub(crate) fn write_index(&self, reply: &Reply) -> Option<WriteIndex> {
         self.shared.audit.as_ref()?;
-        let has_changed = self.journey.index != 0 && reply.status().is_success() && !reply.is_false();
-        let index = LogIndex(self.journey.index);
-        has_changed.then(|| Wrote(self.shared.node.view().visible(index).0))
+        let has_changed = self.timings.index != 0 && reply.status().is_success() && !reply.is_false();
+        let index = LogIndex(self.timings.index);
+        has_changed.then(|| WriteIndex(self.shared.node.view().consul_index(index).0))
     }
 
     /// Records the completed request in the metrics, and logs it if it failed or was slow.
     pub(crate) fn end(&self, status: StatusCode) {
         let metrics = &self.shared.metrics;
-        if !self.is_own {
-            metrics.answered(self.asked, status, None);
+        if !self.records_latency {
+            metrics.record_request(self.labels, status, None);
             return;
         }
         let now = Instant::now();
-        let took = (now - self.began).saturating_sub(self.journey.waited(Stage::Change));
-        metrics.answered(self.asked, status, Some(took));
+        let took = (now - self.started).saturating_sub(self.timings.waited(Stage::BlockingQuery));
+        metrics.record_request(self.labels, status, Some(took));
         if let Some(span) = &self.span {
-            let _in = span.enter();
-            let (index, spent) = (self.journey.index, self.spent(took, now));
+            let _entered = span.enter();
+            let (index, spent) = (self.timings.index, self.breakdown(took, now));
             tracing::trace!(status = status.as_u16(), ?took, index, %spent, "request completed");
         }
         if status.is_server_error()
-            && let Some(untold) = metrics.failed_lines.pass(now)
+            && let Some(suppressed) = metrics.error_log_limiter.try_acquire(now)
         {
-            let (method, route) = (self.asked.method(), table::label(self.asked.route.into()));
+            let (method, route) = (self.labels.method(), table::label(self.labels.route.into()));
             let key = self.key();
             tracing::error!(
                 method,
                 route,
                 key,
                 status = status.as_u16(),
-                untold,
+                suppressed,
                 "Request error"
             );
         }
@@ -125,129 +130,147 @@ impl Trace {
         if self
             .shared
             .node
-            .is_slow(took.saturating_sub(self.journey.waited(Stage::Body)))
+            .is_slow(took.saturating_sub(self.timings.waited(Stage::Body)))
         {
-            self.tell(status, took, now);
+            self.log_slow(status, took, now);
         }
     }
 
     /// Returns the path parameter, truncated and escaped for logging.
     fn key(&self) -> String {
         let target = self.target.as_ref();
-        target.map(|target| shown(self.asked, target)).unwrap_or_default()
+        target
+            .map(|target| loggable_param(self.labels, target))
+            .unwrap_or_default()
     }
 
     #[cold]
-    fn tell(&self, status: StatusCode, took: Duration, now: Instant) {
+    fn log_slow(&self, status: StatusCode, took: Duration, now: Instant) {
         let key = self.key();
-        tell(
+        log_slow_request(
             &self.shared,
-            self.asked,
+            self.labels,
             &key,
             status,
             took,
             now,
-            &self.spent(took, now),
+            &self.breakdown(took, now),
         );
     }
 
-    fn spent(&self, took: Duration, now: Instant) -> Spent {
-        Spent {
+    fn breakdown(&self, took: Duration, now: Instant) -> LatencyBreakdown {
+        LatencyBreakdown {
             took,
-            journey: self.journey,
-            passage: self.shared.node.passage(self.journey.index, now),
+            timings: self.timings,
+            entry_timings: self.shared.node.entry_timings(self.timings.index, now),
         }
     }
 }
 
 /// Logs a slow request that was handled synchronously.
 #[cold]
-pub(crate) fn note_slow_read(shared: &Shared, asked: Asked, key: &[u8], status: StatusCode, took: Duration) {
-    let spent = Spent {
+pub(crate) fn log_slow_read(
+    shared: &Shared,
+    labels: RequestLabels,
+    key: &[u8],
+    status: StatusCode,
+    took: Duration,
+) {
+    let spent = LatencyBreakdown {
         took,
-        journey: Journey::default(),
-        passage: None,
+        timings: RequestTrace::default(),
+        entry_timings: None,
     };
-    let key = escaped(key);
-    tell(shared, asked, &key, status, took, Instant::now(), &spent);
+    let key = escape_key(key);
+    log_slow_request(shared, labels, &key, status, took, Instant::now(), &spent);
 }
 
-fn tell(
+fn log_slow_request(
     shared: &Shared,
-    asked: Asked,
+    labels: RequestLabels,
     key: &str,
     status: StatusCode,
     took: Duration,
     now: Instant,
-    spent: &Spent,
+    spent: &LatencyBreakdown,
 ) {
-    shared.metrics.slow.one();
-    if let Some(untold) = shared.metrics.slow_lines.pass(now) {
+    shared.metrics.slow.inc();
+    if let Some(suppressed) = shared.metrics.slow_log_limiter.try_acquire(now) {
         tracing::warn!(
-            method = asked.method(),
-            route = table::label(asked.route.into()),
+            method = labels.method(),
+            route = table::label(labels.route.into()),
             key,
             status = status.as_u16(),
             duration_ms = took.as_secs_f64() * 1000.0,
             %spent,
-            untold,
+            suppressed,
             "slow HTTP request"
         );
     }
 }
 
-fn shown(asked: Asked, (target, len): &(Arc<[u8]>, u32)) -> String {
+fn loggable_param(labels: RequestLabels, (target, len): &(Arc<[u8]>, u32)) -> String {
     // Users sometimes pass a token's secret ID in place of its accessor ID, so ACL paths are never logged.
-    if table::label(asked.route.into()).starts_with("/v1/acl/") {
+    if table::label(labels.route.into()).starts_with("/v1/acl/") {
         return String::new();
     }
     let key = target.get(..*len as usize).unwrap_or_default();
-    escaped(key)
+    escape_key(key)
 }
 
 /// Truncates a key and escapes it so that it is safe to log.
-fn escaped(key: &[u8]) -> String {
-    let cut = if key.len() > KEY_SHOWN_BYTES { "..." } else { "" };
-    let begin = key.get(..KEY_SHOWN_BYTES).unwrap_or(key);
-    format!("{}{cut}", begin.escape_ascii())
+fn escape_key(key: &[u8]) -> String {
+    let ellipsis = if key.len() > KEY_LOGGED_BYTES { "..." } else { "" };
+    let prefix = key.get(..KEY_LOGGED_BYTES).unwrap_or(key);
+    format!("{}{ellipsis}", prefix.escape_ascii())
 }
 
 /// A request's latency by stage. Displays the nonzero stages in order.
 #[derive(Debug)]
-struct Spent {
+struct LatencyBreakdown {
     took: Duration,
-    journey: Journey,
-    passage: Option<Passage>,
+    timings: RequestTrace,
+    entry_timings: Option<EntryTimings>,
 }
 
-impl fmt::Display for Spent {
+impl fmt::Display for LatencyBreakdown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let waited = |stage| self.journey.waited(stage);
+        let waited = |stage| self.timings.waited(stage);
         let before = [
             ("body", waited(Stage::Body)),
             ("leader", waited(Stage::Leader)),
-            ("capacity", waited(Stage::Room)),
+            ("capacity", waited(Stage::Capacity)),
             ("forward", waited(Stage::Forward)),
-            ("read_index", waited(Stage::Gate)),
+            ("read_index", waited(Stage::ReadIndex)),
         ];
-        let known: Duration = before.iter().map(|(_, took)| *took).sum();
-        let (queue, after) = match self.passage {
-            None => (self.took.saturating_sub(known), Passage::default()),
-            Some(passage) => (self.took.saturating_sub(known + passage.since_taken), passage),
+        let accounted: Duration = before.iter().map(|(_, took)| *took).sum();
+        let (queue, after) = match self.entry_timings {
+            None => (self.took.saturating_sub(accounted), EntryTimings::default()),
+            Some(entry_timings) => (
+                self.took.saturating_sub(accounted + entry_timings.since_append),
+                entry_timings,
+            ),
         };
         let stages = after.log_wait + after.log + after.commit + after.apply;
         let rest = [
-            (if self.passage.is_some() { "queue" } else { "work" }, queue),
+            (
+                if self.entry_timings.is_some() {
+                    "queue"
+                } else {
+                    "work"
+                },
+                queue,
+            ),
             ("log_wait", after.log_wait),
             ("log_sync", after.log),
             ("commit", after.commit),
             ("apply", after.apply),
-            ("response", after.since_taken.saturating_sub(stages)),
+            ("response", after.since_append.saturating_sub(stages)),
         ];
-        let mut between = "";
+        let mut separator = "";
         for (name, took) in before.iter().chain(&rest).filter(|(_, took)| !took.is_zero()) {
-            write!(f, "{between}{name}={:.3}ms", took.as_secs_f64() * 1000.0)?;
-            between = " ";
+            write!(f, "{separator}{name}={:.3}ms", took.as_secs_f64() * 1000.0)?;
+            separator = " ";
         }
         Ok(())
     }
@@ -258,21 +281,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_cut_and_made_harmless() {
-        assert_eq!(escaped(b"a/b"), "a/b");
-        assert_eq!(escaped(b"a\n\xff\x1b[0m\""), "a\\n\\xff\\x1b[0m\\\"");
-        let long = escaped(&[b'k'; 65]);
+    fn logged_key_is_truncated_and_escaped() {
+        assert_eq!(escape_key(b"a/b"), "a/b");
+        assert_eq!(escape_key(b"a\n\xff\x1b[0m\""), "a\\n\\xff\\x1b[0m\\\"");
+        let long = escape_key(&[b'k'; 65]);
         assert_eq!((long.len(), long.ends_with("k...")), (67, true));
     }
 
     #[test]
-    fn the_stages_of_a_write_add_up_to_the_whole() {
+    fn write_stages_add_up_to_total_latency() {
         let ms = Duration::from_millis;
-        let spent = Spent {
+        let spent = LatencyBreakdown {
             took: ms(30),
-            journey: Journey::default(),
-            passage: Some(Passage {
-                since_taken: ms(28),
+            timings: RequestTrace::default(),
+            entry_timings: Some(EntryTimings {
+                since_append: ms(28),
                 log_wait: ms(1),
                 log: ms(20),
                 commit: ms(2),

@@ -17,9 +17,9 @@
 //! server too.
 
 mod exchange;
-mod links;
-mod polls;
-mod question;
+mod forwarded_request;
+mod pool;
+mod singleflight;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,31 +34,31 @@ use hyper::{Response, StatusCode, Version};
 use lictor_node::Node;
 use lictor_proto::RaftId;
 
-use self::exchange::{Broken, Passing};
-use self::links::{Lane, Links};
-use self::polls::Polls;
-use self::question::Question;
+use self::exchange::{UpstreamBody, WriteError};
+use self::forwarded_request::ForwardedRead;
+use self::pool::{ConnPool, RequestClass};
+use self::singleflight::InFlightReads;
 use super::conn;
-use super::timed::Progress;
-use crate::answer::body::Body;
-use crate::answer::error::ApiError;
-use crate::answer::reply::Policy;
-use crate::request::body::{self, PassedOn};
+use super::timeouts::RequestProgress;
+use crate::request::body::{self, ForwardedRequestBody};
 use crate::request::ctx::Verb;
 use crate::request::query::Query;
 use crate::request::shared::Shared;
-use crate::routes::stream;
+use crate::response::body::Body;
+use crate::response::error::ApiError;
+use crate::response::reply::AclPolicyHeader;
+use crate::routes::event_stream;
 
 /// How long a request is retried while no server responds.
-const PATIENCE: Duration = Duration::from_secs(7);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay between two attempts.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long an in-flight request may still complete on the old server after the agent has switched to another
 /// one.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+const OLD_SERVER_GRACE: Duration = Duration::from_millis(500);
 /// After a forwarded write has been pending for this long, a half-close by its client is treated as a
 /// disconnect. Before that, the half-close may only mark the end of the request.
-const HALF_CLOSED_MAX: Duration = Duration::from_secs(1);
+const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 /// Largest request body that is sent on the connections for small requests.
 const SMALL_MAX_BYTES: u64 = 64 * 1024;
 
@@ -66,13 +66,13 @@ const SMALL_MAX_BYTES: u64 = 64 * 1024;
 #[derive(Debug)]
 pub(crate) struct Upstream {
     node: Node,
-    links: Arc<Links>,
-    polls: Polls,
+    pool: Arc<ConnPool>,
+    in_flight: InFlightReads,
 }
 
 /// The final error of a forwarded request.
 #[derive(Debug, Clone)]
-enum Refusal {
+enum ForwardError {
     /// The maximum number of forwarded requests is already in flight.
     Busy,
     /// This agent is shutting down.
@@ -80,29 +80,31 @@ enum Refusal {
     Failed(Arc<str>),
 }
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Busy => Self::new(
+impl From<ForwardError> for ApiError {
+    fn from(error: ForwardError) -> Self {
+        match error {
+            ForwardError::Busy => Self::new(
                 StatusCode::TOO_MANY_REQUESTS,
                 "too many requests are being forwarded to servers by this client agent, try again later",
             ),
-            Refusal::Stopping => Self::new(StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down"),
-            Refusal::Failed(why) => Self::internal(why.to_string()),
+            ForwardError::Stopping => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down")
+            }
+            ForwardError::Failed(reason) => Self::internal(reason.to_string()),
         }
     }
 }
 
 /// The failure of one forwarding attempt.
-enum Failure {
+enum AttemptError {
     /// All connections are at their stream limit.
     Busy,
-    Lost(Lost),
+    Connection(ConnectionError),
 }
 
 /// A failure to reach a server or to receive its response.
-struct Lost {
-    why: String,
+struct ConnectionError {
+    reason: String,
     /// The server that the request was sent to, if any.
     server: Option<RaftId>,
 }
@@ -111,33 +113,33 @@ impl Upstream {
     /// Creates the forwarder. Must be called within the runtime that will drive the upstream connections.
     pub(crate) fn new(shared: &Shared) -> Self {
         Self {
-            links: Arc::new(Links::new(shared.node.clone(), Arc::clone(&shared.metrics))),
+            pool: Arc::new(ConnPool::new(shared.node.clone(), Arc::clone(&shared.metrics))),
             node: shared.node.clone(),
-            polls: Polls::default(),
+            in_flight: InFlightReads::default(),
         }
     }
 
     /// Aborts forwarded blocking requests and stops retrying. Called at shutdown.
     pub(crate) fn stop(&self) {
-        self.links.stop();
+        self.pool.stop();
     }
 
     /// Returns `true` if requests for `route` are forwarded. Agent-local endpoints and the event list are
     /// not. The member list is forwarded only once an upstream server is known.
-    pub(crate) fn serves(&self, route: &str) -> bool {
+    pub(crate) fn should_forward(&self, route: &str) -> bool {
         if route == "/v1/event/list" {
             return false;
         }
         match route.strip_prefix("/v1/agent/") {
             None => true,
-            Some("members") => self.node.attended().is_some(),
+            Some("members") => self.node.upstream_server().is_some(),
             Some(route) => route.starts_with("force-leave") || route.starts_with("connect/"),
         }
     }
 
     /// Forwards a request to the upstream server and returns its response. Each kind of request is boxed
     /// separately, which keeps the many blocking queries small.
-    pub(crate) fn pass_on(
+    pub(crate) fn forward(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
         route: &'static str,
@@ -146,188 +148,200 @@ impl Upstream {
         body: Incoming,
     ) -> BoxFuture<'static, Response<Body>> {
         let (this, shared) = (Arc::clone(self), Arc::clone(shared));
-        let lane = lane(route, verb, &parts, body.size_hint().exact());
+        let class = classify(route, verb, &parts, body.size_hint().exact());
         if verb != Verb::Get {
             return Box::pin(async move {
-                let answer = this.write_for_client(lane, route, parts, body).await;
-                passed_back(&shared, answer)
+                let response = this.forward_write(class, route, parts, body).await;
+                client_response(&shared, response)
             });
         }
         let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
-        let is_poll = query.non_empty("index").is_some() || query.non_empty("hash").is_some();
+        let is_blocking = query.non_empty("index").is_some() || query.non_empty("hash").is_some();
         // Event streams cannot be coalesced, because their response never completes.
-        let is_shared = is_poll && !query.has("consistent") && !stream::are_wanted(&parts.headers);
-        let question = Question::new(&parts);
+        let can_coalesce =
+            is_blocking && !query.has("consistent") && !event_stream::is_requested(&parts.headers);
+        let request = ForwardedRead::new(&parts);
         drop((parts, body));
-        if is_shared {
+        if can_coalesce {
             return Box::pin(async move {
-                let answer = this.poll(question).await;
-                passed_back(&shared, answer.map_err(ApiError::from))
+                let response = this.read_coalesced(request).await;
+                client_response(&shared, response.map_err(ApiError::from))
             });
         }
         Box::pin(async move {
-            let answer = this.read(lane, &question).await;
-            passed_back(&shared, answer.map(passed).map_err(ApiError::from))
+            let response = this.read(class, &request).await;
+            client_response(&shared, response.map(box_body).map_err(ApiError::from))
         })
     }
 
     /// Forwards a write while watching for its client to disconnect.
-    async fn write_for_client(
+    async fn forward_write(
         &self,
-        lane: Lane,
+        class: RequestClass,
         route: &'static str,
         mut parts: Parts,
         body: Incoming,
     ) -> Result<Response<Body>, ApiError> {
-        let progress = parts.extensions.remove::<Arc<Progress>>();
-        let (body, broke_off) = PassedOn::new(body);
-        let mut answer = std::pin::pin!(self.write(lane, parts, body));
-        let mut told = None;
+        let progress = parts.extensions.remove::<Arc<RequestProgress>>();
+        let (body, aborted) = ForwardedRequestBody::new(body);
+        let mut response = std::pin::pin!(self.write(class, parts, body));
+        let mut early_result = None;
         // Watch only small requests: for a large body, half-close detection would read it byte by byte.
-        if let Some(progress) = progress.filter(|_| lane == Lane::Small) {
-            told = tokio::time::timeout(HALF_CLOSED_MAX, answer.as_mut()).await.ok();
-            if told.is_none() {
-                progress.wait();
+        if let Some(progress) = progress.filter(|_| class == RequestClass::Small) {
+            early_result = tokio::time::timeout(HALF_CLOSE_GRACE, response.as_mut())
+                .await
+                .ok();
+            if early_result.is_none() {
+                progress.mark_blocking();
             }
         }
-        let answer = match told {
-            Some(answer) => answer,
-            None => answer.await,
+        let response = match early_result {
+            Some(response) => response,
+            None => response.await,
         };
-        answer.map_err(|refusal| {
-            if broke_off.load(Ordering::Acquire) {
-                body::broken_off(route)
+        response.map_err(|error| {
+            if aborted.load(Ordering::Acquire) {
+                body::unexpected_eof(route)
             } else {
-                refusal.into()
+                error.into()
             }
         })
     }
 
     /// Sends a write at most once. Retries only if the request was certainly not sent.
-    async fn write(&self, lane: Lane, parts: Parts, mut body: PassedOn) -> Result<Response<Body>, Refusal> {
-        let request = question::write(parts);
-        let deadline = Instant::now() + PATIENCE;
+    async fn write(
+        &self,
+        class: RequestClass,
+        parts: Parts,
+        mut body: ForwardedRequestBody,
+    ) -> Result<Response<Body>, ForwardError> {
+        let request = forwarded_request::write_request(parts);
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let lost = match self.links.seat(lane, deadline).await {
-                Err(Failure::Busy) => return Err(Refusal::Busy),
-                Err(Failure::Lost(lost)) => lost,
-                Ok(seat) => {
-                    let server = seat.server();
-                    let gone = async {
-                        self.node.attends_another(server).await;
-                        tokio::time::sleep(LAST_WORDS).await;
+            let conn_error = match self.pool.acquire(class, deadline).await {
+                Err(AttemptError::Busy) => return Err(ForwardError::Busy),
+                Err(AttemptError::Connection(conn_error)) => conn_error,
+                Ok(permit) => {
+                    let server = permit.server();
+                    let server_changed = async {
+                        self.node.upstream_changed(server).await;
+                        tokio::time::sleep(OLD_SERVER_GRACE).await;
                     };
-                    let answer = tokio::select! {
+                    let response = tokio::select! {
                         biased;
-                        answer = seat.write(request.clone(), &mut body) => answer,
-                        () = gone => return Err(unknown("lost connection to the server")),
+                        response = permit.send_write(request.clone(), &mut body) => response,
+                        () = server_changed => return Err(unknown_outcome("lost connection to the server")),
                     };
-                    match answer {
-                        Ok(answer) => return Ok(passed(answer)),
-                        Err(Broken::Unanswered(why)) => return Err(unknown(&why)),
-                        Err(Broken::Unsent(error)) => Lost {
-                            why: error.to_string(),
+                    match response {
+                        Ok(response) => return Ok(box_body(response)),
+                        Err(WriteError::NoResponse(reason)) => return Err(unknown_outcome(&reason)),
+                        Err(WriteError::NotSent(error)) => ConnectionError {
+                            reason: error.to_string(),
                             server: Some(server),
                         },
                     }
                 }
             };
-            self.before_retry(lost, deadline).await?;
+            self.before_retry(conn_error, deadline).await?;
         }
     }
 
     /// Sends a read, retrying until a server responds or the retry timeout expires.
-    async fn read(&self, lane: Lane, question: &Question) -> Result<Response<Passing>, Refusal> {
-        let began = Instant::now();
-        let again = match self.ask(lane, question, began + PATIENCE).await {
-            Ok(answer) => return Ok(answer),
+    async fn read(
+        &self,
+        class: RequestClass,
+        request: &ForwardedRead,
+    ) -> Result<Response<UpstreamBody>, ForwardError> {
+        let started = Instant::now();
+        let retry = match self.try_read(class, request, started + RETRY_TIMEOUT).await {
+            Ok(response) => return Ok(response),
             // Box the retry path, so that it does not enlarge the future of every blocking query.
-            Err(failure) => Box::pin(self.read_again(lane, question, began, failure)),
+            Err(failure) => Box::pin(self.retry_read(class, request, started, failure)),
         };
-        again.await
+        retry.await
     }
 
-    async fn read_again(
+    async fn retry_read(
         &self,
-        lane: Lane,
-        question: &Question,
-        mut began: Instant,
-        mut failure: Failure,
-    ) -> Result<Response<Passing>, Refusal> {
-        let mut deadline = began + PATIENCE;
+        class: RequestClass,
+        request: &ForwardedRead,
+        mut started: Instant,
+        mut failure: AttemptError,
+    ) -> Result<Response<UpstreamBody>, ForwardError> {
+        let mut deadline = started + RETRY_TIMEOUT;
         loop {
-            let lost = match failure {
-                Failure::Busy => return Err(Refusal::Busy),
-                Failure::Lost(lost) => lost,
+            let conn_error = match failure {
+                AttemptError::Busy => return Err(ForwardError::Busy),
+                AttemptError::Connection(conn_error) => conn_error,
             };
-            if lost.server.is_some() && began.elapsed() > RETRY_PAUSE {
+            if conn_error.server.is_some() && started.elapsed() > RETRY_DELAY {
                 // The server had accepted the request and it was blocking, so restart the retry timeout.
-                deadline = Instant::now() + PATIENCE;
+                deadline = Instant::now() + RETRY_TIMEOUT;
             }
-            self.before_retry(lost, deadline).await?;
-            began = Instant::now();
-            failure = match self.ask(lane, question, deadline).await {
-                Ok(answer) => return Ok(answer),
+            self.before_retry(conn_error, deadline).await?;
+            started = Instant::now();
+            failure = match self.try_read(class, request, deadline).await {
+                Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
         }
     }
 
-    async fn before_retry(&self, lost: Lost, deadline: Instant) -> Result<(), Refusal> {
-        if self.links.is_stopping() {
-            return Err(Refusal::Stopping);
+    async fn before_retry(&self, conn_error: ConnectionError, deadline: Instant) -> Result<(), ForwardError> {
+        if self.pool.is_stopping() {
+            return Err(ForwardError::Stopping);
         }
-        if let Some(server) = lost.server {
-            self.node.avoid(server);
+        if let Some(server) = conn_error.server {
+            self.node.report_server_failure(server);
         }
-        let nobody_is_known = lost.server.is_none() && self.node.known_servers().is_empty();
-        if nobody_is_known || Instant::now() >= deadline {
-            return Err(Refusal::Failed(lost.why.into()));
+        let no_known_servers = conn_error.server.is_none() && self.node.known_servers().is_empty();
+        if no_known_servers || Instant::now() >= deadline {
+            return Err(ForwardError::Failed(conn_error.reason.into()));
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         Ok(())
     }
 
-    async fn ask(
+    async fn try_read(
         &self,
-        lane: Lane,
-        question: &Question,
+        class: RequestClass,
+        request: &ForwardedRead,
         deadline: Instant,
-    ) -> Result<Response<Passing>, Failure> {
-        let seat = self.links.seat(lane, deadline).await?;
-        let server = seat.server();
-        let lost = |error: h2::Error| {
-            Failure::Lost(Lost {
-                why: error.to_string(),
+    ) -> Result<Response<UpstreamBody>, AttemptError> {
+        let permit = self.pool.acquire(class, deadline).await?;
+        let server = permit.server();
+        let conn_error = |error: h2::Error| {
+            AttemptError::Connection(ConnectionError {
+                reason: error.to_string(),
                 server: Some(server),
             })
         };
-        let answer = seat.ask(question.request()).map_err(lost)?;
-        if lane == Lane::Waiting {
+        let response = permit.send_read(request.to_request()).map_err(conn_error)?;
+        if class == RequestClass::Blocking {
             // No separate check is needed: connections of this class close shortly after the agent switches
             // servers.
-            return answer.await.map_err(lost);
+            return response.await.map_err(conn_error);
         }
-        let gone = Box::pin(self.node.attends_another(server));
+        let server_changed = Box::pin(self.node.upstream_changed(server));
         tokio::select! {
             biased;
-            answer = answer => answer.map_err(lost),
-            () = gone => Err(Failure::Lost(Lost {
-                why: "lost connection to the server".to_owned(),
+            response = response => response.map_err(conn_error),
+            () = server_changed => Err(AttemptError::Connection(ConnectionError {
+                reason: "lost connection to the server".to_owned(),
                 server: Some(server),
             })),
         }
     }
 }
 
-fn passed(answer: Response<Passing>) -> Response<Body> {
-    answer.map(|body| Body::Passed(body.boxed_unsync()))
+fn box_body(response: Response<UpstreamBody>) -> Response<Body> {
+    response.map(|body| Body::Forwarded(body.boxed_unsync()))
 }
 
 /// Classifies a request by how it can occupy a connection.
-fn lane(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> Lane {
-    if conn::may_wait(&parts.uri) || stream::are_wanted(&parts.headers) {
-        return Lane::Waiting;
+fn classify(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> RequestClass {
+    if conn::is_potentially_blocking(&parts.uri) || event_stream::is_requested(&parts.headers) {
+        return RequestClass::Blocking;
     }
     let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
     let is_small = match (verb, route) {
@@ -335,25 +349,32 @@ fn lane(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> Lane {
         (Verb::Get, _) => route.starts_with("/v1/session/info/") || route.starts_with("/v1/status/"),
         _ => body_len.is_some_and(|len| len <= SMALL_MAX_BYTES),
     };
-    if is_small { Lane::Small } else { Lane::Long }
+    if is_small {
+        RequestClass::Small
+    } else {
+        RequestClass::Large
+    }
 }
 
 /// Converts a forwarding result into the response for this agent's client, adding the operator-configured
 /// headers.
-fn passed_back(shared: &Shared, answer: Result<Response<Body>, ApiError>) -> Response<Body> {
-    let mut answer = answer.unwrap_or_else(|refusal| {
-        refusal
+fn client_response(shared: &Shared, response: Result<Response<Body>, ApiError>) -> Response<Body> {
+    let mut response = response.unwrap_or_else(|error| {
+        error
             .into_reply()
-            .into_response(HeaderMap::new(), Policy::Allow, &HeaderMap::new())
+            .into_response(HeaderMap::new(), AclPolicyHeader::Allow, &HeaderMap::new())
     });
     for (name, value) in &*shared.options().response_headers {
-        answer.headers_mut().entry(name).or_insert_with(|| value.clone());
+        response
+            .headers_mut()
+            .entry(name)
+            .or_insert_with(|| value.clone());
     }
     // The upstream response is HTTP/2, and its version must not affect keep-alive on the client's connection.
-    *answer.version_mut() = Version::HTTP_11;
-    answer
+    *response.version_mut() = Version::HTTP_11;
+    response
 }
 
-fn unknown(why: &str) -> Refusal {
-    Refusal::Failed(format!("rpc error making call: {why}; the outcome is unknown").into())
+fn unknown_outcome(reason: &str) -> ForwardError {
+    ForwardError::Failed(format!("rpc error making call: {reason}; the outcome is unknown").into())
 }

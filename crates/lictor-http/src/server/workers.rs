@@ -19,15 +19,15 @@ use std::task::{Poll, Waker};
 use std::thread;
 use std::time::Instant;
 
-use lictor_node::Linger;
+use lictor_node::BusyPoll;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-use super::relay;
+use super::batched_waker;
 
 /// A worker with at least this many events between two socket polls is busy. Busy polling would then only
 /// take CPU time away from its clients.
-const FEW_EVENTS: u32 = 4;
+const BUSY_THRESHOLD_EVENTS: u32 = 4;
 
 /// The pool of worker threads. Dropping it closes all of their connections.
 #[derive(Debug)]
@@ -44,9 +44,9 @@ struct Worker {
 }
 
 /// Guard that counts one connection towards a worker's load.
-struct Load(Arc<AtomicUsize>);
+struct LoadGuard(Arc<AtomicUsize>);
 
-impl Drop for Load {
+impl Drop for LoadGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -74,7 +74,7 @@ impl Workers {
         let load = |worker: &&Worker| worker.load.load(Ordering::Relaxed);
         if let Some(worker) = self.workers.iter().min_by_key(load) {
             worker.load.fetch_add(1, Ordering::Relaxed);
-            let load = Load(Arc::clone(&worker.load));
+            let load = LoadGuard(Arc::clone(&worker.load));
             worker.runtime.spawn(async move {
                 task().await;
                 drop(load);
@@ -91,8 +91,8 @@ impl Worker {
         thread::Builder::new()
             .name(format!("http-{number}"))
             .spawn(move || {
-                runtime.spawn(linger());
-                runtime.spawn(relay::start());
+                runtime.spawn(busy_poll());
+                runtime.spawn(batched_waker::start());
                 // The receive error means that the sender was dropped, which is the stop signal.
                 let _ = runtime.block_on(stopped);
             })?;
@@ -106,49 +106,49 @@ impl Worker {
 
 /// Request activity on a worker, used to decide whether to busy-poll.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Event {
+pub(crate) enum WorkerEvent {
     /// A request is waiting for another thread. If that involves disk I/O or other servers, the wait is too
     /// long for busy polling to pay off.
-    Taken,
+    RequestPending,
     /// A response was produced, and the client may send its next request immediately.
-    Answered,
+    Responded,
 }
 
 thread_local! {
     /// Number of events since the worker last polled its sockets.
     static EVENTS: Cell<u32> = const { Cell::new(0) };
     /// The most recent event.
-    static LAST: Cell<Event> = const { Cell::new(Event::Answered) };
+    static LAST: Cell<WorkerEvent> = const { Cell::new(WorkerEvent::Responded) };
     /// Waker of the worker's [`busy_poll`] task while that task is asleep.
-    static LINGERER: RefCell<Option<Waker>> = const { RefCell::new(None) };
+    static POLLER_WAKER: RefCell<Option<Waker>> = const { RefCell::new(None) };
 }
 
 /// Records an event. Must be called on the worker's thread for each pending request and each response.
-pub(crate) fn note(event: Event) {
+pub(crate) fn record_event(event: WorkerEvent) {
     LAST.set(event);
     EVENTS.set(EVENTS.get().saturating_add(1));
-    if let Some(lingerer) = LINGERER.take() {
-        lingerer.wake();
+    if let Some(waker) = POLLER_WAKER.take() {
+        waker.wake();
     }
 }
 
 /// Keeps the worker awake briefly after an event, as long as the load is low and polling has been paying off.
 /// Each iteration yields to the worker's other tasks, to its sockets and to other threads.
-async fn linger() {
-    let (mut after_requests, mut after_answers) = (Linger::default(), Linger::default());
+async fn busy_poll() {
+    let (mut after_requests, mut after_responses) = (BusyPoll::default(), BusyPoll::default());
     loop {
-        event().await;
+        next_event().await;
         // This resumes after the next socket poll, so the count below includes all work that was ready until
         // then.
         tokio::task::yield_now().await;
-        if EVENTS.take() >= FEW_EVENTS {
+        if EVENTS.take() >= BUSY_THRESHOLD_EVENTS {
             continue;
         }
-        let linger = match LAST.get() {
-            Event::Taken => &mut after_requests,
-            Event::Answered => &mut after_answers,
+        let poller = match LAST.get() {
+            WorkerEvent::RequestPending => &mut after_requests,
+            WorkerEvent::Responded => &mut after_responses,
         };
-        let Some(until) = linger.until(Instant::now()) else {
+        let Some(until) = poller.deadline(Instant::now()) else {
             continue;
         };
         while EVENTS.get() == 0 && Instant::now() < until {
@@ -156,20 +156,20 @@ async fn linger() {
             tokio::task::yield_now().await;
         }
         if EVENTS.get() > 0 {
-            linger.paid();
+            poller.record_hit();
         } else {
-            linger.was_in_vain();
+            poller.record_miss();
         }
     }
 }
 
 /// Waits for an event that [`busy_poll`] has not consumed yet.
-async fn event() {
+async fn next_event() {
     poll_fn(|cx| {
         if EVENTS.get() > 0 {
             return Poll::Ready(());
         }
-        LINGERER.set(Some(cx.waker().clone()));
+        POLLER_WAKER.set(Some(cx.waker().clone()));
         Poll::Pending
     })
     .await;

@@ -12,14 +12,14 @@ pub(super) struct Connection<S = TcpStream> {
 
 /// A response as received on the wire.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct RawResponse {
     pub(super) status: u16,
     /// Status line and headers, with their original capitalization.
     pub(super) head: String,
     pub(super) body: Vec<u8>,
 }
 
-impl Answer {
+impl RawResponse {
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         let lines = self.head.lines().skip(1).filter_map(|line| line.split_once(": "));
         lines
@@ -56,21 +56,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Shuts down the write half of the connection.
-    pub(super) async fn close_half(&mut self) {
+    pub(super) async fn half_close(&mut self) {
         self.stream.shutdown().await.unwrap();
     }
 
     /// Sends a request and waits for its response.
-    pub(super) async fn request(&mut self, method: &str, target: &str, body: &str) -> Answer {
-        self.ask(method, target, body).await;
-        self.answer().await
+    pub(super) async fn request(&mut self, method: &str, target: &str, body: &str) -> RawResponse {
+        self.send_request(method, target, body).await;
+        self.read_response().await
     }
 
-    pub(super) async fn get(&mut self, target: &str) -> Answer {
+    pub(super) async fn get(&mut self, target: &str) -> RawResponse {
         self.request("GET", target, "").await
     }
 
-    pub(super) async fn put(&mut self, target: &str, body: &str) -> Answer {
+    pub(super) async fn put(&mut self, target: &str, body: &str) -> RawResponse {
         self.request("PUT", target, body).await
     }
 
@@ -81,17 +81,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         target: &str,
         headers: &[(&str, &str)],
         body: &str,
-    ) -> Answer {
-        self.ask_with(method, target, headers, body).await;
-        self.answer().await
+    ) -> RawResponse {
+        self.send_request_with(method, target, headers, body).await;
+        self.read_response().await
     }
 
     /// Sends a request without waiting for its response.
-    pub(super) async fn ask(&mut self, method: &str, target: &str, body: &str) {
-        self.ask_with(method, target, &[], body).await;
+    pub(super) async fn send_request(&mut self, method: &str, target: &str, body: &str) {
+        self.send_request_with(method, target, &[], body).await;
     }
 
-    async fn ask_with(&mut self, method: &str, target: &str, headers: &[(&str, &str)], body: &str) {
+    async fn send_request_with(&mut self, method: &str, target: &str, headers: &[(&str, &str)], body: &str) {
         let len = body.len();
         let lines = headers.iter().map(|(name, value)| [name, ": ", value, "\r\n"]);
         let headers: String = lines.flatten().collect();
@@ -102,24 +102,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Reads the next response, which must have a `Content-Length` or be chunked.
-    pub(super) async fn answer(&mut self) -> Answer {
-        let mut answer = self.head().await;
-        if answer.header("Transfer-Encoding") == Some("chunked") {
+    pub(super) async fn read_response(&mut self) -> RawResponse {
+        let mut response = self.head().await;
+        if response.header("Transfer-Encoding") == Some("chunked") {
             loop {
                 match self.chunk().await {
                     end if end.is_empty() => break,
-                    chunk => answer.body.extend_from_slice(&chunk),
+                    chunk => response.body.extend_from_slice(&chunk),
                 }
             }
         } else {
-            let len = answer.header("Content-Length").unwrap().parse().unwrap();
-            answer.body = self.exactly(len).await;
+            let len = response.header("Content-Length").unwrap().parse().unwrap();
+            response.body = self.read_exact(len).await;
         }
-        answer
+        response
     }
 
     /// Reads the status line and headers of the next response.
-    pub(super) async fn head(&mut self) -> Answer {
+    pub(super) async fn head(&mut self) -> RawResponse {
         let head_len = loop {
             if let Some(at) = self.rest.windows(4).position(|w| w == b"\r\n\r\n") {
                 break at + 4;
@@ -131,7 +131,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             );
         };
         let head = String::from_utf8(self.rest.drain(..head_len).collect()).unwrap();
-        Answer {
+        RawResponse {
             status: head[9..12].parse().unwrap(),
             head,
             body: Vec::new(),
@@ -142,17 +142,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(super) async fn chunk(&mut self) -> Vec<u8> {
         let line = loop {
             match self.rest.windows(2).position(|w| w == b"\r\n") {
-                Some(at) => break self.exactly(at + 2).await,
+                Some(at) => break self.read_exact(at + 2).await,
                 None => assert!(self.fill().await, "connection closed before the next chunk"),
             }
         };
         let len = usize::from_str_radix(std::str::from_utf8(&line).unwrap().trim(), 16).unwrap();
-        let mut chunk = self.exactly(len + 2).await;
+        let mut chunk = self.read_exact(len + 2).await;
         chunk.truncate(len);
         chunk
     }
 
-    async fn exactly(&mut self, len: usize) -> Vec<u8> {
+    async fn read_exact(&mut self, len: usize) -> Vec<u8> {
         while self.rest.len() < len {
             assert!(
                 self.fill().await,

@@ -1,15 +1,15 @@
 //! Checks that `docs/compatibility.md` lists every endpoint with its actual support status.
 
-use super::Server;
+use super::TestServer;
 use crate::routes::table::{KV, ROUTES, Route};
 
 /// Determines an endpoint's support status from its responses to empty requests.
-async fn support(server: &Server, route: &Route) -> &'static str {
+async fn support(server: &TestServer, route: &Route) -> &'static str {
     let mut statuses = Vec::new();
     for verb in route.verbs {
         let mut client = server.connect().await;
-        let answer = client.request(verb.name(), route.path, "").await;
-        statuses.push((answer.status, answer.body == b"ACL support disabled"));
+        let response = client.request(verb.name(), route.path, "").await;
+        statuses.push((response.status, response.body == b"ACL support disabled"));
     }
     match statuses.as_slice() {
         all if all.iter().all(|(status, _)| *status == 501) => "not there: 501",
@@ -20,8 +20,8 @@ async fn support(server: &Server, route: &Route) -> &'static str {
 }
 
 #[tokio::test]
-async fn the_page_on_compatibility_lists_every_endpoint() {
-    let server = Server::start().await;
+async fn compatibility_page_lists_every_endpoint() {
+    let server = TestServer::start().await;
     let mut expected = Vec::new();
     for route in [&KV].into_iter().chain(&ROUTES) {
         let verbs: Vec<_> = route.verbs.iter().map(|verb| verb.name()).collect();

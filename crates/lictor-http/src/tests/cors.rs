@@ -2,14 +2,14 @@
 
 use hyper::header::HeaderValue;
 
-use super::Server;
-use super::client::Answer;
+use super::TestServer;
+use super::client::RawResponse;
 use crate::{Cors, Limits, Options};
 
-const PAGE: &str = "http://dash.example:4001";
+const ORIGIN: &str = "http://dash.example:4001";
 
 /// A variety of requests, each with its expected status.
-const ALL: [(&str, &str, u16); 8] = [
+const REQUESTS: [(&str, &str, u16); 8] = [
     ("GET", "/v1/kv/a", 404),
     ("PUT", "/v1/kv/a", 200),
     ("GET", "/v1/kv/a", 200),
@@ -20,53 +20,55 @@ const ALL: [(&str, &str, u16); 8] = [
     ("GET", "/nope", 404),
 ];
 
-async fn server(origins: &[&'static str]) -> Server {
+async fn server(origins: &[&'static str]) -> TestServer {
     let cors = Cors::new(origins.iter().map(|origin| HeaderValue::from_static(origin)));
     let options = Options {
         cors,
         ..Options::default()
     };
-    Server::with(Limits::default(), options).await
+    TestServer::with(Limits::default(), options).await
 }
 
-fn allowed(answer: &Answer) -> Option<&str> {
-    answer.header("Access-Control-Allow-Origin")
+fn allowed(response: &RawResponse) -> Option<&str> {
+    response.header("Access-Control-Allow-Origin")
 }
 
 #[tokio::test]
-async fn every_answer_may_be_read_by_the_pages_of_allowed_origins() {
-    for (origins, allow_origin) in [(["*"], "*"), ([PAGE], PAGE)] {
+async fn all_responses_carry_cors_headers_for_allowed_origins() {
+    for (origins, allow_origin) in [(["*"], "*"), ([ORIGIN], ORIGIN)] {
         let server = server(&origins).await;
         let mut client = server.connect().await;
-        for (method, target, status) in ALL {
-            let answer = client.request_with(method, target, &[("Origin", PAGE)], "").await;
+        for (method, target, status) in REQUESTS {
+            let response = client
+                .request_with(method, target, &[("Origin", ORIGIN)], "")
+                .await;
 
             assert_eq!(
-                (answer.status, allowed(&answer)),
+                (response.status, allowed(&response)),
                 (status, Some(allow_origin)),
                 "{method} {target}"
             );
-            let exposed = answer.header("Access-Control-Expose-Headers").unwrap();
+            let exposed = response.header("Access-Control-Expose-Headers").unwrap();
             assert!(exposed.contains("X-Consul-Index"), "{method} {target}");
         }
     }
 }
 
 #[tokio::test]
-async fn pages_of_other_origins_are_told_nothing() {
-    let server = server(&[PAGE]).await;
+async fn other_origins_are_rejected_without_cors_headers() {
+    let server = server(&[ORIGIN]).await;
     let mut client = server.connect().await;
-    for (method, target, _) in ALL {
-        let stranger = [("Origin", "http://other.example")];
-        let answer = client.request_with(method, target, &stranger, "").await;
+    for (method, target, _) in REQUESTS {
+        let foreign = [("Origin", "http://other.example")];
+        let response = client.request_with(method, target, &foreign, "").await;
 
         assert_eq!(
-            (answer.status, allowed(&answer)),
+            (response.status, allowed(&response)),
             (403, None),
             "{method} {target}"
         );
         assert!(
-            answer.header("Access-Control-Allow-Methods").is_none(),
+            response.header("Access-Control-Allow-Methods").is_none(),
             "{method} {target}"
         );
     }
@@ -78,22 +80,24 @@ async fn pages_of_other_origins_are_told_nothing() {
 }
 
 #[tokio::test]
-async fn a_preflight_is_answered_on_every_path_and_does_nothing() {
-    let server = server(&[PAGE]).await;
+async fn preflight_succeeds_on_every_path_without_side_effects() {
+    let server = server(&[ORIGIN]).await;
     let mut client = server.connect().await;
     for target in ["/v1/kv/a", "/v1/session/create", "/nope", "//v1/kv/a", "/v1/kv"] {
-        let asked = [("Origin", PAGE), ("Access-Control-Request-Method", "PUT")];
-        let answer = client.request_with("OPTIONS", target, &asked, "").await;
+        let preflight_headers = [("Origin", ORIGIN), ("Access-Control-Request-Method", "PUT")];
+        let response = client
+            .request_with("OPTIONS", target, &preflight_headers, "")
+            .await;
 
         assert_eq!(
-            (answer.status, answer.text(), allowed(&answer)),
-            (200, "", Some(PAGE)),
+            (response.status, response.text(), allowed(&response)),
+            (200, "", Some(ORIGIN)),
             "{target}"
         );
-        assert_eq!(answer.header("Access-Control-Max-Age"), Some("600"), "{target}");
-        let methods = answer.header("Access-Control-Allow-Methods").unwrap();
+        assert_eq!(response.header("Access-Control-Max-Age"), Some("600"), "{target}");
+        let methods = response.header("Access-Control-Allow-Methods").unwrap();
         assert!(methods.contains("PUT"), "{target}");
-        let headers = answer.header("Access-Control-Allow-Headers").unwrap();
+        let headers = response.header("Access-Control-Allow-Headers").unwrap();
         assert!(
             headers.contains("content-type") && headers.contains("x-consul-token"),
             "{target}"
@@ -103,22 +107,22 @@ async fn a_preflight_is_answered_on_every_path_and_does_nothing() {
         client.request("OPTIONS", "/v1/kv/a", "").await.header("Allow"),
         Some("OPTIONS,GET,PUT,DELETE")
     );
-    let stranger = client.request("OPTIONS", "/nope", "").await;
+    let foreign = client.request("OPTIONS", "/nope", "").await;
     assert_eq!(
-        (stranger.status, stranger.header("Access-Control-Max-Age")),
+        (foreign.status, foreign.header("Access-Control-Max-Age")),
         (200, None)
     );
     assert_eq!(server.node.view().kv_len(), 0);
 }
 
 #[tokio::test]
-async fn without_origins_nothing_changes() {
+async fn cors_is_disabled_without_configured_origins() {
     let server = server(&[]).await;
     let mut client = server.connect().await;
 
-    let answer = client
-        .request_with("GET", "/v1/kv/a", &[("Origin", PAGE)], "")
+    let response = client
+        .request_with("GET", "/v1/kv/a", &[("Origin", ORIGIN)], "")
         .await;
-    assert_eq!(allowed(&answer), None);
+    assert_eq!(allowed(&response), None);
     assert_eq!(client.request("OPTIONS", "/nope", "").await.status, 404);
 }

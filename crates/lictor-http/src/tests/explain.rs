@@ -1,6 +1,6 @@
 //! Tests of the `?explain` parameter on writes.
 
-use super::Server;
+use super::TestServer;
 use super::client::Connection;
 
 const INDEX: &str = "X-Lictor-Modify-Index";
@@ -14,20 +14,20 @@ async fn session(client: &mut Connection, body: &str) -> String {
 }
 
 #[tokio::test]
-async fn writes_explain_themselves_to_whoever_asks_and_to_nobody_else() {
-    let server = Server::start().await;
+async fn writes_are_explained_only_on_request() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     let plain = client.put("/v1/kv/k", "1").await;
     assert!(!plain.head.contains("Lictor"));
-    let told = client.put("/v1/kv/k?explain", "2").await;
+    let explained = client.put("/v1/kv/k?explain", "2").await;
     let index = client.get("/v1/kv/k").await.index();
     assert_eq!(
-        (told.text(), told.header(INDEX)),
+        (explained.text(), explained.header(INDEX)),
         ("true", Some(index.to_string().as_str()))
     );
     assert_eq!(
-        told.header(TOKEN),
+        explained.header(TOKEN),
         None,
         "a write without a lock must not report a lock index"
     );
@@ -37,20 +37,20 @@ async fn writes_explain_themselves_to_whoever_asks_and_to_nobody_else() {
         (refused.text(), refused.header(REFUSED)),
         ("false", Some(format!("index; modify-index={index}").as_str()))
     );
-    let gone = client.request("DELETE", "/v1/kv/k?explain", "").await;
+    let deleted = client.request("DELETE", "/v1/kv/k?explain", "").await;
     let missing = client.get("/v1/kv/k").await.index();
-    assert_eq!(gone.header(INDEX), Some(missing.to_string().as_str()));
+    assert_eq!(deleted.header(INDEX), Some(missing.to_string().as_str()));
 }
 
 #[tokio::test]
-async fn a_refused_lock_says_who_holds_it_and_how_long_a_delay_runs() {
-    let server = Server::start().await;
+async fn failed_acquire_reports_holder_or_remaining_lock_delay() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     let one = session(&mut client, r#"{"LockDelay":"30s"}"#).await;
     let other = session(&mut client, "{}").await;
 
-    let taken = client.put(&format!("/v1/kv/l?acquire={one}&explain"), "").await;
-    assert_eq!((taken.text(), taken.header(TOKEN)), ("true", Some("1")));
+    let acquired = client.put(&format!("/v1/kv/l?acquire={one}&explain"), "").await;
+    assert_eq!((acquired.text(), acquired.header(TOKEN)), ("true", Some("1")));
     let held = client.put(&format!("/v1/kv/l?acquire={other}&explain"), "").await;
     assert_eq!(
         (held.text(), held.header(REFUSED)),

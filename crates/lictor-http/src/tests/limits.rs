@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use tokio::net::TcpStream;
 
-use super::{Server, until};
+use super::{TestServer, wait_until};
 use crate::{Limits, RequestLimits, RequestMode};
 
 #[tokio::test]
-async fn malformed_requests_are_refused_and_the_server_lives_on() {
-    let server = Server::start().await;
+async fn malformed_requests_are_rejected_and_server_keeps_running() {
+    let server = TestServer::start().await;
     for garbage in [
         "\0\0\0\0\r\n\r\n",
         "GET\r\n\r\n",
@@ -22,7 +22,7 @@ async fn malformed_requests_are_refused_and_the_server_lives_on() {
     ] {
         let mut client = server.connect().await;
         client.send(garbage).await;
-        assert_eq!(client.answer().await.status, 400, "{garbage:?}");
+        assert_eq!(client.read_response().await.status, 400, "{garbage:?}");
         client.closed().await;
     }
 
@@ -42,8 +42,8 @@ async fn malformed_requests_are_refused_and_the_server_lives_on() {
 }
 
 #[tokio::test]
-async fn bad_bodies_are_refused_with_consuls_status() {
-    let server = Server::start().await;
+async fn invalid_bodies_get_consul_status_codes() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     let deep = "[".repeat(200_000);
 
@@ -54,38 +54,38 @@ async fn bad_bodies_are_refused_with_consuls_status() {
 }
 
 #[tokio::test]
-async fn a_value_over_the_limit_is_refused_before_it_is_read() {
-    let server = Server::start().await;
+async fn oversized_value_is_rejected_before_it_is_read() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     client
         .send("PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 524289\r\n\r\n")
         .await;
 
-    let answer = client.answer().await;
-    assert_eq!(answer.status, 413);
+    let response = client.read_response().await;
+    assert_eq!(response.status, 413);
     assert!(
-        answer
+        response
             .text()
             .starts_with("Request body(524289 bytes) too large, max size: 524288 bytes. See https://")
     );
 }
 
 #[tokio::test]
-async fn a_value_over_the_limit_is_not_asked_for() {
-    let server = Server::start().await;
+async fn oversized_value_gets_no_100_continue() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     client
         .send("PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 524289\r\n\r\n")
         .await;
 
-    assert_eq!(client.answer().await.status, 413);
+    assert_eq!(client.read_response().await.status, 413);
     client.closed().await;
 }
 
 #[tokio::test]
-async fn a_chunked_body_without_an_end_is_cut_off() {
-    let server = Server::start().await;
+async fn endless_chunked_body_is_rejected() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     client
         .send("PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
@@ -96,16 +96,16 @@ async fn a_chunked_body_without_an_end_is_cut_off() {
         client.send(&chunk).await;
     }
 
-    assert_eq!(client.answer().await.status, 413);
+    assert_eq!(client.read_response().await.status, 413);
 }
 
 #[tokio::test]
-async fn a_body_that_trickles_is_cut_off() {
+async fn trickled_body_times_out() {
     let limits = Limits {
         body_grace: Duration::from_millis(100),
         ..Limits::default()
     };
-    let server = Server::with_limits(limits).await;
+    let server = TestServer::with_limits(limits).await;
     for start in [
         "Content-Length: 1000\r\n\r\nx",
         "Transfer-Encoding: chunked\r\n\r\n1\r\nx\r\n",
@@ -115,10 +115,10 @@ async fn a_body_that_trickles_is_cut_off() {
             .send(format!("PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n{start}"))
             .await;
 
-        let answer = client.answer().await;
+        let response = client.read_response().await;
 
         assert_eq!(
-            (answer.status, answer.text()),
+            (response.status, response.text()),
             (408, "Timeout while reading request body")
         );
         client.closed().await;
@@ -127,8 +127,8 @@ async fn a_body_that_trickles_is_cut_off() {
 }
 
 #[tokio::test]
-async fn a_head_over_the_limit_is_refused() {
-    let server = Server::start().await;
+async fn oversized_headers_are_rejected() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     client
@@ -138,14 +138,14 @@ async fn a_head_over_the_limit_is_refused() {
         ))
         .await;
 
-    let status = client.answer().await.status;
+    let status = client.read_response().await.status;
     assert!(matches!(status, 431 | 414), "{status}");
 }
 
 #[tokio::test]
-async fn a_slow_head_is_cut_off() {
+async fn slow_headers_time_out() {
     let timeout = Duration::from_millis(300);
-    let server = Server::with_limits(Limits {
+    let server = TestServer::with_limits(Limits {
         header_timeout: timeout,
         ..Limits::default()
     })
@@ -160,8 +160,8 @@ async fn a_slow_head_is_cut_off() {
 }
 
 #[tokio::test]
-async fn an_idle_connection_is_left_alone() {
-    let server = Server::with_limits(Limits {
+async fn idle_connection_does_not_time_out() {
+    let server = TestServer::with_limits(Limits {
         header_timeout: Duration::from_millis(50),
         ..Limits::default()
     })
@@ -178,8 +178,8 @@ async fn an_idle_connection_is_left_alone() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_its_answer_is_closed_and_who_waits_is_not() {
-    let server = Server::with_limits(Limits {
+async fn write_timeout_closes_stalled_client_but_not_blocking_query() {
+    let server = TestServer::with_limits(Limits {
         write_timeout: Duration::from_millis(50),
         ..Limits::default()
     })
@@ -189,25 +189,28 @@ async fn a_client_that_does_not_read_its_answer_is_closed_and_who_waits_is_not()
         waiter.put(&format!("/v1/kv/l/{at}"), &"x".repeat(500_000)).await;
     }
     let index = waiter.get("/v1/kv/w").await.index();
-    waiter.ask("GET", &format!("/v1/kv/w?index={index}"), "").await;
-    let deaf = TcpStream::connect(server.address).await.unwrap();
+    waiter
+        .send_request("GET", &format!("/v1/kv/w?index={index}"), "")
+        .await;
+    let stalled = TcpStream::connect(server.address).await.unwrap();
 
     // Two 16 MB lists exceed any socket buffer.
     let request = "GET /v1/kv/l/?recurse HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2);
-    assert_eq!(deaf.try_write(request.as_bytes()).unwrap(), request.len());
+    assert_eq!(stalled.try_write(request.as_bytes()).unwrap(), request.len());
     let is_closed = || {
-        deaf.try_write(b"x")
+        stalled
+            .try_write(b"x")
             .is_err_and(|error| error.kind() != ErrorKind::WouldBlock)
     };
-    until("the connection of the stalled client is closed", is_closed).await;
+    wait_until("the connection of the stalled client is closed", is_closed).await;
 
     server.connect().await.put("/v1/kv/w", "1").await;
-    assert_eq!(waiter.answer().await.status, 200);
+    assert_eq!(waiter.read_response().await.status, 200);
 }
 
 #[tokio::test]
-async fn one_address_may_have_so_many_connections_and_no_more() {
-    let server = Server::with_limits(Limits {
+async fn connections_per_client_are_limited() {
+    let server = TestServer::with_limits(Limits {
         connections_per_client: 2,
         ..Limits::default()
     })
@@ -218,15 +221,15 @@ async fn one_address_may_have_so_many_connections_and_no_more() {
     assert_eq!(second.get("/v1/kv/a").await.status, 404);
 
     let mut third = server.connect().await;
-    assert_eq!(third.answer().await.status, 429);
+    assert_eq!(third.read_response().await.status, 429);
     third.closed().await;
 
     drop(first);
     // The permit is released once the server has noticed the close.
     loop {
         let mut next = server.connect().await;
-        next.ask("GET", "/v1/kv/a", "").await;
-        match next.answer().await.status {
+        next.send_request("GET", "/v1/kv/a", "").await;
+        match next.read_response().await.status {
             404 => break,
             status => assert_eq!(status, 429),
         }
@@ -234,13 +237,13 @@ async fn one_address_may_have_so_many_connections_and_no_more() {
 }
 
 #[tokio::test]
-async fn requests_above_the_rate_are_told_to_come_later() {
+async fn requests_above_rate_limit_are_rejected() {
     let requests = RequestLimits {
         mode: RequestMode::Enforcing,
         read_rate: Some(0.3),
         write_rate: Some(0.0),
     };
-    let server = Server::with_limits(Limits {
+    let server = TestServer::with_limits(Limits {
         requests,
         ..Limits::default()
     })
@@ -261,10 +264,10 @@ async fn requests_above_the_rate_are_told_to_come_later() {
 }
 
 #[tokio::test]
-async fn connections_and_long_answers_have_limits_of_the_whole_server() {
-    let server = Server::with_limits(Limits {
+async fn connections_and_streamed_responses_have_server_wide_limits() {
+    let server = TestServer::with_limits(Limits {
         connections_max: 2,
-        long_answers_max: 0,
+        streamed_responses_max: 0,
         ..Limits::default()
     })
     .await;
@@ -281,5 +284,5 @@ async fn connections_and_long_answers_have_limits_of_the_whole_server() {
     let mut second = server.connect().await;
     assert_eq!(second.get("/v1/status/leader").await.status, 200);
     let mut third = server.connect().await;
-    assert_eq!(third.answer().await.status, 429);
+    assert_eq!(third.read_response().await.status, 429);
 }

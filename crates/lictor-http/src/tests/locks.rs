@@ -2,21 +2,21 @@
 
 use serde_json::{Value, json};
 
-use super::Server;
-use super::client::{Answer, Connection};
+use super::TestServer;
+use super::client::{Connection, RawResponse};
 
 async fn session(client: &mut Connection, fields: &str) -> String {
-    let made: Value = parsed(&client.put("/v1/session/create", fields).await);
-    made["ID"].as_str().unwrap().to_owned()
+    let created: Value = parsed(&client.put("/v1/session/create", fields).await);
+    created["ID"].as_str().unwrap().to_owned()
 }
 
-fn parsed(answer: &Answer) -> Value {
-    serde_json::from_slice(&answer.body).unwrap()
+fn parsed(response: &RawResponse) -> Value {
+    serde_json::from_slice(&response.body).unwrap()
 }
 
 #[tokio::test]
-async fn the_end_of_a_lock_delay_wakes_whoever_watches_the_list() {
-    let server = Server::start().await;
+async fn lock_delay_expiry_wakes_blocking_query() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     let id = session(&mut client, r#"{"LockDelay": "50ms"}"#).await;
     client.put(&format!("/v1/kv/a?acquire={id}"), "1").await;
@@ -32,8 +32,8 @@ async fn the_end_of_a_lock_delay_wakes_whoever_watches_the_list() {
 }
 
 #[tokio::test]
-async fn a_lock_is_listed_from_its_holder_to_the_end_of_its_delay() {
-    let server = Server::start().await;
+async fn lock_is_listed_from_acquire_until_its_lock_delay_ends() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     let id = session(&mut client, r#"{"LockDelay": "15s"}"#).await;
     let none = client.get("/v1/locks").await;
@@ -59,23 +59,25 @@ async fn a_lock_is_listed_from_its_holder_to_the_end_of_its_delay() {
 }
 
 /// Returns the remaining time of an entry in the response, in milliseconds.
-fn ms(answer: &Value, kind: &str, name: &str) -> u64 {
-    answer[kind][name]
+fn ms(response: &Value, kind: &str, name: &str) -> u64 {
+    response[kind][name]
         .as_u64()
-        .unwrap_or_else(|| panic!("{kind} {name}: {answer}"))
+        .unwrap_or_else(|| panic!("{kind} {name}: {response}"))
 }
 
 #[tokio::test]
-async fn times_are_told_of_what_ends_by_the_clock_and_was_asked_for() {
-    let server = Server::start().await;
+async fn times_reports_requested_items_that_expire() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     let timed = session(&mut client, r#"{"TTL": "100s"}"#).await;
     let exact = session(&mut client, r#"{"TTL": "100s", "TTLExact": true}"#).await;
-    let endless = session(&mut client, "{}").await;
-    let gone = session(&mut client, r#"{"LockDelay": "50s", "TTL": "100s"}"#).await;
+    let without_ttl = session(&mut client, "{}").await;
+    let destroyed = session(&mut client, r#"{"LockDelay": "50s", "TTL": "100s"}"#).await;
     client.put("/v1/kv/held", "").await;
-    client.put(&format!("/v1/kv/a%2Fb%22?acquire={gone}"), "").await;
-    client.put(&format!("/v1/session/destroy/{gone}"), "").await;
+    client
+        .put(&format!("/v1/kv/a%2Fb%22?acquire={destroyed}"), "")
+        .await;
+    client.put(&format!("/v1/session/destroy/{destroyed}"), "").await;
     client
         .request("POST", "/mod/v2/lock/deploys?ttl=70&value=v", "")
         .await;
@@ -84,14 +86,14 @@ async fn times_are_told_of_what_ends_by_the_clock_and_was_asked_for() {
         .await;
 
     let target = format!(
-        "/v1/locks/times?session={timed}&session={exact}&session={endless}&session={gone}&session=junk\
+        "/v1/locks/times?session={timed}&session={exact}&session={without_ttl}&session={destroyed}&session=junk\
          &key=a%2Fb%22&key=held&key=a/b%22&fair-lock=deploys&fair-lock=kept&fair-lock=none"
     );
-    let told = client.get(&target).await;
+    let times = client.get(&target).await;
 
-    assert_eq!(told.status, 200);
-    let told = parsed(&told);
-    let names = |kind: &str| -> Vec<String> { told[kind].as_object().unwrap().keys().cloned().collect() };
+    assert_eq!(times.status, 200);
+    let times = parsed(&times);
+    let names = |kind: &str| -> Vec<String> { times[kind].as_object().unwrap().keys().cloned().collect() };
     let mut expected = vec![timed.clone(), exact.clone()];
     expected.sort();
     assert_eq!(names("Sessions"), expected);
@@ -99,28 +101,31 @@ async fn times_are_told_of_what_ends_by_the_clock_and_was_asked_for() {
     assert_eq!(names("FairLocks"), ["deploys"]);
     // As in Consul, a session expires two TTLs after its last renewal.
     assert!(
-        (150_000..=200_000).contains(&ms(&told, "Sessions", &timed)),
-        "{told}"
+        (150_000..=200_000).contains(&ms(&times, "Sessions", &timed)),
+        "{times}"
     );
     assert!(
-        (50_000..=100_000).contains(&ms(&told, "Sessions", &exact)),
-        "{told}"
+        (50_000..=100_000).contains(&ms(&times, "Sessions", &exact)),
+        "{times}"
     );
-    assert!((1..=50_000).contains(&ms(&told, "LockDelays", "a/b\"")), "{told}");
     assert!(
-        (20_000..=70_000).contains(&ms(&told, "FairLocks", "deploys")),
-        "{told}"
+        (1..=50_000).contains(&ms(&times, "LockDelays", "a/b\"")),
+        "{times}"
+    );
+    assert!(
+        (20_000..=70_000).contains(&ms(&times, "FairLocks", "deploys")),
+        "{times}"
     );
 }
 
 #[tokio::test]
-async fn a_question_for_times_names_some_and_not_too_many() {
-    let server = Server::start().await;
+async fn times_requires_between_1_and_256_names() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     for bad in ["", "?stale", "?keys=a"] {
-        let answer = client.get(&format!("/v1/locks/times{bad}")).await;
-        assert_eq!(answer.status, 400, "{bad}");
+        let response = client.get(&format!("/v1/locks/times{bad}")).await;
+        assert_eq!(response.status, 400, "{bad}");
     }
     let names: Vec<_> = (0..256).map(|at| format!("key=k{at}")).collect();
     let most = client.get(&format!("/v1/locks/times?{}", names.join("&"))).await;

@@ -1,21 +1,21 @@
 //! Tests that send requests over real sockets to an in-memory node, and that check the memory footprint of
 //! blocking queries.
 
+mod blocking_queries;
 mod client;
 mod compatibility;
 mod cors;
 mod explain;
-mod extras;
+mod invalid_requests;
+mod kv_extensions;
 mod limits;
-mod lists;
 mod locks;
 mod operator;
 mod options;
-mod page;
-mod refusals;
 mod snapshots;
 mod sockets;
-mod watches;
+mod streamed_lists;
+mod web_ui;
 
 use std::mem::size_of;
 use std::sync::Arc;
@@ -28,19 +28,19 @@ use tokio::sync::watch;
 use self::client::Connection;
 use crate::request::ctx::Ctx;
 use crate::routes::{kv, session};
-use crate::server::Stage;
-use crate::server::clients::Slot;
-use crate::server::service::Answering;
+use crate::server::ShutdownStage;
+use crate::server::conn_limit::ConnPermit;
+use crate::server::service::ResponseFuture;
 use crate::{Api, Handle, Limits, Listener, Options};
 
 /// A test server listening on an ephemeral port.
-struct Server {
+struct TestServer {
     node: Node,
     address: std::net::SocketAddr,
     handle: Handle,
 }
 
-impl Server {
+impl TestServer {
     async fn start() -> Self {
         Self::with_limits(Limits::default()).await
     }
@@ -99,14 +99,14 @@ async fn agent() -> (Node, Agent) {
 }
 
 /// Polls until `condition` holds. For conditions that have no notification to wait on.
-async fn until(what: &str, condition: impl Fn() -> bool) {
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     for _ in 0..20_000 {
         if condition() {
             return;
         }
         tokio::time::sleep(std::time::Duration::from_micros(500)).await;
     }
-    panic!("timed out waiting until {what}");
+    panic!("timed out waiting until {description}");
 }
 
 fn size_of_future<F>(_: fn(Ctx) -> F) -> usize {
@@ -114,23 +114,27 @@ fn size_of_future<F>(_: fn(Ctx) -> F) -> usize {
 }
 
 fn connection_size<F>(
-    _: fn(TcpStream, Arc<crate::server::Server>, watch::Receiver<Stage>, Option<Slot>) -> F,
+    _: fn(TcpStream, Arc<crate::server::Server>, watch::Receiver<ShutdownStage>, Option<ConnPermit>) -> F,
 ) -> usize {
     size_of::<F>()
 }
 
 /// Each idle blocking query holds one boxed handler future, in addition to hyper's buffers.
 #[test]
-fn a_waiting_read_costs_less_than_a_kilobyte() {
+fn blocking_query_future_is_at_most_one_kilobyte() {
     let sizes = [
         size_of_future(kv::get),
         size_of_future(session::info),
         size_of_future(session::list),
-        size_of_future(session::of_node),
+        size_of_future(session::list_by_node),
     ];
 
     assert!(sizes.iter().all(|size| *size <= 1024), "{sizes:?}");
-    assert!(size_of::<Answering>() <= 256, "{}", size_of::<Answering>());
+    assert!(
+        size_of::<ResponseFuture>() <= 256,
+        "{}",
+        size_of::<ResponseFuture>()
+    );
     let connection = connection_size(crate::server::conn::serve_h1::<TcpStream>);
     assert!(connection <= 1280, "{connection}");
 }

@@ -2,18 +2,18 @@
 
 use serde_json::{Value, json};
 
-use super::Server;
-use super::client::Answer;
+use super::TestServer;
+use super::client::RawResponse;
 
 const ID: &str = "11111111-2222-4333-8444-555555555555";
 
-fn body(answer: &Answer) -> Value {
-    serde_json::from_slice(&answer.body).unwrap()
+fn body(response: &RawResponse) -> Value {
+    serde_json::from_slice(&response.body).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_raft_configuration_and_the_health_name_the_server() {
-    let server = Server::start().await;
+async fn raft_configuration_and_autopilot_health_list_the_server() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     let raft = body(&client.get("/v1/operator/raft/configuration").await);
@@ -38,16 +38,16 @@ async fn the_raft_configuration_and_the_health_name_the_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn autopilot_is_set_by_compare_and_set() {
+async fn autopilot_configuration_supports_cas() {
     const PATH: &str = "/v1/operator/autopilot/configuration";
-    let server = Server::start().await;
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     let before = body(&client.get(PATH).await);
 
     let stale = client.put(&format!("{PATH}?cas=1"), r#"{"MinQuorum":7}"#).await;
     let index = before["ModifyIndex"].as_u64().unwrap();
-    let wanted = r#"{"MinQuorum":3,"LastContactThreshold":"1.5s","CreateIndex":0}"#;
-    let set = client.put(&format!("{PATH}?cas={index}"), wanted).await;
+    let config = r#"{"MinQuorum":3,"LastContactThreshold":"1.5s","CreateIndex":0}"#;
+    let set = client.put(&format!("{PATH}?cas={index}"), config).await;
 
     assert_eq!((stale.text(), set.text()), ("false", "true"));
     let after = body(&client.get(PATH).await);
@@ -76,8 +76,8 @@ async fn autopilot_is_set_by_compare_and_set() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_lone_server_cannot_do_is_refused_in_consuls_words() {
-    let server = Server::start().await;
+async fn impossible_operations_on_single_server_are_rejected() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     for (method, path, expected) in [

@@ -8,12 +8,12 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
 
-use super::Server;
+use super::TestServer;
 use crate::{Limits, Monitor, Options};
 
 /// The expected responses were recorded from Consul with the same settings.
 #[tokio::test]
-async fn configured_headers_are_on_every_answer_and_give_way_to_the_apis_own() {
+async fn configured_headers_are_added_but_do_not_override_api_headers() {
     let mut response_headers = HeaderMap::new();
     for (name, value) in [
         (HeaderName::from_static("x-foo"), "bar"),
@@ -26,7 +26,7 @@ async fn configured_headers_are_on_every_answer_and_give_way_to_the_apis_own() {
         response_headers: Arc::new(response_headers),
         ..Options::default()
     };
-    let server = Server::with(Limits::default(), options).await;
+    let server = TestServer::with(Limits::default(), options).await;
     let mut client = server.connect().await;
 
     for (method, target, status) in [
@@ -37,9 +37,9 @@ async fn configured_headers_are_on_every_answer_and_give_way_to_the_apis_own() {
         ("GET", "/v1/nope", 404),
         ("GET", "/nope", 404),
     ] {
-        let answer = client.request(method, target, "").await;
+        let response = client.request(method, target, "").await;
         assert_eq!(
-            (answer.status, answer.header("X-Foo"), answer.header("Vary")),
+            (response.status, response.header("X-Foo"), response.header("Vary")),
             (status, Some("bar"), Some("mine")),
             "{method} {target}"
         );
@@ -54,7 +54,7 @@ async fn configured_headers_are_on_every_answer_and_give_way_to_the_apis_own() {
 }
 
 #[tokio::test]
-async fn blocked_endpoints_are_refused_by_the_prefix_of_the_decoded_path() {
+async fn blocked_endpoints_match_prefix_of_decoded_path() {
     let options = Options {
         blocked_prefixes: vec![
             "/v1/status/lea".to_owned(),
@@ -63,17 +63,17 @@ async fn blocked_endpoints_are_refused_by_the_prefix_of_the_decoded_path() {
         ],
         ..Options::default()
     };
-    let server = Server::with(Limits::default(), options).await;
+    let server = TestServer::with(Limits::default(), options).await;
     let mut client = server.connect().await;
 
     for target in ["/v1/status/leader", "/v1/kv/secret/a", "/v1/kv/sec%72et"] {
-        let answer = client.get(target).await;
+        let response = client.get(target).await;
         assert_eq!(
-            (answer.status, answer.text()),
+            (response.status, response.text()),
             (403, "Endpoint is blocked by agent configuration")
         );
         assert_eq!(
-            answer.header("X-Consul-Default-Acl-Policy"),
+            response.header("X-Consul-Default-Acl-Policy"),
             Some("allow"),
             "{target}"
         );
@@ -96,14 +96,14 @@ async fn blocked_endpoints_are_refused_by_the_prefix_of_the_decoded_path() {
 }
 
 #[tokio::test]
-async fn blocked_keys_are_blocked_on_every_way_to_them() {
+async fn blocked_keys_are_unreachable_through_other_endpoints() {
     for (prefix, open) in [("/v1/kv/secret/", 404), ("/v1/kv", 403)] {
         let options = Options {
             blocked_prefixes: vec![prefix.to_owned()],
             raft_kv_demo: true,
             ..Options::default()
         };
-        let server = Server::with(Limits::default(), options).await;
+        let server = TestServer::with(Limits::default(), options).await;
         let mut client = server.connect().await;
 
         for target in [
@@ -124,13 +124,13 @@ async fn blocked_keys_are_blocked_on_every_way_to_them() {
 }
 
 #[tokio::test]
-async fn whoever_may_not_write_may_not_by_the_paths_of_the_demo_either() {
+async fn write_restriction_applies_to_raft_kv_demo_endpoints() {
     let options = Options {
-        writers: vec!["192.0.2.0/24".parse().unwrap()],
+        allow_write_from: vec!["192.0.2.0/24".parse().unwrap()],
         raft_kv_demo: true,
         ..Options::default()
     };
-    let server = Server::with(Limits::default(), options).await;
+    let server = TestServer::with(Limits::default(), options).await;
     let mut client = server.connect().await;
 
     for (method, target, status) in [
@@ -151,8 +151,8 @@ async fn whoever_may_not_write_may_not_by_the_paths_of_the_demo_either() {
 /// In Consul, an empty `?wan` counts as unset, and `?replace-existing-checks` is set only by an empty value
 /// or `true`.
 #[tokio::test]
-async fn switches_of_the_agent_are_read_as_consul_reads_them() {
-    let server = Server::start().await;
+async fn agent_query_flags_are_parsed_as_in_consul() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     for (query, name) in [("?wan", "n1"), ("?wan=", "n1"), ("?wan=1", "n1.dc1")] {
@@ -180,8 +180,8 @@ async fn switches_of_the_agent_are_read_as_consul_reads_them() {
 
 /// Some clients send -1 for a service without a port.
 #[tokio::test]
-async fn a_port_may_be_less_than_none() {
-    let server = Server::start().await;
+async fn negative_service_port_is_accepted() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     let web = client
@@ -210,8 +210,8 @@ async fn a_port_may_be_less_than_none() {
 }
 
 #[tokio::test]
-async fn a_foreign_page_gets_a_line_that_names_the_setting() {
-    let server = Server::start().await;
+async fn cross_site_request_error_names_the_setting() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     for (headers, setting) in [
@@ -222,21 +222,21 @@ async fn a_foreign_page_gets_a_line_that_names_the_setting() {
             client
                 .send(&format!("GET {target} HTTP/1.1\r\n{headers}\r\n"))
                 .await;
-            let answer = client.answer().await;
-            assert_eq!(answer.status, 403, "{target}");
-            assert!(answer.text().contains(setting) && answer.text().lines().count() == 1);
+            let response = client.read_response().await;
+            assert_eq!(response.status, 403, "{target}");
+            assert!(response.text().contains(setting) && response.text().lines().count() == 1);
         }
     }
 }
 
 #[tokio::test]
-async fn the_shortest_ttl_of_a_session_is_a_setting() {
-    let server = Server::start().await;
+async fn minimum_session_ttl_is_configurable() {
+    let server = TestServer::start().await;
     server.node.set_session_ttl_min(Duration::from_secs(20));
     let mut client = server.connect().await;
 
     let refused = client.put("/v1/session/create", r#"{"TTL":"19s"}"#).await;
-    let taken = client.put("/v1/session/create", r#"{"TTL":"20s"}"#).await;
+    let accepted = client.put("/v1/session/create", r#"{"TTL":"20s"}"#).await;
 
     assert_eq!(
         (refused.status, refused.text()),
@@ -245,18 +245,18 @@ async fn the_shortest_ttl_of_a_session_is_a_setting() {
             "Invalid Session TTL '19000000000', must be between [20s=24h0m0s]"
         )
     );
-    assert_eq!(taken.status, 200);
+    assert_eq!(accepted.status, 200);
 }
 
 /// The expected statuses and messages were recorded from Consul with a setting that excludes the client.
 #[tokio::test]
-async fn only_the_networks_that_are_named_may_write() {
+async fn only_listed_networks_may_write() {
     let options = |network: &str| Options {
-        writers: vec!["192.0.2.0/24".parse().unwrap(), network.parse().unwrap()],
+        allow_write_from: vec!["192.0.2.0/24".parse().unwrap(), network.parse().unwrap()],
         ..Options::default()
     };
-    let closed = Server::with(Limits::default(), options("127.0.0.2/32")).await;
-    let open = Server::with(Limits::default(), options("127.9.9.9/8")).await;
+    let closed = TestServer::with(Limits::default(), options("127.0.0.2/32")).await;
+    let open = TestServer::with(Limits::default(), options("127.9.9.9/8")).await;
     let mut client = closed.connect().await;
 
     for (method, target) in [
@@ -267,9 +267,9 @@ async fn only_the_networks_that_are_named_may_write() {
         ("PUT", "/v1/agent/service/register"),
         ("PUT", "/v1/agent/token/default"),
     ] {
-        let answer = client.request(method, target, "").await;
+        let response = client.request(method, target, "").await;
         assert_eq!(
-            (answer.status, answer.text()),
+            (response.status, response.text()),
             (403, "Access is restricted"),
             "{method} {target}"
         );
@@ -290,9 +290,9 @@ async fn only_the_networks_that_are_named_may_write() {
 }
 
 #[tokio::test]
-async fn a_unix_socket_is_in_no_network() {
+async fn unix_socket_clients_match_no_network() {
     let writers = |list: &[&str]| Options {
-        writers: list.iter().map(|network| network.parse().unwrap()).collect(),
+        allow_write_from: list.iter().map(|network| network.parse().unwrap()).collect(),
         ..Options::default()
     };
 
@@ -302,13 +302,13 @@ async fn a_unix_socket_is_in_no_network() {
 }
 
 #[tokio::test]
-async fn how_long_queries_wait_is_a_setting() {
+async fn blocking_query_wait_times_are_configurable() {
     let limits = Limits {
         wait_default: Duration::ZERO,
         wait_max: Duration::from_millis(1),
         ..Limits::default()
     };
-    let server = Server::with_limits(limits).await;
+    let server = TestServer::with_limits(limits).await;
     let mut client = server.connect().await;
 
     // With the default limits, these queries would block for minutes.
@@ -319,8 +319,8 @@ async fn how_long_queries_wait_is_a_setting() {
 
 /// The expected responses were recorded from Consul.
 #[tokio::test]
-async fn redirects_carry_a_page_for_browsers() {
-    let server = Server::start().await;
+async fn redirects_include_html_body_for_get() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     let slash = client.get("/v1/kv").await;
@@ -343,29 +343,29 @@ fn monitored() -> (
     Options,
     std::sync::mpsc::Receiver<(LevelFilter, bool, mpsc::Sender<Bytes>)>,
 ) {
-    let (asked, asks) = std::sync::mpsc::channel();
+    let (subscribed, subscriptions) = std::sync::mpsc::channel();
     let monitor = Monitor::new(move |level, is_json| {
         let (sender, lines) = mpsc::channel(8);
-        asked.send((level, is_json, sender)).unwrap();
+        subscribed.send((level, is_json, sender)).unwrap();
         Some(lines)
     });
     let options = Options {
         monitor: Some(monitor),
         ..Options::default()
     };
-    (options, asks)
+    (options, subscriptions)
 }
 
 #[tokio::test]
-async fn the_log_is_passed_on_line_by_line_until_the_server_stops() {
-    let (options, asks) = monitored();
-    let server = Server::with(Limits::default(), options).await;
+async fn monitor_streams_log_lines_until_shutdown() {
+    let (options, subscriptions) = monitored();
+    let server = TestServer::with(Limits::default(), options).await;
     let mut client = server.connect().await;
     client
-        .ask("GET", "/v1/agent/monitor?loglevel=debug&logjson", "")
+        .send_request("GET", "/v1/agent/monitor?loglevel=debug&logjson", "")
         .await;
     let head = client.head().await;
-    let (level, is_json, lines) = asks.recv().unwrap();
+    let (level, is_json, lines) = subscriptions.recv().unwrap();
 
     lines.send(Bytes::from_static(b"one\n")).await.unwrap();
     lines.send(Bytes::from_static(b"two\n")).await.unwrap();
@@ -379,13 +379,13 @@ async fn the_log_is_passed_on_line_by_line_until_the_server_stops() {
 }
 
 #[tokio::test]
-async fn who_watches_the_log_and_leaves_is_forgotten() {
-    let (options, asks) = monitored();
-    let server = Server::with(Limits::default(), options).await;
+async fn monitor_subscription_ends_when_client_disconnects() {
+    let (options, subscriptions) = monitored();
+    let server = TestServer::with(Limits::default(), options).await;
     let mut client = server.connect().await;
-    client.ask("GET", "/v1/agent/monitor", "").await;
+    client.send_request("GET", "/v1/agent/monitor", "").await;
     client.head().await;
-    let (level, _, lines) = asks.recv().unwrap();
+    let (level, _, lines) = subscriptions.recv().unwrap();
 
     drop(client);
 
@@ -394,8 +394,8 @@ async fn who_watches_the_log_and_leaves_is_forgotten() {
 }
 
 #[tokio::test]
-async fn unknown_levels_of_the_log_are_refused() {
-    let server = Server::start().await;
+async fn monitor_rejects_unknown_log_level() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     let refused = client.get("/v1/agent/monitor?loglevel=foo").await;
@@ -406,25 +406,28 @@ async fn unknown_levels_of_the_log_are_refused() {
 }
 
 #[tokio::test]
-async fn a_coordinate_that_a_client_tells_is_shown() {
-    let server = Server::start().await;
+async fn submitted_coordinate_is_returned() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     let update = |node: &str, numbers: &str| {
         format!(
             r#"{{"Node":"{node}","Segment":"","Coord":{{"Vec":{numbers},"Error":1.5,"Adjustment":0,"Height":0.5}}}}"#
         )
     };
-    let told = update("N1", "[0,0,0,0,0,0,0,2.5]");
+    let coordinate = update("N1", "[0,0,0,0,0,0,0,2.5]");
 
-    assert_eq!(client.put("/v1/coordinate/update", &told).await.status, 200);
-    let stranger = update("stranger", "[0,0,0,0,0,0,0,0]");
-    assert_eq!(client.put("/v1/coordinate/update", &stranger).await.status, 200);
+    assert_eq!(client.put("/v1/coordinate/update", &coordinate).await.status, 200);
+    let unknown_node = update("stranger", "[0,0,0,0,0,0,0,0]");
+    assert_eq!(
+        client.put("/v1/coordinate/update", &unknown_node).await.status,
+        200
+    );
     let flat = client.put("/v1/coordinate/update", &update("n1", "[1,2]")).await;
     let junk = client.put("/v1/coordinate/update", &update("n1", "\"x\"")).await;
-    let shown = client.get("/v1/coordinate/node/n1").await;
+    let stored = client.get("/v1/coordinate/node/n1").await;
 
     assert_eq!((flat.status, flat.text()), (500, "incompatible coordinate"));
     assert_eq!(junk.status, 400);
-    assert_eq!(shown.text(), format!("[{}]", told.replace("N1", "n1")));
+    assert_eq!(stored.text(), format!("[{}]", coordinate.replace("N1", "n1")));
     assert_eq!(client.get("/v1/coordinate/node/stranger").await.status, 404);
 }

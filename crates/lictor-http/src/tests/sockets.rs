@@ -10,34 +10,34 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::watch;
 
 use super::client::Connection;
-use super::{Server, agent, serve, until};
+use super::{TestServer, agent, serve, wait_until};
 use crate::{Limits, Listener};
 
 #[tokio::test]
-async fn headers_are_cased_as_go_cases_them() {
-    let server = Server::start().await;
+async fn header_names_are_capitalized_as_in_go() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     client.put("/v1/kv/a%2Fb?flags=7", "hello").await;
 
-    let answer = client.get("/v1/kv/a/b").await;
+    let response = client.get("/v1/kv/a/b").await;
 
-    let index = answer.index();
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.header("X-Consul-Knownleader"), Some("true"));
-    assert_eq!(answer.header("X-Consul-Lastcontact"), Some("0"));
-    assert_eq!(answer.header("X-Consul-Default-Acl-Policy"), Some("allow"));
-    assert_eq!(answer.header("Vary"), Some("Accept-Encoding"));
-    assert_eq!(answer.header("Content-Type"), Some("application/json"));
+    let index = response.index();
+    assert_eq!(response.status, 200);
+    assert_eq!(response.header("X-Consul-Knownleader"), Some("true"));
+    assert_eq!(response.header("X-Consul-Lastcontact"), Some("0"));
+    assert_eq!(response.header("X-Consul-Default-Acl-Policy"), Some("allow"));
+    assert_eq!(response.header("Vary"), Some("Accept-Encoding"));
+    assert_eq!(response.header("Content-Type"), Some("application/json"));
     let row = r#""LockIndex":0,"Key":"a/b","Flags":7,"Value":"aGVsbG8=""#;
     assert_eq!(
-        answer.text(),
+        response.text(),
         format!(r#"[{{{row},"CreateIndex":{index},"ModifyIndex":{index}}}]"#)
     );
 }
 
 #[tokio::test]
-async fn pipelined_requests_are_answered_in_order() {
-    let server = Server::start().await;
+async fn pipelined_responses_are_in_order() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     client.put("/v1/kv/a", "1").await;
     client.put("/v1/kv/b", "2").await;
@@ -46,13 +46,13 @@ async fn pipelined_requests_are_answered_in_order() {
         .send("GET /v1/kv/a?raw HTTP/1.1\r\nHost: x\r\n\r\nGET /v1/kv/b?raw HTTP/1.1\r\nHost: x\r\n\r\n")
         .await;
 
-    assert_eq!(client.answer().await.text(), "1");
-    assert_eq!(client.answer().await.text(), "2");
+    assert_eq!(client.read_response().await.text(), "1");
+    assert_eq!(client.read_response().await.text(), "2");
 }
 
 #[tokio::test]
-async fn chunked_and_split_bodies_are_whole() {
-    let server = Server::start().await;
+async fn chunked_and_split_bodies_are_reassembled() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
 
     client
@@ -60,13 +60,13 @@ async fn chunked_and_split_bodies_are_whole() {
         .await;
     client.send("7\r\n, world\r\n0\r\n\r\n").await;
 
-    assert_eq!(client.answer().await.text(), "true");
+    assert_eq!(client.read_response().await.text(), "true");
     assert_eq!(client.get("/v1/kv/c?raw").await.text(), "hello, world");
 }
 
 #[tokio::test]
-async fn targets_may_hold_what_delimits_uris() {
-    let server = Server::start().await;
+async fn request_targets_may_contain_uri_delimiters() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     client.put("/v1/kv/cfg", "as it was").await;
     let pipelined = "PUT /v1/kv/p#1 HTTP/1.1\r\nHost: x\r\nContent-Length: 22\r\n\r\nGET /# HTTP/1.1\r\n\r\n\"#<\
@@ -86,8 +86,8 @@ async fn targets_may_hold_what_delimits_uris() {
     }
     client.send(pipelined).await;
 
-    assert_eq!(client.answer().await.text(), "true");
-    assert_eq!(client.answer().await.text(), "GET /# HTTP/1.1\r\n\r\n\"#<");
+    assert_eq!(client.read_response().await.text(), "true");
+    assert_eq!(client.read_response().await.text(), "GET /# HTTP/1.1\r\n\r\n\"#<");
     assert_eq!(client.get("/v1/kv/cfg?raw").await.text(), "as it was");
     let keys = client.get("/v1/kv/?keys").await;
     let keys: Vec<String> = serde_json::from_str(keys.text()).unwrap();
@@ -100,8 +100,8 @@ async fn targets_may_hold_what_delimits_uris() {
 }
 
 #[tokio::test]
-async fn who_sends_no_more_is_answered() {
-    let server = Server::start().await;
+async fn half_closed_client_still_gets_response() {
+    let server = TestServer::start().await;
     for (sent, status, text) in [
         (
             "PUT /v1/kv/h HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n1",
@@ -128,54 +128,57 @@ async fn who_sends_no_more_is_answered() {
     ] {
         let mut client = server.connect().await;
         client.send(sent).await;
-        client.close_half().await;
+        client.half_close().await;
 
-        let answer = client.answer().await;
+        let response = client.read_response().await;
 
-        assert_eq!((answer.status, answer.text()), (status, text), "{sent}");
+        assert_eq!((response.status, response.text()), (status, text), "{sent}");
         client.closed().await;
     }
 }
 
 #[tokio::test]
-async fn who_sends_no_more_while_a_query_waits_is_let_go() {
-    let server = Server::start().await;
+async fn half_close_cancels_blocking_query() {
+    let server = TestServer::start().await;
     let waiters = || server.node.watches().waiters();
     // This waiter is the agent's watch for snapshot restores.
     let before = 1;
-    until("the agent has registered its watch", || waiters() == before).await;
+    wait_until("the agent has registered its watch", || waiters() == before).await;
     let mut client = server.connect().await;
-    client.ask("GET", "/v1/kv/h?index=1&wait=10m", "").await;
-    until("the query is blocking", || waiters() > before).await;
-    client.close_half().await;
+    client.send_request("GET", "/v1/kv/h?index=1&wait=10m", "").await;
+    wait_until("the query is blocking", || waiters() > before).await;
+    client.half_close().await;
     client.closed().await;
 
-    until("the blocking query is cancelled", || waiters() == before).await;
+    wait_until("the blocking query is cancelled", || waiters() == before).await;
 }
 
 #[tokio::test]
-async fn gzip_is_sent_to_who_asks_and_to_nobody_else() {
-    let server = Server::start().await;
+async fn gzip_is_used_only_if_accepted() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     client.put("/v1/kv/big", &"x".repeat(4000)).await;
 
     client
         .send("GET /v1/kv/big?raw HTTP/1.1\r\nHost: x\r\nAccept-Encoding: gzip\r\n\r\n")
         .await;
-    let packed = client.answer().await;
+    let compressed = client.read_response().await;
     let plain = client.get("/v1/kv/big?raw").await;
 
-    assert_eq!(packed.header("Content-Encoding"), Some("gzip"));
-    assert_eq!(packed.header("Content-Security-Policy"), Some("sandbox"));
-    let mut unpacked = String::new();
-    std::io::Read::read_to_string(&mut flate2::read::GzDecoder::new(&packed.body[..]), &mut unpacked)
-        .unwrap();
-    assert_eq!(unpacked, plain.text());
+    assert_eq!(compressed.header("Content-Encoding"), Some("gzip"));
+    assert_eq!(compressed.header("Content-Security-Policy"), Some("sandbox"));
+    let mut decompressed = String::new();
+    std::io::Read::read_to_string(
+        &mut flate2::read::GzDecoder::new(&compressed.body[..]),
+        &mut decompressed,
+    )
+    .unwrap();
+    assert_eq!(decompressed, plain.text());
     assert_eq!(plain.header("Content-Encoding"), None);
 }
 
 #[tokio::test]
-async fn a_unix_socket_serves_the_same() {
+async fn api_is_served_on_unix_socket() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("http.sock");
     let agent = agent().await;
@@ -198,15 +201,15 @@ struct Tls {
 }
 
 fn tls() -> Tls {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let key = PrivateKeyDer::Pkcs8(certified.signing_key.serialize_der().into());
     let mut server = rustls::ServerConfig::builder()
         .with_no_client_auth()
-        .with_single_cert(vec![made.cert.der().clone()], key)
+        .with_single_cert(vec![certified.cert.der().clone()], key)
         .unwrap();
     server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(made.cert.der().clone()).unwrap();
+    roots.add(certified.cert.der().clone()).unwrap();
     Tls {
         server: Arc::new(server),
         roots,
@@ -231,10 +234,10 @@ async fn tls_stream(
 }
 
 /// The first seven bytes of an HTTP/2 HEADERS frame, whose frame header alone has nine.
-const HALF_A_HEAD: &[u8] = b"\0\0\x20\x01\x04\0\0";
+const PARTIAL_HEADERS_FRAME: &[u8] = b"\0\0\x20\x01\x04\0\0";
 
 #[tokio::test]
-async fn an_http2_client_that_does_not_end_its_preface_or_a_head_is_closed() {
+async fn incomplete_http2_preface_or_headers_close_the_connection() {
     let tls = tls();
     let agent = agent().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -254,19 +257,19 @@ async fn an_http2_client_that_does_not_end_its_preface_or_a_head_is_closed() {
     for sent in [
         &preface[..0],
         &preface[..20],
-        &[preface, settings, HALF_A_HEAD].concat(),
+        &[preface, settings, PARTIAL_HEADERS_FRAME].concat(),
     ] {
         let mut stream = tls_stream(address, tls.roots.clone(), b"h2").await;
         stream.write_all(sent).await.unwrap();
 
         // The server may send SETTINGS and a ping before it closes or resets the connection.
-        let mut answer = Vec::new();
-        while stream.read_buf(&mut answer).await.unwrap_or(0) > 0 {}
+        let mut response = Vec::new();
+        while stream.read_buf(&mut response).await.unwrap_or(0) > 0 {}
     }
 }
 
 #[tokio::test]
-async fn tls_serves_http1_and_http2_as_the_client_chooses() {
+async fn tls_negotiates_http1_or_http2() {
     let tls = tls();
     let agent = agent().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -277,19 +280,19 @@ async fn tls_serves_http1_and_http2_as_the_client_chooses() {
         Limits::default(),
     );
 
-    let mut old = Connection::over(tls_stream(address, tls.roots.clone(), b"http/1.1").await);
-    assert_eq!(old.put("/v1/kv/t", "over tls").await.text(), "true");
+    let mut http1_client = Connection::over(tls_stream(address, tls.roots.clone(), b"http/1.1").await);
+    assert_eq!(http1_client.put("/v1/kv/t", "over tls").await.text(), "true");
 
     let stream = tls_stream(address, tls.roots, b"h2").await;
     let io = TokioIo::new(stream);
-    let (mut new, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
+    let (mut http2_client, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
         .await
         .unwrap();
     let connection = tokio::spawn(connection);
     let request = hyper::Request::get("https://localhost/v1/kv/t?raw")
-        .body(crate::answer::body::Body::default())
+        .body(crate::response::body::Body::default())
         .unwrap();
-    let response = new.send_request(request).await.unwrap();
+    let response = http2_client.send_request(request).await.unwrap();
     assert_eq!(response.status(), 200);
     let body = http_body_util::BodyExt::collect(response.into_body())
         .await
@@ -302,8 +305,8 @@ async fn tls_serves_http1_and_http2_as_the_client_chooses() {
 }
 
 #[tokio::test]
-async fn an_http2_client_that_takes_nothing_is_bounded_and_given_up() {
-    const ASKED: usize = 40;
+async fn stalled_http2_client_is_limited_and_disconnected() {
+    const REQUESTS: usize = 40;
     let tls = tls();
     let (node, agent) = agent().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -324,27 +327,27 @@ async fn an_http2_client_that_takes_nothing_is_bounded_and_given_up() {
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
     let (client, connection) = handshake.await.unwrap();
     let connection = tokio::spawn(connection);
-    let asked: Vec<_> = (0..ASKED)
+    let requests: Vec<_> = (0..REQUESTS)
         .map(|_| {
             let request = hyper::Request::get("https://localhost/v1/kv/long?raw")
-                .body(crate::answer::body::Body::default())
+                .body(crate::response::body::Body::default())
                 .unwrap();
             tokio::spawn(client.clone().send_request(request))
         })
         .collect();
 
     // The bodies are never read. Nine of them exceed the connection's limit on unsent bytes.
-    let mut answers = Vec::new();
-    for answer in asked {
-        answers.extend(answer.await.unwrap());
+    let mut responses = Vec::new();
+    for response in requests {
+        responses.extend(response.await.unwrap());
     }
-    assert!(answers.len() < 20, "{}", answers.len());
-    assert!(connection.await.unwrap().is_err() || answers.len() < ASKED);
+    assert!(responses.len() < 20, "{}", responses.len());
+    assert!(connection.await.unwrap().is_err() || responses.len() < REQUESTS);
 }
 
 #[tokio::test]
-async fn a_body_that_nobody_needs_does_not_end_the_connection() {
-    let server = Server::start().await;
+async fn unread_request_body_does_not_close_connection() {
+    let server = TestServer::start().await;
     let mut client = server.connect().await;
     let session: serde_json::Value =
         serde_json::from_str(client.put("/v1/session/create", "").await.text()).unwrap();
@@ -357,12 +360,12 @@ async fn a_body_that_nobody_needs_does_not_end_the_connection() {
         client.send(&renew).await;
         tokio::task::yield_now().await;
         client.send("{}").await;
-        assert_eq!(client.answer().await.status, 200);
+        assert_eq!(client.read_response().await.status, 200);
     }
     client
         .send("GET /v1/nowhere HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n")
         .await;
-    assert_eq!(client.answer().await.status, 404);
+    assert_eq!(client.read_response().await.status, 404);
     client.send("{}").await;
     assert_eq!(client.get("/v1/status/leader").await.status, 200);
 }

@@ -6,7 +6,7 @@ use lictor_proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::catalog::{ServiceAddress, Weights, kept_json, tagged_addresses};
+use super::catalog::{ServiceAddress, Weights, parse_raw_json, tagged_addresses};
 
 /// A service registered with the local agent.
 #[derive(Debug, Serialize)]
@@ -43,7 +43,7 @@ pub(crate) struct AgentService<'a> {
 }
 
 impl<'a> AgentService<'a> {
-    pub(crate) fn of(row: &'a v1::ServiceRow, datacenter: &'a str) -> Self {
+    pub(crate) fn from_row(row: &'a v1::ServiceRow, datacenter: &'a str) -> Self {
         Self {
             kind: &row.kind,
             id: &row.id,
@@ -54,18 +54,18 @@ impl<'a> AgentService<'a> {
             address: &row.address,
             socket_path: &row.socket_path,
             tagged_addresses: tagged_addresses(row),
-            weights: Weights::of(row),
+            weights: Weights::from_row(row),
             enable_tag_override: row.enable_tag_override,
             content_hash: None,
             proxy: match &*row.kind {
                 "" => Value::Null,
-                _ => kept_json(&row.proxy_json, || Value::Null),
+                _ => parse_raw_json(&row.proxy_json, || Value::Null),
             },
-            connect: native(&row.connect_json),
-            ports: kept_json(&row.ports_json, || Value::Null),
+            connect: connect_field(&row.connect_json),
+            ports: parse_raw_json(&row.ports_json, || Value::Null),
             datacenter,
-            locality: kept_json(&row.locality_json, || Value::Null),
-            ai: kept_json(&row.ai_json, || Value::Null),
+            locality: parse_raw_json(&row.locality_json, || Value::Null),
+            ai: parse_raw_json(&row.ai_json, || Value::Null),
         }
     }
 
@@ -77,8 +77,8 @@ impl<'a> AgentService<'a> {
 }
 
 /// Returns the `Connect` field. This endpoint reports only whether the service is Connect-native.
-fn native(connect_json: &str) -> Value {
-    let connect = kept_json(connect_json, || Value::Null);
+fn connect_field(connect_json: &str) -> Value {
+    let connect = parse_raw_json(connect_json, || Value::Null);
     let is_native = |(name, value): (&String, &Value)| name.eq_ignore_ascii_case("native") && *value == true;
     if connect
         .as_object()
@@ -114,7 +114,7 @@ pub(crate) struct HealthCheck<'a> {
 }
 
 impl<'a> HealthCheck<'a> {
-    pub(crate) fn of(row: &'a v1::CheckRow) -> Self {
+    pub(crate) fn from_row(row: &'a v1::CheckRow) -> Self {
         Self {
             node: &row.node,
             check_id: &row.check_id,

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_the_fields_that_readers_of_consuls_know() {
+    fn entry_has_consul_audit_log_fields() {
         let event = Event {
             created_at: "2026-01-02T03:04:06Z",
             kind: "audit",
@@ -91,13 +91,13 @@ mod tests {
             },
         };
 
-        let wanted = concat!(
+        let expected = concat!(
             r#"{"created_at":"2026-01-02T03:04:06Z","event_type":"audit","payload":{"id":"i","version":"1","type":"HTTPEvent","#,
             r#""timestamp":"2026-01-02T03:04:05Z","auth":{"accessor_id":"a","description":"d"},"#,
             r#""request":{"operation":"PUT","endpoint":"/v1/kv/x","remote_addr":"127.0.0.1"},"#,
             r#""stage":"OperationComplete","response":{"status":"200","index":7}}}"#,
             "\n"
         );
-        assert_eq!(String::from_utf8(event.line()).unwrap(), wanted);
+        assert_eq!(String::from_utf8(event.line()).unwrap(), expected);
     }
 }

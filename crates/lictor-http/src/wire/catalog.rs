@@ -29,7 +29,7 @@ pub(crate) struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    pub(crate) fn of(row: &'a v1::NodeRow) -> Self {
+    pub(crate) fn from_row(row: &'a v1::NodeRow) -> Self {
         Self {
             id: &row.id,
             node: &row.node,
@@ -52,7 +52,7 @@ pub(crate) struct Weights {
 }
 
 impl Weights {
-    pub(super) fn of(row: &v1::ServiceRow) -> Self {
+    pub(super) fn from_row(row: &v1::ServiceRow) -> Self {
         Self {
             passing: row.weight_passing,
             warning: row.weight_warning,
@@ -70,11 +70,11 @@ pub(crate) struct ServiceAddress<'a> {
 
 pub(super) fn tagged_addresses(row: &v1::ServiceRow) -> BTreeMap<&str, ServiceAddress<'_>> {
     let entries = row.tagged_addresses.iter();
-    let shown = entries.map(|(tag, of_tag)| {
-        let v1::ServiceAddress { address, port } = of_tag;
+    let converted = entries.map(|(tag, tagged)| {
+        let v1::ServiceAddress { address, port } = tagged;
         (tag.as_str(), ServiceAddress { address, port: *port })
     });
-    shown.collect()
+    converted.collect()
 }
 
 /// A service instance in health responses and transaction results.
@@ -116,15 +116,15 @@ pub(crate) struct Service<'a> {
 
 impl<'a> Service<'a> {
     /// Converts a row for list responses, which encode missing tags as `[]`.
-    pub(crate) fn listed(row: &'a v1::ServiceRow) -> Self {
+    pub(crate) fn for_list(row: &'a v1::ServiceRow) -> Self {
         Self {
             tags: Some(&row.tags),
-            ..Self::of(row)
+            ..Self::from_row(row)
         }
     }
 
     /// Converts a row for transaction results, which encode missing tags as `null`.
-    pub(crate) fn of(row: &'a v1::ServiceRow) -> Self {
+    pub(crate) fn from_row(row: &'a v1::ServiceRow) -> Self {
         Self {
             kind: &row.kind,
             id: &row.id,
@@ -134,17 +134,17 @@ impl<'a> Service<'a> {
             tagged_addresses: tagged_addresses(row),
             meta: (!row.meta_null).then_some(&row.meta),
             port: row.port,
-            ports: kept_json(&row.ports_json, || Value::Null),
+            ports: parse_raw_json(&row.ports_json, || Value::Null),
             socket_path: &row.socket_path,
-            weights: Weights::of(row),
+            weights: Weights::from_row(row),
             enable_tag_override: row.enable_tag_override,
-            locality: kept_json(&row.locality_json, || Value::Null),
-            ai: kept_json(&row.ai_json, || Value::Null),
-            proxy: kept_json(
+            locality: parse_raw_json(&row.locality_json, || Value::Null),
+            ai: parse_raw_json(&row.ai_json, || Value::Null),
+            proxy: parse_raw_json(
                 &row.proxy_json,
                 || json!({"Mode": "", "MeshGateway": {}, "Expose": {}}),
             ),
-            connect: kept_json(&row.connect_json, || json!({})),
+            connect: parse_raw_json(&row.connect_json, || json!({})),
             peer_name: "",
             create_index: row.create_index,
             modify_index: row.modify_index,
@@ -183,15 +183,15 @@ pub(crate) struct Check<'a> {
 
 impl<'a> Check<'a> {
     /// Converts a row for list responses, which encode missing service tags as `[]`.
-    pub(crate) fn listed(row: &'a v1::CheckRow) -> Self {
+    pub(crate) fn for_list(row: &'a v1::CheckRow) -> Self {
         Self {
             service_tags: Some(&row.service_tags),
-            ..Self::of(row)
+            ..Self::from_row(row)
         }
     }
 
     /// Converts a row for transaction results, which encode missing service tags as `null`.
-    pub(crate) fn of(row: &'a v1::CheckRow) -> Self {
+    pub(crate) fn from_row(row: &'a v1::CheckRow) -> Self {
         Self {
             node: &row.node,
             check_id: &row.check_id,
@@ -206,7 +206,7 @@ impl<'a> Check<'a> {
             interval: &row.interval,
             timeout: &row.timeout,
             exposed_port: row.exposed_port,
-            definition: kept_json(&row.definition_json, || json!({})),
+            definition: parse_raw_json(&row.definition_json, || json!({})),
             create_index: row.create_index,
             modify_index: row.modify_index,
         }
@@ -247,7 +247,7 @@ pub(crate) struct CatalogService<'a> {
 }
 
 impl<'a> CatalogService<'a> {
-    pub(crate) fn of(node: &'a v1::NodeRow, service: &'a v1::ServiceRow) -> Self {
+    pub(crate) fn from_rows(node: &'a v1::NodeRow, service: &'a v1::ServiceRow) -> Self {
         Self {
             id: &node.id,
             node: &node.node,
@@ -261,18 +261,18 @@ impl<'a> CatalogService<'a> {
             service_tags: &service.tags,
             service_address: &service.address,
             service_tagged_addresses: tagged_addresses(service),
-            service_weights: Weights::of(service),
+            service_weights: Weights::from_row(service),
             service_meta: &service.meta,
             service_port: service.port,
-            service_ports: kept_json(&service.ports_json, || Value::Null),
+            service_ports: parse_raw_json(&service.ports_json, || Value::Null),
             service_socket_path: &service.socket_path,
             service_enable_tag_override: service.enable_tag_override,
-            service_proxy: kept_json(
+            service_proxy: parse_raw_json(
                 &service.proxy_json,
                 || json!({"Mode": "", "MeshGateway": {}, "Expose": {}}),
             ),
-            service_connect: kept_json(&service.connect_json, || json!({})),
-            service_locality: kept_json(&service.locality_json, || Value::Null),
+            service_connect: parse_raw_json(&service.connect_json, || json!({})),
+            service_locality: parse_raw_json(&service.locality_json, || Value::Null),
             create_index: service.create_index,
             modify_index: service.modify_index,
         }
@@ -297,7 +297,7 @@ fn is_zero(number: &i32) -> bool {
 }
 
 /// Parses a field that is stored as raw JSON. Returns `default()` if it is empty or invalid.
-pub(super) fn kept_json(text: &str, default: impl FnOnce() -> Value) -> Value {
+pub(super) fn parse_raw_json(text: &str, default: impl FnOnce() -> Value) -> Value {
     if text.is_empty() {
         default()
     } else {

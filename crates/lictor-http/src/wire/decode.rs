@@ -8,16 +8,16 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 use serde_json::Value;
 
-use self::repeated::Repeated;
+use self::duplicate_keys::MergedValue;
 
-mod repeated;
+mod duplicate_keys;
 mod surrogates;
 
 /// Converts a body to a string. As in Go, invalid UTF-8 and unpaired surrogate escapes become U+FFFD.
 pub(crate) fn text(body: &[u8]) -> Cow<'_, str> {
     let text = String::from_utf8_lossy(body);
-    match surrogates::mended(&text) {
-        Some(mended) => Cow::Owned(mended),
+    match surrogates::replace_unpaired(&text) {
+        Some(replaced) => Cow::Owned(replaced),
         None => text,
     }
 }
@@ -32,7 +32,7 @@ pub(crate) fn first<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, Strin
     match values.next() {
         None => Err("EOF".to_owned()),
         Some(Ok(value)) => Ok(value),
-        Some(Err(error)) => Err(words(&error)),
+        Some(Err(error)) => Err(error_message(&error)),
     }
 }
 
@@ -42,11 +42,11 @@ pub(crate) fn first<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, Strin
 ///
 /// Returns the decoder's message, in Go's wording for an empty or truncated body.
 pub(crate) fn value(text: &str) -> Result<Value, String> {
-    first::<Repeated>(text).map(|Repeated(value)| value)
+    first::<MergedValue>(text).map(|MergedValue(value)| value)
 }
 
 /// Formats a decode error without serde's line and column, because clients match on Go's messages.
-fn words(error: &serde_json::Error) -> String {
+fn error_message(error: &serde_json::Error) -> String {
     let text = error.to_string();
     if text.starts_with("EOF while parsing") {
         return "unexpected EOF".to_owned();
@@ -58,9 +58,9 @@ fn words(error: &serde_json::Error) -> String {
 }
 
 /// Formats Go's error message for a field with the wrong JSON type.
-pub(crate) fn wrong_kind(value: &Value, field: &str, wanted: &str) -> String {
-    let found = lictor_agent::decode::kind(value);
-    format!("json: cannot unmarshal {found} into Go struct field {field} of type {wanted}")
+pub(crate) fn type_error(value: &Value, field: &str, expected: &str) -> String {
+    let found = lictor_agent::decode::type_name(value);
+    format!("json: cannot unmarshal {found} into Go struct field {field} of type {expected}")
 }
 
 /// Decodes a string. `null` becomes an empty string.
@@ -72,7 +72,7 @@ pub(crate) fn string(value: Value, field: &str) -> Result<String, String> {
     match value {
         Value::Null => Ok(String::new()),
         Value::String(text) => Ok(text),
-        other => Err(wrong_kind(&other, field, "string")),
+        other => Err(type_error(&other, field, "string")),
     }
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn strings(value: Value, field: &str) -> Result<Option<Vec<String>>, 
             .map(|item| string(item, field))
             .collect::<Result<_, _>>()
             .map(Some),
-        other => Err(wrong_kind(&other, field, "[]string")),
+        other => Err(type_error(&other, field, "[]string")),
     }
 }
 
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_follows_the_first_value_is_ignored() {
+    fn trailing_data_is_ignored() {
         assert_eq!(
             first::<Value>("{\"a\":1} trailing"),
             Ok(serde_json::json!({"a": 1}))
@@ -140,14 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn deep_bodies_are_refused() {
+    fn deeply_nested_bodies_are_rejected() {
         let deep = "[".repeat(100_000);
 
         assert!(first::<Value>(&deep).is_err());
     }
 
     #[test]
-    fn texts_borrow_unless_they_are_escaped() {
+    fn strings_are_borrowed_unless_escaped() {
         assert!(matches!(
             first::<Text<'_>>("\"a/b\"").unwrap().0,
             Cow::Borrowed("a/b")

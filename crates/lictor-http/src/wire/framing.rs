@@ -20,7 +20,7 @@ use tokio::io::ReadBuf;
 
 /// How the length of a request body is determined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Length {
+pub(crate) enum BodyLength {
     /// A body of exactly this many bytes.
     Exact(u64),
     /// A body with chunked transfer encoding.
@@ -30,13 +30,13 @@ pub(crate) enum Length {
 /// The framing state of one HTTP/1 connection.
 #[derive(Debug, Default)]
 pub(crate) struct Framing {
-    at: At,
-    held: Option<Box<Held>>,
+    state: FramingState,
+    buffered: Option<Box<ReadAhead>>,
 }
 
 /// The part of a request that the next byte belongs to.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum At {
+enum FramingState {
     /// Before the request line. Leading line breaks are skipped.
     #[default]
     Start,
@@ -49,7 +49,7 @@ enum At {
         is_blank: bool,
     },
     /// At the end of the head. The next state is unknown until hyper starts the request.
-    Head,
+    HeadComplete,
     Body(u64),
     /// In a chunk-size line.
     ChunkSize {
@@ -62,12 +62,12 @@ enum At {
         is_blank: bool,
     },
     /// Out of sync with hyper, which rejects the request. All bytes pass through unchanged.
-    Lost,
+    Desynced,
 }
 
 /// Bytes that were read from the socket but not yet passed to hyper. Bounded by the size of one read.
 #[derive(Debug, Default)]
-struct Held {
+struct ReadAhead {
     /// Processed bytes that are ready for hyper.
     ready: Bytes,
     /// Unprocessed bytes, which are scanned once `ready` has been consumed.
@@ -76,7 +76,7 @@ struct Held {
 
 /// A prefix of the input that can be passed to hyper.
 #[derive(Debug, PartialEq, Eq)]
-struct Piece {
+struct Segment {
     len: usize,
     /// Position of the request target within the segment. Empty if there is none.
     target: Range<usize>,
@@ -84,32 +84,35 @@ struct Piece {
 
 impl Framing {
     /// Records that hyper has accepted a request head with the given body length.
-    pub(crate) fn began(&mut self, length: Length) {
-        self.at = match (self.at, length) {
-            (At::Head, Length::Exact(0)) => At::Start,
-            (At::Head, Length::Exact(len)) => At::Body(len),
-            (At::Head, Length::Chunked) => At::CHUNK_SIZE,
-            _ => At::Lost,
+    pub(crate) fn on_request_start(&mut self, length: BodyLength) {
+        self.state = match (self.state, length) {
+            (FramingState::HeadComplete, BodyLength::Exact(0)) => FramingState::Start,
+            (FramingState::HeadComplete, BodyLength::Exact(len)) => FramingState::Body(len),
+            (FramingState::HeadComplete, BodyLength::Chunked) => FramingState::CHUNK_SIZE,
+            _ => FramingState::Desynced,
         };
     }
 
     /// Returns `true` if a request head, or unparseable data, has been partly received.
     pub(crate) fn is_within_head(&self) -> bool {
-        self.held.is_some()
+        self.buffered.is_some()
             || matches!(
-                self.at,
-                At::Line { .. } | At::Headers { .. } | At::Head | At::Lost
+                self.state,
+                FramingState::Line { .. }
+                    | FramingState::Headers { .. }
+                    | FramingState::HeadComplete
+                    | FramingState::Desynced
             )
     }
 
     /// Returns `true` if bytes are buffered that hyper has not read yet.
-    pub(crate) fn holds(&self) -> bool {
-        self.held.is_some()
+    pub(crate) fn has_buffered(&self) -> bool {
+        self.buffered.is_some()
     }
 
     /// Buffers bytes that were read ahead. The buffer must be empty.
-    pub(crate) fn hold(&mut self, raw: Bytes) {
-        self.held = Some(Box::new(Held {
+    pub(crate) fn buffer(&mut self, raw: Bytes) {
+        self.buffered = Some(Box::new(ReadAhead {
             ready: Bytes::new(),
             raw,
         }));
@@ -117,21 +120,23 @@ impl Framing {
 
     /// Copies buffered bytes into `buf`, up to the end of the current head or body.
     pub(crate) fn fill(&mut self, buf: &mut ReadBuf<'_>) {
-        let Some(mut held) = self.held.take() else { return };
-        if held.ready.is_empty() {
-            let piece = self.piece(&held.raw);
-            let raw = held.raw.split_to(piece.len);
-            held.ready = if is_plain(&raw[piece.target.clone()]) {
+        let Some(mut buffered) = self.buffered.take() else {
+            return;
+        };
+        if buffered.ready.is_empty() {
+            let segment = self.scan(&buffered.raw);
+            let raw = buffered.raw.split_to(segment.len);
+            buffered.ready = if is_plain(&raw[segment.target.clone()]) {
                 raw
             } else {
-                escaped(&raw, piece.target).into()
+                escape_target(&raw, segment.target).into()
             };
         }
-        let len = held.ready.len().min(buf.remaining());
-        buf.put_slice(&held.ready[..len]);
-        held.ready.advance(len);
-        if !(held.ready.is_empty() && held.raw.is_empty()) {
-            self.held = Some(held);
+        let len = buffered.ready.len().min(buf.remaining());
+        buf.put_slice(&buffered.ready[..len]);
+        buffered.ready.advance(len);
+        if !(buffered.ready.is_empty() && buffered.raw.is_empty()) {
+            self.buffered = Some(buffered);
         }
     }
 
@@ -139,44 +144,46 @@ impl Framing {
     /// bytes that hyper may see now, and buffers the rest.
     pub(crate) fn filter(&mut self, buf: &mut ReadBuf<'_>, before: usize) {
         let read = &buf.filled()[before..];
-        let piece = self.piece(read);
-        let is_plain = is_plain(&read[piece.target.clone()]);
-        if is_plain && piece.len == read.len() {
+        let segment = self.scan(read);
+        let is_plain = is_plain(&read[segment.target.clone()]);
+        if is_plain && segment.len == read.len() {
             return;
         }
-        let raw = Bytes::copy_from_slice(&read[piece.len..]);
+        let raw = Bytes::copy_from_slice(&read[segment.len..]);
         if is_plain {
-            buf.set_filled(before + piece.len);
-            self.hold(raw);
+            buf.set_filled(before + segment.len);
+            self.buffer(raw);
             return;
         }
-        let ready = escaped(&read[..piece.len], piece.target).into();
+        let ready = escape_target(&read[..segment.len], segment.target).into();
         buf.set_filled(before);
-        self.held = Some(Box::new(Held { ready, raw }));
+        self.buffered = Some(Box::new(ReadAhead { ready, raw }));
         self.fill(buf);
     }
 
     /// Advances the state over `bytes`, stopping at the end of a head or body.
-    fn piece(&mut self, bytes: &[u8]) -> Piece {
-        let mut piece = Piece { len: 0, target: 0..0 };
-        while piece.len < bytes.len() {
-            let (rest, was) = (&bytes[piece.len..], self.at);
-            let (len, at) = was.after(rest);
-            if let At::Line { spaces } = was {
+    fn scan(&mut self, bytes: &[u8]) -> Segment {
+        let mut segment = Segment { len: 0, target: 0..0 };
+        while segment.len < bytes.len() {
+            let (rest, previous) = (&bytes[segment.len..], self.state);
+            let (len, state) = previous.advance(rest);
+            if let FramingState::Line { spaces } = previous {
                 let target = target(&rest[..len], spaces);
-                piece.target = piece.len + target.start..piece.len + target.end;
+                segment.target = segment.len + target.start..segment.len + target.end;
             }
-            piece.len += len;
-            self.at = at;
-            if at == At::Head || (at == At::Start && was != At::Start) {
+            segment.len += len;
+            self.state = state;
+            if state == FramingState::HeadComplete
+                || (state == FramingState::Start && previous != FramingState::Start)
+            {
                 break;
             }
         }
-        piece
+        segment
     }
 }
 
-impl At {
+impl FramingState {
     const CHUNK_SIZE: Self = Self::ChunkSize {
         size: 0,
         has_digits: true,
@@ -184,7 +191,7 @@ impl At {
 
     /// Returns how many leading bytes belong to the current state, and the state that follows them. `bytes`
     /// must not be empty.
-    fn after(self, bytes: &[u8]) -> (usize, Self) {
+    fn advance(self, bytes: &[u8]) -> (usize, Self) {
         match self {
             Self::Start => match bytes.iter().position(|byte| !matches!(byte, b'\r' | b'\n')) {
                 Some(at) => (at, Self::Line { spaces: 0 }),
@@ -199,68 +206,74 @@ impl At {
                 (bytes.len(), Self::Line { spaces })
             }
             Self::Headers { is_blank } => match blank_line(bytes, is_blank) {
-                Ok(len) => (len, Self::Head),
+                Ok(len) => (len, Self::HeadComplete),
                 Err(is_blank) => (bytes.len(), Self::Headers { is_blank }),
             },
-            Self::Body(len) => match taken(len, bytes) {
-                (taken, 0) => (taken, Self::Start),
-                (taken, left) => (taken, Self::Body(left)),
+            Self::Body(len) => match consume(len, bytes) {
+                (consumed, 0) => (consumed, Self::Start),
+                (consumed, left) => (consumed, Self::Body(left)),
             },
             Self::ChunkSize { size, has_digits } => chunk_size(bytes, size, has_digits),
-            Self::Chunk(len) => match taken(len, bytes) {
-                (taken, 0) => (taken, Self::CHUNK_SIZE),
-                (taken, left) => (taken, Self::Chunk(left)),
+            Self::Chunk(len) => match consume(len, bytes) {
+                (consumed, 0) => (consumed, Self::CHUNK_SIZE),
+                (consumed, left) => (consumed, Self::Chunk(left)),
             },
             Self::Trailers { is_blank } => match blank_line(bytes, is_blank) {
                 Ok(len) => (len, Self::Start),
                 Err(is_blank) => (bytes.len(), Self::Trailers { is_blank }),
             },
-            Self::Head | Self::Lost => (bytes.len(), Self::Lost),
+            Self::HeadComplete | Self::Desynced => (bytes.len(), Self::Desynced),
         }
     }
 }
 
 /// Returns how many of the `len` outstanding bytes are in `bytes`, and how many remain outstanding.
-fn taken(len: u64, bytes: &[u8]) -> (usize, u64) {
-    let taken = usize::try_from(len).map_or(bytes.len(), |len| len.min(bytes.len()));
-    (taken, len - taken as u64)
+fn consume(len: u64, bytes: &[u8]) -> (usize, u64) {
+    let consumed = usize::try_from(len).map_or(bytes.len(), |len| len.min(bytes.len()));
+    (consumed, len - consumed as u64)
 }
 
 /// Returns the offset after the first blank line. If there is none, the error holds whether the last line is
 /// blank so far.
 fn blank_line(bytes: &[u8], mut is_blank: bool) -> Result<usize, bool> {
-    let is_nothing = |line: &[u8]| matches!(line, b"" | b"\r");
+    let is_empty_line = |line: &[u8]| matches!(line, b"" | b"\r");
     let mut at = 0;
     while let Some(len) = memchr(b'\n', &bytes[at..]) {
         let line = &bytes[at..at + len];
         at += len + 1;
-        if is_blank && is_nothing(line) {
+        if is_blank && is_empty_line(line) {
             return Ok(at);
         }
         is_blank = true;
     }
-    Err(is_blank && is_nothing(&bytes[at..]))
+    Err(is_blank && is_empty_line(&bytes[at..]))
 }
 
-fn chunk_size(bytes: &[u8], mut size: u64, mut has_digits: bool) -> (usize, At) {
+fn chunk_size(bytes: &[u8], mut size: u64, mut has_digits: bool) -> (usize, FramingState) {
     for (at, byte) in bytes.iter().enumerate() {
         match char::from(*byte).to_digit(16) {
-            _ if *byte == b'\n' && size == 0 => return (at + 1, At::Trailers { is_blank: true }),
+            _ if *byte == b'\n' && size == 0 => return (at + 1, FramingState::Trailers { is_blank: true }),
             // Add 2 for the CRLF after the chunk data.
-            _ if *byte == b'\n' => return (at + 1, size.checked_add(2).map_or(At::Lost, At::Chunk)),
+            _ if *byte == b'\n' => {
+                return (
+                    at + 1,
+                    size.checked_add(2)
+                        .map_or(FramingState::Desynced, FramingState::Chunk),
+                );
+            }
             Some(digit) if has_digits => {
                 let longer = size
                     .checked_mul(16)
                     .and_then(|size| size.checked_add(digit.into()));
                 let Some(longer) = longer else {
-                    return (bytes.len(), At::Lost);
+                    return (bytes.len(), FramingState::Desynced);
                 };
                 size = longer;
             }
             _ => has_digits = false,
         }
     }
-    (bytes.len(), At::ChunkSize { size, has_digits })
+    (bytes.len(), FramingState::ChunkSize { size, has_digits })
 }
 
 /// Returns the position of the request target in a fragment of the request line. `spaces` is the number of
@@ -278,19 +291,19 @@ fn target(line: &[u8], spaces: u8) -> Range<usize> {
 
 /// Returns `true` if the target needs no escaping.
 fn is_plain(target: &[u8]) -> bool {
-    !target.iter().copied().any(is_escaped)
+    !target.iter().copied().any(needs_escape)
 }
 
 /// Returns `true` for URI delimiters and for non-ASCII bytes, which may not be valid UTF-8.
-fn is_escaped(byte: u8) -> bool {
+fn needs_escape(byte: u8) -> bool {
     matches!(byte, b'#' | b'"' | b'<' | b'>' | b'`' | 0x80..)
 }
 
-fn escaped(bytes: &[u8], target: Range<usize>) -> Vec<u8> {
+fn escape_target(bytes: &[u8], target: Range<usize>) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 2 * target.len());
     out.extend_from_slice(&bytes[..target.start]);
     for byte in bytes[target.clone()].iter().copied() {
-        if is_escaped(byte) {
+        if needs_escape(byte) {
             out.extend_from_slice(percent_encoding::percent_encode_byte(byte).as_bytes());
         } else {
             out.push(byte);
@@ -306,22 +319,22 @@ mod tests {
 
     /// Returns the bytes that hyper would read if `sent` arrived in reads of `read_len` bytes. `bodies` gives
     /// the body length of each request.
-    fn through(sent: &[u8], piece_len: usize, room: usize, bodies: &[Length]) -> Vec<u8> {
+    fn run_framing(sent: &[u8], read_len: usize, buffer_len: usize, bodies: &[BodyLength]) -> Vec<u8> {
         let mut framing = Framing::default();
         let mut bodies = bodies.iter();
         let mut all = Vec::new();
-        let mut buffer = vec![0; room];
-        let mut pieces = sent.chunks(piece_len.min(room));
+        let mut buffer = vec![0; buffer_len];
+        let mut reads = sent.chunks(read_len.min(buffer_len));
         loop {
-            if framing.at == At::Head {
-                framing.began(*bodies.next().unwrap());
+            if framing.state == FramingState::HeadComplete {
+                framing.on_request_start(*bodies.next().unwrap());
             }
             let mut buf = ReadBuf::new(&mut buffer);
-            if framing.holds() {
+            if framing.has_buffered() {
                 framing.fill(&mut buf);
             } else {
-                let Some(piece) = pieces.next() else { return all };
-                buf.put_slice(piece);
+                let Some(segment) = reads.next() else { return all };
+                buf.put_slice(segment);
                 framing.filter(&mut buf, 0);
             }
             assert!(!buf.filled().is_empty());
@@ -334,25 +347,29 @@ mod tests {
         \r\nPUT /`\xe9 HTTP/1.1\nTransfer-Encoding: chunked\n\n\
         1a;x=#\r\nGET /#\" HTTP/1.1\r\nA:#\r\n\r\n#\r\n0\r\nT: #\r\n\r\n\
         GET /a#b#?c#d HTTP/1.1\r\n\r\n";
-    const READ: &[u8] = b"PUT /v1/kv/c%231?x=%22%3C%3E%22 HTTP/1.1\r\nA: \"#\"\r\nContent-Length: 26\r\n\r\n\
+    const EXPECTED: &[u8] =
+        b"PUT /v1/kv/c%231?x=%22%3C%3E%22 HTTP/1.1\r\nA: \"#\"\r\nContent-Length: 26\r\n\r\n\
         GET /#\" HTTP/1.1\r\nA:#\r\n\r\n#\
         \r\nPUT /%60%E9 HTTP/1.1\nTransfer-Encoding: chunked\n\n\
         1a;x=#\r\nGET /#\" HTTP/1.1\r\nA:#\r\n\r\n#\r\n0\r\nT: #\r\n\r\n\
         GET /a%23b%23?c%23d HTTP/1.1\r\n\r\n";
 
     #[test]
-    fn targets_are_escaped_and_nothing_else_however_the_bytes_come() {
-        let bodies = [Length::Exact(26), Length::Chunked, Length::Exact(0)];
-        for piece_len in 1..=SENT.len() {
-            for room in [1, 2, 3, 7, 64, 4096] {
-                let read = through(SENT, piece_len, room, &bodies);
-                assert_eq!(read.escape_ascii().to_string(), READ.escape_ascii().to_string());
+    fn only_targets_are_escaped_for_any_read_size() {
+        let bodies = [BodyLength::Exact(26), BodyLength::Chunked, BodyLength::Exact(0)];
+        for read_len in 1..=SENT.len() {
+            for buffer_len in [1, 2, 3, 7, 64, 4096] {
+                let read = run_framing(SENT, read_len, buffer_len, &bodies);
+                assert_eq!(
+                    read.escape_ascii().to_string(),
+                    EXPECTED.escape_ascii().to_string()
+                );
             }
         }
     }
 
     #[test]
-    fn what_hyper_does_not_take_goes_through_as_it_came() {
+    fn bytes_pass_through_unchanged_after_desync() {
         let sent = b"GET / HTTP/1.1\r\n\r\nGET /# HTTP/1.1\r\n\r\n";
         let mut framing = Framing::default();
         let mut buffer = [0; 64];
@@ -364,6 +381,6 @@ mod tests {
         framing.fill(&mut buf);
 
         assert_eq!(buf.filled(), sent);
-        assert_eq!(framing.at, At::Lost);
+        assert_eq!(framing.state, FramingState::Desynced);
     }
 }

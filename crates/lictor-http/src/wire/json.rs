@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_are_escaped_as_go_escapes_them() {
+    fn strings_are_escaped_as_in_go() {
         assert_eq!(pushed(b"plain/key"), "\"plain/key\"");
         assert_eq!(
             pushed("<&>\u{20ac}".as_bytes()),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn serialised_values_are_escaped_alike() {
+    fn serialized_values_are_escaped_as_in_go() {
         let value = serde_json::json!({"a": "<b>&\u{2029}\u{20ac}\n"});
 
         assert_eq!(
@@ -222,20 +222,20 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_laid_out_as_the_whole_is() {
-        let pieces = ["[{\"a\":1}", ",{\"b\":\"[,\"}", ",\"c\"", "]"];
+    fn chunked_indentation_matches_one_shot_indentation() {
+        let chunks = ["[{\"a\":1}", ",{\"b\":\"[,\"}", ",\"c\"", "]"];
         let mut out = Vec::new();
         let mut indenter = Indenter::default();
 
-        for piece in pieces {
-            indenter.push(piece.as_bytes(), &mut out);
+        for chunk in chunks {
+            indenter.push(chunk.as_bytes(), &mut out);
         }
 
-        assert_eq!(out, indented(pieces.concat().as_bytes()));
+        assert_eq!(out, indented(chunks.concat().as_bytes()));
     }
 
     #[test]
-    fn indentation_is_four_spaces_and_empty_lists_stay_closed() {
+    fn indentation_is_four_spaces_and_empty_containers_stay_inline() {
         let compact = br#"[{"a":[],"b":{},"c":"x,{\"","d":[1,2]}]"#;
         let expected = "[\n    {\n        \"a\": [],\n        \"b\": {},\n        \"c\": \"x,{\\\"\",\n        \"d\": [\n            1,\n            2\n        ]\n    }\n]";
 

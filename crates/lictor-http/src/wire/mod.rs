@@ -4,8 +4,8 @@
 pub(crate) mod agent;
 pub(crate) mod audit;
 pub(crate) mod catalog;
+pub(crate) mod catalog_decode;
 pub(crate) mod decode;
 pub(crate) mod framing;
 pub(crate) mod json;
 pub(crate) mod kv;
-pub(crate) mod rows;

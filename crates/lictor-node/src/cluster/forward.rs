@@ -13,11 +13,11 @@ use lictor_proto::v1::{
 use lictor_proto::{Command, LogIndex, RaftId, SessionId, Term};
 use lictor_raft::LogPosition;
 use lictor_state::{Outcome, TxnError, TxnOutcome};
-use lictor_telemetry::journey;
+use lictor_telemetry::request_trace;
 use prost::Message as _;
 
-use super::kind;
-use crate::pending::Telling;
+use super::rpc_kind;
+use crate::pending_proposals::ResultDetail;
 use crate::{Consistency, Node, ProposeError};
 
 /// Maximum size of the transaction results that the leader returns to a follower. It is below the size limit
@@ -31,27 +31,27 @@ impl Node {
         &self,
         leader: RaftId,
         entry: Bytes,
-        telling: Telling,
+        detail: ResultDetail,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        let kind = match telling {
-            Telling::Whether => kind::PROPOSE,
-            Telling::Why => kind::PROPOSE_EXPLAINED,
+        let kind = match detail {
+            ResultDetail::Plain => rpc_kind::PROPOSE,
+            ResultDetail::Explained => rpc_kind::PROPOSE_EXPLAINED,
         };
         let from = Instant::now();
-        let answer = self.call_leader(leader, kind, entry, deadline).await;
-        journey::add(journey::Stage::Forward, from.elapsed());
-        let (applied, written, outcome) = read_reply(answer?)?;
-        journey::wrote(written.0);
+        let response = self.call_leader(leader, kind, entry, deadline).await;
+        request_trace::add(request_trace::Stage::Forward, from.elapsed());
+        let (applied, written, outcome) = decode_write_reply(response?)?;
+        request_trace::record_write(written.0);
         // The write has succeeded even if this server does not catch up before the deadline.
-        let _ = self.caught_up_with(applied, deadline).await;
+        let _ = self.catch_up_to_committed(applied, deadline).await;
         Ok(outcome)
     }
 
     /// Handles a command that another server sent with [`Self::forward`].
-    pub(crate) async fn take_forwarded(&self, entry: Bytes, telling: Telling) -> Bytes {
+    pub(crate) async fn handle_forwarded(&self, entry: Bytes, detail: ResultDetail) -> Bytes {
         let Ok(Some(command)) = Command::from_entry_bytes(entry) else {
-            return refusal(
+            return rejection_reply(
                 RefusalKind::Malformed,
                 "forwarded command is malformed or unknown to this version",
             );
@@ -59,52 +59,52 @@ impl Node {
         // Reject oversized results before anything is written. This is only an estimate: concurrent writes
         // and the transaction's own writes are known only after it has been applied.
         if let Command::Txn(txn) = &command
-            && self.shared().progress.is_serving()
-            && let Some(op_index) = self.view().txn_reads_over(txn, RESULTS_MAX_BYTES)
+            && self.shared().raft_status.is_serving()
+            && let Some(op_index) = self.view().txn_first_oversized_read(txn, RESULTS_MAX_BYTES)
         {
-            return self.written_reply(Ok(Outcome::Txn(reads_too_much(op_index))), 0);
+            return self.encode_write_reply(Ok(Outcome::Txn(results_too_large(op_index))), 0);
         }
-        let (result, journey) = journey::carried(self.propose_here(command, telling)).await;
-        self.written_reply(result, journey.index)
+        let (result, trace) = request_trace::with_new_trace(self.propose_local(command, detail)).await;
+        self.encode_write_reply(result, trace.index)
     }
 
     /// Proposes a client agent's catalog update, forwarding it to the leader if necessary.
-    pub(crate) async fn take_for_agent(&self, agent: &str, proposal: AgentProposal) -> Bytes {
+    pub(crate) async fn handle_agent_proposal(&self, agent: &str, proposal: AgentProposal) -> Bytes {
         // Node ownership and ACL tokens must be checked against the current state.
         if self.read(Consistency::Default).await.is_err() {
-            return reply(to_refusal(&ProposeError::NoLeader));
+            return encode_refusal(to_refusal(&ProposeError::NoLeader));
         }
         let command = match Command::from_entry_bytes(proposal.entry) {
-            Ok(Some(command)) if self.is_own(agent, &command) => command,
+            Ok(Some(command)) if self.is_own_node_command(agent, &command) => command,
             _ => {
                 let text = "a client agent can modify only its own node, and its node name and ID must not \
                      belong to another node";
-                return refusal(RefusalKind::Refused, text);
+                return rejection_reply(RefusalKind::Refused, text);
             }
         };
-        match self.shared().agents.permit(&proposal.token, &command) {
-            Ok(()) => self.written_reply(self.propose(command).await, 0),
-            Err(why) => refusal(RefusalKind::Refused, &why),
+        match self.shared().agents.authorize(&proposal.token, &command) {
+            Ok(()) => self.encode_write_reply(self.propose(command).await, 0),
+            Err(reason) => rejection_reply(RefusalKind::Refused, &reason),
         }
     }
 
-    fn written_reply(&self, result: Result<Outcome, ProposeError>, written: u64) -> Bytes {
+    fn encode_write_reply(&self, result: Result<Outcome, ProposeError>, written: u64) -> Bytes {
         match result {
             Ok(Outcome::Txn(txn)) if txn.message_bytes() > RESULTS_MAX_BYTES => {
-                reply(to_refusal(&ProposeError::ResultsTooLarge(txn.message_bytes())))
+                encode_refusal(to_refusal(&ProposeError::ResultsTooLarge(txn.message_bytes())))
             }
             Ok(outcome) => {
                 let (index, term) = self.view().applied();
                 ProposeReply {
                     applied: index.0,
                     applied_term: term.0,
-                    written,
+                    entry_index: written,
                     result: Some(propose_reply::Result::Outcome(outcome.to_message())),
                 }
                 .encode_to_vec()
                 .into()
             }
-            Err(error) => reply(to_refusal(&error)),
+            Err(error) => encode_refusal(to_refusal(&error)),
         }
     }
 
@@ -116,19 +116,21 @@ impl Node {
         deadline: Instant,
     ) -> Result<bool, ProposeError> {
         let body = Bytes::copy_from_slice(&id.0);
-        let answer = self.call_leader(leader, kind::RENEW, body, deadline).await;
+        let response = self
+            .call_leader(leader, rpc_kind::RENEW_SESSION, body, deadline)
+            .await;
         // Renewal is idempotent, so report every failure as `NoLeader`, which triggers a retry.
-        let reply: RenewReply = answer.or(Err(ProposeError::NoLeader))?;
+        let reply: RenewReply = response.or(Err(ProposeError::NoLeader))?;
         let renewed = match reply.outcome() {
             RenewOutcome::Renewed => true,
-            RenewOutcome::Unknown => false,
+            RenewOutcome::NotFound => false,
             RenewOutcome::NotLeader | RenewOutcome::Unspecified => {
                 return Err(reply.refusal.map_or(ProposeError::NoLeader, to_error));
             }
         };
         let applied = position(reply.applied, reply.applied_term);
-        let shows = self.caught_up_with(applied, deadline).await;
-        if shows {
+        let is_caught_up = self.catch_up_to_committed(applied, deadline).await;
+        if is_caught_up {
             Ok(renewed)
         } else {
             Err(ProposeError::NoLeader)
@@ -136,16 +138,16 @@ impl Node {
     }
 
     /// Handles a renewal that another server sent with [`Self::forward_renewal`].
-    pub(crate) async fn take_forwarded_renewal(&self, id: &[u8]) -> Bytes {
+    pub(crate) async fn handle_forwarded_renewal(&self, id: &[u8]) -> Bytes {
         let renewed = match SessionId::from_slice(id) {
             None => Ok(false),
-            Some(id) => self.renew_here(id).await,
+            Some(id) => self.renew_local(id).await,
         };
         let (outcome, refusal) = match renewed {
             Ok(true) => (RenewOutcome::Renewed, None),
-            Ok(false) => (RenewOutcome::Unknown, None),
+            Ok(false) => (RenewOutcome::NotFound, None),
             Err(ProposeError::NoLeader) => (RenewOutcome::NotLeader, None),
-            Err(why) => (RenewOutcome::NotLeader, Some(to_refusal(&why))),
+            Err(reason) => (RenewOutcome::NotLeader, Some(to_refusal(&reason))),
         };
         let (index, term) = self.view().applied();
         RenewReply {
@@ -162,12 +164,14 @@ impl Node {
 /// Decodes the response to a forwarded command into the responder's applied position, the command's log index
 /// (0 if none) and the outcome. Returns [`ProposeError::NoLeader`] if the command had no effect and can be
 /// retried.
-pub(super) fn read_reply(reply: ProposeReply) -> Result<(LogPosition, LogIndex, Outcome), ProposeError> {
+pub(super) fn decode_write_reply(
+    reply: ProposeReply,
+) -> Result<(LogPosition, LogIndex, Outcome), ProposeError> {
     match reply.result {
         Some(propose_reply::Result::Outcome(outcome)) => Outcome::from_message(outcome)
             .map(|outcome| {
                 let applied = position(reply.applied, reply.applied_term);
-                (applied, LogIndex(reply.written), outcome)
+                (applied, LogIndex(reply.entry_index), outcome)
             })
             .ok_or(ProposeError::OutcomeUnknown),
         Some(propose_reply::Result::Refusal(refusal)) => Err(to_error(refusal)),
@@ -184,22 +188,25 @@ fn position(index: u64, term: u64) -> LogPosition {
 
 /// Returns the failed outcome of a transaction whose results would be too large to forward. None of its
 /// operations are applied.
-fn reads_too_much(op_index: usize) -> TxnOutcome {
-    let what = format!(
+fn results_too_large(op_index: usize) -> TxnOutcome {
+    let message = format!(
         "results of this write transaction exceed the limit of {RESULTS_MAX_BYTES} bytes for \
          requests forwarded by a follower; send it to the leader"
     );
     TxnOutcome {
         results: Vec::new(),
-        errors: vec![TxnError { op_index, what }],
+        errors: vec![TxnError {
+            op_index,
+            what: message,
+        }],
     }
 }
 
-fn refusal(kind: RefusalKind, text: &str) -> Bytes {
-    reply(refusal_of(kind, text, Vec::new()))
+fn rejection_reply(kind: RefusalKind, text: &str) -> Bytes {
+    encode_refusal(new_refusal(kind, text, Vec::new()))
 }
 
-fn refusal_of(kind: RefusalKind, text: &str, numbers: Vec<u64>) -> Refusal {
+fn new_refusal(kind: RefusalKind, text: &str, numbers: Vec<u64>) -> Refusal {
     Refusal {
         kind: kind.into(),
         text: text.to_owned(),
@@ -207,11 +214,11 @@ fn refusal_of(kind: RefusalKind, text: &str, numbers: Vec<u64>) -> Refusal {
     }
 }
 
-fn reply(refusal: Refusal) -> Bytes {
+fn encode_refusal(refusal: Refusal) -> Bytes {
     ProposeReply {
         applied: 0,
         applied_term: 0,
-        written: 0,
+        entry_index: 0,
         result: Some(propose_reply::Result::Refusal(refusal)),
     }
     .encode_to_vec()
@@ -236,7 +243,7 @@ fn to_refusal(error: &ProposeError) -> Refusal {
             (RefusalKind::LockDelay, "", numbers)
         }
     };
-    refusal_of(kind, text, numbers)
+    new_refusal(kind, text, numbers)
 }
 
 fn to_error(refusal: Refusal) -> ProposeError {
@@ -264,14 +271,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_within_their_bound_fit_into_an_answer() {
+    fn results_limit_fits_in_rpc_response() {
         let limits = lictor_peer::Limits::default();
 
-        assert!(RESULTS_MAX_BYTES + 1024 < limits.call_max_bytes);
+        assert!(RESULTS_MAX_BYTES + 1024 < limits.rpc_max_bytes);
     }
 
     #[test]
-    fn every_refusal_comes_back_as_it_was() {
+    fn rejections_round_trip_through_encoding() {
         let errors = [
             ProposeError::NoLeader,
             ProposeError::Overloaded,
@@ -283,7 +290,7 @@ mod tests {
             ProposeError::LockDelay(vec![1, 4]),
         ];
         for error in errors {
-            let reply = ProposeReply::decode(reply(to_refusal(&error))).unwrap();
+            let reply = ProposeReply::decode(encode_refusal(to_refusal(&error))).unwrap();
             let Some(propose_reply::Result::Refusal(refusal)) = reply.result else {
                 panic!("expected the reply to be a rejection");
             };

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use futures_util::TryFutureExt as _;
 use lictor_core::{
-    Autopilot, Event, Heard, Joiner, Nodes, Reign, Signs, TAKEN_OUT, deregistration, former_servers, renewed,
+    AddMemberRequest, AutopilotConfig, AutopilotInput, Event, LastContacts, LeadershipEpoch, MonitoredNodes,
+    REMOVED_BY_OPERATOR, deregister_command, former_servers, updated_member,
 };
 use lictor_proto::RaftId;
 use lictor_proto::v1::{
@@ -13,44 +14,47 @@ use lictor_proto::v1::{
 use lictor_raft::MemberChange;
 use prost::Message as _;
 
-use super::{Forming, kind};
+use super::{Bootstrapper, rpc_kind};
+use crate::leader_forwarding::RetryPolicy;
 use crate::node::Shared;
-use crate::pending::{Room, Telling};
-use crate::seeking::Unanswered;
+use crate::pending_proposals::{ProposalClass, ResultDetail};
 use crate::{Node, ProposeError};
 
 /// Spawns a task that collects the input for an autopilot run. Does nothing if the server has no peer
 /// transport.
-pub(crate) fn look(shared: &Arc<Shared>, reign: Reign) {
-    let Some(link) = shared.link.get().cloned() else {
+pub(crate) fn collect_health(shared: &Arc<Shared>, epoch: LeadershipEpoch) {
+    let Some(transport) = shared.transport.get().cloned() else {
         return;
     };
-    let node = Node::of(Arc::clone(shared));
+    let node = Node::from_shared(Arc::clone(shared));
     shared.spawn(async move {
         // Wait for all committed entries. Otherwise a health update could re-register a node whose removal is
         // already committed. This fails only during shutdown.
-        let progress = &node.shared().progress;
-        let _ = progress.applied(progress.commit_index()).await;
-        let roster = node.roster();
+        let raft_status = &node.shared().raft_status;
+        let _ = raft_status.wait_applied(raft_status.commit_index()).await;
+        let membership = node.membership();
         let me = ServerRow {
-            level: link.level(),
-            ..node.identity().server(node.raft_id())
+            max_cluster_version: transport.max_cluster_version(),
+            ..node.identity().to_member(node.raft_id())
         };
-        let said = |listed: &ServerRow| {
-            if listed.raft_id == me.raft_id {
-                renewed(listed, &me)
+        let reported = |member: &ServerRow| {
+            if member.raft_id == me.raft_id {
+                updated_member(member, &me)
             } else {
-                link.as_it_said(listed)
+                transport.updated_member(member)
             }
         };
-        let signs = Signs {
-            nodes: Nodes::of(&node.view(), &roster, |name| node.shared().agents.silence(name)),
-            heard: node.silences(),
-            said: roster.servers().filter_map(said).collect(),
-            autopilot: node.autopilot(),
-            roster,
+        let input = AutopilotInput {
+            nodes: MonitoredNodes::collect(&node.view(), &membership, |name| {
+                node.shared().agents.since_heartbeat(name)
+            }),
+            last_contacts: node.last_contacts(),
+            updated_members: membership.servers().filter_map(reported).collect(),
+            autopilot: node.autopilot_config(),
+            membership,
         };
-        node.shared().tell(Event::Seen(reign, Box::new(signs)));
+        node.shared()
+            .notify(Event::HealthCollected(epoch, Box::new(input)));
     });
 }
 
@@ -63,24 +67,24 @@ fn refused(text: String) -> JoinReply {
 }
 
 /// Handles a join request from another server.
-pub(super) async fn join(node: &Node, forming: &Forming, join: Join) -> JoinReply {
+pub(super) async fn handle_join(node: &Node, bootstrapper: &Bootstrapper, join: Join) -> JoinReply {
     let server = join.server.unwrap_or_default();
-    let Some(formed) = forming.formed() else {
+    let Some(outcome) = bootstrapper.outcome() else {
         return refused("the contacted server is not a member of a cluster yet".to_owned());
     };
     if server.raft_id == 0 || server.name.is_empty() {
         return refused("join request lacks a Raft ID or node name".to_owned());
     }
-    let (roster, id) = (node.roster(), RaftId(server.raft_id));
-    if roster.was_taken_out(id) {
-        return refused(TAKEN_OUT.to_owned());
+    let (membership, id) = (node.membership(), RaftId(server.raft_id));
+    if membership.was_removed_by_operator(id) {
+        return refused(REMOVED_BY_OPERATOR.to_owned());
     }
-    match node.take_in_here(server, false).await {
+    match node.add_learner_on_leader(server, false).await {
         Ok(()) => JoinReply {
-            is_new: !roster.members().names(id),
+            is_new: !membership.members().contains(id),
             outcome: Joining::Joined.into(),
-            cluster_id: formed.cluster_id().to_owned(),
-            servers: node.roster().servers().cloned().collect(),
+            cluster_id: outcome.cluster_id().to_owned(),
+            servers: node.membership().servers().cloned().collect(),
             ..JoinReply::default()
         },
         Err(ProposeError::Refused(text)) => refused(text),
@@ -88,11 +92,11 @@ pub(super) async fn join(node: &Node, forming: &Forming, join: Join) -> JoinRepl
             outcome: Joining::NotLeader.into(),
             leader: node
                 .leader()
-                .and_then(|leader| node.roster().get(leader).cloned()),
+                .and_then(|leader| node.membership().get(leader).cloned()),
             ..JoinReply::default()
         },
         Err(error) => JoinReply {
-            outcome: Joining::Later.into(),
+            outcome: Joining::RetryLater.into(),
             text: error.to_string(),
             ..JoinReply::default()
         },
@@ -100,10 +104,10 @@ pub(super) async fn join(node: &Node, forming: &Forming, join: Join) -> JoinRepl
 }
 
 /// Handles a request to remove a member.
-pub(super) async fn leave(node: &Node, leave: Leave) -> LeaveReply {
-    let error = node.remove_here(RaftId(leave.raft_id)).await.err();
+pub(super) async fn handle_leave(node: &Node, leave: Leave) -> LeaveReply {
+    let error = node.remove_on_leader(RaftId(leave.raft_id)).await.err();
     LeaveReply {
-        left: error.is_none(),
+        is_removed: error.is_none(),
         not_leader: matches!(error, Some(ProposeError::NoLeader)),
         text: error.map(|error| error.to_string()).unwrap_or_default(),
     }
@@ -113,31 +117,35 @@ impl Node {
     /// Adds a server as a learner, or updates the address of an existing member. Must be called on the
     /// leader. Returns [`ProposeError::Refused`] if a live member has the same name or node ID, or if the
     /// server's build is too old.
-    pub(crate) async fn take_in_here(&self, server: ServerRow, is_invited: bool) -> Result<(), ProposeError> {
-        if !self.shared().progress.is_serving() {
+    pub(crate) async fn add_learner_on_leader(
+        &self,
+        server: ServerRow,
+        is_operator_request: bool,
+    ) -> Result<(), ProposeError> {
+        if !self.shared().raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
         }
-        let (bytes, heard) = (server.encoded_len(), self.silences());
+        let (bytes, last_contacts) = (server.encoded_len(), self.last_contacts());
         let event = |id| {
-            Event::TakeIn(
+            Event::AddMember(
                 id,
-                Box::new(Joiner {
+                Box::new(AddMemberRequest {
                     server,
-                    is_invited,
-                    heard,
+                    is_operator_request,
+                    last_contacts,
                 }),
             )
         };
-        self.ask(Room::Leader, bytes, Telling::Whether, event)
+        self.submit(ProposalClass::Internal, bytes, ResultDetail::Plain, event)
             .await
             .map(drop)
     }
 
-    pub(super) fn silences(&self) -> Heard {
-        let silence = |id| Some((id, self.shared().link.get()?.silence(id)?));
-        self.roster()
+    pub(super) fn last_contacts(&self) -> LastContacts {
+        let since_contact = |id| Some((id, self.shared().transport.get()?.since_contact(id)?));
+        self.membership()
             .servers()
-            .filter_map(|server| silence(RaftId(server.raft_id)))
+            .filter_map(|server| since_contact(RaftId(server.raft_id)))
             .collect()
     }
 
@@ -153,16 +161,19 @@ impl Node {
             return Ok(());
         }
         self.check_removal(id).await?;
-        let asked = Leave { raft_id: id.0 };
+        let request = Leave { raft_id: id.0 };
         let left = |()| LeaveReply {
-            left: true,
+            is_removed: true,
             ..LeaveReply::default()
         };
-        let here = || self.remove_here(id).map_ok(left);
+        let local = || self.remove_on_leader(id).map_ok(left);
         let reply = self
-            .ask_leader(kind::LEAVE, &asked, Unanswered::AskAgain, here)
+            .forward_to_leader(rpc_kind::LEAVE, &request, RetryPolicy::Idempotent, local)
             .await?;
-        reply.left.then_some(()).ok_or(ProposeError::Storage(reply.text))
+        reply
+            .is_removed
+            .then_some(())
+            .ok_or(ProposeError::Storage(reply.text))
     }
 
     /// Checks that a majority of the voters other than `id` is alive. Otherwise removing `id` would lose the
@@ -173,15 +184,16 @@ impl Node {
     /// Returns [`ProposeError::Refused`] with the remedy if the quorum would be lost, and
     /// [`ProposeError::NoLeader`] if no leader is available.
     pub async fn check_removal(&self, id: RaftId) -> Result<(), ProposeError> {
-        let roster = self.roster();
-        let (it, others): (Vec<_>, Vec<_>) = roster.members().voters().partition(|voter| *voter == id);
-        if it.is_empty() || others.is_empty() {
+        let membership = self.membership();
+        let (target, others): (Vec<_>, Vec<_>) =
+            membership.members().voters().partition(|voter| *voter == id);
+        if target.is_empty() || others.is_empty() {
             return Ok(());
         }
         let mut dead = Vec::new();
         for other in &others {
-            if !self.lives(*other).await? {
-                dead.extend(roster.get(*other).map(|server| &*server.name));
+            if !self.is_alive(*other).await? {
+                dead.extend(membership.get(*other).map(|server| &*server.name));
             }
         }
         if dead.len() * 2 < others.len() {
@@ -197,7 +209,7 @@ impl Node {
     /// Returns the names of the servers in the catalog that are not members, because they were replaced or
     /// were restored from a snapshot.
     pub fn former_servers(&self) -> Vec<String> {
-        former_servers(&self.view(), &self.roster())
+        former_servers(&self.view(), &self.membership())
             .map(|node| node.node.clone())
             .collect()
     }
@@ -208,29 +220,29 @@ impl Node {
     ///
     /// Returns the same errors as [`Node::propose`].
     pub async fn deregister(&self, node: &str) -> Result<(), ProposeError> {
-        self.propose(deregistration(node)).await.map(drop)
+        self.propose(deregister_command(node)).await.map(drop)
     }
 
     /// Removes a member. Must be called on the leader.
-    async fn remove_here(&self, id: RaftId) -> Result<(), ProposeError> {
-        let roster = self.roster();
-        if !self.shared().progress.is_serving() {
+    async fn remove_on_leader(&self, id: RaftId) -> Result<(), ProposeError> {
+        let membership = self.membership();
+        if !self.shared().raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
         }
-        let Some(server) = roster.get(id) else {
+        let Some(server) = membership.get(id) else {
             return Ok(());
         };
         if id == self.raft_id() {
-            if self.shared().progress.votes_alone() {
+            if self.shared().raft_status.is_sole_voter() {
                 let text = "the last server of a cluster cannot leave it".to_owned();
                 return Err(ProposeError::Storage(text));
             }
             // The next leader removes this server. If the transfer fails, the caller retries.
-            let _ = self.transfer(RaftId(0)).await;
+            let _ = self.transfer_and_wait(RaftId(0)).await;
             return Err(ProposeError::NoLeader);
         }
         let context = MembersContext {
-            taken_out: vec![id.0],
+            removed_by_operator: vec![id.0],
             ..MembersContext::default()
         };
         match self
@@ -246,8 +258,8 @@ impl Node {
 
     /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
     /// configuration.
-    pub fn autopilot(&self) -> Arc<Autopilot> {
-        match self.roster().autopilot() {
+    pub fn autopilot_config(&self) -> Arc<AutopilotConfig> {
+        match self.membership().autopilot() {
             Some(row) => Arc::new(row.into()),
             None => self.shared().autopilot.load_full(),
         }
@@ -255,7 +267,7 @@ impl Node {
 
     /// Sets this server's local autopilot settings. They apply until [`Self::set_autopilot`] stores
     /// cluster-wide settings.
-    pub fn configure_autopilot(&self, autopilot: Autopilot) {
-        self.shared().autopilot.store(Arc::new(autopilot));
+    pub fn configure_autopilot(&self, config: AutopilotConfig) {
+        self.shared().autopilot.store(Arc::new(config));
     }
 }

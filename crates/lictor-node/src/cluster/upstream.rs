@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_peer::{
-    BulkStream, CallError, ClusterId, Handler, NotSent, Peers, RawStream, Remote, SecurityError,
+    BulkStream, ClusterId, Handler, NotSentReason, Peers, RawStream, RemotePeer, RpcError, SecurityError,
 };
 use lictor_proto::v1::{
-    AgentProposal, Attend, AttendReply, DoneReply, Granted, NodeRow, NodeRows, ProposeReply, Register,
-    ServerRow,
+    AckReply, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, NodeRows, ProposeReply, Register,
+    ResolveTokenReply, ServerRow,
 };
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_state::{Dirty, Effects, Outcome, State};
@@ -25,33 +25,33 @@ use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
-use super::forward::read_reply;
-use super::{address, kind};
-use crate::node::LEADER_WAIT;
+use super::forward::decode_write_reply;
+use super::{address, rpc_kind};
+use crate::node::RPC_HOLD_TIMEOUT;
 use crate::{Node, ProposeError};
 
 /// Interval between heartbeats to the upstream server.
-const ATTEND_EVERY: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a heartbeat RPC.
-const ATTEND_TIMEOUT: Duration = Duration::from_millis(1500);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Number of consecutive failed heartbeats after which the agent switches to another server.
-const MISSES_MAX: u32 = 2;
+const MISSED_HEARTBEATS_MAX: u32 = 2;
 /// Number of consecutive heartbeats that the upstream server fails to relay to the leader, after which the
 /// agent switches to another server.
-const UNHEARD_MAX: u32 = 3;
+const UNRELAYED_HEARTBEATS_MAX: u32 = 3;
 /// Delay after all known servers have been tried without success.
-const ROUND: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Minimum interval between warnings that no server was found.
-const TELL_AGAIN: Duration = Duration::from_secs(10);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed RPC.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout for a join or a graceful leave.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
+const JOIN_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Overlap between the event windows of consecutive heartbeats. It exceeds the latency of a response, so that
 /// no event is missed.
 const EVENTS_OVERLAP: Duration = Duration::from_secs(3);
 /// Number of user events remembered for deduplication. It exceeds the number that one response can contain.
-const EVENTS_KNOWN_MAX: usize = 512;
+const SEEN_EVENTS_MAX: usize = 512;
 /// Maximum number of join addresses, including the configured ones.
 const CONTACTS_MAX: usize = 256;
 
@@ -68,15 +68,15 @@ pub(crate) struct Upstream {
     /// The current upstream server.
     current: watch::Sender<Option<RaftId>>,
     /// Notified to make the agent look for another upstream server.
-    elsewhere: Notify,
-    own: Mutex<Own>,
-    events: Mutex<Events>,
-    departed: watch::Sender<bool>,
+    failover: Notify,
+    local_node: Mutex<LocalNode>,
+    events: Mutex<EventDeduplicator>,
+    has_left: watch::Sender<bool>,
 }
 
 /// Cached copy of this agent's node in the catalog.
 #[derive(Debug, Default)]
-struct Own {
+struct LocalNode {
     state: State,
     node_index: u64,
     replaced_at: Option<u64>,
@@ -84,101 +84,101 @@ struct Own {
 
 /// Deduplicates the user events that servers deliver in heartbeat responses.
 #[derive(Debug, Default)]
-struct Events {
+struct EventDeduplicator {
     /// Time of the first heartbeat.
-    began: Option<Instant>,
+    started: Option<Instant>,
     /// Time of the latest heartbeat response, or `None` before the first.
-    told: Option<Instant>,
+    last_response: Option<Instant>,
     /// The most recent events, kept so that each is delivered only once.
-    known: VecDeque<Bytes>,
+    seen: VecDeque<Bytes>,
 }
 
-impl Events {
+impl EventDeduplicator {
     /// Returns the maximum age, in milliseconds, of the events to request next. Events from before this agent
     /// started are excluded.
     fn window_ms(&mut self, now: Instant) -> u32 {
-        let began = *self.began.get_or_insert(now);
-        self.told.map_or(0, |told| {
-            let window = now.duration_since(told) + EVENTS_OVERLAP;
-            let window = window.min(now.duration_since(began));
+        let started = *self.started.get_or_insert(now);
+        self.last_response.map_or(0, |last_response| {
+            let window = now.duration_since(last_response) + EVENTS_OVERLAP;
+            let window = window.min(now.duration_since(started));
             u32::try_from(window.as_millis()).unwrap_or(u32::MAX)
         })
     }
 
     /// Records the `received` events and returns those that were not seen before.
-    fn news(&mut self, told: Vec<Bytes>, now: Instant) -> Vec<Bytes> {
-        self.told = Some(now);
-        let mut news = Vec::new();
-        for event in told {
-            if self.known.contains(&event) {
+    fn filter_unseen(&mut self, received: Vec<Bytes>, now: Instant) -> Vec<Bytes> {
+        self.last_response = Some(now);
+        let mut unseen = Vec::new();
+        for event in received {
+            if self.seen.contains(&event) {
                 continue;
             }
-            if self.known.len() == EVENTS_KNOWN_MAX {
-                self.known.pop_front();
+            if self.seen.len() == SEEN_EVENTS_MAX {
+                self.seen.pop_front();
             }
-            self.known.push_back(event.clone());
-            news.push(event);
+            self.seen.push_back(event.clone());
+            unseen.push(event);
         }
-        news
+        unseen
     }
 }
 
 /// Rejects all incoming connections, because a client agent serves no RPCs.
-struct NoServer;
+struct RejectAllHandler;
 
-impl Handler for NoServer {
-    fn admit(&self, _: &Remote) -> Result<(), String> {
+impl Handler for RejectAllHandler {
+    fn admit(&self, _: &RemotePeer) -> Result<(), String> {
         Err("this is a client agent, not a server".to_owned())
     }
 
-    fn raft(&self, _: RaftId, _: Bytes) {}
+    fn on_raft_message(&self, _: RaftId, _: Bytes) {}
 
-    fn call(&self, _: &Arc<Remote>, _: u16, _: Bytes) -> BoxFuture<'static, Bytes> {
+    fn on_rpc(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes) -> BoxFuture<'static, Bytes> {
         Box::pin(std::future::ready(Bytes::new()))
     }
 
-    fn bulk(&self, _: &Arc<Remote>, _: u16, _: Bytes, _: BulkStream) -> BoxFuture<'static, ()> {
+    fn on_bulk_stream(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes, _: BulkStream) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 
-    fn connected(&self, _: RaftId) {}
+    fn on_connected(&self, _: RaftId) {}
 
-    fn unreachable(&self, _: RaftId) {}
+    fn on_unreachable(&self, _: RaftId) {}
 }
 
 impl Node {
     /// Runs this node as a client agent; [`Node::start`] must not be called on it. The agent registers `me`
     /// through the first server that it finds at `contacts` (`host:port`). `peers` builds the transport.
-    pub fn attach(
+    pub fn start_client_agent(
         &self,
         me: NodeRow,
         contacts: Vec<String>,
         peers: impl FnOnce(Arc<dyn Handler>) -> Peers,
     ) -> Peers {
-        let peers = peers(Arc::new(NoServer));
+        let peers = peers(Arc::new(RejectAllHandler));
         let upstream = Upstream {
             peers: peers.clone(),
             me: Mutex::new(me),
             contacts: Mutex::new(contacts),
             servers: Mutex::default(),
             current: watch::Sender::new(None),
-            elsewhere: Notify::new(),
-            own: Mutex::default(),
+            failover: Notify::new(),
+            local_node: Mutex::default(),
             events: Mutex::default(),
-            departed: watch::Sender::new(false),
+            has_left: watch::Sender::new(false),
         };
         let upstream = Arc::new(upstream);
         // The local state holds only the agent's own registrations, so stale reads are allowed immediately.
-        self.shared().progress.show_from(LogIndex(0));
+        self.shared().raft_status.allow_stale_reads_from(LogIndex(0));
         // Only the first upstream is stored; a second call has no effect on it.
         let _ = self.shared().upstream.set(Arc::clone(&upstream));
         let node = self.clone();
         tokio::spawn(async move {
-            let mut departed = upstream.departed.subscribe();
+            let mut has_left = upstream.has_left.subscribe();
             tokio::select! {
-                () = upstream.attend(&node) => {}
+                () = upstream.run(&node) => {}
                 // Fails only if the node has been dropped.
-                _ = departed.wait_for(|departed| *departed) => {}
+                _ = has_left.wait_for(|has_left| *has_left) => {}
             }
         });
         peers
@@ -190,7 +190,7 @@ impl Node {
     }
 
     /// Returns this client agent's upstream server, or `None` while it has none.
-    pub fn attended(&self) -> Option<RaftId> {
+    pub fn upstream_server(&self) -> Option<RaftId> {
         *self.shared().upstream.get()?.current.borrow()
     }
 
@@ -204,15 +204,15 @@ impl Node {
 
     /// Returns a counter that increases whenever this client agent's primary key changes. A tunnel opened at
     /// an earlier value was authenticated with an old key.
-    pub fn key_era(&self) -> u64 {
+    pub fn key_generation(&self) -> u64 {
         self.shared()
             .upstream
             .get()
-            .map_or(0, |upstream| upstream.peers.key_era())
+            .map_or(0, |upstream| upstream.peers.key_epoch())
     }
 
     /// Waits until this client agent's upstream server is no longer `known`.
-    pub async fn attends_another(&self, known: RaftId) {
+    pub async fn upstream_changed(&self, known: RaftId) {
         let Some(upstream) = self.shared().upstream.get() else {
             return std::future::pending().await;
         };
@@ -227,44 +227,48 @@ impl Node {
     /// # Errors
     ///
     /// Returns an error if no server is available before the timeout or the stream cannot be opened.
-    pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSent> {
+    pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
         let Some(upstream) = self.shared().upstream.get() else {
-            return Err(NotSent::UnknownPeer);
+            return Err(NotSentReason::UnknownPeer);
         };
         let wait = if upstream.servers.lock().is_empty() {
             Duration::ZERO
         } else {
-            LEADER_WAIT
+            RPC_HOLD_TIMEOUT
         };
         let mut current = upstream.current.subscribe();
         let found = tokio::time::timeout(wait, current.wait_for(Option::is_some)).await;
         let found = found.ok().and_then(Result::ok).and_then(|server| *server);
-        let unknown = || NotSent::Unreachable("No known Consul servers".to_owned());
+        let unknown = || NotSentReason::Unreachable("No known Consul servers".to_owned());
         let server = found.ok_or_else(unknown)?;
-        match upstream.peers.bulk(server, kind::TUNNEL, &[]).await {
+        match upstream
+            .peers
+            .open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[])
+            .await
+        {
             Ok(stream) => {
                 let mut stream = stream.into_raw();
                 // A server closes the stream if this agent is over its stream limit, so wait for its first
                 // bytes before sending a request.
-                match tokio::time::timeout(ATTEND_TIMEOUT, stream.heard()).await {
+                match tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.wait_for_data()).await {
                     Ok(Ok(())) => Ok((server, stream)),
-                    Ok(Err(error)) => Err(NotSent::Unreachable(error.to_string())),
-                    Err(_) => Err(NotSent::Deadline),
+                    Ok(Err(error)) => Err(NotSentReason::Unreachable(error.to_string())),
+                    Err(_) => Err(NotSentReason::Timeout),
                 }
             }
             Err(error) => {
-                self.avoid(server);
+                self.report_server_failure(server);
                 Err(error)
             }
         }
     }
 
     /// Reports a failure of `server`. If it is still the upstream server, the agent looks for another one.
-    pub fn avoid(&self, server: RaftId) {
+    pub fn report_server_failure(&self, server: RaftId) {
         if let Some(upstream) = self.shared().upstream.get()
             && *upstream.current.borrow() == Some(server)
         {
-            upstream.elsewhere.notify_one();
+            upstream.failover.notify_one();
         }
     }
 
@@ -279,11 +283,14 @@ impl Node {
         let Some(upstream) = self.shared().upstream.get() else {
             return Err("this agent is a server, not a client agent".to_owned());
         };
-        let deadline = Instant::now() + ATTEND_TIMEOUT;
-        let asked = upstream
-            .peers
-            .call_address(contact, kind::ATTEND, upstream.attendance(), deadline);
-        asked.await.map_err(|error| error.to_string())?;
+        let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+        let request = upstream.peers.call_address(
+            contact,
+            rpc_kind::AGENT_HEARTBEAT,
+            upstream.encode_heartbeat(),
+            deadline,
+        );
+        request.await.map_err(|error| error.to_string())?;
         {
             let mut contacts = upstream.contacts.lock();
             if !contacts.iter().any(|known| known == contact) {
@@ -294,10 +301,10 @@ impl Node {
             }
         }
         if upstream.current.borrow().is_none() {
-            upstream.elsewhere.notify_one();
+            upstream.failover.notify_one();
         }
         let mut current = upstream.current.subscribe();
-        let found = tokio::time::timeout(ORDER_TIMEOUT, current.wait_for(Option::is_some)).await;
+        let found = tokio::time::timeout(JOIN_LEAVE_TIMEOUT, current.wait_for(Option::is_some)).await;
         match found {
             Ok(Ok(_)) => Ok(()),
             _ => Err("timed out waiting for a connection to a server".to_owned()),
@@ -306,17 +313,19 @@ impl Node {
 
     /// Asks the upstream server for the ACL token with this secret and its policies. Returns `None` if no
     /// server responds.
-    pub async fn granted(&self, secret: &str) -> Option<Granted> {
+    pub async fn resolve_token(&self, secret: &str) -> Option<ResolveTokenReply> {
         let upstream = self.shared().upstream.get()?;
-        let deadline = Instant::now() + ATTEND_TIMEOUT;
+        let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let body = Bytes::copy_from_slice(secret.as_bytes());
         loop {
             let mut current = upstream.current.subscribe();
             let server = tokio::time::timeout_at(deadline.into(), current.wait_for(Option::is_some));
             let server = (*server.await.ok()?.ok()?)?;
-            let answer = upstream.peers.call(server, kind::GRANTED, body.clone(), deadline);
-            match answer.await {
-                Ok(answer) => return Granted::decode(answer).ok(),
+            let response = upstream
+                .peers
+                .call(server, rpc_kind::RESOLVE_TOKEN, body.clone(), deadline);
+            match response.await {
+                Ok(response) => return ResolveTokenReply::decode(response).ok(),
                 // The lookup is idempotent, so retry it, possibly on another server.
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(_) => return None,
@@ -331,20 +340,23 @@ impl Node {
     ///
     /// Returns a message if the deregistration fails. The leader then marks the agent as failed once its
     /// heartbeats time out.
-    pub async fn depart(&self) -> Result<(), String> {
+    pub async fn leave_as_client_agent(&self) -> Result<(), String> {
         let Some(upstream) = self.shared().upstream.get() else {
             return Ok(());
         };
         let server = *upstream.current.borrow();
-        if upstream.departed.send_replace(true) {
+        if upstream.has_left.send_replace(true) {
             return Ok(());
         }
         let Some(server) = server else { return Ok(()) };
         let body = upstream.me.lock().encode_to_vec().into();
-        let deadline = Instant::now() + ORDER_TIMEOUT;
-        let answer = upstream.peers.call(server, kind::DEPART, body, deadline).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        match DoneReply::decode(answer) {
+        let deadline = Instant::now() + JOIN_LEAVE_TIMEOUT;
+        let response = upstream
+            .peers
+            .call(server, rpc_kind::AGENT_LEAVE, body, deadline)
+            .await;
+        let response = response.map_err(|error| error.to_string())?;
+        match AckReply::decode(response) {
             Ok(reply) if reply.done => Ok(()),
             Ok(reply) => Err(reply.text),
             Err(error) => Err(error.to_string()),
@@ -354,89 +366,102 @@ impl Node {
 
 impl Upstream {
     /// Sends heartbeats to an upstream server and fails over when necessary. Runs until the node stops.
-    async fn attend(&self, node: &Node) {
-        let mut told = None;
+    async fn run(&self, node: &Node) {
+        let mut last_warning = None;
         // Start at an offset derived from this agent's ID, to spread agents across servers.
-        let mut turn = usize::try_from(self.peers.identity().raft_id.0 % 64).unwrap_or_default();
-        while !node.shared().progress.is_stopping() {
-            let found = self.find(node, turn).await;
-            turn = turn.wrapping_add(1);
+        let mut offset = usize::try_from(self.peers.identity().raft_id.0 % 64).unwrap_or_default();
+        while !node.shared().raft_status.is_stopping() {
+            let found = self.connect(node, offset).await;
+            offset = offset.wrapping_add(1);
             match found {
                 Ok(server) => {
-                    tracing::info!(%server, "attending a server");
-                    told = None;
-                    self.stay_with(node, server).await;
-                    tracing::warn!(%server, "looking for another server");
+                    tracing::info!(
+                    server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
+                    server_id = %server,
+                    "connected to upstream server"
+                    );
+                    last_warning = None;
+                    self.send_heartbeats(node, server).await;
+                    tracing::warn!(
+                    server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
+                    server_id = %server,
+                    "upstream server is unreachable or has no leader; looking for another server"
+                    );
                     self.current.send_replace(None);
                     self.peers.remove(server);
                 }
-                Err(why) => {
-                    if told.is_none_or(|at: Instant| at.elapsed() > TELL_AGAIN) {
-                        tracing::warn!(why, "no server was found; trying on");
-                        told = Some(Instant::now());
+                Err(reason) => {
+                    if last_warning.is_none_or(|at: Instant| at.elapsed() > LOG_REPEAT_INTERVAL) {
+                        tracing::warn!(error = reason, "failed to connect to any server; will retry");
+                        last_warning = Some(Instant::now());
                     }
                     // After either a notification or the timeout, all addresses are tried again.
-                    let _ = tokio::time::timeout(ROUND, self.elsewhere.notified()).await;
+                    let _ = tokio::time::timeout(RECONNECT_DELAY, self.failover.notified()).await;
                 }
             }
         }
     }
 
     /// Tries each known address in turn and returns the first server that belongs to a cluster.
-    async fn find(&self, node: &Node, turn: usize) -> Result<RaftId, String> {
+    async fn connect(&self, node: &Node, offset: usize) -> Result<RaftId, String> {
         let mut addresses: Vec<String> = self.servers.lock().values().map(address).collect();
         for contact in self.contacts.lock().iter() {
             if !addresses.contains(contact) {
                 addresses.push(contact.clone());
             }
         }
-        let mut why = "no server address is known; specify one with -retry-join".to_owned();
+        let mut reason = "no server address is known; specify one with -retry-join".to_owned();
         let count = addresses.len().max(1);
-        addresses.rotate_left(turn % count);
+        addresses.rotate_left(offset % count);
         for at in addresses {
-            let deadline = Instant::now() + ATTEND_TIMEOUT;
-            let asked = self
-                .peers
-                .call_address(&at, kind::ATTEND, self.attendance(), deadline);
-            match asked.await {
+            let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+            let request =
+                self.peers
+                    .call_address(&at, rpc_kind::AGENT_HEARTBEAT, self.encode_heartbeat(), deadline);
+            match request.await {
                 Ok((remote, body)) => {
-                    let reply = AttendReply::decode(body).unwrap_or_default();
+                    let reply = AgentHeartbeatReply::decode(body).unwrap_or_default();
                     if let Ok(cluster) = Uuid::parse_str(&reply.cluster_id) {
                         self.peers.set_cluster(ClusterId(cluster));
                         let server = remote.identity.raft_id;
-                        self.peers.set_called(server, &at);
-                        self.take(node, reply).await;
+                        self.peers.set_rpc_only_address(server, &at);
+                        self.handle_heartbeat_reply(node, reply).await;
                         self.current.send_replace(Some(server));
                         return Ok(server);
                     }
-                    why = format!("{at}: server is not a member of a cluster yet");
+                    reason = format!("{at}: server is not a member of a cluster yet");
                 }
-                Err(error) => why = format!("{at}: {error}"),
+                Err(error) => reason = format!("{at}: {error}"),
             }
         }
-        Err(why)
+        Err(reason)
     }
 
     /// Sends heartbeats to `server` until it fails or a failover is requested.
-    async fn stay_with(&self, node: &Node, server: RaftId) {
-        let (mut misses, mut unheard) = (0, 0);
-        while misses < MISSES_MAX && unheard < UNHEARD_MAX {
-            let deadline = Instant::now() + ATTEND_TIMEOUT;
-            let asked = self.peers.call(server, kind::ATTEND, self.attendance(), deadline);
-            let pause = if let Ok(Ok(reply)) = asked.await.map(AttendReply::decode) {
+    async fn send_heartbeats(&self, node: &Node, server: RaftId) {
+        let (mut misses, mut unrelayed) = (0, 0);
+        while misses < MISSED_HEARTBEATS_MAX && unrelayed < UNRELAYED_HEARTBEATS_MAX {
+            let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+            let request = self.peers.call(
+                server,
+                rpc_kind::AGENT_HEARTBEAT,
+                self.encode_heartbeat(),
+                deadline,
+            );
+            let pause = if let Ok(Ok(reply)) = request.await.map(AgentHeartbeatReply::decode) {
                 misses = 0;
-                unheard = if reply.heard { 0 } else { unheard + 1 };
-                self.take(node, reply).await;
-                ATTEND_EVERY
+                unrelayed = if reply.leader_notified { 0 } else { unrelayed + 1 };
+                self.handle_heartbeat_reply(node, reply).await;
+                HEARTBEAT_INTERVAL
             } else {
                 misses += 1;
                 RETRY_PAUSE
             };
-            let is_alone = self.servers.lock().len() <= 1;
+            let is_only_server = self.servers.lock().len() <= 1;
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = self.elsewhere.notified() => {
-                    if !is_alone || misses > 0 {
+                () = self.failover.notified() => {
+                    if !is_only_server || misses > 0 {
                         return;
                     }
                 }
@@ -444,24 +469,24 @@ impl Upstream {
         }
     }
 
-    fn attendance(&self) -> Bytes {
-        let attend = Attend {
+    fn encode_heartbeat(&self) -> Bytes {
+        let heartbeat = AgentHeartbeat {
             node: Some(self.me.lock().clone()),
-            node_index: self.own.lock().node_index,
-            keys_digest: self.peers.keys_digest().into(),
+            node_index: self.local_node.lock().node_index,
+            keys_digest: self.peers.keyring_hash().into(),
             events_within_ms: self.events.lock().window_ms(Instant::now()),
         };
-        attend.encode_to_vec().into()
+        heartbeat.encode_to_vec().into()
     }
 
     /// Replaces the local keyring with the server's keys, which this agent needs to stay connected.
-    async fn take_keys(&self, keys: Vec<Bytes>) {
+    async fn update_keys(&self, keys: Vec<Bytes>) {
         if keys.is_empty() {
             return;
         }
         let peers = self.peers.clone();
         let changed = tokio::task::spawn_blocking(move || {
-            peers.change_keys::<SecurityError>(|known| {
+            peers.update_keys::<SecurityError>(|known| {
                 *known = keys.into_iter().map(Vec::from).collect();
                 Ok(())
             })
@@ -475,32 +500,32 @@ impl Upstream {
     }
 
     /// Processes a heartbeat response.
-    async fn take(&self, node: &Node, mut reply: AttendReply) {
-        self.take_keys(std::mem::take(&mut reply.keys)).await;
-        let told = std::mem::take(&mut reply.events);
-        for event in self.events.lock().news(told, Instant::now()) {
+    async fn handle_heartbeat_reply(&self, node: &Node, mut reply: AgentHeartbeatReply) {
+        self.update_keys(std::mem::take(&mut reply.keys)).await;
+        let received = std::mem::take(&mut reply.events);
+        for event in self.events.lock().filter_unseen(received, Instant::now()) {
             // Sending fails only if there are no subscribers.
-            let _ = node.shared().heard.send(event);
+            let _ = node.shared().broadcasts.send(event);
         }
         if !reply.servers.is_empty() {
             let servers = reply.servers.into_iter();
             *self.servers.lock() = servers.map(|server| (server.raft_id, server)).collect();
         }
-        let mut own = self.own.lock();
+        let mut local_node = self.local_node.lock();
         let applied = LogIndex(reply.applied);
-        let was_replaced = own
+        let was_replaced = local_node
             .replaced_at
             .replace(reply.replaced_at)
             .is_some_and(|before| before < reply.replaced_at);
         // Ignore older rows from a lagging server, which would hide recent registrations.
         if let Some(rows) = reply.rows
-            && (applied >= own.state.applied().0 || was_replaced)
+            && (applied >= local_node.state.applied().0 || was_replaced)
         {
-            own.state = state_of(rows, applied);
-            own.node_index = reply.node_index;
-            node.shared().view.store(Arc::new(own.state.clone()));
+            local_node.state = state_from_rows(rows, applied);
+            local_node.node_index = reply.node_index;
+            node.shared().view.store(Arc::new(local_node.state.clone()));
         }
-        drop(own);
+        drop(local_node);
         if was_replaced {
             // The servers' state was replaced, so this agent's registrations may be missing. Wake
             // anti-entropy.
@@ -521,37 +546,40 @@ impl Upstream {
         token: &str,
     ) -> Result<Outcome, ProposeError> {
         let entry = Bytes::from(command.clone().to_entry_bytes());
-        if !Command::fits(entry.len()) {
+        if !Command::fits_in_entry(entry.len()) {
             return Err(ProposeError::TooLarge(entry.len()));
         }
         // Older builds do not support the RPC with a token.
         let (kind, body) = if token.is_empty() {
-            (kind::PROPOSE_FOR, entry)
+            (rpc_kind::AGENT_PROPOSE, entry)
         } else {
             let token = token.to_owned();
             let proposal = AgentProposal { token, entry };
-            (kind::PROPOSE_AS, proposal.encode_to_vec().into())
+            (
+                rpc_kind::AGENT_PROPOSE_WITH_TOKEN,
+                proposal.encode_to_vec().into(),
+            )
         };
-        let deadline = Instant::now() + LEADER_WAIT;
+        let deadline = Instant::now() + RPC_HOLD_TIMEOUT;
         let mut current = self.current.subscribe();
         loop {
-            if *self.departed.borrow() {
+            if *self.has_left.borrow() {
                 return Err(ProposeError::Stopping);
             }
             let server = *current.borrow_and_update();
             if let Some(server) = server {
                 let call = self.peers.call(server, kind, body.clone(), deadline);
                 match call.await {
-                    Ok(body) => match read_reply(ProposeReply::decode(body).unwrap_or_default()) {
+                    Ok(body) => match decode_write_reply(ProposeReply::decode(body).unwrap_or_default()) {
                         Err(ProposeError::NoLeader) => {}
                         Ok((applied, _, outcome)) => {
-                            self.note(node, applied.index, command);
+                            self.apply_locally(node, applied.index, command);
                             return Ok(outcome);
                         }
                         Err(error) => return Err(error),
                     },
-                    Err(CallError::NotSent(_)) => {}
-                    Err(CallError::OutcomeUnknown(_)) => return Err(ProposeError::OutcomeUnknown),
+                    Err(RpcError::NotSent(_)) => {}
+                    Err(RpcError::OutcomeUnknown(_)) => return Err(ProposeError::OutcomeUnknown),
                 }
             }
             if Instant::now() >= deadline {
@@ -560,7 +588,7 @@ impl Upstream {
             let pause = if server.is_some() {
                 RETRY_PAUSE
             } else {
-                LEADER_WAIT
+                RPC_HOLD_TIMEOUT
             };
             let left = deadline.saturating_duration_since(Instant::now());
             // After either a server change or the timeout, the loop checks again.
@@ -569,16 +597,18 @@ impl Upstream {
     }
 
     /// Applies a committed command to the local state, so that it is visible before the next heartbeat.
-    fn note(&self, node: &Node, applied: LogIndex, command: &Command) {
-        let mut own = self.own.lock();
-        let at = applied.max(own.state.applied().0);
-        own.state.apply(at, Term(0), command, &mut Effects::default());
-        node.shared().view.store(Arc::new(own.state.clone()));
+    fn apply_locally(&self, node: &Node, applied: LogIndex, command: &Command) {
+        let mut local_node = self.local_node.lock();
+        let at = applied.max(local_node.state.applied().0);
+        local_node
+            .state
+            .apply(at, Term(0), command, &mut Effects::default());
+        node.shared().view.store(Arc::new(local_node.state.clone()));
     }
 }
 
 /// Builds a state that contains one node with its services and checks.
-fn state_of(rows: NodeRows, applied: LogIndex) -> State {
+fn state_from_rows(rows: NodeRows, applied: LogIndex) -> State {
     let mut state = State::default();
     state.apply_empty(applied, Term(0));
     let Some(node) = rows.node else { return state };
@@ -609,26 +639,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_event_is_heard_once_whoever_tells_it_and_few_are_remembered() {
+    fn events_are_deduplicated_in_bounded_memory() {
         let event = |number: usize| Bytes::from(number.to_string());
-        let mut events = Events::default();
-        let began = Instant::now();
-        let later = |secs| began + Duration::from_secs(secs);
-        assert_eq!(events.window_ms(began), 0);
+        let mut events = EventDeduplicator::default();
+        let started = Instant::now();
+        let later = |secs| started + Duration::from_secs(secs);
+        assert_eq!(events.window_ms(started), 0);
 
-        let news = events.news(vec![event(1), event(2)], began);
-        assert_eq!(news, [event(1), event(2)]);
-        assert_eq!(events.news(vec![event(2), event(3)], later(1)), [event(3)]);
+        let unseen = events.filter_unseen(vec![event(1), event(2)], started);
+        assert_eq!(unseen, [event(1), event(2)]);
+        assert_eq!(
+            events.filter_unseen(vec![event(2), event(3)], later(1)),
+            [event(3)]
+        );
         assert_eq!(
             events.window_ms(later(2)),
             2000,
             "the window must not reach back before the agent started"
         );
-        for number in 0..2 * EVENTS_KNOWN_MAX {
-            events.news(vec![event(number)], later(20));
+        for number in 0..2 * SEEN_EVENTS_MAX {
+            events.filter_unseen(vec![event(number)], later(20));
         }
         assert_eq!(events.window_ms(later(21)), 4000);
 
-        assert_eq!(events.known.len(), EVENTS_KNOWN_MAX);
+        assert_eq!(events.seen.len(), SEEN_EVENTS_MAX);
     }
 }

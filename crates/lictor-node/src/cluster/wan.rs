@@ -10,23 +10,23 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use lictor_peer::{Peers, Remote};
+use lictor_peer::{Peers, RemotePeer};
 use lictor_proto::v1::{ServerRow, WanHello, WanServer};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::{address, kind};
+use super::{address, rpc_kind};
 use crate::Node;
 use crate::node::Shared;
 
 /// Interval between probes of each WAN member.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for one probe.
-const ASK_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time without contact after which a WAN member is considered failed.
 const DEAD_AFTER: Duration = Duration::from_secs(15);
 /// Time without contact after which a WAN member is removed (Consul: `reconnect_timeout_wan`).
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(72 * 60 * 60);
+const REAP_AFTER: Duration = Duration::from_secs(72 * 60 * 60);
 /// Maximum number of WAN members. Further servers are ignored.
 const SERVERS_MAX: usize = 256;
 
@@ -35,17 +35,17 @@ const TEXT_MAX_BYTES: usize = 512;
 
 /// The servers of other datacenters, keyed by datacenter and node name.
 #[derive(Debug, Default)]
-pub(crate) struct Wan(Mutex<BTreeMap<(String, String), Known>>);
+pub(crate) struct WanMembers(Mutex<BTreeMap<(String, String), WanEntry>>);
 
 #[derive(Debug)]
-struct Known {
+struct WanEntry {
     server: ServerRow,
-    heard: Instant,
+    last_contact: Instant,
 }
 
 /// A server in another datacenter.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Foreigner {
+pub struct WanMember {
     /// Name of the server's datacenter.
     pub datacenter: String,
     /// Identity and address of the server.
@@ -54,50 +54,53 @@ pub struct Foreigner {
     pub is_alive: bool,
 }
 
-impl Wan {
+impl WanMembers {
     /// Merges a peer's member list. The peer's own record is authoritative and refreshes its liveness.
     /// Records of other servers are only added if unknown.
-    fn note(&self, own: &str, from: &Remote, hello: WanHello) {
+    fn merge(&self, local_datacenter: &str, from: &RemotePeer, hello: WanHello) {
         let mut known = self.0.lock();
         for WanServer { server, datacenter } in hello.servers {
             let fits = |server: &ServerRow| {
                 let texts = [&datacenter, &server.name, &server.address, &server.node_id];
                 texts.iter().all(|text| text.len() <= TEXT_MAX_BYTES)
             };
-            let Some(server) = server.filter(|server| datacenter != own && fits(server)) else {
+            let Some(server) = server.filter(|server| datacenter != local_datacenter && fits(server)) else {
                 continue;
             };
-            let is_itself = server.raft_id == from.identity.raft_id.0;
+            let is_sender = server.raft_id == from.identity.raft_id.0;
             let key = (datacenter, server.name.clone());
             if !known.contains_key(&key) && known.len() >= SERVERS_MAX {
                 continue;
             }
             let now = Instant::now();
-            let known = known.entry(key).or_insert_with(|| Known {
+            let known = known.entry(key).or_insert_with(|| WanEntry {
                 server: server.clone(),
-                heard: now,
+                last_contact: now,
             });
-            if is_itself {
-                *known = Known { server, heard: now };
+            if is_sender {
+                *known = WanEntry {
+                    server,
+                    last_contact: now,
+                };
             }
         }
     }
 
-    fn list(&self) -> Vec<Foreigner> {
+    fn list(&self) -> Vec<WanMember> {
         let mut known = self.0.lock();
-        known.retain(|_, known| known.heard.elapsed() < FORGOTTEN_AFTER);
-        let foreigner = |((datacenter, _), known): (&(String, String), &Known)| Foreigner {
+        known.retain(|_, known| known.last_contact.elapsed() < REAP_AFTER);
+        let member = |((datacenter, _), known): (&(String, String), &WanEntry)| WanMember {
             datacenter: datacenter.clone(),
             server: known.server.clone(),
-            is_alive: known.heard.elapsed() < DEAD_AFTER,
+            is_alive: known.last_contact.elapsed() < DEAD_AFTER,
         };
-        known.iter().map(foreigner).collect()
+        known.iter().map(member).collect()
     }
 }
 
 impl Node {
     /// Returns the known servers of other datacenters, including failed ones.
-    pub fn foreigners(&self) -> Vec<Foreigner> {
+    pub fn wan_members(&self) -> Vec<WanMember> {
         self.shared().wan.list()
     }
 
@@ -108,88 +111,97 @@ impl Node {
     ///
     /// Returns a message if `contact` is unreachable, or belongs to a different cluster with the same
     /// datacenter name.
-    pub async fn join_abroad(&self, contact: &str) -> Result<(), String> {
+    pub async fn join_wan(&self, contact: &str) -> Result<(), String> {
         let Some(peers) = self.peers() else {
             return Err("this agent has no server RPC transport".to_owned());
         };
-        let remote = self.ask_abroad(peers, contact).await?;
+        let remote = self.probe_wan_member(peers, contact).await?;
         if remote.identity.datacenter == self.identity().datacenter && remote.cluster != peers.cluster() {
             return Err(format!(
                 "server {} belongs to a different cluster with the same datacenter name",
                 remote.identity.name
             ));
         }
-        self.ask_all(peers).await;
+        self.probe_wan_members(peers).await;
         Ok(())
     }
 
     /// Exchanges member lists with one server.
-    async fn ask_abroad(&self, peers: &Peers, contact: &str) -> Result<Remote, String> {
-        let deadline = Instant::now() + ASK_TIMEOUT;
+    async fn probe_wan_member(&self, peers: &Peers, contact: &str) -> Result<RemotePeer, String> {
+        let deadline = Instant::now() + PROBE_TIMEOUT;
         let body = self.wan_hello();
-        let asked = peers.call_abroad(contact, kind::WAN, body, deadline).await;
-        let (remote, answer) = asked.map_err(|error| error.to_string())?;
-        let hello = WanHello::decode(answer).map_err(|error| error.to_string())?;
+        let result = peers.call_wan(contact, rpc_kind::WAN_HELLO, body, deadline).await;
+        let (remote, response) = result.map_err(|error| error.to_string())?;
+        let hello = WanHello::decode(response).map_err(|error| error.to_string())?;
         self.shared()
             .wan
-            .note(&self.identity().datacenter, &remote, hello);
+            .merge(&self.identity().datacenter, &remote, hello);
         Ok(remote)
     }
 
-    async fn ask_all(&self, peers: &Peers) {
-        let foreigners = self.foreigners();
-        let asked = foreigners.iter().map(async |foreigner| {
-            let contact = address(&foreigner.server);
-            if let Err(why) = self.ask_abroad(peers, &contact).await
-                && foreigner.is_alive
+    async fn probe_wan_members(&self, peers: &Peers) {
+        let members = self.wan_members();
+        let result = members.iter().map(async |member| {
+            let contact = address(&member.server);
+            if let Err(reason) = self.probe_wan_member(peers, &contact).await
+                && member.is_alive
             {
-                tracing::debug!(%contact, why, "a server of another datacenter did not answer");
+                tracing::debug!(
+                peer = member.server.name,
+                address = %contact,
+                error = reason,
+                "failed to probe WAN member"
+                );
             }
         });
-        join_all(asked).await;
+        join_all(result).await;
     }
 
     /// Handles [`rpc_kind::WAN_HELLO`].
-    pub(super) fn take_wan_hello(&self, from: &Remote, body: Bytes) -> Bytes {
+    pub(super) fn handle_wan_hello(&self, from: &RemotePeer, body: Bytes) -> Bytes {
         if let Ok(hello) = WanHello::decode(body) {
-            self.shared().wan.note(&self.identity().datacenter, from, hello);
+            self.shared().wan.merge(&self.identity().datacenter, from, hello);
         }
         self.wan_hello()
     }
 
     fn wan_hello(&self) -> Bytes {
-        let (roster, me) = (self.roster(), self.raft_id());
-        let own = |server| WanServer {
+        let (membership, me) = (self.membership(), self.raft_id());
+        let to_local = |server| WanServer {
             server: Some(server),
             datacenter: self.identity().datacenter.clone(),
         };
-        let here = std::iter::once(self.identity().server(me));
-        let fellows = roster.servers().filter(|server| server.raft_id != me.0).cloned();
-        let living = self
-            .foreigners()
-            .into_iter()
-            .filter(|foreigner| foreigner.is_alive);
-        let living = living.map(|foreigner| WanServer {
-            server: Some(foreigner.server),
-            datacenter: foreigner.datacenter,
+        let this_server = std::iter::once(self.identity().to_member(me));
+        let local_peers = membership
+            .servers()
+            .filter(|server| server.raft_id != me.0)
+            .cloned();
+        let alive = self.wan_members().into_iter().filter(|member| member.is_alive);
+        let alive = alive.map(|member| WanServer {
+            server: Some(member.server),
+            datacenter: member.datacenter,
         });
-        let servers = here.chain(fellows).map(own).chain(living).collect();
+        let servers = this_server
+            .chain(local_peers)
+            .map(to_local)
+            .chain(alive)
+            .collect();
         WanHello { servers }.encode_to_vec().into()
     }
 }
 
 /// Probes all WAN members periodically. Returns when the node stops.
-pub(crate) async fn look_abroad(shared: Weak<Shared>) {
+pub(crate) async fn run_wan_probes(shared: Weak<Shared>) {
     loop {
-        tokio::time::sleep(ASK_EVERY).await;
-        let Some(node) = shared.upgrade().map(Node::of) else {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let Some(node) = shared.upgrade().map(Node::from_shared) else {
             return;
         };
-        if node.shared().progress.is_stopping() {
+        if node.shared().raft_status.is_stopping() {
             return;
         }
         if let Some(peers) = node.peers() {
-            node.ask_all(peers).await;
+            node.probe_wan_members(peers).await;
         }
     }
 }
@@ -211,8 +223,8 @@ mod tests {
         }
     }
 
-    fn remote(raft_id: u64, datacenter: &str) -> Remote {
-        Remote {
+    fn remote(raft_id: u64, datacenter: &str) -> RemotePeer {
+        RemotePeer {
             identity: Identity {
                 node_id: Uuid::nil(),
                 raft_id: RaftId(raft_id),
@@ -223,7 +235,7 @@ mod tests {
             },
             cluster: None,
             role: Role::Server,
-            level: 0,
+            max_cluster_version: 0,
             socket: ([127, 0, 0, 1], 1).into(),
         }
     }
@@ -239,16 +251,16 @@ mod tests {
     }
 
     #[test]
-    fn servers_of_other_datacenters_become_known_and_tell_where_they_are() {
-        let wan = Wan::default();
-        let said = hello([
+    fn wan_members_are_discovered_and_update_only_their_own_address() {
+        let wan = WanMembers::default();
+        let message = hello([
             (server(2, 20), "dc2"),
             (server(3, 30), "dc3"),
             (server(1, 10), "dc1"),
         ]);
-        wan.note("dc1", &remote(2, "dc2"), said);
+        wan.merge("dc1", &remote(2, "dc2"), message);
         // Server 2 reports its own new address, and a second-hand address for server 3 that must be ignored.
-        wan.note(
+        wan.merge(
             "dc1",
             &remote(2, "dc2"),
             hello([(server(2, 21), "dc2"), (server(3, 31), "dc3")]),
@@ -264,17 +276,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_has_a_bound() {
-        let wan = Wan::default();
+    fn wan_member_list_is_bounded() {
+        let wan = WanMembers::default();
 
         let long = ServerRow {
             name: "x".repeat(TEXT_MAX_BYTES + 1),
             ..server(1, 1)
         };
-        wan.note("dc1", &remote(2, "dc2"), hello([(long, "dc2")]));
+        wan.merge("dc1", &remote(2, "dc2"), hello([(long, "dc2")]));
         assert_eq!(wan.list(), []);
         let many = (2..).take(2 * SERVERS_MAX).map(|id| (server(id, 1), "dc2"));
-        wan.note("dc1", &remote(2, "dc2"), hello(many));
+        wan.merge("dc1", &remote(2, "dc2"), hello(many));
 
         assert_eq!(wan.list().len(), SERVERS_MAX);
     }

@@ -5,30 +5,30 @@
 //! new lock-delays), publishes the state, wakes watchers, completes proposals and passes the changed rows to
 //! the checkpoint thread.
 
-mod rebuild;
+mod resync;
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_core::{Event, Reign};
+use lictor_core::{Event, LeadershipEpoch};
 use lictor_proto::{Command, LogIndex, RaftId, Term};
-use lictor_raft::{Committed, ConfEcho, Input, LogPosition, Membership, ProposalId};
-use lictor_session::{Armed, SessionManager};
+use lictor_raft::{CommittedEntry, ConfChangeAck, Input, LogPosition, Membership, ProposalId};
+use lictor_session::{InitialTimers, SessionManager};
 use lictor_state::{Dirty, Effects, Outcome, State};
 use tokio::sync::oneshot;
 
-use super::checkpoint::{CheckpointWork, Install, Installation, weight};
+use super::checkpoint::{CheckpointWork, InstallRequest, InstallSource, weight};
 use super::stage::Worker;
 use super::{Shared, fatal};
-use crate::cluster::Digests;
-use crate::cluster::archives::{self, Fetched};
+use crate::cluster::StateHasher;
+use crate::cluster::restore_transfer::{self, RestoreSource};
 use crate::mailbox::Mailbox;
-use crate::pending::{Answer, Telling};
-use crate::restore::Digest;
-use crate::{Roster, WriteSet};
-use rebuild::Rebuild;
+use crate::pending_proposals::{ProposalResult, ResultDetail};
+use crate::restore::SnapshotChecksum;
+use crate::{ClusterMembership, WriteSet};
+use resync::ResyncPhase;
 
 /// Maximum number of entries applied between publications, so that a huge batch does not delay the results of
 /// its first entries.
@@ -43,9 +43,9 @@ const GARBAGE_ROWS: usize = 10_000;
 #[derive(Debug)]
 pub(crate) enum ApplyWork {
     /// Committed entries to apply.
-    Entries(Vec<Committed>),
+    Entries(Vec<CommittedEntry>),
     /// A committed membership change. The apply stage pauses at it and notifies Raft.
-    ConfChange(Committed),
+    ConfChange(CommittedEntry),
     /// The Raft configuration that results from the pending membership change. The apply stage resumes.
     Members {
         /// Index of the entry at which the apply stage paused.
@@ -54,31 +54,31 @@ pub(crate) enum ApplyWork {
         members: Membership,
     },
     /// Pin the current state as a Raft snapshot with this ID for this follower.
-    Pin(u64, RaftId),
+    PinSnapshot(u64, RaftId),
     /// Arm the timers, because this server is about to serve as leader.
-    Arm(Reign),
+    ArmTimers(LeadershipEpoch),
     /// Replace the whole state with a Raft snapshot.
-    Install {
+    InstallSnapshot {
         /// The snapshot's state.
         state: Box<State>,
         /// The snapshot's membership.
-        roster: Box<Roster>,
+        membership: Box<ClusterMembership>,
         /// Log position of the snapshot's last entry.
         position: LogPosition,
     },
     /// The state failed the consistency check: pause, and send back the applied index.
-    Hold(oneshot::Sender<LogIndex>),
+    Pause(oneshot::Sender<LogIndex>),
     /// The state fetched from another server for a resync, as of the paused index or later.
-    Rebuilt(Box<State>),
+    ResyncedState(Box<State>),
 }
 
 /// The data with which a snapshot restore replaces the state.
 enum Replacement {
     /// The contents of the snapshot file.
-    Archive(Box<State>),
+    SnapshotFile(Box<State>),
     /// The state of a server that has applied the restore and possibly later entries. Used if no server has
     /// the snapshot file.
-    Ahead(Box<State>),
+    PeerState(Box<State>),
 }
 
 /// The worker of the apply stage.
@@ -88,26 +88,26 @@ pub(crate) struct ApplyWorker {
     checkpoint: Arc<Mailbox<CheckpointWork>>,
     state: State,
     /// Membership as of the last entry applied to `state`.
-    roster: Arc<Roster>,
+    membership: Arc<ClusterMembership>,
     effects: Effects,
-    answers: Vec<(ProposalId, LogIndex, Answer)>,
+    results: Vec<(ProposalId, LogIndex, ProposalResult)>,
     /// Start time and first index of the batch that is not yet published.
-    began: Option<(Instant, LogIndex)>,
+    batch_start: Option<(Instant, LogIndex)>,
     /// Index of the last entry taken from the queue. During a resync, the state may be ahead of it.
     consumed: LogIndex,
     /// The highest index that Raft knows to be applied.
     reported: LogIndex,
-    rebuild: Rebuild,
+    resync: ResyncPhase,
     /// The membership change entry at which the apply stage is paused.
-    stopped_at: Option<Committed>,
+    pending_conf_change: Option<CommittedEntry>,
     /// Set if shutdown interrupted the apply of an entry. No later entry may be applied, and the next start
     /// resumes at that entry.
-    gave_up: bool,
+    is_aborted: bool,
 }
 
 impl Worker<ApplyWork> for ApplyWorker {
     fn work(&mut self, items: &mut Vec<ApplyWork>) {
-        self.work_through(items.drain(..));
+        self.process(items.drain(..));
     }
 }
 
@@ -116,40 +116,40 @@ impl ApplyWorker {
         shared: Shared,
         checkpoint: Arc<Mailbox<CheckpointWork>>,
         state: State,
-        roster: Arc<Roster>,
+        membership: Arc<ClusterMembership>,
     ) -> Self {
-        let (effects, answers) = (Effects::default(), Vec::new());
+        let (effects, results) = (Effects::default(), Vec::new());
         let consumed = state.applied().0;
         Self {
             shared,
             checkpoint,
             state,
-            roster,
+            membership,
             effects,
-            answers,
-            began: None,
+            results,
+            batch_start: None,
             consumed,
             reported: consumed,
-            rebuild: Rebuild::None,
-            stopped_at: None,
-            gave_up: false,
+            resync: ResyncPhase::None,
+            pending_conf_change: None,
+            is_aborted: false,
         }
     }
 
-    fn work_through(&mut self, items: impl IntoIterator<Item = ApplyWork>) {
+    fn process(&mut self, items: impl IntoIterator<Item = ApplyWork>) {
         let mut unpublished = 0;
         for item in items {
-            if self.gave_up {
+            if self.is_aborted {
                 continue;
             }
-            let Some(item) = self.put_aside(item) else {
+            let Some(item) = self.defer_if_paused(item) else {
                 continue;
             };
             match item {
                 ApplyWork::Entries(entries) => {
                     for entry in entries {
                         self.apply(entry);
-                        if self.gave_up {
+                        if self.is_aborted {
                             break;
                         }
                         unpublished += 1;
@@ -159,107 +159,107 @@ impl ApplyWorker {
                         }
                     }
                 }
-                ApplyWork::ConfChange(entry) => self.stop_at(entry),
-                ApplyWork::Members { index, members } => self.go_on(index, members),
-                ApplyWork::Pin(view, to) => self.pin(view, to),
-                ApplyWork::Arm(reign) => self.arm(reign),
-                ApplyWork::Install {
+                ApplyWork::ConfChange(entry) => self.pause_at_conf_change(entry),
+                ApplyWork::Members { index, members } => self.finish_conf_change(index, members),
+                ApplyWork::PinSnapshot(snapshot_id, to) => self.pin_snapshot(snapshot_id, to),
+                ApplyWork::ArmTimers(epoch) => self.arm_timers(epoch),
+                ApplyWork::InstallSnapshot {
                     state,
-                    roster,
+                    membership,
                     position,
                 } => {
-                    self.end_rebuild();
+                    self.cancel_resync();
                     self.publish();
                     unpublished = 0;
-                    self.roster = Arc::new(*roster);
+                    self.membership = Arc::new(*membership);
                     // Raft is notified only once the checkpoint has persisted the snapshot.
                     (self.consumed, self.reported) = (position.index, position.index);
-                    self.install(*state, Installation::Snapshot(position));
-                    self.mended();
+                    self.install(*state, InstallSource::RaftSnapshot(position));
+                    self.end_quarantine();
                 }
-                ApplyWork::Hold(held) => {
-                    self.hold(held);
+                ApplyWork::Pause(sender) => {
+                    self.pause(sender);
                     unpublished = 0;
                 }
-                ApplyWork::Rebuilt(state) => self.take_rebuilt(*state),
+                ApplyWork::ResyncedState(state) => self.handle_resynced_state(*state),
             }
-            self.finish_rebuild();
+            self.finish_resync();
         }
         if unpublished > 0 {
             self.publish();
         }
     }
 
-    fn apply(&mut self, committed: Committed) {
-        let Committed {
+    fn apply(&mut self, committed: CommittedEntry) {
+        let CommittedEntry {
             index,
             term,
             data,
             proposal,
         } = committed;
-        if self.skips(index, proposal) {
+        if self.skip_if_included(index, proposal) {
             return;
         }
-        self.finish_rebuild();
-        self.begin(index, proposal.is_some());
-        let telling = proposal.map_or(Telling::Whether, |id| self.shared.pending.telling(id));
-        let outcome = self.outcome(index, term, data, telling);
+        self.finish_resync();
+        self.start_batch(index, proposal.is_some());
+        let detail = proposal.map_or(ResultDetail::Plain, |id| self.shared.pending.detail_of(id));
+        let outcome = self.apply_command(index, term, data, detail);
         // If the snapshot file of a restore was unavailable, a fetched state may now be ahead of this entry.
-        if self.gave_up || self.skips(index, proposal) {
+        if self.is_aborted || self.skip_if_included(index, proposal) {
             return;
         }
         self.consumed = index;
         if let Some(id) = proposal {
-            self.answers.push((id, index, Ok(outcome)));
+            self.results.push((id, index, Ok(outcome)));
         }
     }
 
     /// Records the start of a batch. If its first entry was proposed locally, also records that entry's
     /// commit latency.
-    fn begin(&mut self, index: LogIndex, is_own: bool) {
-        if self.began.is_some() {
+    fn start_batch(&mut self, index: LogIndex, is_local: bool) {
+        if self.batch_start.is_some() {
             return;
         }
         let (now, metrics) = (Instant::now(), &self.shared.metrics);
-        self.began = Some((now, index));
-        if is_own && let Some(passage) = metrics.passages.of(index.0, now) {
-            metrics.commit.take(passage.since_taken);
+        self.batch_start = Some((now, index));
+        if is_local && let Some(timings) = metrics.entry_timings.get(index.0, now) {
+            metrics.commit.observe(timings.since_append);
         }
     }
 
     /// Records the metrics of a published batch.
-    fn end(&mut self, applied: LogIndex) {
-        let Some((from, first)) = self.began.take() else {
+    fn finish_batch(&mut self, applied: LogIndex) {
+        let Some((from, first)) = self.batch_start.take() else {
             return;
         };
         let (to, metrics) = (Instant::now(), &self.shared.metrics);
-        let took = to - from;
-        metrics.apply.take(took);
-        metrics.passages.applied(first.0, applied.0, from, to);
-        tracing::trace!(first = first.0, last = applied.0, ?took, "applied and published");
-        metrics.slow.applied(took, to, first.0, applied.0);
+        let duration = to - from;
+        metrics.apply.observe(duration);
+        metrics.entry_timings.record_applied(first.0, applied.0, from, to);
+        tracing::trace!(first = first.0, last = applied.0, duration = ?duration, "applied entries and published the state");
+        metrics.slow.record_apply(duration, to, first.0, applied.0);
     }
 
-    fn outcome(&mut self, index: LogIndex, term: Term, data: Bytes, telling: Telling) -> Outcome {
+    fn apply_command(&mut self, index: LogIndex, term: Term, data: Bytes, detail: ResultDetail) -> Outcome {
         if data.is_empty() {
             self.state.apply_empty(index, term);
             return Outcome::Bool(true);
         }
         match Command::from_entry_bytes(data) {
             Ok(Some(Command::Restore(restore))) => self.restore(index, term, &restore.sha256),
-            Ok(Some(Command::CompareStates(_))) => {
+            Ok(Some(Command::ComputeStateHash(_))) => {
                 self.state.apply_empty(index, term);
-                if self.shared.has_others() {
-                    Digests::take(&self.shared, self.state.clone());
+                if self.shared.has_peers() {
+                    StateHasher::start(&self.shared, self.state.clone());
                 }
                 Outcome::Bool(true)
             }
             Ok(Some(command)) => {
-                self.shared.metrics.applied(&command);
+                self.shared.metrics.record_command(&command);
                 let outcome = self.state.apply(index, term, &command, &mut self.effects);
-                match telling {
-                    Telling::Whether => outcome,
-                    Telling::Why => self.state.explained(&command, outcome),
+                match detail {
+                    ResultDetail::Plain => outcome,
+                    ResultDetail::Explained => self.state.explain(&command, outcome),
                 }
             }
             Ok(None) => {
@@ -282,36 +282,36 @@ impl ApplyWorker {
     fn publish_with(&mut self, members: Option<Vec<u8>>) {
         let applied = self.state.applied();
         let shared = &self.shared;
-        shared.metrics.took_effect(&self.effects.events);
-        let through = self.state.visible(applied.0);
+        shared.metrics.record_effects(&self.effects.events);
+        let through = self.state.consul_index(applied.0);
         shared
             .timers
-            .with(|timers| timers.take_in(&self.effects.events, through, shared.clock.now()));
-        shared.callers.note(&self.effects.events);
+            .with(|timers| timers.apply_effects(&self.effects.events, through, shared.clock.now()));
+        shared.lock_waiters.record_grants(&self.effects.events);
         self.effects.events.clear();
-        shared.note_shown(applied);
+        shared.advance_read_watermark(applied);
         let old = shared.view.swap(Arc::new(self.state.clone()));
         if old.kv_len() > self.state.kv_len() + GARBAGE_ROWS {
-            self.checkpoint_takes(CheckpointWork::Drop(old), 1);
+            self.send_to_checkpoint(CheckpointWork::Drop(old), 1);
         }
-        shared.progress.set_applied(applied.0);
-        self.end(applied.0);
+        shared.raft_status.set_applied(applied.0);
+        self.finish_batch(applied.0);
         let shared = &self.shared;
         // A few watchers are woken here, before the proposers, because they have waited longer. Large numbers
         // are left to the watch thread.
         shared.watches.wake(&self.effects.dirty);
         self.effects.dirty.clear();
-        shared.pending.answer_all(self.answers.drain(..));
+        shared.pending.complete_all(self.results.drain(..));
         if self.consumed > self.reported {
             self.reported = self.consumed;
-            shared.tell(Input::Applied {
+            shared.notify(Input::Applied {
                 index: self.consumed,
                 conf: None,
             });
         }
         let writes = std::mem::take(&mut self.effects.writes);
         // Skip the checkpoint write during a resync, which replaces the whole checkpoint.
-        if writes.is_empty() && members.is_none() || matches!(self.rebuild, Rebuild::Skipping(_)) {
+        if writes.is_empty() && members.is_none() || matches!(self.resync, ResyncPhase::Skipping(_)) {
             return;
         }
         let weight = writes.iter().map(weight).sum();
@@ -320,11 +320,11 @@ impl ApplyWorker {
             members,
             writes,
         };
-        self.checkpoint_takes(CheckpointWork::Write(set), weight);
+        self.send_to_checkpoint(CheckpointWork::Write(set), weight);
     }
 
-    fn checkpoint_takes(&self, work: CheckpointWork, weight: usize) {
-        if self.checkpoint.push_weighing(work, weight).is_err() {
+    fn send_to_checkpoint(&self, work: CheckpointWork, weight: usize) {
+        if self.checkpoint.push_weighted(work, weight).is_err() {
             fatal(
                 "failed to pass work to the checkpoint thread",
                 &"the thread has already stopped",
@@ -339,32 +339,32 @@ impl ApplyWorker {
         let Ok(digest) = sha256.try_into() else {
             fatal("invalid snapshot checksum in restore entry at Raft index", &index)
         };
-        let archive = match self.archive(index, digest) {
-            Some(Replacement::Archive(archive)) => *archive,
-            Some(Replacement::Ahead(state)) => {
-                self.go_ahead(*state);
+        let snapshot = match self.load_snapshot(index, digest) {
+            Some(Replacement::SnapshotFile(snapshot)) => *snapshot,
+            Some(Replacement::PeerState(state)) => {
+                self.adopt_state(*state);
                 return Outcome::Bool(true);
             }
             None => {
-                self.gave_up = true;
+                self.is_aborted = true;
                 return Outcome::Bool(false);
             }
         };
-        let state = self.state.restored(archive, index, term);
+        let state = self.state.restored(snapshot, index, term);
         tracing::info!(index = index.0, keys = state.kv_len(), "restored snapshot");
-        self.install(state, Installation::Archive(Some(digest)));
+        self.install(state, InstallSource::Restore(Some(digest)));
         Outcome::Bool(true)
     }
 
     /// Returns the contents of a staged snapshot file. If the file is missing, blocks while a task fetches
     /// it, or a replacement state, from another server. Returns `None` if the server shuts down first.
-    fn archive(&self, index: LogIndex, digest: Digest) -> Option<Replacement> {
+    fn load_snapshot(&self, index: LogIndex, digest: SnapshotChecksum) -> Option<Replacement> {
         loop {
             let error = match self.shared.staging.take(&digest) {
-                Ok(archive) => return Some(Replacement::Archive(Box::new(archive))),
+                Ok(snapshot) => return Some(Replacement::SnapshotFile(Box::new(snapshot))),
                 Err(error) => error,
             };
-            let net = self.shared.net.get().filter(|_| self.shared.has_others());
+            let net = self.shared.net.get().filter(|_| self.shared.has_peers());
             let Some(net) = net else {
                 fatal(
                     "failed to read the staged snapshot file for a committed restore",
@@ -373,31 +373,31 @@ impl ApplyWorker {
             };
             tracing::warn!(
                 index = index.0,
-                archive = hex::encode(digest),
+                sha256 = hex::encode(digest),
                 %error,
                 "failed to read snapshot file for restore; fetching it from another server"
             );
             let (done, fetched) = mpsc::channel();
             let shared = Arc::clone(&self.shared);
             net.runtime.spawn(async move {
-                if let Some(what) = archives::fetch(shared, digest, index).await {
+                if let Some(value) = restore_transfer::fetch(shared, digest, index).await {
                     // Sending fails only if the apply thread has stopped waiting.
-                    let _ = done.send(what);
+                    let _ = done.send(value);
                 }
             });
-            if let Fetched::State(state) = self.wait_for(&fetched)? {
-                return Some(Replacement::Ahead(state));
+            if let RestoreSource::State(state) = self.wait_for(&fetched)? {
+                return Some(Replacement::PeerState(state));
             }
         }
     }
 
     /// Blocks until a task delivers its result. Returns `None` if the server shuts down first.
     fn wait_for<T>(&self, fetched: &mpsc::Receiver<T>) -> Option<T> {
-        const LOOK_EVERY: Duration = Duration::from_millis(50);
+        const POLL_INTERVAL: Duration = Duration::from_millis(50);
         loop {
-            match fetched.recv_timeout(LOOK_EVERY) {
-                Err(RecvTimeoutError::Timeout) if !self.shared.progress.is_stopping() => {}
-                Ok(what) if !self.shared.progress.is_stopping() => return Some(what),
+            match fetched.recv_timeout(POLL_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) if !self.shared.raft_status.is_stopping() => {}
+                Ok(value) if !self.shared.raft_status.is_stopping() => return Some(value),
                 // The sender is dropped only when the runtime shuts down at process exit.
                 _ => return None,
             }
@@ -406,85 +406,90 @@ impl ApplyWorker {
 
     /// Replaces the whole state with a restored snapshot or a Raft snapshot. Restarts all timers, wakes all
     /// watchers and replaces the checkpoint.
-    fn install(&mut self, state: State, from: Installation) {
+    fn install(&mut self, state: State, from: InstallSource) {
         self.state = state;
         self.effects.clear();
         self.effects.dirty.push(Dirty::All);
         // Rearm before publishing, so that the next lock request sees the new state's lock-delays.
-        self.arm_anew();
-        let is_snapshot = matches!(from, Installation::Snapshot(_));
-        let install = Install {
+        self.rearm_timers();
+        let is_snapshot = matches!(from, InstallSource::RaftSnapshot(_));
+        let install = InstallRequest {
             state: self.state.clone(),
-            members: is_snapshot.then(|| self.roster.encode()),
-            from,
+            members: is_snapshot.then(|| self.membership.encode()),
+            source: from,
         };
-        self.checkpoint_takes(CheckpointWork::Install(Box::new(install)), 1);
+        self.send_to_checkpoint(CheckpointWork::Install(Box::new(install)), 1);
         if is_snapshot {
-            self.shared.set_roster(Arc::clone(&self.roster));
+            self.shared.set_membership(Arc::clone(&self.membership));
         }
         self.publish();
     }
 
-    fn stop_at(&mut self, entry: Committed) {
+    fn pause_at_conf_change(&mut self, entry: CommittedEntry) {
         self.publish();
         let index = entry.index;
-        self.stopped_at = Some(entry);
-        self.shared.tell(Input::Applied {
+        self.pending_conf_change = Some(entry);
+        self.shared.notify(Input::Applied {
             index,
-            conf: Some(ConfEcho::Accept),
+            conf: Some(ConfChangeAck::Accept),
         });
     }
 
-    fn go_on(&mut self, index: LogIndex, members: Membership) {
-        let Some(entry) = self.stopped_at.take_if(|entry| entry.index == index) else {
+    fn finish_conf_change(&mut self, index: LogIndex, members: Membership) {
+        let Some(entry) = self.pending_conf_change.take_if(|entry| entry.index == index) else {
             fatal(
                 "apply stage is not paused at the membership change that Raft reported at index",
                 &index,
             );
         };
-        if !self.skips(entry.index, None) {
-            self.finish_rebuild();
+        if !self.skip_if_included(entry.index, None) {
+            self.finish_resync();
             self.state.apply_empty(entry.index, entry.term);
             self.consumed = entry.index;
         }
-        let (roster, took) = self.roster.changed(members, entry.index, &entry.data);
-        self.roster = Arc::new(roster);
+        let (membership, is_applied) = self.membership.apply_change(members, entry.index, &entry.data);
+        self.membership = Arc::new(membership);
         if let Some(id) = entry.proposal {
-            self.answers.push((id, entry.index, Ok(Outcome::Bool(took))));
+            self.results
+                .push((id, entry.index, Ok(Outcome::Bool(is_applied))));
         }
-        self.shared.set_roster(Arc::clone(&self.roster));
-        self.publish_with(Some(self.roster.encode()));
+        self.shared.set_membership(Arc::clone(&self.membership));
+        self.publish_with(Some(self.membership.encode()));
     }
 
     /// Pins the current state as a Raft snapshot for a follower.
-    fn pin(&mut self, view: u64, to: RaftId) {
+    fn pin_snapshot(&mut self, snapshot_id: u64, to: RaftId) {
         self.publish();
         let (index, term) = self.state.applied();
-        let pinned = (to, self.state.clone(), self.roster.encode());
-        self.shared.pinned.lock().insert(view, pinned);
-        let members = self.roster.members().clone();
-        self.shared
-            .tell(Event::Pinned(view, LogPosition { index, term }, members));
+        let pinned = (to, self.state.clone(), self.membership.encode());
+        self.shared.pinned.lock().insert(snapshot_id, pinned);
+        let members = self.membership.members().clone();
+        self.shared.notify(Event::SnapshotPinned(
+            snapshot_id,
+            LogPosition { index, term },
+            members,
+        ));
     }
 
-    fn arm(&mut self, reign: Reign) {
+    fn arm_timers(&mut self, epoch: LeadershipEpoch) {
         self.publish();
         self.shared
             .timers
-            .arm(reign, &self.state, self.shared.clock.now());
-        self.shared.tell(Event::Armed(reign));
+            .arm(epoch, &self.state, self.shared.clock.now());
+        self.shared.notify(Event::TimersArmed(epoch));
     }
 
     /// Rebuilds the leader's timers from the current state, after the state was replaced.
-    fn arm_anew(&self) {
-        let anew = || SessionManager::new(self.shared.clock.now(), Armed::of(&self.state));
-        self.shared.timers.with(|timers| *timers = anew());
+    fn rearm_timers(&self) {
+        let new_manager =
+            || SessionManager::new(self.shared.clock.now(), InitialTimers::from_state(&self.state));
+        self.shared.timers.with(|timers| *timers = new_manager());
     }
 
     /// Ends the quarantine. The core is notified first, because a new mismatch can be reported as soon as the
     /// quarantine is lifted.
-    fn mended(&self) {
-        self.shared.tell(Event::Mended);
-        self.shared.progress.unbar();
+    fn end_quarantine(&self) {
+        self.shared.notify(Event::Resynced);
+        self.shared.raft_status.lift_quarantine();
     }
 }

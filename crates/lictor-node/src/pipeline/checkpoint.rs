@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lictor_raft::{Input, LogPosition};
-use lictor_state::{State, TableRow, Write};
+use lictor_state::{RowWrite, State, TableRow};
 
 use super::{Shared, fatal};
-use crate::mailbox::{Drained, Mailbox};
-use crate::restore::Digest;
+use crate::mailbox::{DrainResult, Mailbox};
+use crate::restore::SnapshotChecksum;
 use crate::{Checkpoint, CheckpointError, WriteSet};
 
 /// Maximum time that written rows stay unflushed, so that the log is compacted even under light load.
@@ -24,13 +24,13 @@ const FLUSH_BYTES: usize = 12 * 1024 * 1024;
 /// Maximum size of the work queued for this thread. The apply stage blocks above it.
 pub(crate) const BACKLOG_BYTES: usize = 64 * 1024 * 1024;
 /// Delay before retrying a checkpoint write that failed because the disk is full.
-const FULL_RETRY: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Sleep after each batch of work, which lets the next batch accumulate.
-const GATHER: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Size at which the buffered rows are written to the checkpoint.
-const GATHERED_BYTES_MAX: usize = 4 * 1024 * 1024;
+const BUFFER_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// Interval between checks of the free disk space.
-const SPACE_EVERY: Duration = Duration::from_millis(250);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Writes are rejected when free space is below this, or below one eighth of the file system if that is less.
 pub(crate) const SPACE_MIN_BYTES: u64 = 256 * 1024 * 1024;
 
@@ -44,7 +44,7 @@ pub(crate) enum CheckpointWork {
     /// The rows that one applied batch changed.
     Write(WriteSet),
     /// Replace the whole checkpoint.
-    Install(Box<Install>),
+    Install(Box<InstallRequest>),
     /// Drop a large value, such as an old state, that would be slow to free on another pipeline thread.
     Drop(Arc<dyn std::fmt::Debug + Send + Sync>),
     /// Wake the thread to persist the members' acknowledged log positions without waiting for the next write.
@@ -53,23 +53,23 @@ pub(crate) enum CheckpointWork {
 
 /// A state that replaces the whole checkpoint.
 #[derive(Debug)]
-pub(crate) struct Install {
+pub(crate) struct InstallRequest {
     pub(crate) state: State,
     /// The encoded membership, or `None` to keep the current one.
     pub(crate) members: Option<Vec<u8>>,
     /// Origin of the state.
-    pub(crate) from: Installation,
+    pub(crate) source: InstallSource,
 }
 
 /// The origin of a state that replaces the checkpoint.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Installation {
+pub(crate) enum InstallSource {
     /// A restored snapshot. Its staged file is no longer needed locally once the checkpoint is durable.
-    Archive(Option<Digest>),
+    Restore(Option<SnapshotChecksum>),
     /// Another server's state, fetched for a resync.
-    Copy,
+    Resync,
     /// A Raft snapshot at this position. Raft waits until the checkpoint is durable.
-    Snapshot(LogPosition),
+    RaftSnapshot(LogPosition),
 }
 
 pub(crate) struct CheckpointThread<C> {
@@ -77,11 +77,11 @@ pub(crate) struct CheckpointThread<C> {
     inbox: Arc<Mailbox<CheckpointWork>>,
     checkpoint: C,
     /// Rows not yet written to the checkpoint, and their size in bytes.
-    gathered: Option<(WriteSet, usize)>,
+    buffered: Option<(WriteSet, usize)>,
     unflushed: Unflushed,
     /// Set if the server is shutting down with a full disk. The next start replays the missing rows from the
     /// Raft log.
-    gave_up: bool,
+    is_aborted: bool,
 }
 
 /// Amount of data received since the last flush, and the arrival time of the oldest.
@@ -93,13 +93,13 @@ struct Unflushed {
 }
 
 /// Returns the approximate size in bytes that a row counts toward the mailbox limit.
-pub(super) fn weight(write: &Write) -> usize {
+pub(super) fn weight(write: &RowWrite) -> usize {
     /// Approximate fixed overhead of a row, in bytes.
-    const ROW: usize = 64;
+    const ROW_OVERHEAD_BYTES: usize = 64;
     match write {
-        Write::Put(TableRow::Kv(row)) => ROW + row.key().len() + row.value().len(),
-        Write::Put(_) => 2 * ROW,
-        Write::Gone(_, key) | Write::TreeGone(_, key) => ROW + key.len(),
+        RowWrite::Put(TableRow::Kv(row)) => ROW_OVERHEAD_BYTES + row.key().len() + row.value().len(),
+        RowWrite::Put(_) => 2 * ROW_OVERHEAD_BYTES,
+        RowWrite::Delete(_, key) | RowWrite::DeletePrefix(_, key) => ROW_OVERHEAD_BYTES + key.len(),
     }
 }
 
@@ -109,9 +109,9 @@ impl<C: Checkpoint> CheckpointThread<C> {
             shared,
             inbox,
             checkpoint,
-            gathered: None,
+            buffered: None,
             unflushed: Unflushed::default(),
-            gave_up: false,
+            is_aborted: false,
         }
     }
 
@@ -125,33 +125,33 @@ impl<C: Checkpoint> CheckpointThread<C> {
         if self.inbox.depth().0 > 0 {
             self.inbox.drain(&mut work, None);
         }
-        self.take_in_all(&mut work);
+        self.process_all(&mut work);
     }
 
     pub(crate) fn run(mut self) {
         let mut work = Vec::new();
-        let mut look_at_space = Instant::now();
+        let mut next_space_check = Instant::now();
         let mut is_full = false;
         loop {
             // With nothing to flush and enough free space, sleep until the next write.
-            let until = (is_full || self.unflushed.since.is_some()).then_some(look_at_space);
+            let until = (is_full || self.unflushed.since.is_some()).then_some(next_space_check);
             let drained = self.inbox.drain(&mut work, until);
-            if let Some(shown) = self.shared.shown.get() {
-                shown.keep_acknowledged();
+            if let Some(read_watermark) = self.shared.read_watermark.get() {
+                read_watermark.persist_acknowledged();
             }
-            self.take_in_all(&mut work);
-            if drained == Drained::Closed {
+            self.process_all(&mut work);
+            if drained == DrainResult::Closed {
                 break;
             }
-            if drained == Drained::Items {
+            if drained == DrainResult::Items {
                 // No request waits for this thread, so let work accumulate: a context switch per write would
                 // cost more than the write itself.
-                std::thread::sleep(GATHER);
+                std::thread::sleep(BATCH_DELAY);
             }
             let now = Instant::now();
-            if now >= look_at_space {
-                is_full = self.look_at_space();
-                look_at_space = now + SPACE_EVERY;
+            if now >= next_space_check {
+                is_full = self.check_free_space();
+                next_space_check = now + SPACE_CHECK_INTERVAL;
             }
             if self.unflushed.is_due(now) {
                 self.flush();
@@ -160,17 +160,17 @@ impl<C: Checkpoint> CheckpointThread<C> {
         self.flush();
     }
 
-    fn take_in_all(&mut self, work: &mut Vec<CheckpointWork>) {
+    fn process_all(&mut self, work: &mut Vec<CheckpointWork>) {
         for work in work.drain(..) {
             match work {
-                CheckpointWork::Write(set) => self.gather(set),
+                CheckpointWork::Write(set) => self.buffer(set),
                 CheckpointWork::Drop(old) => drop(old),
                 CheckpointWork::Wake => {}
                 CheckpointWork::Install(install) => {
                     // The install supersedes the buffered rows, but a buffered membership change must still
                     // be written.
-                    self.gathered.take_if(|(set, _)| set.members.is_none());
-                    self.write_gathered();
+                    self.buffered.take_if(|(set, _)| set.members.is_none());
+                    self.write_buffered();
                     self.install(&install);
                 }
             }
@@ -179,74 +179,77 @@ impl<C: Checkpoint> CheckpointThread<C> {
 
     /// Merges small write sets into large ones. This does not affect durability, which starts only at the
     /// flush.
-    fn gather(&mut self, set: WriteSet) {
+    fn buffer(&mut self, set: WriteSet) {
         let bytes = set.writes.iter().map(weight).sum::<usize>();
         self.shared.metrics.checkpoint_rows.add(set.writes.len() as u64);
         self.unflushed.rows += set.writes.len();
         self.unflushed.bytes += bytes;
         self.unflushed.since.get_or_insert_with(Instant::now);
-        match &mut self.gathered {
-            None => self.gathered = Some((set, bytes)),
-            Some((gathered, all_bytes)) => {
-                gathered.writes.extend(set.writes);
-                gathered.meta = set.meta;
-                gathered.members = set.members.or(gathered.members.take());
+        match &mut self.buffered {
+            None => self.buffered = Some((set, bytes)),
+            Some((buffered, all_bytes)) => {
+                buffered.writes.extend(set.writes);
+                buffered.meta = set.meta;
+                buffered.members = set.members.or(buffered.members.take());
                 *all_bytes += bytes;
             }
         }
-        if matches!(self.gathered, Some((_, GATHERED_BYTES_MAX..))) {
-            self.write_gathered();
+        if matches!(self.buffered, Some((_, BUFFER_MAX_BYTES..))) {
+            self.write_buffered();
         }
     }
 
-    fn install(&mut self, install: &Install) {
+    fn install(&mut self, install: &InstallRequest) {
         let members = install.members.as_deref();
         let from = Instant::now();
-        let installed = self.until_there_is_room(|checkpoint| checkpoint.install(&install.state, members));
+        let installed = self.retry_while_disk_full(|checkpoint| checkpoint.install(&install.state, members));
         let Some(applied) = installed else { return };
-        self.shared.metrics.checkpoint_install.take(from.elapsed());
+        self.shared.metrics.checkpoint_install.observe(from.elapsed());
         self.unflushed = Unflushed::default();
-        match install.from {
+        match install.source {
             // Keep the file, because other servers may need to fetch it.
-            Installation::Archive(Some(digest)) if self.shared.has_others() => {
-                tracing::debug!(archive = hex::encode(digest), "a restored archive is kept");
+            InstallSource::Restore(Some(digest)) if self.shared.has_peers() => {
+                tracing::debug!(
+                    sha256 = hex::encode(digest),
+                    "keeping restored snapshot file for other servers"
+                );
             }
-            Installation::Archive(Some(digest)) => self.shared.staging.forget(&digest),
-            Installation::Archive(None) | Installation::Copy => {}
-            Installation::Snapshot(position) => {
-                self.shared.tell(Input::Installed { position, ok: true });
+            InstallSource::Restore(Some(digest)) => self.shared.staging.remove(&digest),
+            InstallSource::Restore(None) | InstallSource::Resync => {}
+            InstallSource::RaftSnapshot(position) => {
+                self.shared.notify(Input::Installed { position, ok: true });
             }
         }
-        let durable = match install.from {
-            Installation::Archive(_) => Input::Restored(applied),
-            Installation::Copy | Installation::Snapshot(_) => Input::Flushed(applied),
+        let durable = match install.source {
+            InstallSource::Restore(_) => Input::Restored(applied),
+            InstallSource::Resync | InstallSource::RaftSnapshot(_) => Input::Flushed(applied),
         };
         // As after a flush, this allows Raft to compact the log.
-        self.shared.tell(durable);
+        self.shared.notify(durable);
     }
 
     /// Runs `work` on the checkpoint and retries while the disk is full. Returns `None` if the server shuts
     /// down first.
-    fn until_there_is_room<T>(
+    fn retry_while_disk_full<T>(
         &mut self,
         mut work: impl FnMut(&mut C) -> Result<T, CheckpointError>,
     ) -> Option<T> {
-        while !self.gave_up {
+        while !self.is_aborted {
             match work(&mut self.checkpoint) {
                 Ok(done) => return Some(done),
-                Err(CheckpointError::Full(error)) if self.shared.progress.is_stopping() => {
+                Err(CheckpointError::Full(error)) if self.shared.raft_status.is_stopping() => {
                     tracing::warn!(
                         "failed to write the checkpoint during shutdown because the disk is full; \
                          the next start will replay the Raft log: {error}"
                     );
-                    self.gave_up = true;
+                    self.is_aborted = true;
                 }
                 Err(CheckpointError::Full(error)) => {
                     tracing::warn!(
                         "failed to write the checkpoint because the disk is full; will retry until space \
                      is freed: {error}"
                     );
-                    std::thread::sleep(FULL_RETRY);
+                    std::thread::sleep(DISK_FULL_RETRY_DELAY);
                 }
                 Err(CheckpointError::Failed(error)) => fatal("failed to write the checkpoint", &error),
             }
@@ -254,24 +257,24 @@ impl<C: Checkpoint> CheckpointThread<C> {
         None
     }
 
-    fn write_gathered(&mut self) {
-        if let Some((set, _)) = self.gathered.take() {
-            self.until_there_is_room(|checkpoint| checkpoint.write(&set));
+    fn write_buffered(&mut self) {
+        if let Some((set, _)) = self.buffered.take() {
+            self.retry_while_disk_full(|checkpoint| checkpoint.write(&set));
         }
     }
 
     pub(crate) fn flush(&mut self) {
-        self.write_gathered();
-        if self.unflushed.since.is_none() || self.gave_up {
+        self.write_buffered();
+        if self.unflushed.since.is_none() || self.is_aborted {
             return;
         }
         let from = Instant::now();
         match self.checkpoint.flush() {
             Ok(applied) => {
-                self.shared.metrics.checkpoint_flush.take(from.elapsed());
+                self.shared.metrics.checkpoint_flush.observe(from.elapsed());
                 self.unflushed = Unflushed::default();
-                let needless = self.shared.followed.needless(applied);
-                self.shared.tell(Input::Flushed(needless));
+                let compactable = self.shared.log_tail.compactable_index(applied);
+                self.shared.notify(Input::Flushed(compactable));
             }
             Err(CheckpointError::Full(error)) => {
                 tracing::warn!(
@@ -286,8 +289,8 @@ impl<C: Checkpoint> CheckpointThread<C> {
     }
 
     /// Checks the free disk space and publishes the result. Returns whether the disk is nearly full.
-    fn look_at_space(&self) -> bool {
-        let (free, total) = match self.checkpoint.space() {
+    fn check_free_space(&self) -> bool {
+        let (free, total) = match self.checkpoint.disk_space() {
             Ok(space) => space,
             Err(error) => {
                 tracing::warn!("failed to read the free disk space of the data directory: {error}");
@@ -295,7 +298,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
             }
         };
         let full = free < SPACE_MIN_BYTES.min(total / 8);
-        if self.shared.progress.set_disk_full(full) {
+        if self.shared.raft_status.set_disk_full(full) {
             if full {
                 tracing::error!(
                     free_bytes = free,

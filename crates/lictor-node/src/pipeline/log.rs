@@ -75,41 +75,43 @@ impl<W: LogWriter> LogWorker<W> {
             // Never retry: after a failed fsync, the contents of the file on disk are unknown.
             fatal("failed to write the Raft log", &error);
         }
-        self.measure(tasks, from);
-        self.shared.tell(Input::Persisted(last));
+        self.record_metrics(tasks, from);
+        self.shared.notify(Input::Persisted(last));
         for message in tasks.drain(..).flat_map(|task| task.messages) {
             self.shared.send(message);
         }
     }
 
     /// Records the metrics of an appended batch.
-    fn measure(&self, tasks: &[LogTask], from: Instant) {
+    fn record_metrics(&self, tasks: &[LogTask], from: Instant) {
         let entries = || tasks.iter().flat_map(|task| &task.entries);
         let (metrics, to) = (&self.shared.metrics, Instant::now());
-        let took = to - from;
+        let duration = to - from;
         if tasks.iter().any(|task| task.must_sync) {
-            metrics.log_sync.take(took);
+            metrics.log_sync.observe(duration);
         }
         let (Some(first), Some(last)) = (entries().next(), entries().last()) else {
             return;
         };
         let count = entries().count() as u64;
         let bytes = entries().map(|entry| entry.data.len()).sum();
-        metrics.log_batches.one();
+        metrics.log_batches.inc();
         metrics.log_entries.add(count);
         metrics.log_bytes.add(bytes as u64);
         for task in tasks {
             if let (Some(first), Some(last)) = (task.entries.first(), task.entries.last()) {
-                metrics.passages.logged(first.index.0, last.index.0, from, to);
+                metrics
+                    .entry_timings
+                    .record_synced(first.index.0, last.index.0, from, to);
             }
         }
         tracing::trace!(
             first = first.index.0,
             last = last.index.0,
             bytes,
-            ?took,
+            duration = ?duration,
             "appended and synced Raft log entries"
         );
-        metrics.slow.synced(took, to, count, bytes);
+        metrics.slow.record_sync(duration, to, count, bytes);
     }
 }

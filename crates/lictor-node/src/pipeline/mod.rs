@@ -8,8 +8,8 @@ mod apply;
 mod checkpoint;
 mod log;
 mod raft;
-mod relief;
 mod stage;
+mod standby;
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ pub(crate) use apply::{ApplyWork, ApplyWorker};
 pub(crate) use checkpoint::{BACKLOG_BYTES, CheckpointThread, CheckpointWork, SPACE_MIN_BYTES};
 pub(crate) use log::{LogWork, LogWorker};
 pub(crate) use raft::RaftThread;
-pub(crate) use relief::{Desk, Relief};
 pub(crate) use stage::{Stage, Worker};
+pub(crate) use standby::{CoreSlot, Standby};
 
 /// State shared between the pipeline threads and the node handle.
 pub(crate) type Shared = Arc<crate::node::Shared>;
@@ -33,33 +33,35 @@ pub(crate) type Shared = Arc<crate::node::Shared>;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Clock {
     /// System clock: the time since boot at which the node started.
-    Machine(Duration),
+    System(Duration),
     /// Simulated clock: start time, and rate in percent (100 means no drift).
-    Played(Instant, u32),
+    Simulated(Instant, u32),
 }
 
 impl Clock {
     pub(crate) fn start() -> Self {
-        Self::Machine(since_boot())
+        Self::System(since_boot())
     }
 
     pub(crate) fn elapsed(self) -> Duration {
         match self {
-            Self::Machine(start) => since_boot().saturating_sub(start),
-            Self::Played(start, percent) => now().saturating_duration_since(start) * percent / 100,
+            Self::System(start) => since_boot().saturating_sub(start),
+            Self::Simulated(start, percent) => now().saturating_duration_since(start) * percent / 100,
         }
     }
 
     pub(crate) fn now(self) -> MonoTime {
-        MonoTime::of(self.elapsed())
+        MonoTime::from_elapsed(self.elapsed())
     }
 
     /// Returns the instant at which this clock reaches `time`, assuming that the machine is not suspended
     /// before then.
     pub(crate) fn instant(self, time: Duration) -> Option<Instant> {
         match self {
-            Self::Machine(_) => Instant::now().checked_add(time.saturating_sub(self.elapsed())),
-            Self::Played(start, percent) => start.checked_add(time * 100 / percent + Duration::from_nanos(1)),
+            Self::System(_) => Instant::now().checked_add(time.saturating_sub(self.elapsed())),
+            Self::Simulated(start, percent) => {
+                start.checked_add(time * 100 / percent + Duration::from_nanos(1))
+            }
         }
     }
 }
@@ -90,7 +92,9 @@ thread_local! {
 
 /// Logs an unrecoverable failure and aborts the process. Memory and disk may no longer agree, so replaying
 /// the Raft log after a restart is the only safe recovery.
-pub(crate) fn fatal(what: &str, error: &dyn fmt::Display) -> ! {
-    tracing::error!("{what}: {error}; aborting, the server will recover from the Raft log at its next start");
+pub(crate) fn fatal(message: &str, error: &dyn fmt::Display) -> ! {
+    tracing::error!(
+        "{message}: {error}; aborting, the server will recover from the Raft log at its next start"
+    );
     std::process::abort();
 }

@@ -4,35 +4,35 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lictor_core::{Action, Event, Moment, Role, Server};
+use lictor_core::{Action, Event, Role, Server, StepContext};
 use lictor_proto::{Command, MonoTime};
-use lictor_raft::{Committed, Input, LogReader, LogWriter, Output, Proposal};
+use lictor_raft::{CommittedEntry, Input, LogReader, LogWriter, Output, Proposal};
 use lictor_state::Outcome;
 use tokio::sync::oneshot;
 
 use super::stage::Worker as _;
-use super::{ApplyWork, ApplyWorker, CheckpointWork, Desk, LogWork, LogWorker, Shared, Stage, fatal};
-use crate::cluster::{compare, look, snapshots};
+use super::{ApplyWork, ApplyWorker, CheckpointWork, CoreSlot, LogWork, LogWorker, Shared, Stage, fatal};
+use crate::cluster::{collect_health, consistency_check, raft_snapshot};
 use crate::mailbox::Mailbox;
-use crate::{Linger, ProposeError};
+use crate::{BusyPoll, ProposeError};
 
 /// After a batch of at most this many events, the thread busy-polls for the next one before it sleeps. Larger
 /// batches indicate enough load to make polling unnecessary.
-const FEW_EVENTS: usize = 2;
+const POLL_BATCH_MAX: usize = 2;
 
 /// A follower appends to its log directly on the Raft thread as long as each write takes at most this long.
-const QUICK_SYNC: Duration = Duration::from_millis(5);
+const INLINE_SYNC_MAX: Duration = Duration::from_millis(5);
 /// After a slow write, a follower uses the log thread for this long.
-const SLOW_DISK: Duration = Duration::from_secs(10);
+const SLOW_DISK_BACKOFF: Duration = Duration::from_secs(10);
 /// Interval for recording the members' acknowledged log positions.
-const NOTE_EVERY: Duration = Duration::from_millis(20);
+const ACK_RECORD_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Maximum number of entries that a server without peers applies on the Raft thread. Larger batches go to the
 /// apply thread, so that the Raft thread can prepare the next batch in parallel.
-const APPLY_HERE_MAX: usize = 16;
+const INLINE_APPLY_MAX: usize = 16;
 /// Maximum number of single-key entries that a server with peers applies on the Raft thread. Each takes a few
 /// microseconds, so this many do not delay Raft messages.
-const APPLY_HERE_QUICK_MAX: usize = 64;
+const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
 
 pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
     pub(crate) shared: Shared,
@@ -42,208 +42,224 @@ pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
     /// Mailbox of the checkpoint thread. The apply stage blocks while it is full.
     pub(crate) checkpoint: Arc<Mailbox<CheckpointWork>>,
     /// Earliest time at which a follower may again write its log on this thread.
-    pub(crate) sync_here_from: Instant,
+    pub(crate) inline_sync_from: Instant,
     /// Next time to record the members' acknowledged log positions.
-    pub(crate) note_at: Instant,
+    pub(crate) record_acks_at: Instant,
     pub(crate) actions: Vec<Action>,
 }
 
 impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
     /// Runs the first step. Returns the main functions of the active and the standby Raft thread.
-    pub(crate) fn begin(mut self) -> [impl FnOnce() + Send + 'static; 2] {
+    pub(crate) fn into_threads(mut self) -> [impl FnOnce() + Send + 'static; 2] {
         self.start();
-        let (shared, desk) = (Arc::clone(&self.shared), Arc::new(Desk::default()));
+        let (shared, slot) = (Arc::clone(&self.shared), Arc::new(CoreSlot::default()));
         [Some(Box::new(self)), None].map(|first| {
-            let (shared, desk) = (Arc::clone(&shared), Arc::clone(&desk));
-            move || Self::serve(&shared, &desk, first)
+            let (shared, slot) = (Arc::clone(&shared), Arc::clone(&slot));
+            move || Self::serve(&shared, &slot, first)
         })
     }
 
     pub(crate) fn start(&mut self) {
-        let held = self.turn(&mut vec![Event::Raft(Input::Start)]);
-        self.leave_to_log(held);
+        let inline_work = self.step(&mut vec![Event::Raft(Input::Start)]);
+        self.send_to_log(inline_work);
     }
 
-    fn serve(shared: &Shared, desk: &Desk<Box<Self>>, first: Option<Box<Self>>) {
-        desk.serve(&shared.relief, first, |mut raft, relieves| {
-            if relieves {
+    fn serve(shared: &Shared, slot: &CoreSlot<Box<Self>>, first: Option<Box<Self>>) {
+        slot.serve(&shared.standby, first, |mut raft, is_takeover| {
+            if is_takeover {
                 tracing::debug!("Raft thread stalled on a log write; standby thread is taking over");
-                raft.sync_here_from = Instant::now() + SLOW_DISK;
+                raft.inline_sync_from = Instant::now() + SLOW_DISK_BACKOFF;
             }
-            raft.run(desk)
+            raft.run(slot)
         });
     }
 
     /// Runs the event loop. Returns `true` after shutdown, or `false` if the other Raft thread has taken over
     /// the core.
-    fn run(mut self: Box<Self>, desk: &Desk<Box<Self>>) -> bool {
+    fn run(mut self: Box<Self>, slot: &CoreSlot<Box<Self>>) -> bool {
         let mut events = Vec::new();
-        let mut linger = Linger::default();
-        let mut had_few = false;
+        let mut busy_poll = BusyPoll::default();
+        let mut was_small_batch = false;
         loop {
-            let until = self.wakes_at();
-            if self.server.raft().is_alone() && had_few {
-                self.poll(&mut linger);
+            let until = self.next_deadline();
+            if self.server.raft().is_only_member() && was_small_batch {
+                self.poll(&mut busy_poll);
             }
             self.shared.raft.drain(&mut events, until);
-            had_few = (1..=FEW_EVENTS).contains(&events.len());
-            let held = self.turn(&mut events);
-            if !held.is_empty() {
-                match self.write_here(held, desk) {
-                    Some(back) => self = back,
+            was_small_batch = (1..=POLL_BATCH_MAX).contains(&events.len());
+            let inline_work = self.step(&mut events);
+            if !inline_work.is_empty() {
+                match self.write_inline(inline_work, slot) {
+                    Some(reclaimed) => self = reclaimed,
                     None => return false,
                 }
             }
-            if self.server.is_over() {
+            if self.server.is_stopped() {
                 break;
             }
         }
         self.shared.raft.close();
-        self.refuse_rest(&mut events);
+        self.reject_remaining(&mut events);
         self.log.close();
         self.apply.close();
-        self.shared.gate.close();
+        self.shared.read_index.close();
         true
     }
 
     /// Returns the time of the next step if no event arrives first.
-    pub(crate) fn wakes_at(&self) -> Option<Instant> {
-        self.shared.clock.instant(self.server.wakes_at()?)
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.shared.clock.instant(self.server.next_deadline()?)
     }
 
     /// Steps the server core and executes its actions. Returns the log work that this thread should write
     /// itself.
-    pub(crate) fn turn(&mut self, events: &mut Vec<Event>) -> Vec<LogWork> {
-        let (shared, began) = (&self.shared, super::now());
-        let moment = Moment {
+    pub(crate) fn step(&mut self, events: &mut Vec<Event>) -> Vec<LogWork> {
+        let (shared, started) = (&self.shared, super::now());
+        let context = StepContext {
             now: shared.clock.elapsed(),
-            is_disk_full: shared.progress.is_disk_full(),
-            is_waited_for: &|index| shared.callers.is_waited_for(index),
+            is_disk_full: shared.raft_status.is_disk_full(),
+            has_local_waiter: &|index| shared.lock_waiters.has_waiter(index),
         };
         let mut actions = std::mem::take(&mut self.actions);
-        self.server.turn(events.drain(..), moment, &mut actions);
+        self.server.step(events.drain(..), context, &mut actions);
         let raft = self.server.raft();
         let status = raft.status();
-        shared.metrics.stands_for_election(status.is_candidate);
+        shared.metrics.record_candidacy(status.is_candidate);
         // Publish the commit index before sending messages. Otherwise a follower could serve a value that a
         // later lease read on the leader does not see.
-        shared
-            .progress
-            .set_raft(&status, raft.is_alone(), MonoTime::of(moment.now));
-        if let Some(shown) = shared.shown.get().filter(|_| began >= self.note_at) {
-            self.note_at = began + NOTE_EVERY;
-            if shown.note_acknowledged(raft.acknowledged(), shared.me) {
+        shared.raft_status.set_raft(
+            &status,
+            raft.is_only_member(),
+            MonoTime::from_elapsed(context.now),
+        );
+        if let Some(read_watermark) = shared
+            .read_watermark
+            .get()
+            .filter(|_| started >= self.record_acks_at)
+        {
+            self.record_acks_at = started + ACK_RECORD_INTERVAL;
+            if read_watermark.update_acknowledged(raft.acked_positions(), shared.me) {
                 // The push fails only if the checkpoint thread has work queued and will wake anyway.
                 let _ = self.checkpoint.push_if_below(1, CheckpointWork::Wake);
             }
         }
-        let mut held = Vec::new();
+        let mut inline_work = Vec::new();
         for action in actions.drain(..) {
-            self.carry_out(action, began, &mut held);
+            self.execute(action, started, &mut inline_work);
         }
         self.actions = actions;
-        held
+        inline_work
     }
 
     /// Rejects the proposals that arrived after shutdown. They were never proposed, so clients can retry them
     /// on another server.
-    fn refuse_rest(&self, events: &mut Vec<Event>) {
+    fn reject_remaining(&self, events: &mut Vec<Event>) {
         self.shared.raft.drain(events, Some(Instant::now()));
         for event in events.drain(..) {
             if let Event::Propose(Proposal { id, .. })
-            | Event::ProposeIn(_, Proposal { id, .. })
-            | Event::TakeIn(id, ..)
+            | Event::ProposeInTerm(_, Proposal { id, .. })
+            | Event::AddMember(id, ..)
             | Event::Raft(Input::ChangeMembers { id, .. }) = event
             {
-                self.shared.pending.answer(id, Err(ProposeError::Stopping));
+                self.shared.pending.complete(id, Err(ProposeError::Stopping));
             }
         }
     }
 
-    fn poll(&self, linger: &mut Linger) {
-        let Some(until) = linger.until(Instant::now()) else {
+    fn poll(&self, busy_poll: &mut BusyPoll) {
+        let Some(until) = busy_poll.deadline(Instant::now()) else {
             return;
         };
         if self.shared.raft.poll_until(until) {
-            linger.paid();
+            busy_poll.record_hit();
         } else {
-            linger.was_in_vain();
+            busy_poll.record_miss();
         }
     }
 
-    fn carry_out(&self, action: Action, began: Instant, held: &mut Vec<LogWork>) {
+    fn execute(&self, action: Action, started: Instant, inline_work: &mut Vec<LogWork>) {
         let shared = &self.shared;
         match action {
-            Action::Raft(output) => self.pass_on(output, began, held),
-            Action::Serve(role) => {
-                shared.progress.set_role(role);
-                if role != Role::Leads {
+            Action::Raft(output) => self.execute_raft_output(output, started, inline_work),
+            Action::SetRole(role) => {
+                shared.raft_status.set_role(role);
+                if role != Role::Leader {
                     shared.agents.clear();
                 }
             }
-            Action::Answer(id, answer) => shared.pending.answer(id, answer.map(|()| Outcome::Bool(true))),
-            Action::Round(id, proof) => {
-                shared.metrics.read_rounds.one();
-                shared.gate.begin(id, proof);
+            Action::CompleteProposal(id, result) => {
+                shared.pending.complete(id, result.map(|()| Outcome::Bool(true)))
             }
-            Action::RoundOver(id, index) => shared.gate.end(id, index),
-            Action::Arm(reign) => taken(self.apply.send(ApplyWork::Arm(reign))),
-            Action::Look(reign) => look(shared, reign),
-            Action::Pin(view, to) => taken(self.apply.send(ApplyWork::Pin(view, to))),
-            Action::Unpin(view) => self.free(Arc::new(shared.pinned.lock().remove(&view))),
-            Action::Free(timers) => self.free(timers),
-            Action::Judged(nodes) => shared.spawn(async move {
+            Action::ReadIndexStarted(id, policy) => {
+                shared.metrics.read_index_requests.inc();
+                shared.read_index.start(id, policy);
+            }
+            Action::ReadIndexFinished(id, index) => shared.read_index.finish(id, index),
+            Action::ArmTimers(epoch) => expect_sent(self.apply.send(ApplyWork::ArmTimers(epoch))),
+            Action::CollectHealth(epoch) => collect_health(shared, epoch),
+            Action::PinSnapshot(snapshot_id, to) => {
+                expect_sent(self.apply.send(ApplyWork::PinSnapshot(snapshot_id, to)))
+            }
+            Action::UnpinSnapshot(snapshot_id) => {
+                self.drop_in_background(Arc::new(shared.pinned.lock().remove(&snapshot_id)))
+            }
+            Action::DropTimers(timers) => self.drop_in_background(timers),
+            Action::LogHealthChanges(nodes) => shared.spawn(async move {
                 for (node, status) in nodes {
                     tracing::warn!(node, status, "serfHealth status of node is changing");
                 }
             }),
-            Action::Rebuild => {
-                let (hold, held) = oneshot::channel();
-                taken(self.apply.send(ApplyWork::Hold(hold)));
-                shared.spawn(compare::rebuild(Arc::clone(shared), held, self.to_apply()));
+            Action::Resync => {
+                let (sender, paused_at) = oneshot::channel();
+                expect_sent(self.apply.send(ApplyWork::Pause(sender)));
+                shared.spawn(consistency_check::resync(
+                    Arc::clone(shared),
+                    paused_at,
+                    self.apply_sender(),
+                ));
             }
-            Action::Tell(asker, survey) => asker.0(*survey),
+            Action::ReportHealth(callback, health) => callback.0(*health),
             Action::Proposed(count) => {
                 shared.metrics.proposals.add(count as u64);
-                shared.metrics.proposal_batch.take(count);
+                shared.metrics.proposal_batch.observe(count);
             }
-            Action::Expired(count) => shared.metrics.sessions_expired.add(count as u64),
+            Action::SessionsExpired(count) => shared.metrics.sessions_expired.add(count as u64),
         }
     }
 
-    fn pass_on(&self, output: Output, began: Instant, held: &mut Vec<LogWork>) {
+    fn execute_raft_output(&self, output: Output, started: Instant, inline_work: &mut Vec<LogWork>) {
         let (shared, raft) = (&self.shared, self.server.raft());
         match output {
             Output::Send(message) => shared.send(message),
-            Output::Role(role) => shared.metrics.took_role(&role),
-            Output::Lease { until } => shared.progress.set_lease(until),
+            Output::Role(role) => shared.metrics.record_role_change(&role),
+            Output::Lease { until } => shared.raft_status.set_lease(until),
             Output::Append(task) => {
                 if let (Some(first), Some(last)) = (task.entries.first(), task.entries.last()) {
                     let (first, last) = (first.index.0, last.index.0);
                     tracing::trace!(first, last, "appending entries to the Raft log");
-                    shared.metrics.passages.taken(first, last, began);
+                    shared.metrics.entry_timings.record_appended(first, last, started);
                 }
                 let work = LogWork::Append(task);
-                if raft.is_alone() {
+                if raft.is_only_member() {
                     // With no peers waiting for heartbeats, this thread may block on the disk.
-                    taken(self.log.do_here_or_send(work));
-                } else if !raft.status().is_leader && began >= self.sync_here_from {
+                    expect_sent(self.log.run_inline_or_send(work));
+                } else if !raft.status().is_leader && started >= self.inline_sync_from {
                     // The leader is waiting only for this write, so a follower does it inline. A leader must
                     // keep sending heartbeats, and writes its log in parallel with the followers.
-                    held.push(work);
+                    inline_work.push(work);
                 } else {
-                    taken(self.log.send(work));
+                    expect_sent(self.log.send(work));
                 }
             }
-            Output::Compact(to) => self.leave_to_log(held.drain(..).chain([LogWork::Compact(to)])),
-            Output::ResetLog(to) => self.leave_to_log(held.drain(..).chain([LogWork::Reset(to)])),
-            Output::Apply(entries) if self.applies_here(&entries) => {
-                taken(self.apply.do_here_or_send(ApplyWork::Entries(entries)));
+            Output::Compact(to) => self.send_to_log(inline_work.drain(..).chain([LogWork::Compact(to)])),
+            Output::ResetLog(to) => self.send_to_log(inline_work.drain(..).chain([LogWork::Reset(to)])),
+            Output::Apply(entries) if self.should_apply_inline(&entries) => {
+                expect_sent(self.apply.run_inline_or_send(ApplyWork::Entries(entries)));
             }
-            Output::Apply(entries) => taken(self.apply.send(ApplyWork::Entries(entries))),
-            Output::ApplyConf(entry) => taken(self.apply.send(ApplyWork::ConfChange(entry))),
+            Output::Apply(entries) => expect_sent(self.apply.send(ApplyWork::Entries(entries))),
+            Output::ApplyConf(entry) => expect_sent(self.apply.send(ApplyWork::ConfChange(entry))),
             Output::Members { index, members } => {
-                taken(self.apply.send(ApplyWork::Members { index, members }));
+                expect_sent(self.apply.send(ApplyWork::Members { index, members }));
             }
             Output::Install {
                 from,
@@ -251,8 +267,13 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 descriptor,
                 ..
             } => {
-                let install =
-                    snapshots::install(Arc::clone(shared), from, position, descriptor, self.to_apply());
+                let install = raft_snapshot::install(
+                    Arc::clone(shared),
+                    from,
+                    position,
+                    descriptor,
+                    self.apply_sender(),
+                );
                 shared.spawn(install);
             }
             other => fatal(
@@ -263,61 +284,67 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
     }
 
     /// Passes a potentially large value to the checkpoint thread to be dropped there.
-    fn free(&self, garbage: Arc<dyn std::fmt::Debug + Send + Sync>) {
-        taken(self.checkpoint.push(CheckpointWork::Drop(garbage)));
+    fn drop_in_background(&self, garbage: Arc<dyn std::fmt::Debug + Send + Sync>) {
+        expect_sent(self.checkpoint.push(CheckpointWork::Drop(garbage)));
     }
 
     /// Returns a callback with which a task sends work to the apply stage. The callback returns `false` if
     /// the stage has stopped.
-    fn to_apply(&self) -> impl FnOnce(ApplyWork) -> bool + Send + use<R, W> {
+    fn apply_sender(&self) -> impl FnOnce(ApplyWork) -> bool + Send + use<R, W> {
         let apply = Arc::clone(&self.apply);
         move |work| apply.send(work).is_ok()
     }
 
     /// Writes to the log on this thread while the core is parked. Returns `None` if the standby thread took
     /// over the core in the meantime.
-    fn write_here(self: Box<Self>, mut work: Vec<LogWork>, desk: &Desk<Box<Self>>) -> Option<Box<Self>> {
+    fn write_inline(
+        self: Box<Self>,
+        mut work: Vec<LogWork>,
+        slot: &CoreSlot<Box<Self>>,
+    ) -> Option<Box<Self>> {
         let (log, shared) = (Arc::clone(&self.log), Arc::clone(&self.shared));
-        let Some(mut writer) = log.idle() else {
-            self.leave_to_log(work);
+        let Some(mut writer) = log.idle_worker() else {
+            self.send_to_log(work);
             return Some(self);
         };
-        let began = Instant::now();
-        let left = shared.clock.now();
+        let started = Instant::now();
+        let parked_at = shared.clock.now();
         // Lock the writer before parking the core, so that the standby's log work is ordered after this
         // write.
-        let mut back = desk.leave_for(self, &shared.relief, left, || {
+        let mut reclaimed = slot.park_during(self, &shared.standby, parked_at, || {
             writer.work(&mut work);
             drop(writer);
         })?;
-        if began.elapsed() > QUICK_SYNC {
-            back.sync_here_from = began + SLOW_DISK;
+        if started.elapsed() > INLINE_SYNC_MAX {
+            reclaimed.inline_sync_from = started + SLOW_DISK_BACKOFF;
         }
-        Some(back)
+        Some(reclaimed)
     }
 
     /// Queues `work` for the log thread.
-    pub(crate) fn leave_to_log(&self, work: impl IntoIterator<Item = LogWork>) {
+    pub(crate) fn send_to_log(&self, work: impl IntoIterator<Item = LogWork>) {
         for work in work {
-            taken(self.log.send(work));
+            expect_sent(self.log.send(work));
         }
     }
 
     /// Returns whether to apply `entries` on this thread: either no peer is waiting for it, or the entries
     /// are too cheap to delay Raft messages.
-    fn applies_here(&self, entries: &[Committed]) -> bool {
-        if self.server.raft().is_alone() {
-            return entries.len() <= APPLY_HERE_MAX;
+    fn should_apply_inline(&self, entries: &[CommittedEntry]) -> bool {
+        if self.server.raft().is_only_member() {
+            return entries.len() <= INLINE_APPLY_MAX;
         }
-        entries.len() <= APPLY_HERE_QUICK_MAX
-            && entries.iter().all(|entry| Command::is_of_one_key(&entry.data))
-            && self.checkpoint.has_room()
+        entries.len() <= INLINE_APPLY_SINGLE_KEY_MAX
+            && entries
+                .iter()
+                .all(|entry| Command::is_single_key_write(&entry.data))
+            && self.checkpoint.has_capacity()
     }
 }
 
 /// Aborts if a send to another stage failed. That cannot normally happen, because those threads stop only
 /// after the Raft thread.
-fn taken<T>(sent: Result<(), T>) {
+fn expect_sent<T>(sent: Result<(), T>) {
     sent.unwrap_or_else(|_| {
         fatal(
             "failed to pass work from the Raft thread to another pipeline thread",

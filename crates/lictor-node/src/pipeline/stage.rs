@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::mailbox::{Drained, Mailbox};
+use crate::mailbox::{DrainResult, Mailbox};
 
 /// Processes the work items of a stage.
 pub(crate) trait Worker<T> {
@@ -51,15 +51,15 @@ impl<T, W: Worker<T>> Stage<T, W> {
 
     /// Locks and returns the worker if all queued work is complete. Work done through the guard is ordered
     /// before all items sent later.
-    pub(crate) fn idle(&self) -> Option<MutexGuard<'_, W>> {
+    pub(crate) fn idle_worker(&self) -> Option<MutexGuard<'_, W>> {
         // Acquire makes the earlier writes of the stage's thread visible here.
         let is_done = self.backlog.load(Ordering::Acquire) == 0;
-        is_done.then(|| self.worker()).flatten()
+        is_done.then(|| self.try_worker()).flatten()
     }
 
     /// Processes `item` on the calling thread if the stage is idle, and queues it otherwise.
-    pub(crate) fn do_here_or_send(&self, item: T) -> Result<(), T> {
-        if let Some(mut worker) = self.idle() {
+    pub(crate) fn run_inline_or_send(&self, item: T) -> Result<(), T> {
+        if let Some(mut worker) = self.idle_worker() {
             worker.work(&mut vec![item]);
             return Ok(());
         }
@@ -69,7 +69,7 @@ impl<T, W: Worker<T>> Stage<T, W> {
     /// Runs the stage's thread until the inbox is closed and empty.
     pub(crate) fn run(&self) {
         let mut items = Vec::new();
-        while self.inbox.drain(&mut items, None) == Drained::Items {
+        while self.inbox.drain(&mut items, None) == DrainResult::Items {
             self.work(&mut items);
         }
     }
@@ -84,17 +84,17 @@ impl<T, W: Worker<T>> Stage<T, W> {
     }
 
     /// Makes the stage appear busy, which disables the inline path. Used by the simulator.
-    pub(crate) fn hold(&self) {
+    pub(crate) fn mark_busy(&self) {
         self.backlog.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Reverts [`Self::mark_busy`].
-    pub(crate) fn let_go(&self) {
+    pub(crate) fn unmark_busy(&self) {
         self.backlog.fetch_sub(1, Ordering::Release);
     }
 
     /// Locks and returns the worker, or returns `None` if it is in use.
-    pub(crate) fn worker(&self) -> Option<MutexGuard<'_, W>> {
+    pub(crate) fn try_worker(&self) -> Option<MutexGuard<'_, W>> {
         self.worker.try_lock()
     }
 
@@ -115,17 +115,17 @@ impl<T, W: Worker<T>> Stage<T, W> {
 mod tests {
     use super::*;
 
-    struct Collect(Vec<u32>);
+    struct CollectingWorker(Vec<u32>);
 
-    impl Worker<u32> for Collect {
+    impl Worker<u32> for CollectingWorker {
         fn work(&mut self, items: &mut Vec<u32>) {
             self.0.append(items);
         }
     }
 
     #[test]
-    fn work_done_by_the_sender_never_overtakes_what_was_sent() {
-        let stage = Arc::new(Stage::new(Collect(Vec::new())));
+    fn inline_work_never_overtakes_queued_work() {
+        let stage = Arc::new(Stage::new(CollectingWorker(Vec::new())));
         let thread = std::thread::spawn({
             let stage = Arc::clone(&stage);
             move || stage.run()
@@ -135,7 +135,7 @@ mod tests {
             let sent = if item % 3 == 0 {
                 stage.send(item)
             } else {
-                stage.do_here_or_send(item)
+                stage.run_inline_or_send(item)
             };
             assert_eq!(sent, Ok(()));
         }
@@ -146,10 +146,10 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_stages_work_is_done_by_the_sender() {
-        let stage = Stage::new(Collect(Vec::new()));
+    fn idle_stage_runs_work_inline() {
+        let stage = Stage::new(CollectingWorker(Vec::new()));
 
-        stage.do_here_or_send(7).unwrap();
+        stage.run_inline_or_send(7).unwrap();
 
         assert_eq!(stage.worker.lock().0, [7]);
     }

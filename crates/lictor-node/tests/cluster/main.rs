@@ -13,42 +13,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_node::{
-    Autopilot, Begin, Checkpoint, CheckpointError, Comparison, Consistency, Forming, Identity, Node, Options,
-    ProposeError, VowStore, WriteSet,
+    AutopilotConfig, BootstrapStore, Bootstrapper, Checkpoint, CheckpointError, Consistency,
+    ConsistencyReport, Identity, InitialState, Node, NodeOptions, ProposeError, WriteSet,
 };
 use lictor_peer::{ClusterId, Limits, Peers, Security};
 use lictor_proto::v1::txn_op::Op;
 use lictor_proto::v1::{
-    KvSet, KvSetTtl, KvTxnOp, KvVerb, Restore, ServerRow, SessionCreate, SessionRow, Txn, TxnOp, Vow,
+    BootstrapRecord, KvSet, KvSetTtl, KvTxnOp, KvVerb, Restore, ServerRow, SessionCreate, SessionRow, Txn,
+    TxnOp,
 };
 use lictor_proto::{Command, ConsulIndex, LogIndex, RaftId, Term};
 use lictor_raft::{Config, MemLog, SimDisk};
-use lictor_state::{ApplyError, Effects, Outcome, Refused, State};
+use lictor_state::{ApplyError, Effects, Outcome, RefusalReason, State};
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
 const CLUSTER: Uuid = Uuid::from_u128(7);
 /// Timeout for each test step, far above the expected duration.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A bootstrap store that persists nothing.
-struct NoVows;
+struct NullStore;
 
-impl VowStore for NoVows {
-    fn load(&self) -> io::Result<Option<Vow>> {
+impl BootstrapStore for NullStore {
+    fn load(&self) -> io::Result<Option<BootstrapRecord>> {
         Ok(None)
     }
 
-    fn save(&self, _vow: Option<&Vow>) -> io::Result<()> {
+    fn save(&self, _record: Option<&BootstrapRecord>) -> io::Result<()> {
         Ok(())
     }
 }
 
 /// A checkpoint that never reports anything as durable. The log is thus never compacted, and a server can
 /// restart from an empty state.
-struct NoCopy;
+struct NullCheckpoint;
 
-impl Checkpoint for NoCopy {
+impl Checkpoint for NullCheckpoint {
     fn write(&mut self, _: &WriteSet) -> Result<(), CheckpointError> {
         Ok(())
     }
@@ -61,7 +62,7 @@ impl Checkpoint for NoCopy {
         Ok(LogIndex(0))
     }
 
-    fn space(&self) -> Result<(u64, u64), String> {
+    fn disk_space(&self) -> Result<(u64, u64), String> {
         Ok((u64::MAX, u64::MAX))
     }
 }
@@ -69,7 +70,7 @@ impl Checkpoint for NoCopy {
 struct Server {
     node: Node,
     peers: Peers,
-    archives: PathBuf,
+    staging_dir: PathBuf,
 }
 
 impl Server {
@@ -81,50 +82,50 @@ impl Server {
 }
 
 /// The identity and storage of a test server, which persist across restarts.
-struct Place {
+struct ServerSpec {
     id: RaftId,
     identity: Identity,
-    archives: PathBuf,
+    staging_dir: PathBuf,
     disk: SimDisk,
 }
 
-impl Place {
+impl ServerSpec {
     fn row(&self) -> ServerRow {
-        self.identity.server(self.id)
+        self.identity.to_member(self.id)
     }
 
-    async fn start(&self, founders: &[ServerRow], incarnation: u64) -> Server {
+    async fn start(&self, initial_members: &[ServerRow], incarnation: u64) -> Server {
         let listener = TcpListener::bind(("127.0.0.1", self.identity.server_port)).await;
-        self.start_on(listener.unwrap(), founders, incarnation, |_| {})
+        self.start_on(listener.unwrap(), initial_members, incarnation, |_| {})
     }
 
     fn start_on(
         &self,
         listener: TcpListener,
-        founders: &[ServerRow],
+        initial_members: &[ServerRow],
         incarnation: u64,
-        damage: impl FnOnce(&mut State),
+        corrupt: impl FnOnce(&mut State),
     ) -> Server {
-        self.start_with(listener, founders, incarnation, damage, NoCopy)
+        self.start_with(listener, initial_members, incarnation, corrupt, NullCheckpoint)
     }
 
     fn start_with(
         &self,
         listener: TcpListener,
-        founders: &[ServerRow],
+        initial_members: &[ServerRow],
         incarnation: u64,
-        damage: impl FnOnce(&mut State),
+        corrupt: impl FnOnce(&mut State),
         checkpoint: impl Checkpoint,
     ) -> Server {
-        let node = Node::new(Options {
+        let node = Node::new(NodeOptions {
             identity: self.identity.clone(),
             raft_id: self.id,
             limit_watches: 100,
-            staging: self.archives.clone(),
+            staging_dir: self.staging_dir.clone(),
         })
         .unwrap();
         let row = self.row();
-        let forming = Arc::new(Forming::new(row.clone(), 3, NoVows).unwrap());
+        let bootstrapper = Arc::new(Bootstrapper::new(row.clone(), 3, NullStore).unwrap());
         let config = lictor_peer::Config {
             identity: lictor_peer::Identity {
                 node_id: Uuid::parse_str(&row.node_id).unwrap(),
@@ -135,27 +136,28 @@ impl Place {
                 version: row.version,
             },
             cluster: Some(ClusterId(CLUSTER)),
-            security: Security::open(),
+            security: Security::plaintext(),
             limits: Limits::default(),
         };
-        let peers = node.connect(forming, |handler| Peers::new(config, handler));
+        let peers = node.connect(bootstrapper, |handler| Peers::new(config, handler));
         peers.serve(listener);
-        let mut begin = Begin::founding(Config::new(self.id, incarnation), founders.iter().cloned());
-        damage(&mut begin.state);
+        let mut initial =
+            InitialState::bootstrap(Config::new(self.id, incarnation), initial_members.iter().cloned());
+        corrupt(&mut initial.state);
         let log = MemLog::open(&self.disk).unwrap();
-        node.begin(begin, log, checkpoint).unwrap();
+        node.start(initial, log, checkpoint).unwrap();
         Server {
             node,
             peers,
-            archives: self.archives.clone(),
+            staging_dir: self.staging_dir.clone(),
         }
     }
 }
 
 /// Creates a server spec, and a listener on a port chosen by the operating system.
-async fn place(folder: &Path, id: u64) -> (Place, TcpListener) {
+async fn new_spec(dir: &Path, id: u64) -> (ServerSpec, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let place = Place {
+    let spec = ServerSpec {
         id: RaftId(id),
         identity: Identity {
             node: format!("n{id}"),
@@ -165,37 +167,37 @@ async fn place(folder: &Path, id: u64) -> (Place, TcpListener) {
             server_port: listener.local_addr().unwrap().port(),
             http_address: String::new(),
         },
-        archives: folder.join(id.to_string()),
+        staging_dir: dir.join(id.to_string()),
         disk: SimDisk::default(),
     };
-    (place, listener)
+    (spec, listener)
 }
 
 /// Starts three servers and waits until each can serve reads.
-async fn cluster(folder: &Path) -> (Vec<Place>, Vec<ServerRow>, Vec<Server>) {
-    damaged_cluster(folder, |_, _| {}).await
+async fn cluster(dir: &Path) -> (Vec<ServerSpec>, Vec<ServerRow>, Vec<Server>) {
+    corrupted_cluster(dir, |_, _| {}).await
 }
 
 /// Starts three servers, after `corrupt` has modified the initial state of each.
-async fn damaged_cluster(
-    folder: &Path,
-    damage: impl Fn(RaftId, &mut State),
-) -> (Vec<Place>, Vec<ServerRow>, Vec<Server>) {
-    let (mut places, mut listeners) = (Vec::new(), Vec::new());
+async fn corrupted_cluster(
+    dir: &Path,
+    corrupt: impl Fn(RaftId, &mut State),
+) -> (Vec<ServerSpec>, Vec<ServerRow>, Vec<Server>) {
+    let (mut specs, mut listeners) = (Vec::new(), Vec::new());
     for id in 1..=3 {
-        let (place, listener) = place(folder, id).await;
-        places.push(place);
+        let (spec, listener) = new_spec(dir, id).await;
+        specs.push(spec);
         listeners.push(listener);
     }
-    let founders: Vec<_> = places.iter().map(Place::row).collect();
-    let started = places.iter().zip(listeners);
+    let initial_members: Vec<_> = specs.iter().map(ServerSpec::row).collect();
+    let started = specs.iter().zip(listeners);
     let servers: Vec<_> = started
-        .map(|(place, listener)| place.start_on(listener, &founders, 1, |state| damage(place.id, state)))
+        .map(|(spec, listener)| spec.start_on(listener, &initial_members, 1, |state| corrupt(spec.id, state)))
         .collect();
     for server in &servers {
         server.node.read(Consistency::Default).await.unwrap();
     }
-    (places, founders, servers)
+    (specs, initial_members, servers)
 }
 
 async fn set(node: &Node, key: &str, value: &str) {
@@ -215,43 +217,43 @@ async fn try_set(node: &Node, key: &str, value: &str) -> Result<(), ProposeError
 
 /// Returns the value of `key` from a linearizable read.
 async fn get(node: &Node, key: &str) -> Option<String> {
-    let read = tokio::time::timeout(PATIENCE, node.read(Consistency::Default)).await;
+    let read = tokio::time::timeout(TIMEOUT, node.read(Consistency::Default)).await;
     read.unwrap().unwrap();
     let view = node.view();
     let row = view.kv_get(key.as_bytes())?;
     Some(String::from_utf8_lossy(row.value()).into_owned())
 }
 
-async fn restore(node: &Node, archive: &[u8]) {
+async fn restore(node: &Node, snapshot: &[u8]) {
     let mut upload = node.upload().unwrap();
-    upload.write(archive).unwrap();
+    upload.write(snapshot).unwrap();
     node.restore(upload).await.unwrap();
 }
 
-fn archive(node: &Node) -> Vec<u8> {
-    let mut archive = Vec::new();
-    node.save().unwrap().send(&mut archive).unwrap();
-    archive
+fn save_snapshot(node: &Node) -> Vec<u8> {
+    let mut snapshot = Vec::new();
+    node.save().unwrap().write_to(&mut snapshot).unwrap();
+    snapshot
 }
 
-fn archives(server: &Server) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(&server.archives).into_iter().flatten();
+fn staged_files(server: &Server) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(&server.staging_dir).into_iter().flatten();
     entries.map(|entry| entry.unwrap().path()).collect()
 }
 
 /// Returns the positions in `servers` of the leader and of the first follower.
 fn roles(servers: &[Server]) -> (usize, usize) {
-    let leads = |server: &Server| server.node.leader() == Some(server.node.raft_id());
-    let leader = servers.iter().position(leads).unwrap();
+    let is_leader = |server: &Server| server.node.leader() == Some(server.node.raft_id());
+    let leader = servers.iter().position(is_leader).unwrap();
     (leader, usize::from(leader == 0))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_that_are_removed_at_once_through_a_follower_go_one_after_the_other() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_, _, servers) = cluster(folder.path()).await;
+async fn concurrent_removals_through_follower_are_serialized() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(dir.path()).await;
     for id in 4..9 {
-        let row = place(folder.path(), id).await.0.row();
+        let row = new_spec(dir.path(), id).await.0.row();
         let add = || vec![lictor_raft::MemberChange::AddLearner(RaftId(id))];
         let added = async {
             // Try each server, because any of them may be the leader.
@@ -262,7 +264,7 @@ async fn servers_that_are_removed_at_once_through_a_follower_go_one_after_the_ot
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, added).await.unwrap();
+        tokio::time::timeout(TIMEOUT, added).await.unwrap();
     }
     let node = &servers
         .iter()
@@ -274,16 +276,16 @@ async fn servers_that_are_removed_at_once_through_a_follower_go_one_after_the_ot
     futures_util::future::try_join_all(removals).await.unwrap();
 
     node.read(Consistency::Default).await.unwrap();
-    assert_eq!(node.roster().servers().count(), 3);
+    assert_eq!(node.membership().servers().count(), 3);
     for server in servers {
         server.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_through_a_follower_is_explained_by_the_leader() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_, _, servers) = cluster(folder.path()).await;
+async fn forwarded_write_returns_explained_outcome() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(dir.path()).await;
     let (_, follower) = roles(&servers);
     let node = &servers[follower].node;
     let cas = |cas| {
@@ -307,16 +309,19 @@ async fn a_write_through_a_follower_is_explained_by_the_leader() {
     let Outcome::Explained(refused) = refused else {
         panic!("{refused:?}")
     };
-    assert_eq!(refused.refused, Some(Refused::Index { modify_index: index }));
+    assert_eq!(
+        refused.refused,
+        Some(RefusalReason::IndexMismatch { modify_index: index })
+    );
     for server in servers {
         server.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_decides_on_the_shortest_ttl_whoever_is_asked() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_, _, servers) = cluster(folder.path()).await;
+async fn leader_minimum_session_ttl_applies_to_all_servers() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(dir.path()).await;
     let (leader, follower) = roles(&servers);
     let create = || {
         let row = SessionRow {
@@ -329,15 +334,15 @@ async fn the_leader_decides_on_the_shortest_ttl_whoever_is_asked() {
         Command::SessionCreate(SessionCreate { session: Some(row) })
     };
     let set = |server: usize, seconds| {
-        let least = Duration::from_secs(seconds);
-        servers[server].node.set_session_ttl_min(least);
+        let min_ttl = Duration::from_secs(seconds);
+        servers[server].node.set_session_ttl_min(min_ttl);
     };
 
     set(follower, 1);
     let refused = servers[follower].node.propose(create()).await.unwrap_err();
     set(leader, 1);
     set(follower, 10);
-    let taken = servers[follower].node.propose(create()).await.unwrap();
+    let accepted = servers[follower].node.propose(create()).await.unwrap();
 
     assert_eq!(
         refused.to_string(),
@@ -345,8 +350,8 @@ async fn the_leader_decides_on_the_shortest_ttl_whoever_is_asked() {
     );
     // The command passed TTL validation and reached the state machine, which rejected the unknown node.
     assert!(
-        matches!(taken, Outcome::Failed(ApplyError::MissingNode)),
-        "{taken:?}"
+        matches!(accepted, Outcome::Failed(ApplyError::MissingNode)),
+        "{accepted:?}"
     );
     for server in [leader, follower] {
         let known = servers[server].node.view().session_ttl_min();
@@ -362,15 +367,15 @@ async fn the_leader_decides_on_the_shortest_ttl_whoever_is_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_through_a_follower_reaches_all_servers() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_, _, servers) = cluster(folder.path()).await;
+async fn restore_through_follower_reaches_all_servers() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(dir.path()).await;
     let (_, follower) = roles(&servers);
     set(&servers[follower].node, "k", "then").await;
-    let archive = archive(&servers[follower].node);
+    let snapshot = save_snapshot(&servers[follower].node);
     set(&servers[follower].node, "k", "now").await;
 
-    restore(&servers[follower].node, &archive).await;
+    restore(&servers[follower].node, &snapshot).await;
 
     let stale = servers[follower]
         .node
@@ -386,7 +391,7 @@ async fn a_restore_through_a_follower_reaches_all_servers() {
     for server in &servers {
         assert_eq!(get(&server.node, "k").await.as_deref(), Some("then"));
         assert_eq!(
-            archives(server).len(),
+            staged_files(server).len(),
             1,
             "the snapshot file must be kept for lagging servers"
         );
@@ -397,41 +402,41 @@ async fn a_restore_through_a_follower_reaches_all_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_was_away_during_a_restore_fetches_the_archive() {
-    let folder = tempfile::tempdir().unwrap();
-    let (places, founders, mut servers) = cluster(folder.path()).await;
+async fn server_offline_during_restore_fetches_snapshot_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (specs, initial_members, mut servers) = cluster(dir.path()).await;
     set(&servers[0].node, "k", "then").await;
-    let archive = archive(&servers[0].node);
+    let snapshot = save_snapshot(&servers[0].node);
     set(&servers[0].node, "k", "now").await;
     let (leader, follower) = roles(&servers);
-    let away = places
+    let offline = specs
         .iter()
-        .position(|place| place.id == servers[follower].node.raft_id())
+        .position(|spec| spec.id == servers[follower].node.raft_id())
         .unwrap();
     let leader = servers[leader].node.clone();
     servers.remove(follower).stop().await;
 
-    restore(&leader, &archive).await;
+    restore(&leader, &snapshot).await;
     set(&leader, "after", "1").await;
-    let back = places[away].start(&founders, 2).await;
+    let restarted = specs[offline].start(&initial_members, 2).await;
 
-    assert_eq!(get(&back.node, "after").await.as_deref(), Some("1"));
-    assert_eq!(get(&back.node, "k").await.as_deref(), Some("then"));
-    assert_eq!(archives(&back).len(), 1);
-    for server in servers.into_iter().chain([back]) {
+    assert_eq!(get(&restarted.node, "after").await.as_deref(), Some("1"));
+    assert_eq!(get(&restarted.node, "k").await.as_deref(), Some("then"));
+    assert_eq!(staged_files(&restarted).len(), 1);
+    for server in servers.into_iter().chain([restarted]) {
         server.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_takes_a_state_in_place_of_an_archive_minds_its_timers() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_, _, servers) = cluster(folder.path()).await;
+async fn leader_rearms_timers_after_fetching_state_for_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(dir.path()).await;
     let (first, later) = roles(&servers);
     let (leader, without) = (&servers[first].node, &servers[later]);
     // Replace the staging directory with a file, so that this server cannot stage snapshots.
-    let _ = std::fs::remove_dir_all(&without.archives);
-    std::fs::write(&without.archives, b"in the way").unwrap();
+    let _ = std::fs::remove_dir_all(&without.staging_dir);
+    std::fs::write(&without.staging_dir, b"in the way").unwrap();
     let set_ttl = KvSetTtl {
         set: Some(KvSet {
             key: "k".into(),
@@ -443,11 +448,11 @@ async fn a_leader_that_takes_a_state_in_place_of_an_archive_minds_its_timers() {
         ttl_ms: 5000,
     };
     leader.propose(Command::KvSetTtl(set_ttl)).await.unwrap();
-    let archive = archive(leader);
-    restore(leader, &archive).await;
-    let staged = archives(&servers[first]).pop().unwrap();
+    let snapshot = save_snapshot(leader);
+    restore(leader, &snapshot).await;
+    let staged = staged_files(&servers[first]).pop().unwrap();
     let digest = hex::decode(staged.file_name().unwrap().as_encoded_bytes()).unwrap();
-    lead(&servers, later).await;
+    make_leader(&servers, later).await;
     set(&without.node, "k", "for ever").await;
 
     let again = Restore {
@@ -456,7 +461,7 @@ async fn a_leader_that_takes_a_state_in_place_of_an_archive_minds_its_timers() {
     without.node.propose(Command::Restore(again)).await.ok();
 
     assert_eq!(get(&without.node, "k").await.as_deref(), Some("for a while"));
-    until("the restored key to expire", || {
+    wait_until("the restored key to expire", || {
         without.node.view().kv_get(b"k").is_none()
     })
     .await;
@@ -466,42 +471,42 @@ async fn a_leader_that_takes_a_state_in_place_of_an_archive_minds_its_timers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_finds_the_archive_nowhere_takes_the_state_of_another() {
-    let folder = tempfile::tempdir().unwrap();
-    let (places, founders, mut servers) = cluster(folder.path()).await;
+async fn server_fetches_state_if_no_peer_has_snapshot_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (specs, initial_members, mut servers) = cluster(dir.path()).await;
     set(&servers[0].node, "k", "then").await;
-    let archive = archive(&servers[0].node);
+    let snapshot = save_snapshot(&servers[0].node);
     set(&servers[0].node, "k", "now").await;
     let (leader, follower) = roles(&servers);
     let leader = servers[leader].node.clone();
-    let away = servers.remove(follower);
-    let place = places
+    let offline = servers.remove(follower);
+    let spec = specs
         .iter()
-        .find(|place| place.id == away.node.raft_id())
+        .find(|spec| spec.id == offline.node.raft_id())
         .unwrap();
-    away.stop().await;
-    restore(&leader, &archive).await;
+    offline.stop().await;
+    restore(&leader, &snapshot).await;
     set(&leader, "after", "1").await;
-    for path in servers.iter().flat_map(archives) {
+    for path in servers.iter().flat_map(staged_files) {
         std::fs::remove_file(path).unwrap();
     }
 
-    servers.push(place.start(&founders, 2).await);
-    let back = &servers[2].node;
-    assert_eq!(get(back, "after").await.as_deref(), Some("1"));
-    assert_eq!(get(back, "k").await.as_deref(), Some("then"));
+    servers.push(spec.start(&initial_members, 2).await);
+    let restarted = &servers[2].node;
+    assert_eq!(get(restarted, "after").await.as_deref(), Some("1"));
+    assert_eq!(get(restarted, "k").await.as_deref(), Some("then"));
     for n in 0..10 {
-        set(back, "later", &n.to_string()).await;
+        set(restarted, "later", &n.to_string()).await;
     }
-    assert_eq!(compare(&servers).await.differing, []);
+    assert_eq!(check_consistency(&servers).await.differing, []);
     servers.pop().unwrap().stop().await;
 
     // With all other servers stopped, the restarted server can fetch neither the file nor a state.
     for server in servers {
         server.stop().await;
     }
-    let waiting = place.start(&founders, 3).await;
-    until("the restarted server to load its commit index", || {
+    let waiting = spec.start(&initial_members, 3).await;
+    wait_until("the restarted server to load its commit index", || {
         waiting.node.status().commit > LogIndex(1)
     })
     .await;
@@ -517,9 +522,9 @@ async fn a_server_that_finds_the_archive_nowhere_takes_the_state_of_another() {
 
 /// The transaction's results exceed the size limit of an RPC response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_through_a_follower_that_reads_too_much_is_refused_or_said_to_be_done() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_, _, servers) = cluster(folder.path()).await;
+async fn forwarded_transaction_with_oversized_results_is_rejected_or_reported_as_applied() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(dir.path()).await;
     let (leader, follower) = roles(&servers);
     let (leader, follower) = (&servers[leader].node, &servers[follower].node);
     let large = "v".repeat(512 << 10);
@@ -568,47 +573,49 @@ async fn a_transaction_through_a_follower_that_reads_too_much_is_refused_or_said
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn operators_are_answered_by_every_server() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_, _, servers) = cluster(folder.path()).await;
+async fn any_server_handles_operator_requests() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(dir.path()).await;
     let (leader, follower) = roles(&servers);
-    let (was, node) = (servers[leader].node.raft_id(), &servers[follower].node);
+    let (old_leader, node) = (servers[leader].node.raft_id(), &servers[follower].node);
 
-    let census = node.census().await.unwrap();
-    assert_eq!((census.leader, census.servers.len()), (was.0, 3));
-    let wanted = Autopilot {
+    let health = node.server_health().await.unwrap();
+    assert_eq!((health.leader, health.servers.len()), (old_leader.0, 3));
+    let wanted = AutopilotConfig {
         min_quorum: 3,
-        ..Autopilot::default()
+        ..AutopilotConfig::default()
     };
     assert!(!node.set_autopilot(&wanted, Some(1)).await.unwrap());
     assert!(node.set_autopilot(&wanted, Some(0)).await.unwrap());
     for server in &servers {
         server.node.read(Consistency::Consistent).await.unwrap();
-        assert_eq!(*server.node.autopilot(), wanted);
+        assert_eq!(*server.node.autopilot_config(), wanted);
     }
-    let mut heard = servers[leader].node.heard();
-    let hears = async {
+    let mut broadcasts = servers[leader].node.subscribe_broadcasts();
+    let receive = async {
         // Retry, because a broadcast can be lost when a connection drops.
         loop {
             node.broadcast(&"hello".into());
-            if let Ok(word) = tokio::time::timeout(PATIENCE / 10, heard.recv()).await {
-                break word.unwrap();
+            if let Ok(message) = tokio::time::timeout(TIMEOUT / 10, broadcasts.recv()).await {
+                break message.unwrap();
             }
         }
     };
-    assert_eq!(tokio::time::timeout(PATIENCE, hears).await.unwrap(), "hello");
+    assert_eq!(tokio::time::timeout(TIMEOUT, receive).await.unwrap(), "hello");
 
-    node.hand_over(Some(node.raft_id())).await.unwrap();
+    node.request_leadership_transfer(Some(node.raft_id()))
+        .await
+        .unwrap();
 
-    let census = tokio::time::timeout(PATIENCE, node.census()).await.unwrap();
-    assert_eq!(census.unwrap().leader, node.raft_id().0);
+    let health = tokio::time::timeout(TIMEOUT, node.server_health()).await.unwrap();
+    assert_eq!(health.unwrap().leader, node.raft_id().0);
     for server in servers {
         server.stop().await;
     }
 }
 
 /// Corrupts a state by adding a key that the other servers do not have.
-fn damage(state: &mut State) {
+fn add_ghost_key(state: &mut State) {
     let ghost = KvSet {
         key: "ghost".into(),
         value: "v".into(),
@@ -626,21 +633,21 @@ fn holds_ghost(server: &Server) -> bool {
     server.node.view().kv_get(b"ghost").is_some()
 }
 
-async fn until(what: &str, mut done: impl FnMut() -> bool) {
+async fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
     let wait = async {
         while !done() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait)
+    tokio::time::timeout(TIMEOUT, wait)
         .await
-        .unwrap_or_else(|_| panic!("timed out waiting for {what}"));
+        .unwrap_or_else(|_| panic!("timed out waiting for {description}"));
 }
 
 /// Transfers leadership to `servers[at]` and waits until it is the leader.
-async fn lead(servers: &[Server], at: usize) {
+async fn make_leader(servers: &[Server], at: usize) {
     let id = servers[at].node.raft_id();
-    until("the leadership transfer", || {
+    wait_until("the leadership transfer", || {
         if servers[at].node.status().is_leader {
             return true;
         }
@@ -652,32 +659,32 @@ async fn lead(servers: &[Server], at: usize) {
     .await;
 }
 
-async fn compare(servers: &[Server]) -> Comparison {
+async fn check_consistency(servers: &[Server]) -> ConsistencyReport {
     let compared = async {
         loop {
             let leader = servers.iter().find(|server| server.node.status().is_leader);
             if let Some(leader) = leader
-                && let Ok(comparison) = leader.node.compare_states().await
+                && let Ok(report) = leader.node.check_consistency().await
             {
-                break comparison;
+                break report;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, compared).await.unwrap()
+    tokio::time::timeout(TIMEOUT, compared).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_that_hold_the_same_have_nothing_to_rebuild() {
-    let folder = tempfile::tempdir().unwrap();
-    let (_, _, servers) = cluster(folder.path()).await;
+async fn identical_states_pass_consistency_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(dir.path()).await;
     for n in 0..100 {
         set(&servers[n % 3].node, &format!("k/{n}"), "v").await;
     }
 
-    let first = compare(&servers).await;
+    let first = check_consistency(&servers).await;
     set(&servers[0].node, "more", "v").await;
-    let second = compare(&servers).await;
+    let second = check_consistency(&servers).await;
 
     assert_eq!((first.differing, second.differing), (vec![], vec![]));
     assert!(second.index > first.index);
@@ -688,16 +695,16 @@ async fn servers_that_hold_the_same_have_nothing_to_rebuild() {
 
 /// Corrupts first a follower and then the leader, which is outvoted and transfers leadership.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_whose_state_differs_serves_nothing_until_it_has_rebuilt_it() {
-    for leads in [1, 0] {
-        let folder = tempfile::tempdir().unwrap();
-        let (places, founders, mut servers) = damaged_cluster(folder.path(), |id, state| {
+async fn server_with_corrupt_state_serves_no_reads_until_resynced() {
+    for leader_index in [1, 0] {
+        let dir = tempfile::tempdir().unwrap();
+        let (specs, initial_members, mut servers) = corrupted_cluster(dir.path(), |id, state| {
             if id == RaftId(1) {
-                damage(state);
+                add_ghost_key(state);
             }
         })
         .await;
-        lead(&servers, leads).await;
+        make_leader(&servers, leader_index).await;
         let writes = tokio::spawn({
             let node = servers[2].node.clone();
             async move {
@@ -711,8 +718,8 @@ async fn a_server_whose_state_differs_serves_nothing_until_it_has_rebuilt_it() {
         });
         assert!(holds_ghost(&servers[0]));
 
-        let comparison = compare(&servers).await;
-        assert_eq!(comparison.differing, [RaftId(1)]);
+        let report = check_consistency(&servers).await;
+        assert_eq!(report.differing, [RaftId(1)]);
         let mut read = servers[0].node.read(Consistency::Stale).await;
         while read.is_err() {
             read = servers[0].node.read(Consistency::Stale).await;
@@ -725,15 +732,15 @@ async fn a_server_whose_state_differs_serves_nothing_until_it_has_rebuilt_it() {
 
         set(&servers[0].node, "after", "v").await;
         assert_eq!(get(&servers[0].node, "k/499").await.as_deref(), Some("v"));
-        assert_eq!(compare(&servers).await.differing, []);
+        assert_eq!(check_consistency(&servers).await.differing, []);
         // The resynced server still has every entry that it acknowledged, so it can form a quorum with one
         // other server.
         servers.pop().unwrap().stop().await;
         set(&servers[0].node, "with two", "v").await;
         assert_eq!(get(&servers[1].node, "with two").await.as_deref(), Some("v"));
-        servers.push(places[2].start(&founders, 2).await);
+        servers.push(specs[2].start(&initial_members, 2).await);
         set(&servers[2].node, "with three", "v").await;
-        assert_eq!(compare(&servers).await.differing, []);
+        assert_eq!(check_consistency(&servers).await.differing, []);
         for server in servers {
             server.stop().await;
         }

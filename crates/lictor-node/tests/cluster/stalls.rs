@@ -10,37 +10,37 @@ use lictor_proto::{Command, LogIndex};
 use lictor_raft::MemberChange;
 use lictor_state::State;
 
-use crate::{place, set, until};
+use crate::{new_spec, set, wait_until};
 
 /// A write that takes longer than this is assumed to be blocked by the checkpoint.
-const STALLED: Duration = Duration::from_secs(1);
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// Upper bound on the writes needed to fill the checkpoint's mailbox.
 const WRITES_MAX: usize = 1000;
 
 /// A checkpoint whose writes block while `stalled` is set, which eventually blocks the apply stage.
-struct Stalls {
-    copy: MemCheckpoint,
+struct StallingCheckpoint {
+    inner: MemCheckpoint,
     stalled: Arc<AtomicBool>,
 }
 
-impl Checkpoint for Stalls {
+impl Checkpoint for StallingCheckpoint {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
         while self.stalled.load(Ordering::Relaxed) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.copy.write(set)
+        self.inner.write(set)
     }
 
     fn install(&mut self, state: &State, members: Option<&[u8]>) -> Result<LogIndex, CheckpointError> {
-        self.copy.install(state, members)
+        self.inner.install(state, members)
     }
 
     fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
-        self.copy.flush()
+        self.inner.flush()
     }
 
-    fn space(&self) -> Result<(u64, u64), String> {
-        self.copy.space()
+    fn disk_space(&self) -> Result<(u64, u64), String> {
+        self.inner.disk_space()
     }
 }
 
@@ -58,18 +58,19 @@ fn write(node: &Node, key: String, value: Vec<u8>) -> impl Future<Output = ()> +
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_shows_no_less_than_its_learner_has_shown() {
-    let folder = tempfile::tempdir().unwrap();
-    let ((voter, at), (learner, at_learner)) = (place(folder.path(), 1).await, place(folder.path(), 2).await);
+async fn leader_read_is_never_older_than_learner_state() {
+    let dir = tempfile::tempdir().unwrap();
+    let ((voter, voter_listener), (learner, learner_listener)) =
+        (new_spec(dir.path(), 1).await, new_spec(dir.path(), 2).await);
     let stalled = Arc::new(AtomicBool::new(false));
-    let copy = Stalls {
-        copy: MemCheckpoint::default(),
+    let checkpoint = StallingCheckpoint {
+        inner: MemCheckpoint::default(),
         stalled: Arc::clone(&stalled),
     };
-    let leader = voter.start_with(at, &[voter.row()], 1, |_| {}, copy);
+    let leader = voter.start_with(voter_listener, &[voter.row()], 1, |_| {}, checkpoint);
     leader.node.read(Consistency::Default).await.unwrap();
     let learner_row = learner.row();
-    let learner = learner.start_on(at_learner, &[voter.row()], 1, |_| {});
+    let learner = learner.start_on(learner_listener, &[voter.row()], 1, |_| {});
     let joins = vec![MemberChange::AddLearner(learner.node.raft_id())];
     leader
         .node
@@ -83,14 +84,14 @@ async fn a_leader_shows_no_less_than_its_learner_has_shown() {
     // Write until the apply stage blocks, so that committed entries stay unapplied.
     for n in 0..WRITES_MAX {
         let mut write = tokio::spawn(write(&leader.node, format!("fill/{}", n % 10), vec![0; 500_000]));
-        if tokio::time::timeout(STALLED, &mut write).await.is_err() {
+        if tokio::time::timeout(STALL_THRESHOLD, &mut write).await.is_err() {
             writes.push(write);
             break;
         }
     }
     writes.push(tokio::spawn(write(&leader.node, "k".to_owned(), b"new".to_vec())));
     let value = |node: &Node| node.view().kv_get(b"k").unwrap().value().to_vec();
-    until("the learner to apply the write", || {
+    wait_until("the learner to apply the write", || {
         value(&learner.node) == b"new"
     })
     .await;

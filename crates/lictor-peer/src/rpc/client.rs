@@ -18,37 +18,37 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{SWEEP_INTERVAL, WRITE_HIGH_BYTES};
 use crate::config::Limits;
-use crate::contact::Contact;
-use crate::error::{CallError, Lost, NotSent};
-use crate::outbox::{NotTaken, Outbox, Weigh};
-use crate::stream::{Ended, Stream, split};
-use crate::wire::{FRAME_HEAD_MAX_BYTES, Frame, NotDone, WriteBuf, read_more, split_frame};
+use crate::error::{NotSentReason, ResponseLost, RpcError};
+use crate::health::HealthTracker;
+use crate::send_queue::{ByteSize, PushError, SendQueue};
+use crate::stream::{CloseReason, Stream, split};
+use crate::wire::{FRAME_HEADER_MAX_BYTES, FailureReason, Frame, WriteBuf, read_more, split_frame};
 
-type Answer = Result<Bytes, CallError>;
+type RpcResult = Result<Bytes, RpcError>;
 
 /// How long new RPCs are held back while a connection drains for a key change. The connection then accepts
 /// RPCs for the same duration, and keeps alternating, because an in-flight RPC may take minutes.
-const HELD_BACK: Duration = Duration::from_secs(1);
+const DRAIN_HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The close reason after the peer announces a graceful shutdown.
-const STOPS: &str = "the peer is shutting down";
+const PEER_SHUTTING_DOWN: &str = "the peer is shutting down";
 
 /// A command from a caller to the connection task.
 #[derive(Debug)]
-pub(crate) enum Order {
+pub(crate) enum ClientCommand {
     Call {
         id: u64,
         kind: u16,
         body: Bytes,
         deadline: Instant,
-        reply: oneshot::Sender<Answer>,
+        reply: oneshot::Sender<RpcResult>,
     },
     /// The caller dropped the RPC with this ID.
     Cancel(u64),
 }
 
-impl Weigh for Order {
-    fn weight_bytes(&self) -> usize {
+impl ByteSize for ClientCommand {
+    fn size_bytes(&self) -> usize {
         match self {
             Self::Call { body, .. } => body.len(),
             Self::Cancel(_) => 0,
@@ -56,30 +56,30 @@ impl Weigh for Order {
     }
 }
 
-impl Order {
+impl ClientCommand {
     /// Fails an RPC that was never sent.
-    pub(crate) fn fail(self, why: NotSent) {
+    pub(crate) fn fail(self, reason: NotSentReason) {
         if let Self::Call { reply, .. } = self {
             // The caller may have dropped the receiver.
-            let _ = reply.send(Err(why.into()));
+            let _ = reply.send(Err(reason.into()));
         }
     }
 }
 
 /// The handle through which callers queue RPCs. It outlives individual connections.
 #[derive(Debug)]
-pub(crate) struct Caller {
-    pub(crate) outbox: Outbox<Order>,
+pub(crate) struct RpcClient {
+    pub(crate) send_queue: SendQueue<ClientCommand>,
     next_id: AtomicU64,
     max_bytes: usize,
 }
 
-impl Caller {
+impl RpcClient {
     pub(crate) fn new(limits: &Limits) -> Self {
         Self {
-            outbox: Outbox::new(limits.calls_max, limits.call_queue_max_bytes),
+            send_queue: SendQueue::new(limits.inflight_rpcs_max, limits.rpc_queue_max_bytes),
             next_id: AtomicU64::new(1),
-            max_bytes: limits.call_max_bytes,
+            max_bytes: limits.rpc_max_bytes,
         }
     }
 
@@ -89,73 +89,75 @@ impl Caller {
         kind: u16,
         body: Bytes,
         deadline: Instant,
-        closed: impl Fn() -> NotSent,
-    ) -> Answer {
+        closed_reason: impl Fn() -> NotSentReason,
+    ) -> RpcResult {
         if body.len() > self.max_bytes {
             let (len_bytes, max_bytes) = (body.len(), self.max_bytes);
-            return Err(NotSent::TooLarge { len_bytes, max_bytes }.into());
+            return Err(NotSentReason::TooLarge { len_bytes, max_bytes }.into());
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let (reply, answer) = oneshot::channel();
-        let order = Order::Call {
+        let (reply, response) = oneshot::channel();
+        let command = ClientCommand::Call {
             id,
             kind,
             body,
             deadline,
             reply,
         };
-        self.outbox.push(order).map_err(|not_taken| match not_taken {
-            NotTaken::Full => NotSent::Busy,
-            NotTaken::Closed => closed(),
+        self.send_queue.push(command).map_err(|error| match error {
+            PushError::Full => NotSentReason::Busy,
+            PushError::Closed => closed_reason(),
         })?;
-        let mut waiting = Waiting {
-            outbox: &self.outbox,
+        let mut guard = CancelGuard {
+            send_queue: &self.send_queue,
             id: Some(id),
         };
-        let answer = answer.await;
-        waiting.id = None;
+        let response = response.await;
+        guard.id = None;
         // The connection task completes every RPC that it dequeues, unless the runtime shuts down and drops
         // the task.
-        answer.unwrap_or_else(|_| Err(Lost::Connection("this server is shutting down".to_owned()).into()))
+        response.unwrap_or_else(|_| {
+            Err(ResponseLost::Connection("this server is shutting down".to_owned()).into())
+        })
     }
 }
 
 /// Queues a cancellation if the caller is dropped before the response arrives.
-struct Waiting<'a> {
-    outbox: &'a Outbox<Order>,
+struct CancelGuard<'a> {
+    send_queue: &'a SendQueue<ClientCommand>,
     id: Option<u64>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
             // If the queue is full, the cancellation is lost, and the peer aborts the RPC at its deadline
             // instead.
-            let _ = self.outbox.push(Order::Cancel(id));
+            let _ = self.send_queue.push(ClientCommand::Cancel(id));
         }
     }
 }
 
 /// An RPC that has been encoded into the write buffer and awaits its response.
-struct Pending {
-    reply: oneshot::Sender<Answer>,
+struct PendingRpc {
+    reply: oneshot::Sender<RpcResult>,
     deadline: Instant,
     /// The offset of the request frame in the connection's outbound byte stream.
-    start: u64,
+    offset: u64,
 }
 
 /// The client-side state of one RPC connection.
-struct Calls<'a> {
-    pending: HashMap<u64, Pending>,
+struct ClientConnection<'a> {
+    pending: HashMap<u64, PendingRpc>,
     out: WriteBuf,
     /// Total number of bytes written to the connection.
-    handed: u64,
-    contact: &'a Contact,
+    written_bytes: u64,
+    health: &'a HealthTracker,
     /// Number of pings sent since the last read. A count is used instead of a timer because, after this
     /// process was paused, pongs may be waiting unread in the socket.
-    unanswered_pings: u32,
+    unacked_pings: u32,
     /// The close reason, reported to the RPCs that are still pending.
-    why: String,
+    close_reason: String,
 }
 
 /// Drives one connection until it closes, and returns the reason. Sends periodic pings if `send_pings` is
@@ -165,64 +167,68 @@ struct Calls<'a> {
 /// the queue.
 pub(crate) async fn drive(
     stream: Stream,
-    caller: &Caller,
-    contact: &Arc<Contact>,
+    client: &RpcClient,
+    health: &Arc<HealthTracker>,
     limits: &Limits,
-    pings: bool,
-) -> Ended {
-    let mut calls = Calls {
+    send_pings: bool,
+) -> CloseReason {
+    let mut connection = ClientConnection {
         pending: HashMap::new(),
         out: WriteBuf::default(),
-        handed: 0,
-        contact,
-        unanswered_pings: 0,
-        why: "connection closed by this server".to_owned(),
+        written_bytes: 0,
+        health,
+        unacked_pings: 0,
+        close_reason: "connection closed by this server".to_owned(),
     };
-    let ended = calls.run(stream, &caller.outbox, limits, pings).await;
+    let ended = connection
+        .run(stream, &client.send_queue, limits, send_pings)
+        .await;
     match ended {
-        Ok(()) => Ended::Outdated,
+        Ok(()) => CloseReason::KeyChanged,
         Err(error) => {
-            calls.why = error.to_string();
-            Ended::Lost(calls.why.clone())
+            connection.close_reason = error.to_string();
+            CloseReason::Lost(connection.close_reason.clone())
         }
     }
 }
 
 /// Fails the queued RPCs whose deadline expired before they could be sent.
-pub(crate) fn expire(outbox: &Outbox<Order>, now: Instant) {
-    let over = |order: &Order| matches!(order, Order::Call { deadline, .. } if *deadline <= now);
-    for order in outbox.remove_if(over) {
-        order.fail(NotSent::Deadline);
+pub(crate) fn expire(send_queue: &SendQueue<ClientCommand>, now: Instant) {
+    let is_expired =
+        |command: &ClientCommand| matches!(command, ClientCommand::Call { deadline, .. } if *deadline <= now);
+    for command in send_queue.remove_if(is_expired) {
+        command.fail(NotSentReason::Timeout);
     }
 }
 
-impl Calls<'_> {
+impl ClientConnection<'_> {
     /// Runs the I/O loop. Returns `Ok` if a key change requires a reconnect, once all in-flight RPCs have
     /// completed.
     async fn run(
         &mut self,
         stream: Stream,
-        outbox: &Outbox<Order>,
+        send_queue: &SendQueue<ClientCommand>,
         limits: &Limits,
-        pings: bool,
+        send_pings: bool,
     ) -> io::Result<()> {
-        let hold = stream.hold();
-        let outdated = hold.outdated();
-        tokio::pin!(outdated);
-        let mut outdated_at: Option<Instant> = None;
-        let holds_back = |at: Instant| (at.elapsed().as_millis() / HELD_BACK.as_millis()).is_multiple_of(2);
+        let key_watch = stream.key_watch();
+        let key_changed = key_watch.changed();
+        tokio::pin!(key_changed);
+        let mut draining_since: Option<Instant> = None;
+        let is_holding =
+            |at: Instant| (at.elapsed().as_millis() / DRAIN_HOLD_INTERVAL.as_millis()).is_multiple_of(2);
         let (mut reader, mut writer) = split(stream);
         let mut incoming = BytesMut::new();
         let mut next_ping = Instant::now();
         let mut next_sweep = Instant::now();
-        self.contact.heard();
+        self.health.record_contact();
         loop {
-            if outdated_at.is_some() && self.pending.is_empty() && !writer.has_work(&self.out) {
+            if draining_since.is_some() && self.pending.is_empty() && !writer.has_work(&self.out) {
                 return Ok(());
             }
-            let room = !outdated_at.is_some_and(holds_back)
+            let has_capacity = !draining_since.is_some_and(is_holding)
                 && self.out.remaining() < WRITE_HIGH_BYTES
-                && self.pending.len() < limits.calls_max;
+                && self.pending.len() < limits.inflight_rpcs_max;
             let wake = if self.pending.is_empty() {
                 next_ping
             } else {
@@ -231,91 +237,94 @@ impl Calls<'_> {
             tokio::select! {
                 read = read_more(&mut reader, &mut incoming) => {
                     read?;
-                    self.contact.heard();
-                    self.unanswered_pings = 0;
-                    self.take_answers(&mut incoming, limits)?;
+                    self.health.record_contact();
+                    self.unacked_pings = 0;
+                    self.process_responses(&mut incoming, limits)?;
                 }
-                () = outbox.filled(), if room => self.take_orders(outbox, limits),
-                written = writer.step(&mut self.out), if writer.has_work(&self.out) => self.handed += written? as u64,
-                () = &mut outdated, if outdated_at.is_none() => outdated_at = Some(Instant::now()),
+                () = send_queue.wait_non_empty(), if has_capacity => self.process_commands(send_queue, limits),
+                written = writer.step(&mut self.out), if writer.has_work(&self.out) => self.written_bytes += written? as u64,
+                () = &mut key_changed, if draining_since.is_none() => draining_since = Some(Instant::now()),
                 () = sleep_until(wake) => {
                     let now = Instant::now();
                     if now >= next_ping {
                         next_ping = now + limits.ping_interval;
-                        if pings {
+                        if send_pings {
                             self.ping(limits)?;
                         }
                     }
                     if now >= next_sweep {
                         next_sweep = now + SWEEP_INTERVAL;
                         self.sweep(now);
-                        expire(outbox, now);
+                        expire(send_queue, now);
                     }
                 }
             }
         }
     }
 
-    fn take_orders(&mut self, outbox: &Outbox<Order>, limits: &Limits) {
+    fn process_commands(&mut self, send_queue: &SendQueue<ClientCommand>, limits: &Limits) {
         let now = Instant::now();
-        outbox.drain(|order| {
-            match order {
+        send_queue.drain(|command| {
+            match command {
                 // The caller has already dropped the RPC, so skip sending it.
-                Order::Call { reply, .. } if reply.is_closed() => {}
-                Order::Call { deadline, reply, .. } if deadline <= now => {
-                    let _ = reply.send(Err(NotSent::Deadline.into()));
+                ClientCommand::Call { reply, .. } if reply.is_closed() => {}
+                ClientCommand::Call { deadline, reply, .. } if deadline <= now => {
+                    let _ = reply.send(Err(NotSentReason::Timeout.into()));
                 }
-                Order::Call {
+                ClientCommand::Call {
                     id,
                     kind,
                     body,
                     deadline,
                     reply,
                 } => {
-                    let start = self.handed + self.out.remaining() as u64;
-                    let left = deadline.duration_since(now).as_millis();
-                    let call = Frame::Call {
+                    let offset = self.written_bytes + self.out.remaining() as u64;
+                    let remaining_ms = deadline.duration_since(now).as_millis();
+                    let call = Frame::Request {
                         id,
-                        deadline_ms: u32::try_from(left).unwrap_or(u32::MAX),
+                        deadline_ms: u32::try_from(remaining_ms).unwrap_or(u32::MAX),
                         kind,
                         body,
                     };
-                    call.put(&mut self.out);
-                    let pending = Pending {
+                    call.encode(&mut self.out);
+                    let pending = PendingRpc {
                         reply,
                         deadline,
-                        start,
+                        offset,
                     };
                     self.pending.insert(id, pending);
                 }
-                Order::Cancel(id) => {
+                ClientCommand::Cancel(id) => {
                     if self.pending.remove(&id).is_some() {
-                        Frame::Cancel { id }.put(&mut self.out);
+                        Frame::Cancel { id }.encode(&mut self.out);
                     }
                 }
             }
-            self.out.remaining() < WRITE_HIGH_BYTES && self.pending.len() < limits.calls_max
+            self.out.remaining() < WRITE_HIGH_BYTES && self.pending.len() < limits.inflight_rpcs_max
         });
     }
 
-    fn take_answers(&mut self, incoming: &mut BytesMut, limits: &Limits) -> io::Result<()> {
-        while let Some(bytes) = split_frame(incoming, limits.call_max_bytes + FRAME_HEAD_MAX_BYTES)? {
-            let (id, answer) = match Frame::decode(bytes) {
-                Some(Frame::Answer { id, body }) => (id, Ok(body)),
-                Some(Frame::NotDone { id, reason }) => {
+    fn process_responses(&mut self, incoming: &mut BytesMut, limits: &Limits) -> io::Result<()> {
+        while let Some(bytes) = split_frame(incoming, limits.rpc_max_bytes + FRAME_HEADER_MAX_BYTES)? {
+            let (id, response) = match Frame::decode(bytes) {
+                Some(Frame::Response { id, body }) => (id, Ok(body)),
+                Some(Frame::Failure { id, reason }) => {
                     let error = match reason {
-                        NotDone::Busy => NotSent::Busy.into(),
-                        NotDone::AnswerTooLarge => Lost::AnswerTooLarge.into(),
+                        FailureReason::Busy => NotSentReason::Busy.into(),
+                        FailureReason::ResponseTooLarge => ResponseLost::ResponseTooLarge.into(),
                     };
                     (id, Err(error))
                 }
-                Some(Frame::Pong { stamp }) => {
-                    self.contact.pong(stamp);
+                Some(Frame::Pong { timestamp }) => {
+                    self.health.record_pong(timestamp);
                     continue;
                 }
-                Some(Frame::Closing { taken }) => {
-                    self.fail_from(taken);
-                    return Err(io::Error::new(io::ErrorKind::ConnectionAborted, STOPS));
+                Some(Frame::Closing { consumed }) => {
+                    self.fail_from(consumed);
+                    return Err(io::Error::new(
+                        io::ErrorKind::ConnectionAborted,
+                        PEER_SHUTTING_DOWN,
+                    ));
                 }
                 _ => {
                     return Err(io::Error::new(
@@ -326,7 +335,7 @@ impl Calls<'_> {
             };
             // The RPC is no longer pending if it timed out or was cancelled.
             if let Some(pending) = self.pending.remove(&id) {
-                let _ = pending.reply.send(answer);
+                let _ = pending.reply.send(response);
             }
         }
         Ok(())
@@ -334,48 +343,48 @@ impl Calls<'_> {
 
     /// Fails, as not sent, the RPCs that start at or after offset `consumed`. The peer is shutting down and
     /// has processed only the requests before that offset.
-    fn fail_from(&mut self, taken: u64) {
-        for (_, pending) in self.pending.extract_if(|_, pending| pending.start >= taken) {
+    fn fail_from(&mut self, consumed: u64) {
+        for (_, pending) in self.pending.extract_if(|_, pending| pending.offset >= consumed) {
             // The caller may have dropped the receiver.
-            let _ = pending
-                .reply
-                .send(Err(NotSent::Unreachable(STOPS.to_owned()).into()));
+            let _ = pending.reply.send(Err(
+                NotSentReason::Unreachable(PEER_SHUTTING_DOWN.to_owned()).into()
+            ));
         }
     }
 
     fn ping(&mut self, limits: &Limits) -> io::Result<()> {
-        if limits.ping_interval * self.unanswered_pings >= limits.silence_max {
+        if limits.ping_interval * self.unacked_pings >= limits.ping_timeout {
             let text = format!(
                 "timeout: no response to pings for {} ms",
-                limits.silence_max.as_millis()
+                limits.ping_timeout.as_millis()
             );
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
-        self.unanswered_pings += 1;
-        let stamp = self.contact.stamp();
-        Frame::Ping { stamp }.put(&mut self.out);
+        self.unacked_pings += 1;
+        let timestamp = self.health.timestamp();
+        Frame::Ping { timestamp }.encode(&mut self.out);
         Ok(())
     }
 
     /// Removes the in-flight RPCs that timed out or were dropped by their caller.
     fn sweep(&mut self, now: Instant) {
-        let over = |pending: &Pending| pending.deadline <= now || pending.reply.is_closed();
-        for (_, pending) in self.pending.extract_if(|_, pending| over(pending)) {
+        let is_expired = |pending: &PendingRpc| pending.deadline <= now || pending.reply.is_closed();
+        for (_, pending) in self.pending.extract_if(|_, pending| is_expired(pending)) {
             // The outcome is unknown even if the request is still in the write buffer, because it may be
             // written later.
-            let _ = pending.reply.send(Err(Lost::Deadline.into()));
+            let _ = pending.reply.send(Err(ResponseLost::Timeout.into()));
         }
     }
 }
 
 /// Fails all pending RPCs, regardless of how the connection ended.
-impl Drop for Calls<'_> {
+impl Drop for ClientConnection<'_> {
     fn drop(&mut self) {
         for (_, pending) in self.pending.drain() {
-            let error = if pending.start < self.handed {
-                Lost::Connection(self.why.clone()).into()
+            let error = if pending.offset < self.written_bytes {
+                ResponseLost::Connection(self.close_reason.clone()).into()
             } else {
-                NotSent::Unreachable(self.why.clone()).into()
+                NotSentReason::Unreachable(self.close_reason.clone()).into()
             };
             let _ = pending.reply.send(Err(error));
         }
@@ -395,38 +404,43 @@ mod tests {
     const BODY_BYTES: usize = 1024 * 1024;
 
     #[tokio::test]
-    async fn only_what_no_byte_of_has_left_is_not_sent() {
+    async fn rpc_is_not_sent_only_if_no_byte_was_written() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut other, _) = listener.accept().await.unwrap();
         let limits = Limits::default();
-        let caller = Caller::new(&limits);
-        let contact = Arc::new(Contact::new());
+        let client = RpcClient::new(&limits);
+        let health = Arc::new(HealthTracker::new());
         let deadline = Instant::now() + Duration::from_secs(60);
 
         let calls = (0..CALLS).map(|_| {
             let body = Bytes::from(vec![0; BODY_BYTES]);
-            caller.call(1, body, deadline, || NotSent::UnknownPeer)
+            client.call(1, body, deadline, || NotSentReason::UnknownPeer)
         });
         let connection = async {
-            drive(Stream::Plain(stream), &caller, &contact, &limits, false).await;
-            for order in caller.outbox.close() {
-                order.fail(NotSent::UnknownPeer);
+            drive(Stream::Plain(stream), &client, &health, &limits, false).await;
+            for command in client.send_queue.close() {
+                command.fail(NotSentReason::UnknownPeer);
             }
         };
         let reading = async {
             other.read_exact(&mut vec![0; 5 * BODY_BYTES / 2]).await.unwrap();
             drop(other);
         };
-        let (answers, (), ()) = tokio::join!(join_all(calls), connection, reading);
+        let (responses, (), ()) = tokio::join!(join_all(calls), connection, reading);
 
-        let unknown = |answer: &Answer| matches!(answer, Err(CallError::OutcomeUnknown(Lost::Connection(_))));
-        let not_sent = |answer: &Answer| matches!(answer, Err(CallError::NotSent(_)));
-        let left = answers.iter().take_while(|answer| unknown(answer)).count();
+        let unknown = |response: &RpcResult| {
+            matches!(
+                response,
+                Err(RpcError::OutcomeUnknown(ResponseLost::Connection(_)))
+            )
+        };
+        let not_sent = |response: &RpcResult| matches!(response, Err(RpcError::NotSent(_)));
+        let sent = responses.iter().take_while(|response| unknown(response)).count();
         assert!(
-            (3..CALLS).contains(&left),
-            "{left} RPCs were written to the connection"
+            (3..CALLS).contains(&sent),
+            "{sent} RPCs were written to the connection"
         );
-        assert!(answers[left..].iter().all(not_sent));
+        assert!(responses[sent..].iter().all(not_sent));
     }
 }

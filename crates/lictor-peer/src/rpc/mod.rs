@@ -3,7 +3,7 @@
 mod client;
 mod server;
 
-pub(crate) use client::{Caller, drive, expire};
+pub(crate) use client::{RpcClient, drive, expire};
 pub(crate) use server::serve;
 
 use std::time::Duration;

@@ -17,40 +17,42 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{SWEEP_INTERVAL, WRITE_HIGH_BYTES};
-use crate::config::{Limits, Remote};
+use crate::config::{Limits, RemotePeer};
 use crate::handler::Handler;
 use crate::stream::{Stream, split};
-use crate::wire::{FRAME_HEAD_MAX_BYTES, Frame, LENGTH_BYTES, NotDone, WriteBuf, read_more, split_frame};
+use crate::wire::{
+    FRAME_HEADER_MAX_BYTES, FailureReason, Frame, LENGTH_BYTES, WriteBuf, read_more, split_frame,
+};
 
 /// An RPC that is being handled. Resolves to the RPC's ID and its response, which is `None` if the RPC was
 /// aborted.
-struct Running {
+struct RunningRpc {
     id: u64,
     call: Abortable<BoxFuture<'static, Bytes>>,
 }
 
-impl Future for Running {
+impl Future for RunningRpc {
     type Output = (u64, Option<Bytes>);
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = ready!(self.call.poll_unpin(cx));
-        Poll::Ready((self.id, answer.ok()))
+        let response = ready!(self.call.poll_unpin(cx));
+        Poll::Ready((self.id, response.ok()))
     }
 }
 
-struct Calls<'a> {
+struct ServerConnection<'a> {
     handler: &'a dyn Handler,
-    remote: &'a Arc<Remote>,
+    remote: &'a Arc<RemotePeer>,
     limits: &'a Limits,
-    running: FuturesUnordered<Running>,
-    stop: HashMap<u64, Stop>,
+    running: FuturesUnordered<RunningRpc>,
+    aborts: HashMap<u64, RpcAbort>,
     out: WriteBuf,
     /// Total size of the complete frames read so far, including length prefixes.
-    taken: u64,
+    consumed_bytes: u64,
 }
 
 /// The abort handle and deadline of a running RPC.
-struct Stop {
+struct RpcAbort {
     handle: AbortHandle,
     deadline: Instant,
 }
@@ -63,53 +65,61 @@ struct Stop {
 pub(crate) async fn serve(
     stream: Stream,
     handler: &dyn Handler,
-    remote: &Arc<Remote>,
+    remote: &Arc<RemotePeer>,
     limits: &Limits,
-    heard: impl Fn(),
+    on_contact: impl Fn(),
     closing: &CancellationToken,
 ) -> io::Error {
-    let mut calls = Calls {
+    let mut connection = ServerConnection {
         handler,
         remote,
         limits,
         running: FuturesUnordered::new(),
-        stop: HashMap::new(),
+        aborts: HashMap::new(),
         out: WriteBuf::default(),
-        taken: 0,
+        consumed_bytes: 0,
     };
-    match calls.run(stream, heard, closing).await {
+    match connection.run(stream, on_contact, closing).await {
         Ok(()) => io::Error::new(io::ErrorKind::ConnectionAborted, "this server is shutting down"),
         Err(error) => error,
     }
 }
 
-impl Calls<'_> {
-    async fn run(&mut self, stream: Stream, heard: impl Fn(), closing: &CancellationToken) -> io::Result<()> {
+impl ServerConnection<'_> {
+    async fn run(
+        &mut self,
+        stream: Stream,
+        on_contact: impl Fn(),
+        closing: &CancellationToken,
+    ) -> io::Result<()> {
         let (mut reader, mut writer) = split(stream);
         let mut incoming = BytesMut::new();
         let mut next_sweep = Instant::now();
         let mut is_closing = false;
         while !(is_closing && self.running.is_empty()) {
-            let room = self.out.remaining() < WRITE_HIGH_BYTES;
+            let has_capacity = self.out.remaining() < WRITE_HIGH_BYTES;
             tokio::select! {
-                read = read_more(&mut reader, &mut incoming), if room && !is_closing => {
+                read = read_more(&mut reader, &mut incoming), if has_capacity && !is_closing => {
                     read?;
-                    heard();
-                    self.take_frames(&mut incoming)?;
+                    on_contact();
+                    self.process_frames(&mut incoming)?;
                 }
-                Some(done) = self.running.next(), if room && !self.running.is_empty() => self.take_answers(done),
+                Some(done) = self.running.next(), if has_capacity && !self.running.is_empty() => self.encode_responses(done),
                 written = writer.step(&mut self.out), if writer.has_work(&self.out) => {
                     written?;
                 }
-                () = sleep_until(next_sweep), if !self.stop.is_empty() => {
+                () = sleep_until(next_sweep), if !self.aborts.is_empty() => {
                     let now = Instant::now();
                     next_sweep = now + SWEEP_INTERVAL;
-                    self.stop.values().filter(|stop| stop.deadline <= now).for_each(|stop| stop.handle.abort());
+                    self.aborts.values().filter(|abort| abort.deadline <= now).for_each(|stop| stop.handle.abort());
                 }
                 () = closing.cancelled(), if !is_closing => is_closing = true,
             }
         }
-        Frame::Closing { taken: self.taken }.put(&mut self.out);
+        Frame::Closing {
+            consumed: self.consumed_bytes,
+        }
+        .encode(&mut self.out);
         while writer.has_work(&self.out) {
             writer.step(&mut self.out).await?;
         }
@@ -121,56 +131,58 @@ impl Calls<'_> {
         }
     }
 
-    fn take_frames(&mut self, incoming: &mut BytesMut) -> io::Result<()> {
-        while let Some(bytes) = split_frame(incoming, self.limits.call_max_bytes + FRAME_HEAD_MAX_BYTES)? {
-            self.taken += (LENGTH_BYTES + bytes.len()) as u64;
+    fn process_frames(&mut self, incoming: &mut BytesMut) -> io::Result<()> {
+        while let Some(bytes) = split_frame(incoming, self.limits.rpc_max_bytes + FRAME_HEADER_MAX_BYTES)? {
+            self.consumed_bytes += (LENGTH_BYTES + bytes.len()) as u64;
             match Frame::decode(bytes) {
-                Some(Frame::Call {
+                Some(Frame::Request {
                     id,
                     deadline_ms,
                     kind,
                     body,
-                }) => self.begin(id, deadline_ms, kind, body)?,
+                }) => self.start_rpc(id, deadline_ms, kind, body)?,
                 Some(Frame::Cancel { id }) => {
-                    if let Some(stop) = self.stop.get(&id) {
-                        stop.handle.abort();
+                    if let Some(abort) = self.aborts.get(&id) {
+                        abort.handle.abort();
                     }
                 }
-                Some(Frame::Ping { stamp }) => Frame::Pong { stamp }.put(&mut self.out),
+                Some(Frame::Ping { timestamp: stamp }) => {
+                    Frame::Pong { timestamp: stamp }.encode(&mut self.out)
+                }
                 _ => return Err(invalid("peer sent an unknown or malformed RPC frame")),
             }
         }
         Ok(())
     }
 
-    fn begin(&mut self, id: u64, deadline_ms: u32, kind: u16, body: Bytes) -> io::Result<()> {
-        if self.stop.len() >= self.limits.calls_max {
-            let reason = NotDone::Busy;
-            Frame::NotDone { id, reason }.put(&mut self.out);
+    fn start_rpc(&mut self, id: u64, deadline_ms: u32, kind: u16, body: Bytes) -> io::Result<()> {
+        if self.aborts.len() >= self.limits.inflight_rpcs_max {
+            let reason = FailureReason::Busy;
+            Frame::Failure { id, reason }.encode(&mut self.out);
             return Ok(());
         }
         let (handle, registration) = AbortHandle::new_pair();
         let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
-        if self.stop.insert(id, Stop { handle, deadline }).is_some() {
+        if self.aborts.insert(id, RpcAbort { handle, deadline }).is_some() {
             return Err(invalid("peer reused the ID of an in-flight RPC"));
         }
-        let call = Abortable::new(self.handler.call(self.remote, kind, body), registration);
-        self.running.push(Running { id, call });
+        let call = Abortable::new(self.handler.on_rpc(self.remote, kind, body), registration);
+        self.running.push(RunningRpc { id, call });
         Ok(())
     }
 
     /// Encodes the response of `first` and of other completed RPCs, until the write buffer is full.
-    fn take_answers(&mut self, first: (u64, Option<Bytes>)) {
+    fn encode_responses(&mut self, first: (u64, Option<Bytes>)) {
         let mut next = Some(first);
-        while let Some((id, answer)) = next {
-            self.stop.remove(&id);
-            match answer {
-                Some(body) if body.len() <= self.limits.call_max_bytes => {
-                    Frame::Answer { id, body }.put(&mut self.out);
+        while let Some((id, response)) = next {
+            self.aborts.remove(&id);
+            match response {
+                Some(body) if body.len() <= self.limits.rpc_max_bytes => {
+                    Frame::Response { id, body }.encode(&mut self.out);
                 }
                 Some(_) => {
-                    let reason = NotDone::AnswerTooLarge;
-                    Frame::NotDone { id, reason }.put(&mut self.out);
+                    let reason = FailureReason::ResponseTooLarge;
+                    Frame::Failure { id, reason }.encode(&mut self.out);
                 }
                 // The RPC was cancelled or timed out, so the client expects no response.
                 None => {}

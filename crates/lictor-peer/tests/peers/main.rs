@@ -6,9 +6,9 @@
     reason = "a panic is the intended way for a test to fail"
 )]
 
-mod calls;
 mod handshake;
-mod keys;
-mod raw;
-mod server;
+mod key_rotation;
+mod protocol_errors;
+mod rpc;
 mod streams;
+mod test_server;

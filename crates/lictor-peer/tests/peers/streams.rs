@@ -5,10 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_peer::{BULK_CHUNK_MAX_BYTES, BULK_HEAD_MAX_BYTES, Dropped, Limits, NotSent, Security};
+use lictor_peer::{
+    BULK_CHUNK_MAX_BYTES, BULK_HEADER_MAX_BYTES, Limits, NotSentReason, RaftSendError, Security,
+};
 use lictor_proto::RaftId;
 
-use crate::server::{ECHO, Happened, Plan, Server};
+use crate::test_server::{ECHO, HandlerEvent, TestServer, TestServerConfig};
 
 fn large_append() -> Bytes {
     let mut message = b"append".to_vec();
@@ -16,50 +18,50 @@ fn large_append() -> Bytes {
     message.into()
 }
 
-async fn two(limits: Limits) -> (Server, Server) {
-    let mut plan = Plan::new(1);
-    plan.limits = limits;
-    let (a, b) = (plan.start().await, Plan::new(2).start().await);
-    a.knows(&b);
+async fn connected_pair(limits: Limits) -> (TestServer, TestServer) {
+    let mut config = TestServerConfig::new(1);
+    config.limits = limits;
+    let (a, b) = (config.start().await, TestServerConfig::new(2).start().await);
+    a.connect_to(&b);
     (a, b)
 }
 
 /// Sends large appends until one is dropped. Returns the number queued and the error.
-fn fill(a: &Server, to: RaftId) -> (usize, Dropped) {
+fn fill(a: &TestServer, to: RaftId) -> (usize, RaftSendError) {
     let message = large_append();
-    let mut taken = 0;
+    let mut queued = 0;
     loop {
         match a.peers.send_raft(to, false, message.clone()) {
-            Ok(()) => taken += 1,
-            Err(why) => return (taken, why),
+            Ok(()) => queued += 1,
+            Err(error) => return (queued, error),
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn an_urgent_message_overtakes_appends_that_are_stuck() {
-    let (a, mut b) = two(Limits::default()).await;
-    b.handler.open_gate(false);
+async fn urgent_message_overtakes_blocked_appends() {
+    let (a, mut b) = connected_pair(Limits::default()).await;
+    b.handler.set_gate_open(false);
 
-    let (taken, why) = fill(&a, b.id);
+    let (queued, error) = fill(&a, b.id);
     a.peers.send_raft(b.id, true, "heartbeat".into()).unwrap();
 
-    assert_eq!(why, Dropped::Full);
+    assert_eq!(error, RaftSendError::QueueFull);
     assert_eq!(b.raft_message().await.1, "heartbeat");
-    b.handler.open_gate(true);
-    for _ in 0..taken {
+    b.handler.set_gate_open(true);
+    for _ in 0..queued {
         assert_eq!(b.raft_message().await.1.len(), 256 * 1024);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_full_queue_drops_and_a_lost_connection_reports_what_it_lost() {
+async fn full_queue_drops_messages_and_disconnect_reports_unreachable() {
     let limits = Limits {
         raft_queue_max_len: 8,
         ..Limits::default()
     };
-    let (mut a, b) = two(limits).await;
-    b.handler.open_gate(false);
+    let (mut a, b) = connected_pair(limits).await;
+    b.handler.set_gate_open(false);
     // Keep sending until the socket buffers are full too.
     while fill(&a, b.id).0 > 0 {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -67,17 +69,17 @@ async fn a_full_queue_drops_and_a_lost_connection_reports_what_it_lost() {
 
     a.peers.remove(b.id);
 
-    let lost = |event| (event == Happened::Unreachable(RaftId(2))).then_some(());
+    let lost = |event| (event == HandlerEvent::Unreachable(RaftId(2))).then_some(());
     a.event(lost).await;
     assert_eq!(
         a.peers.send_raft(b.id, true, Bytes::new()),
-        Err(Dropped::UnknownPeer)
+        Err(RaftSendError::UnknownPeer)
     );
 }
 
 #[tokio::test]
-async fn messages_stay_in_order_and_come_whole() {
-    let (a, mut b) = two(Limits::default()).await;
+async fn messages_arrive_intact_and_in_order() {
+    let (a, mut b) = connected_pair(Limits::default()).await;
     let messages: Vec<Bytes> = (0..300usize)
         .map(|number| {
             let mut message = number.to_le_bytes().to_vec();
@@ -96,40 +98,43 @@ async fn messages_stay_in_order_and_come_whole() {
 }
 
 #[tokio::test]
-async fn a_message_over_the_limit_is_not_taken() {
-    let (a, b) = two(Limits::default()).await;
+async fn oversized_message_is_dropped() {
+    let (a, b) = connected_pair(Limits::default()).await;
     let message = Bytes::from(vec![0; Limits::default().raft_message_max_bytes + 1]);
 
-    assert_eq!(a.peers.send_raft(b.id, false, message), Err(Dropped::TooLarge));
+    assert_eq!(
+        a.peers.send_raft(b.id, false, message),
+        Err(RaftSendError::TooLarge)
+    );
 }
 
 #[tokio::test]
-async fn nothing_is_taken_for_a_peer_that_is_not_there() {
-    let (a, b) = two(Limits::default()).await;
+async fn messages_to_a_stopped_peer_are_dropped() {
+    let (a, b) = connected_pair(Limits::default()).await;
     a.call(b.id, ECHO, b"connected").await.unwrap();
     b.peers.stop().await;
 
-    while a.peers.send_raft(b.id, true, "x".into()) != Err(Dropped::Unreachable) {
+    while a.peers.send_raft(b.id, true, "x".into()) != Err(RaftSendError::Unreachable) {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_slow_reader_slows_the_writer_of_a_bulk_stream() {
+async fn bulk_stream_applies_backpressure() {
     const CHUNKS: usize = 192;
     /// A generous upper bound on the chunks that the socket and TLS buffers of both sides can hold.
     const AHEAD_MAX: usize = 64;
     let key = || Security::cluster_key(&[3; 32]).unwrap();
-    for security in [[Security::open(), Security::open()], [key(), key()]] {
+    for security in [[Security::plaintext(), Security::plaintext()], [key(), key()]] {
         let [one, other] = security;
         let (a, mut b) = (
-            Plan::secured(1, one).start().await,
-            Plan::secured(2, other).start().await,
+            TestServerConfig::secured(1, one).start().await,
+            TestServerConfig::secured(2, other).start().await,
         );
-        a.knows(&b);
+        a.connect_to(&b);
         let written = Arc::new(AtomicUsize::new(0));
 
-        let mut stream = a.peers.bulk(b.id, 5, b"head").await.unwrap();
+        let mut stream = a.peers.open_bulk_stream(b.id, 5, b"head").await.unwrap();
         let progress = Arc::clone(&written);
         let writing = tokio::spawn(async move {
             let chunk = vec![1; BULK_CHUNK_MAX_BYTES];
@@ -140,7 +145,7 @@ async fn a_slow_reader_slows_the_writer_of_a_bulk_stream() {
             stream.writer.finish().await.unwrap();
             stream.reader.read().await.unwrap()
         });
-        let (kind, head, mut stream) = b.bulk.recv().await.unwrap();
+        let (kind, header, mut stream) = b.bulk.recv().await.unwrap();
         let mut read = 0;
         while let Some(chunk) = stream.reader.read().await.unwrap() {
             assert_eq!(chunk.len(), BULK_CHUNK_MAX_BYTES);
@@ -153,17 +158,17 @@ async fn a_slow_reader_slows_the_writer_of_a_bulk_stream() {
         }
         stream.writer.write(b"thanks").await.unwrap();
 
-        assert_eq!((kind, &head[..], read), (5, &b"head"[..], CHUNKS));
+        assert_eq!((kind, &header[..], read), (5, &b"head"[..], CHUNKS));
         assert_eq!(writing.await.unwrap().unwrap(), "thanks");
         assert!(stream.reader.read().await.unwrap().is_none());
     }
 }
 
 #[tokio::test]
-async fn a_bulk_stream_that_breaks_off_is_not_taken_for_a_whole_one() {
-    let (a, mut b) = two(Limits::default()).await;
+async fn truncated_bulk_stream_is_an_error() {
+    let (a, mut b) = connected_pair(Limits::default()).await;
 
-    let mut stream = a.peers.bulk(b.id, 5, b"").await.unwrap();
+    let mut stream = a.peers.open_bulk_stream(b.id, 5, b"").await.unwrap();
     stream.writer.write(b"half").await.unwrap();
     drop(stream);
     let (_, _, mut stream) = b.bulk.recv().await.unwrap();
@@ -173,16 +178,16 @@ async fn a_bulk_stream_that_breaks_off_is_not_taken_for_a_whole_one() {
 }
 
 #[tokio::test]
-async fn a_bulk_stream_needs_a_peer_and_a_small_head() {
-    let (a, b) = two(Limits::default()).await;
+async fn bulk_stream_rejects_unknown_peer_and_oversized_header() {
+    let (a, b) = connected_pair(Limits::default()).await;
 
-    let unknown = a.peers.bulk(RaftId(9), 5, b"").await.unwrap_err();
+    let unknown = a.peers.open_bulk_stream(RaftId(9), 5, b"").await.unwrap_err();
     let long = a
         .peers
-        .bulk(b.id, 5, &vec![0; BULK_HEAD_MAX_BYTES + 1])
+        .open_bulk_stream(b.id, 5, &vec![0; BULK_HEADER_MAX_BYTES + 1])
         .await
         .unwrap_err();
 
-    assert_eq!(unknown, NotSent::UnknownPeer);
-    assert!(matches!(long, NotSent::TooLarge { .. }));
+    assert_eq!(unknown, NotSentReason::UnknownPeer);
+    assert!(matches!(long, NotSentReason::TooLarge { .. }));
 }

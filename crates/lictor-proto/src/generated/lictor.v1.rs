@@ -13,7 +13,7 @@ pub struct Entry {
     pub skippable: bool,
     /// The lowest cluster version that supports this entry, plus 1.
     #[prost(uint32, tag = "3")]
-    pub level: u32,
+    pub required_version: u32,
     #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90")]
     pub command: ::core::option::Option<entry::Command>,
 }
@@ -40,7 +40,7 @@ pub mod entry {
         #[prost(message, tag = "24")]
         ReapTombstones(super::ReapTombstones),
         #[prost(message, tag = "25")]
-        LockDelayOver(super::LockDelayOver),
+        LockDelayExpire(super::LockDelayExpire),
         #[prost(message, tag = "26")]
         Register(super::Register),
         #[prost(message, tag = "27")]
@@ -50,25 +50,25 @@ pub mod entry {
         #[prost(message, tag = "50")]
         KvSetTtl(super::KvSetTtl),
         #[prost(message, tag = "51")]
-        KvTtlOver(super::KvTtlOver),
+        KvExpire(super::KvExpire),
         #[prost(message, tag = "70")]
-        CompareStates(super::CompareStates),
+        ComputeStateHash(super::ComputeStateHash),
         #[prost(message, tag = "60")]
         PreparedQuerySet(super::PreparedQuerySet),
         #[prost(message, tag = "61")]
         PreparedQueryDelete(super::PreparedQueryDelete),
         #[prost(message, tag = "40")]
-        QueueEnter(super::QueueEnter),
+        FairLockAcquire(super::FairLockAcquire),
         #[prost(message, tag = "41")]
-        QueueRenew(super::QueueRenew),
+        FairLockRenew(super::FairLockRenew),
         #[prost(message, tag = "42")]
-        QueueRelease(super::QueueRelease),
+        FairLockRelease(super::FairLockRelease),
         #[prost(message, tag = "43")]
-        QueueDrop(super::QueueDrop),
+        EvictQueueEntries(super::EvictQueueEntries),
         #[prost(message, tag = "44")]
-        QueueForget(super::QueueForget),
+        ReapFairLocks(super::ReapFairLocks),
         #[prost(message, tag = "45")]
-        KvLockEnter(super::KvLockEnter),
+        KvLockEnqueue(super::KvLockEnqueue),
         #[prost(message, tag = "46")]
         SessionTtlMinSet(super::SessionTtlMinSet),
         #[prost(message, tag = "80")]
@@ -83,7 +83,7 @@ pub mod entry {
 }
 /// Makes every server hash its state as of this entry, for the consistency check. Does not change the state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CompareStates {
+pub struct ComputeStateHash {
 }
 /// Imports indexes, sessions and locks from the source cluster of a migration. The keys must have been copied
 /// already.
@@ -203,7 +203,7 @@ pub struct KvSetTtl {
 }
 /// Deletes keys whose TTL has expired according to the leader's clock.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct KvTtlOver {
+pub struct KvExpire {
     #[prost(message, repeated, tag = "1")]
     pub ttls: ::prost::alloc::vec::Vec<KvTtlRef>,
 }
@@ -247,13 +247,13 @@ pub struct KvLock {
 }
 /// Acquires a lock like KvLock. If the lock is not available, adds the session to the key's lock queue.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KvLockEnter {
+pub struct KvLockEnqueue {
     #[prost(message, optional, tag = "1")]
     pub lock: ::core::option::Option<KvLock>,
     /// 16 random bytes that identify the request. If the command is applied again, it finds the waiter that it
     /// added before.
     #[prost(bytes = "bytes", tag = "2")]
-    pub request: ::prost::bytes::Bytes,
+    pub request_id: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KvUnlock {
@@ -363,7 +363,7 @@ pub struct ReapTombstones {
 }
 /// Removes lock-delays that have expired according to the leader's clock.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LockDelayOver {
+pub struct LockDelayExpire {
     #[prost(message, repeated, tag = "1")]
     pub delays: ::prost::alloc::vec::Vec<LockDelayRef>,
 }
@@ -422,7 +422,7 @@ pub struct PreparedQueryDelete {
 /// Acquires a fair lock or adds an entry to its queue. Reuses an existing entry with the same request ID or
 /// value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueEnter {
+pub struct FairLockAcquire {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
     /// Identifies the entry and is unique within the queue. If absent, the entry is not shared with other
@@ -434,14 +434,14 @@ pub struct QueueEnter {
     pub ttl_ms: u64,
     /// 16 random bytes that identify the request, so that applying the command twice has no additional effect.
     #[prost(bytes = "bytes", tag = "4")]
-    pub request: ::prost::bytes::Bytes,
+    pub request_id: ::prost::bytes::Bytes,
     /// If true, the command does not add an entry unless the lock can be granted immediately.
     #[prost(bool, tag = "5")]
-    pub at_once: bool,
+    pub no_wait: bool,
 }
 /// Restarts the lease of a fair lock entry. The entry is looked up by index if one is set, otherwise by value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueRenew {
+pub struct FairLockRenew {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
     #[prost(uint64, optional, tag = "2")]
@@ -454,7 +454,7 @@ pub struct QueueRenew {
 }
 /// Removes an entry from a fair lock queue. The entry is looked up by index if one is set, otherwise by value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueRelease {
+pub struct FairLockRelease {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
     #[prost(uint64, optional, tag = "2")]
@@ -465,14 +465,14 @@ pub struct QueueRelease {
 /// Removes entries that have expired according to the leader's clock, or that no client is waiting for.
 /// Applies to both fair lock queues and KV lock queues.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct QueueDrop {
+pub struct EvictQueueEntries {
     #[prost(message, repeated, tag = "1")]
-    pub entries: ::prost::alloc::vec::Vec<QueueDropRef>,
+    pub entries: ::prost::alloc::vec::Vec<QueueEntryRef>,
 }
 /// A queue entry as the leader last saw it. The entry is not removed if its lease number or request count has
 /// changed since.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueDropRef {
+pub struct QueueEntryRef {
     /// The name of the fair lock, or the KV key.
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
@@ -481,11 +481,11 @@ pub struct QueueDropRef {
     #[prost(uint64, optional, tag = "3")]
     pub lease: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "4")]
-    pub callers: ::core::option::Option<u64>,
+    pub request_count: ::core::option::Option<u64>,
 }
 /// Removes the names of fair locks whose queue became empty at or before this index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueForget {
+pub struct ReapFairLocks {
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
@@ -493,7 +493,7 @@ pub struct QueueForget {
 
 /// An entry in the queue of a fair lock. The entry with the lowest index holds the lock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueEntryRow {
+pub struct FairLockEntryRow {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
     /// The index at which the entry was added.
@@ -508,20 +508,20 @@ pub struct QueueEntryRow {
     pub lease: u64,
     /// The number of requests that have used this entry, to wait for the lock or to renew it.
     #[prost(uint64, tag = "6")]
-    pub callers: u64,
+    pub request_count: u64,
     /// The index at which the lock was granted to this entry; 0 while the entry is waiting.
     #[prost(uint64, tag = "7")]
     pub granted_index: u64,
     /// The ID of the request that created the entry.
     #[prost(bytes = "bytes", tag = "8")]
-    pub request: ::prost::bytes::Bytes,
+    pub request_id: ::prost::bytes::Bytes,
     /// The IDs of the most recent requests that joined this entry while it was waiting.
     #[prost(bytes = "bytes", repeated, tag = "9")]
-    pub joined: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    pub joined_request_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// A session that is waiting in the lock queue of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LockWaitRow {
+pub struct LockWaiterRow {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
     /// The index at which the waiter was added, which determines its position in the queue.
@@ -537,7 +537,7 @@ pub struct LockWaitRow {
     pub flags: u64,
     /// The ID of the request that added the waiter.
     #[prost(bytes = "bytes", tag = "6")]
-    pub request: ::prost::bytes::Bytes,
+    pub request_id: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "7")]
     pub author: ::core::option::Option<Author>,
 }
@@ -994,9 +994,9 @@ pub struct TableIndexes {
     #[prost(uint64, tag = "60")]
     pub prepared_queries: u64,
     #[prost(uint64, tag = "40")]
-    pub queues: u64,
+    pub fair_locks: u64,
     #[prost(uint64, tag = "41")]
-    pub lock_waits: u64,
+    pub lock_queues: u64,
     #[prost(uint64, tag = "80")]
     pub acl_tokens: u64,
     /// Covers both policies and roles.
@@ -1159,17 +1159,17 @@ pub struct PeerHello {
     pub preamble: ::prost::bytes::Bytes,
     /// The highest cluster version that this server supports; 0 for older builds without cluster versions.
     #[prost(uint32, tag = "9")]
-    pub level: u32,
+    pub max_cluster_version: u32,
 }
 /// The response of the accepting side.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerAnswer {
+pub struct PeerHelloReply {
     /// A one-line reason why the connection was rejected; empty if it was accepted.
     #[prost(string, tag = "1")]
-    pub refused: ::prost::alloc::string::String,
+    pub refusal_reason: ::prost::alloc::string::String,
     /// True if the connection was rejected because the server dialed itself.
     #[prost(bool, tag = "2")]
-    pub itself: bool,
+    pub is_self_connection: bool,
     #[prost(message, optional, tag = "3")]
     pub hello: ::core::option::Option<PeerHello>,
 }
@@ -1198,10 +1198,10 @@ pub struct ServerRow {
     /// True if http_address was specified when the server was added. It then overrides the address that the
     /// server advertises.
     #[prost(bool, tag = "81")]
-    pub http_address_given: bool,
+    pub http_address_pinned: bool,
     /// The highest cluster version that this server supports.
     #[prost(uint32, tag = "82")]
-    pub level: u32,
+    pub max_cluster_version: u32,
 }
 /// The stored cluster membership as of a log entry.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1218,11 +1218,11 @@ pub struct Members {
     /// The Raft IDs of servers that an operator removed, oldest first. These servers do not rejoin
     /// automatically.
     #[prost(uint64, repeated, tag = "4")]
-    pub taken_out: ::prost::alloc::vec::Vec<u64>,
+    pub removed_by_operator: ::prost::alloc::vec::Vec<u64>,
     /// The cluster version, which all current and future members must support. Commands that need a higher
     /// version are not written to the log.
     #[prost(uint32, tag = "5")]
-    pub level: u32,
+    pub cluster_version: u32,
 }
 /// The cluster-wide autopilot configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1253,7 +1253,7 @@ pub struct MembersContext {
     pub autopilot: ::core::option::Option<SetAutopilot>,
     /// The Raft IDs of servers that an operator is removing.
     #[prost(uint64, repeated, tag = "3")]
-    pub taken_out: ::prost::alloc::vec::Vec<u64>,
+    pub removed_by_operator: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAutopilot {
@@ -1266,17 +1266,17 @@ pub struct SetAutopilot {
 }
 /// An operator RPC to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Operate {
-    #[prost(oneof = "operate::Order", tags = "1, 2, 3")]
-    pub order: ::core::option::Option<operate::Order>,
+pub struct OperatorRequest {
+    #[prost(oneof = "operator_request::Operation", tags = "1, 2, 3")]
+    pub operation: ::core::option::Option<operator_request::Operation>,
 }
-/// Nested message and enum types in `Operate`.
-pub mod operate {
+/// Nested message and enum types in `OperatorRequest`.
+pub mod operator_request {
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Order {
+    pub enum Operation {
         /// Requests the health of all members.
         #[prost(bool, tag = "1")]
-        Census(bool),
+        GetHealth(bool),
         /// Transfers leadership to the server with this Raft ID; 0 selects the most up-to-date server.
         #[prost(uint64, tag = "2")]
         TransferTo(u64),
@@ -1285,23 +1285,23 @@ pub mod operate {
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct OperateReply {
+pub struct OperatorReply {
     /// The leader's applied index.
     #[prost(uint64, tag = "5")]
     pub applied: u64,
-    #[prost(oneof = "operate_reply::Result", tags = "1, 2, 3, 4")]
-    pub result: ::core::option::Option<operate_reply::Result>,
+    #[prost(oneof = "operator_reply::Result", tags = "1, 2, 3, 4")]
+    pub result: ::core::option::Option<operator_reply::Result>,
 }
-/// Nested message and enum types in `OperateReply`.
-pub mod operate_reply {
+/// Nested message and enum types in `OperatorReply`.
+pub mod operator_reply {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Result {
         /// The server is not the leader, or cannot handle the request now. The request had no effect and may be
         /// retried.
         #[prost(bool, tag = "1")]
-        NotNow(bool),
+        Unavailable(bool),
         #[prost(message, tag = "2")]
-        Census(super::Census),
+        Health(super::ClusterHealthReport),
         /// Whether the operation succeeded.
         #[prost(bool, tag = "3")]
         Done(bool),
@@ -1311,16 +1311,16 @@ pub mod operate_reply {
 }
 /// The health of the cluster members as seen by the leader.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Census {
+pub struct ClusterHealthReport {
     #[prost(uint64, tag = "1")]
     pub leader: u64,
     #[prost(uint64, tag = "2")]
     pub term: u64,
     #[prost(message, repeated, tag = "3")]
-    pub servers: ::prost::alloc::vec::Vec<ServerHealth>,
+    pub servers: ::prost::alloc::vec::Vec<ServerHealthReport>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ServerHealth {
+pub struct ServerHealthReport {
     #[prost(uint64, tag = "1")]
     pub raft_id: u64,
     #[prost(bool, tag = "2")]
@@ -1333,7 +1333,7 @@ pub struct ServerHealth {
     pub stable_ms: u64,
     /// The time since the leader last heard from the server; absent if it never has.
     #[prost(uint64, optional, tag = "5")]
-    pub silence_ms: ::core::option::Option<u64>,
+    pub last_contact_ms: ::core::option::Option<u64>,
     /// The index of the last log entry that the server is known to have.
     #[prost(uint64, tag = "6")]
     pub last_index: u64,
@@ -1349,7 +1349,7 @@ pub struct ProposeReply {
     pub applied_term: u64,
     /// The log index of the command's entry; 0 if there is no entry or the index is not reported.
     #[prost(uint64, tag = "5")]
-    pub written: u64,
+    pub entry_index: u64,
     #[prost(oneof = "propose_reply::Result", tags = "2, 3")]
     pub result: ::core::option::Option<propose_reply::Result>,
 }
@@ -1390,14 +1390,14 @@ pub mod outcome_message {
         #[prost(message, tag = "3")]
         Failed(super::ApplyFailure),
         #[prost(message, tag = "40")]
-        Queue(super::QueueAnswerMessage),
+        Queue(super::QueueOutcomeMessage),
         #[prost(message, tag = "50")]
-        Explained(super::ExplainedMessage),
+        Explained(super::KvWriteDetailsMessage),
     }
 }
 /// The detailed outcome of a KV command, for a client that requested an explanation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ExplainedMessage {
+pub struct KvWriteDetailsMessage {
     #[prost(bool, tag = "1")]
     pub done: bool,
     #[prost(uint64, optional, tag = "2")]
@@ -1405,11 +1405,11 @@ pub struct ExplainedMessage {
     #[prost(uint64, optional, tag = "3")]
     pub lock_index: ::core::option::Option<u64>,
     /// The reason why the command was refused.
-    #[prost(oneof = "explained_message::Refused", tags = "4, 5, 6, 7, 40")]
-    pub refused: ::core::option::Option<explained_message::Refused>,
+    #[prost(oneof = "kv_write_details_message::Refused", tags = "4, 5, 6, 7, 40")]
+    pub refused: ::core::option::Option<kv_write_details_message::Refused>,
 }
-/// Nested message and enum types in `ExplainedMessage`.
-pub mod explained_message {
+/// Nested message and enum types in `KvWriteDetailsMessage`.
+pub mod kv_write_details_message {
     /// The reason why the command was refused.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Refused {
@@ -1431,8 +1431,8 @@ pub mod explained_message {
 }
 /// The outcome of a command on a fair lock queue or KV lock queue.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueAnswerMessage {
-    #[prost(enumeration = "QueueAnswerKind", tag = "1")]
+pub struct QueueOutcomeMessage {
+    #[prost(enumeration = "QueueOutcomeKind", tag = "1")]
     pub kind: i32,
     /// The index of the queue entry, for the outcomes that refer to one.
     #[prost(uint64, tag = "2")]
@@ -1441,25 +1441,25 @@ pub struct QueueAnswerMessage {
 /// Reports to the leader which queue entries the sender's clients are waiting for. The report is not written
 /// to the log.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueReport {
+pub struct WaiterReport {
     #[prost(uint64, repeated, tag = "1")]
     pub waiting: ::prost::alloc::vec::Vec<u64>,
     /// The entries for which all clients of the sender have disconnected or given up without being granted the
     /// lock.
     #[prost(uint64, repeated, tag = "2")]
-    pub left: ::prost::alloc::vec::Vec<u64>,
+    pub abandoned: ::prost::alloc::vec::Vec<u64>,
     /// For each abandoned entry, the number of requests that the sender received for it.
     #[prost(uint64, repeated, tag = "3")]
-    pub left_callers: ::prost::alloc::vec::Vec<u64>,
+    pub abandoned_request_counts: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct QueueReportReply {
+pub struct WaiterReportReply {
     /// Whether the responding server is the leader. If not, it ignored the report.
     #[prost(bool, tag = "1")]
-    pub leads: bool,
+    pub is_leader: bool,
     /// The abandoned entries that the leader is evicting, because no client of any server still uses them.
     #[prost(uint64, repeated, tag = "2")]
-    pub going: ::prost::alloc::vec::Vec<u64>,
+    pub evicted: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TxnOutcomeMessage {
@@ -1536,7 +1536,7 @@ pub struct RenewReply {
 /// Requests the remaining time of sessions, lock-delays and fair lock leases. Only the leader can respond,
 /// because deadlines are not written to the log.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TimesOf {
+pub struct RemainingTtlRequest {
     /// Session IDs, 16 bytes each.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub sessions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
@@ -1548,13 +1548,13 @@ pub struct TimesOf {
     pub fair_locks: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct TimesReply {
+pub struct RemainingTtlReply {
     /// Unset if the responding server runs an older build that does not support this RPC.
-    #[prost(oneof = "times_reply::Result", tags = "1, 2")]
-    pub result: ::core::option::Option<times_reply::Result>,
+    #[prost(oneof = "remaining_ttl_reply::Result", tags = "1, 2")]
+    pub result: ::core::option::Option<remaining_ttl_reply::Result>,
 }
-/// Nested message and enum types in `TimesReply`.
-pub mod times_reply {
+/// Nested message and enum types in `RemainingTtlReply`.
+pub mod remaining_ttl_reply {
     /// Unset if the responding server runs an older build that does not support this RPC.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Result {
@@ -1563,21 +1563,21 @@ pub mod times_reply {
         #[prost(bool, tag = "1")]
         NotLeader(bool),
         #[prost(message, tag = "2")]
-        Left(super::TimesLeft),
+        Ttls(super::RemainingTtlsMessage),
     }
 }
 /// The remaining times. Each list is in the same order as in the request.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct TimesLeft {
+pub struct RemainingTtlsMessage {
     #[prost(message, repeated, tag = "1")]
-    pub sessions: ::prost::alloc::vec::Vec<TimeLeft>,
+    pub sessions: ::prost::alloc::vec::Vec<RemainingTtlMessage>,
     #[prost(message, repeated, tag = "2")]
-    pub lock_delays: ::prost::alloc::vec::Vec<TimeLeft>,
+    pub lock_delays: ::prost::alloc::vec::Vec<RemainingTtlMessage>,
     #[prost(message, repeated, tag = "3")]
-    pub fair_locks: ::prost::alloc::vec::Vec<TimeLeft>,
+    pub fair_locks: ::prost::alloc::vec::Vec<RemainingTtlMessage>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TimeLeft {
+pub struct RemainingTtlMessage {
     /// The remaining time in milliseconds. Absent if the object does not exist or never expires.
     #[prost(uint64, optional, tag = "1")]
     pub ms: ::core::option::Option<u64>,
@@ -1595,7 +1595,7 @@ pub struct SnapshotDescriptor {
 /// A server's durable commitment to one bootstrap attempt. After bootstrap, it records which cluster the
 /// server belongs to.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Vow {
+pub struct BootstrapRecord {
     /// The cluster ID as a UUID string, generated for each bootstrap attempt.
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
@@ -1607,10 +1607,10 @@ pub struct Vow {
     pub servers: ::prost::alloc::vec::Vec<ServerRow>,
     /// True once all initial members have persisted the record, which means that the cluster exists.
     #[prost(bool, tag = "4")]
-    pub formed: bool,
+    pub is_complete: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Hello {
+pub struct DiscoveryRequest {
     #[prost(message, optional, tag = "1")]
     pub server: ::core::option::Option<ServerRow>,
     /// The number of servers expected for bootstrap; 0 if the sender only joins an existing cluster.
@@ -1618,35 +1618,35 @@ pub struct Hello {
     pub expect: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct HelloReply {
+pub struct DiscoveryReply {
     #[prost(message, optional, tag = "1")]
     pub server: ::core::option::Option<ServerRow>,
     #[prost(uint32, tag = "2")]
     pub expect: u32,
     #[prost(message, optional, tag = "3")]
-    pub vow: ::core::option::Option<Vow>,
+    pub bootstrap_record: ::core::option::Option<BootstrapRecord>,
     /// The servers that the responder has discovered.
     #[prost(message, repeated, tag = "4")]
-    pub known: ::prost::alloc::vec::Vec<ServerRow>,
+    pub discovered: ::prost::alloc::vec::Vec<ServerRow>,
     /// For each discovered server, the time since that server last announced its own address; the maximum value
     /// if unknown.
     #[prost(uint64, repeated, tag = "5")]
-    pub known_age_ms: ::prost::alloc::vec::Vec<u64>,
+    pub discovered_age_ms: ::prost::alloc::vec::Vec<u64>,
 }
 /// Requests that an initial member persist a bootstrap record.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Promise {
+pub struct BootstrapRequest {
     #[prost(message, optional, tag = "1")]
-    pub vow: ::core::option::Option<Vow>,
+    pub record: ::core::option::Option<BootstrapRecord>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PromiseReply {
+pub struct BootstrapReply {
     /// Whether the responder is now committed to exactly the requested record.
     #[prost(bool, tag = "1")]
-    pub promised: bool,
+    pub accepted: bool,
     /// The record that the responder is committed to.
     #[prost(message, optional, tag = "2")]
-    pub vow: ::core::option::Option<Vow>,
+    pub record: ::core::option::Option<BootstrapRecord>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Join {
@@ -1682,7 +1682,7 @@ pub mod join_reply {
         /// The request was rejected permanently; text gives the reason.
         Refused = 3,
         /// The request cannot be handled now and may be retried; text gives the reason.
-        Later = 4,
+        RetryLater = 4,
     }
     impl Outcome {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1695,7 +1695,7 @@ pub mod join_reply {
                 Self::Joined => "JOINED",
                 Self::NotLeader => "NOT_LEADER",
                 Self::Refused => "REFUSED",
-                Self::Later => "LATER",
+                Self::RetryLater => "RETRY_LATER",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1705,7 +1705,7 @@ pub mod join_reply {
                 "JOINED" => Some(Self::Joined),
                 "NOT_LEADER" => Some(Self::NotLeader),
                 "REFUSED" => Some(Self::Refused),
-                "LATER" => Some(Self::Later),
+                "RETRY_LATER" => Some(Self::RetryLater),
                 _ => None,
             }
         }
@@ -1721,7 +1721,7 @@ pub struct Leave {
 pub struct LeaveReply {
     /// True if the server is no longer a member.
     #[prost(bool, tag = "1")]
-    pub left: bool,
+    pub is_removed: bool,
     /// True if the responder is not the leader.
     #[prost(bool, tag = "2")]
     pub not_leader: bool,
@@ -1751,42 +1751,42 @@ pub struct UserEvent {
 /// The request of three RPCs: get a server's state hash at a log index, notify a server of a state hash
 /// mismatch, and fetch a server's state for a resync.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DigestOf {
+pub struct StateHashRequest {
     #[prost(uint64, tag = "1")]
     pub index: u64,
     /// In a mismatch notification, the SHA-256 state hash that a majority of the voters computed. Empty
     /// otherwise.
     #[prost(bytes = "bytes", tag = "2")]
-    pub digest: ::prost::bytes::Bytes,
+    pub expected_hash: ::prost::bytes::Bytes,
     /// In a resync request, the requester's applied index. The returned state must be at least this recent.
     #[prost(uint64, tag = "3")]
-    pub at_least: u64,
+    pub min_index: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DigestReply {
+pub struct StateHashReply {
     /// Empty if the server has no state hash for the requested index.
     #[prost(bytes = "bytes", tag = "1")]
-    pub digest: ::prost::bytes::Bytes,
+    pub state_hash: ::prost::bytes::Bytes,
 }
 // ---------------------------------------------------------------- snapshot files
 
 /// The header of a stream that sends or requests a snapshot file.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ArchiveHead {
+pub struct SnapshotFileHeader {
     #[prost(bytes = "bytes", tag = "1")]
     pub sha256: ::prost::bytes::Bytes,
 }
 /// The response to a streamed snapshot file.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ArchiveReply {
+pub struct SnapshotFileReply {
     /// The responder's applied index.
     #[prost(uint64, tag = "5")]
     pub applied: u64,
-    #[prost(oneof = "archive_reply::Result", tags = "1, 2, 3, 4")]
-    pub result: ::core::option::Option<archive_reply::Result>,
+    #[prost(oneof = "snapshot_file_reply::Result", tags = "1, 2, 3, 4")]
+    pub result: ::core::option::Option<snapshot_file_reply::Result>,
 }
-/// Nested message and enum types in `ArchiveReply`.
-pub mod archive_reply {
+/// Nested message and enum types in `SnapshotFileReply`.
+pub mod snapshot_file_reply {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
         /// The snapshot was staged or restored.
@@ -1800,7 +1800,7 @@ pub mod archive_reply {
         Refused(::prost::alloc::string::String),
         /// The snapshot may or may not have been restored.
         #[prost(bool, tag = "4")]
-        Unknown(bool),
+        OutcomeUnknown(bool),
     }
 }
 // ---------------------------------------------------------------- client agents
@@ -1808,7 +1808,7 @@ pub mod archive_reply {
 /// The periodic heartbeat from a client agent to its upstream server. It also requests any updates that the
 /// agent needs.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Attend {
+pub struct AgentHeartbeat {
     /// The agent's node, as it is or should be registered in the catalog.
     #[prost(message, optional, tag = "1")]
     pub node: ::core::option::Option<NodeRow>,
@@ -1823,7 +1823,7 @@ pub struct Attend {
     pub events_within_ms: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AttendReply {
+pub struct AgentHeartbeatReply {
     /// Empty if the responder has not joined a cluster.
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
@@ -1831,7 +1831,7 @@ pub struct AttendReply {
     pub servers: ::prost::alloc::vec::Vec<ServerRow>,
     /// Whether the responder forwarded the heartbeat to the leader.
     #[prost(bool, tag = "3")]
-    pub heard: bool,
+    pub leader_notified: bool,
     /// The responder's applied index.
     #[prost(uint64, tag = "4")]
     pub applied: u64,
@@ -1862,10 +1862,10 @@ pub struct AgentProposal {
 }
 /// The response to a client agent that sent a secret ID to resolve.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Granted {
+pub struct ResolveTokenReply {
     /// Whether ACLs are enabled on the servers.
     #[prost(bool, tag = "1")]
-    pub is_controlled: bool,
+    pub acl_enabled: bool,
     /// The token, with the permissions of its roles merged in and its secret ID removed. Absent if the token
     /// does not exist.
     #[prost(message, optional, tag = "2")]
@@ -1890,14 +1890,14 @@ pub struct WanServer {
 }
 /// An operation on the keyring of one server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyringOrder {
-    #[prost(oneof = "keyring_order::Order", tags = "1, 2, 3, 4")]
-    pub order: ::core::option::Option<keyring_order::Order>,
+pub struct KeyringRequest {
+    #[prost(oneof = "keyring_request::Operation", tags = "1, 2, 3, 4")]
+    pub operation: ::core::option::Option<keyring_request::Operation>,
 }
-/// Nested message and enum types in `KeyringOrder`.
-pub mod keyring_order {
+/// Nested message and enum types in `KeyringRequest`.
+pub mod keyring_request {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Order {
+    pub enum Operation {
         #[prost(bool, tag = "1")]
         List(bool),
         #[prost(bytes, tag = "2")]
@@ -1936,7 +1936,7 @@ pub struct NodeRows {
 }
 /// The response to an RPC that only succeeds or fails.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DoneReply {
+pub struct AckReply {
     #[prost(bool, tag = "1")]
     pub done: bool,
     /// The reason for the failure.
@@ -2003,47 +2003,47 @@ impl RefusalKind {
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum QueueAnswerKind {
+pub enum QueueOutcomeKind {
     Unspecified = 0,
     Granted = 1,
-    Held = 2,
-    Waits = 3,
+    AlreadyHeld = 2,
+    Waiting = 3,
     Busy = 4,
     Done = 5,
-    NoEntry = 6,
-    NoName = 7,
+    EntryNotFound = 6,
+    LockNotFound = 7,
     ValueTaken = 8,
 }
-impl QueueAnswerKind {
+impl QueueOutcomeKind {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Unspecified => "QUEUE_ANSWER_KIND_UNSPECIFIED",
-            Self::Granted => "QUEUE_ANSWER_KIND_GRANTED",
-            Self::Held => "QUEUE_ANSWER_KIND_HELD",
-            Self::Waits => "QUEUE_ANSWER_KIND_WAITS",
-            Self::Busy => "QUEUE_ANSWER_KIND_BUSY",
-            Self::Done => "QUEUE_ANSWER_KIND_DONE",
-            Self::NoEntry => "QUEUE_ANSWER_KIND_NO_ENTRY",
-            Self::NoName => "QUEUE_ANSWER_KIND_NO_NAME",
-            Self::ValueTaken => "QUEUE_ANSWER_KIND_VALUE_TAKEN",
+            Self::Unspecified => "QUEUE_OUTCOME_KIND_UNSPECIFIED",
+            Self::Granted => "QUEUE_OUTCOME_KIND_GRANTED",
+            Self::AlreadyHeld => "QUEUE_OUTCOME_KIND_ALREADY_HELD",
+            Self::Waiting => "QUEUE_OUTCOME_KIND_WAITING",
+            Self::Busy => "QUEUE_OUTCOME_KIND_BUSY",
+            Self::Done => "QUEUE_OUTCOME_KIND_DONE",
+            Self::EntryNotFound => "QUEUE_OUTCOME_KIND_ENTRY_NOT_FOUND",
+            Self::LockNotFound => "QUEUE_OUTCOME_KIND_LOCK_NOT_FOUND",
+            Self::ValueTaken => "QUEUE_OUTCOME_KIND_VALUE_TAKEN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "QUEUE_ANSWER_KIND_UNSPECIFIED" => Some(Self::Unspecified),
-            "QUEUE_ANSWER_KIND_GRANTED" => Some(Self::Granted),
-            "QUEUE_ANSWER_KIND_HELD" => Some(Self::Held),
-            "QUEUE_ANSWER_KIND_WAITS" => Some(Self::Waits),
-            "QUEUE_ANSWER_KIND_BUSY" => Some(Self::Busy),
-            "QUEUE_ANSWER_KIND_DONE" => Some(Self::Done),
-            "QUEUE_ANSWER_KIND_NO_ENTRY" => Some(Self::NoEntry),
-            "QUEUE_ANSWER_KIND_NO_NAME" => Some(Self::NoName),
-            "QUEUE_ANSWER_KIND_VALUE_TAKEN" => Some(Self::ValueTaken),
+            "QUEUE_OUTCOME_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "QUEUE_OUTCOME_KIND_GRANTED" => Some(Self::Granted),
+            "QUEUE_OUTCOME_KIND_ALREADY_HELD" => Some(Self::AlreadyHeld),
+            "QUEUE_OUTCOME_KIND_WAITING" => Some(Self::Waiting),
+            "QUEUE_OUTCOME_KIND_BUSY" => Some(Self::Busy),
+            "QUEUE_OUTCOME_KIND_DONE" => Some(Self::Done),
+            "QUEUE_OUTCOME_KIND_ENTRY_NOT_FOUND" => Some(Self::EntryNotFound),
+            "QUEUE_OUTCOME_KIND_LOCK_NOT_FOUND" => Some(Self::LockNotFound),
+            "QUEUE_OUTCOME_KIND_VALUE_TAKEN" => Some(Self::ValueTaken),
             _ => None,
         }
     }
@@ -2094,7 +2094,7 @@ pub enum RenewOutcome {
     NotLeader = 1,
     Renewed = 2,
     /// The session does not exist.
-    Unknown = 3,
+    NotFound = 3,
 }
 impl RenewOutcome {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2106,7 +2106,7 @@ impl RenewOutcome {
             Self::Unspecified => "RENEW_OUTCOME_UNSPECIFIED",
             Self::NotLeader => "RENEW_OUTCOME_NOT_LEADER",
             Self::Renewed => "RENEW_OUTCOME_RENEWED",
-            Self::Unknown => "RENEW_OUTCOME_UNKNOWN",
+            Self::NotFound => "RENEW_OUTCOME_NOT_FOUND",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2115,7 +2115,7 @@ impl RenewOutcome {
             "RENEW_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
             "RENEW_OUTCOME_NOT_LEADER" => Some(Self::NotLeader),
             "RENEW_OUTCOME_RENEWED" => Some(Self::Renewed),
-            "RENEW_OUTCOME_UNKNOWN" => Some(Self::Unknown),
+            "RENEW_OUTCOME_NOT_FOUND" => Some(Self::NotFound),
             _ => None,
         }
     }

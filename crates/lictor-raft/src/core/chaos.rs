@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_proto::{LogIndex, RaftId, Term};
 
-use super::harness::{self, Cluster};
+use super::harness::{self, TestCluster};
 use crate::log::SplitMix;
-use crate::{Config, Input, ProposalId, ReadId, Why};
+use crate::{Config, Input, ProposalId, ReadId, RejectReason};
 
 const MEMBERS: u64 = 3;
 const STEPS: u64 = 1000;
@@ -19,8 +19,8 @@ const STEPS: u64 = 1000;
 fn config(id: u64, incarnation: u64) -> Config {
     Config {
         trailing_entries: 0,
-        keep_entries: 3,
-        follower_silent_ms: 60,
+        max_retained_entries: 3,
+        follower_timeout_ms: 60,
         ..harness::config(id, incarnation)
     }
 }
@@ -38,24 +38,24 @@ struct History {
 }
 
 impl History {
-    fn check(&mut self, cluster: &mut Cluster) -> Result<(), String> {
+    fn check(&mut self, cluster: &mut TestCluster) -> Result<(), String> {
         for (&id, node) in &cluster.nodes {
             let status = node.core.status();
             if status.is_leader && *self.leaders.entry(status.term).or_insert(id) != id {
                 return Err(format!("two leaders were elected in term {}", status.term));
             }
-            let mut before = LogIndex(1);
+            let mut previous = LogIndex(1);
             for entry in &node.applied {
-                if entry.index.0 != before.0 + 1 {
+                if entry.index.0 != previous.0 + 1 {
                     return Err(format!(
-                        "member {id} applied index {} directly after index {before}",
+                        "member {id} applied index {} directly after index {previous}",
                         entry.index
                     ));
                 }
-                before = entry.index;
-                let now = (entry.term, entry.data.clone());
-                let first = self.applied.entry(entry.index).or_insert_with(|| now.clone());
-                if *first != now {
+                previous = entry.index;
+                let current = (entry.term, entry.data.clone());
+                let first = self.applied.entry(entry.index).or_insert_with(|| current.clone());
+                if *first != current {
                     return Err(format!(
                         "member {id} applied a conflicting entry at index {}",
                         entry.index
@@ -65,8 +65,8 @@ impl History {
                     self.acknowledged.insert(entry.data.clone());
                 }
             }
-            for (ProposalId(id), why) in &node.rejected {
-                if *why == Why::Replaced {
+            for (ProposalId(id), reason) in &node.rejected {
+                if *reason == RejectReason::Replaced {
                     self.replaced.insert(format!("command {id}").into());
                 }
             }
@@ -78,7 +78,7 @@ impl History {
                     ));
                 }
             }
-            if cluster.has_lease(id) && status.commit < self.last() {
+            if cluster.has_lease(id) && status.commit < self.last_applied() {
                 return Err(format!(
                     "stale lease read: member {id} has commit index {}, which precedes an \
                      acknowledged write",
@@ -89,55 +89,61 @@ impl History {
         cluster.check_leases()
     }
 
-    fn last(&self) -> LogIndex {
+    fn last_applied(&self) -> LogIndex {
         self.applied.keys().next_back().copied().unwrap_or_default()
     }
 }
 
-fn step(cluster: &mut Cluster, random: &mut SplitMix, history: &mut History, number: u64) {
+fn step(cluster: &mut TestCluster, random: &mut SplitMix, history: &mut History, number: u64) {
     let id = 1 + random.below(MEMBERS);
     match random.below(100) {
         0..30 => cluster.tick(),
         30..50 => cluster.propose(id, number * 10..number * 10 + 1 + random.below(4)),
         50..58 => {
             let read = ReadId(number);
-            history.reads.insert((id, read), history.last());
+            history.reads.insert((id, read), history.last_applied());
             let leased = random.below(2) == 0;
-            cluster.input(id, Input::ReadIndex { id: read, leased });
+            cluster.input(
+                id,
+                Input::ReadIndex {
+                    id: read,
+                    allow_lease: leased,
+                },
+            );
         }
-        58..70 => cluster.node(id).hold_disk = random.below(3) == 0,
-        70..80 => cluster.node(id).hold_apply = random.below(3) == 0,
+        58..70 => cluster.node(id).stall_disk = random.below(3) == 0,
+        70..80 => cluster.node(id).stall_apply = random.below(3) == 0,
         80..82 => {
-            cluster.cut_off.clear();
+            cluster.isolated.clear();
             if random.below(2) == 0 {
-                cluster.cut_off.insert(id);
+                cluster.isolated.insert(id);
             }
         }
         82..84 => {
-            cluster.cut_links.clear();
+            cluster.blocked_links.clear();
             if random.below(2) == 0 {
-                cluster.cut_links.insert((id, 1 + random.below(MEMBERS)));
+                cluster.blocked_links.insert((id, 1 + random.below(MEMBERS)));
             }
         }
-        84..86 => cluster.input(id, Input::Transfer(RaftId(1 + random.below(MEMBERS)))),
+        84..86 => cluster.input(id, Input::TransferLeadership(RaftId(1 + random.below(MEMBERS)))),
         86..88 => cluster.node(id).paused = random.below(3) == 0,
-        88..90 => cluster.node(id).hold_install = random.below(2) == 0,
+        88..90 => cluster.node(id).stall_install = random.below(2) == 0,
         90..93 => {
-            let rate = cluster.node(id).rate;
-            let (disk, _) = cluster.crash(id, random.draw());
+            let rate = cluster.node(id).clock_rate;
+            let (disk, _) = cluster.crash(id, random.next_u64());
             cluster.start(config(id, number), disk);
-            cluster.node(id).rate = rate;
+            cluster.node(id).clock_rate = rate;
         }
         93 => {
             // Isolate the leader long enough for another member to be elected.
             let id = cluster.leader().unwrap_or(id);
-            cluster.cut_off = BTreeSet::from([id]);
+            cluster.isolated = BTreeSet::from([id]);
             cluster.propose(id, number * 10..number * 10 + 2);
             for _ in 0..20 {
                 cluster.tick();
                 while cluster.step() {}
             }
-            cluster.cut_off.clear();
+            cluster.isolated.clear();
         }
         _ => cluster.flush(id),
     }
@@ -160,15 +166,15 @@ fn step(cluster: &mut Cluster, random: &mut SplitMix, history: &mut History, num
 }
 
 #[test]
-fn members_agree_and_nothing_acknowledged_is_lost_under_any_fault() {
+fn random_faults_preserve_agreement_and_acknowledged_writes() {
     let (mut acknowledged, mut replaced, mut reads, mut installs, mut leases) = (0, 0, 0, 0, 0);
     for seed in 0..60 {
         let mut random = SplitMix(seed);
         let mut history = History::default();
-        let mut cluster = Cluster::with_settings(MEMBERS, config);
+        let mut cluster = TestCluster::with_settings(MEMBERS, config);
         for (id, rate) in [(1, 95), (2, 100), (3, 105)] {
             // Vary with the seed which member has the slow clock.
-            cluster.node(1 + (id + seed) % MEMBERS).rate = rate;
+            cluster.node(1 + (id + seed) % MEMBERS).clock_rate = rate;
         }
         for number in 1..STEPS {
             leases += cluster.nodes.keys().filter(|&&id| cluster.has_lease(id)).count();
@@ -178,11 +184,11 @@ fn members_agree_and_nothing_acknowledged_is_lost_under_any_fault() {
                 .unwrap_or_else(|error| panic!("seed {seed}, step {number}: {error}"));
         }
 
-        cluster.cut_off.clear();
-        cluster.cut_links.clear();
+        cluster.isolated.clear();
+        cluster.blocked_links.clear();
         for node in cluster.nodes.values_mut() {
-            (node.hold_disk, node.hold_apply) = (false, false);
-            (node.hold_install, node.paused) = (false, false);
+            (node.stall_disk, node.stall_apply) = (false, false);
+            (node.stall_install, node.paused) = (false, false);
         }
         cluster.settle();
         cluster.tick_until(|cluster| cluster.leader().is_some());
@@ -222,8 +228,8 @@ fn members_agree_and_nothing_acknowledged_is_lost_under_any_fault() {
 }
 
 #[test]
-fn the_checker_sees_members_that_disagree() {
-    let mut cluster = Cluster::led(3);
+fn checker_detects_conflicting_entries() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..2);
     cluster.settle();
     let mut history = History::default();
@@ -240,8 +246,8 @@ fn the_checker_sees_members_that_disagree() {
 }
 
 #[test]
-fn the_checker_sees_a_stale_read() {
-    let mut cluster = Cluster::led(3);
+fn checker_detects_a_stale_read() {
+    let mut cluster = TestCluster::with_leader(3);
     let mut history = History::default();
     history.reads.insert((1, ReadId(1)), LogIndex(9));
 

@@ -21,14 +21,14 @@ const SAMPLE_BYTES: u64 = 1 << 20;
 
 /// Estimates the size of the log by sampling. Counts only entries appended since the process started.
 #[derive(Default)]
-pub(super) struct LogBytes {
+pub(super) struct LogSizeTracker {
     total: u64,
     /// Pairs of an index and the total bytes appended up to and including it. There is at most one per MiB,
     /// so the log's size limit bounds their number.
     samples: VecDeque<(LogIndex, u64)>,
 }
 
-impl LogBytes {
+impl LogSizeTracker {
     pub(super) fn append(&mut self, entries: &[LogEntry]) {
         let Some(first) = entries.first() else { return };
         // Drop the samples of overwritten entries. Overwritten entries after the last sample stay counted, an
@@ -50,7 +50,7 @@ impl LogBytes {
         }
     }
 
-    fn forget_to(&mut self, index: LogIndex) {
+    fn compact(&mut self, index: LogIndex) {
         // Keep one sample at or before the start of the log, as the baseline for the next sample.
         while self.samples.get(1).is_some_and(|&(next, _)| next <= index) {
             self.samples.pop_front();
@@ -59,7 +59,7 @@ impl LogBytes {
 
     /// Returns the index to compact to in order to retain about `bytes` of entries, accurate to one sample.
     /// Returns 0 if fewer bytes were counted.
-    fn keeping(&self, bytes: u64) -> LogIndex {
+    fn index_retaining(&self, bytes: u64) -> LogIndex {
         let over = self.samples.iter().rev();
         let mut over = over.skip_while(|&&(_, total)| self.total - total <= bytes);
         over.next().map_or(LogIndex(0), |&(index, _)| index)
@@ -72,52 +72,52 @@ impl<R: LogReader> Core<R> {
     /// Earlier entries build a state that no longer exists, and the restored snapshot file may no longer be
     /// available. A member that is this far behind receives a Raft snapshot instead. See
     /// `docs/internals/invariants.md`.
-    pub(super) fn restored(&mut self, index: LogIndex, out: &mut Vec<Output>) {
+    pub(super) fn on_restored(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         self.restored = self.restored.max(index);
-        self.flushed(index, out);
+        self.on_flushed(index, out);
     }
 
-    pub(super) fn flushed(&mut self, index: LogIndex, out: &mut Vec<Output>) {
+    pub(super) fn on_flushed(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         let flushed = index.0.min(self.raw.raft.raft_log.applied);
-        let to = self.needed_after(flushed);
+        let to = self.compaction_index(flushed);
         let Ok(position) = self.raw.store().position(LogIndex(to)) else {
             return;
         };
         if position.index > self.raw.store().truncated().index {
             self.raw.mut_store().compact(position);
-            self.log_bytes.forget_to(position.index);
+            self.log_size.compact(position.index);
             out.push(Output::Compact(position));
         }
     }
 
     /// Returns the highest index, at most `flushed`, up to which the log may be compacted.
-    fn needed_after(&self, flushed: u64) -> u64 {
+    fn compaction_index(&self, flushed: u64) -> u64 {
         let tracker = self.raw.raft.prs();
-        if self.votes_alone() && tracker.conf().learners().is_empty() {
+        if self.forms_quorum_alone() && tracker.conf().learners().is_empty() {
             return flushed;
         }
         let config = &self.config;
-        let silent = |id| {
-            let heard = self.contacts.last(id).unwrap_or(self.leads_since);
-            self.now.0 - heard.0 > config.follower_silent_ms
+        let is_unresponsive = |id| {
+            let last_contact = self.contacts.last(id).unwrap_or(self.leader_since);
+            self.now.0 - last_contact.0 > config.follower_timeout_ms
         };
         let trailing = flushed.saturating_sub(config.trailing_entries);
         let mut to = trailing.max(self.restored.0.min(flushed));
         // A full disk would stall the cluster, so stop retaining entries and send lagging followers a
         // snapshot instead.
-        if self.is_leader() && !self.no_room {
+        if self.is_leader() && !self.disk_full {
             let live = tracker
                 .iter()
-                .filter(|&(&id, _)| id != config.id.0 && !silent(id));
+                .filter(|&(&id, _)| id != config.id.0 && !is_unresponsive(id));
             let slowest = live.map(|(_, progress)| progress.matched).min();
-            let snapshot = self.snapshots.first_under_way();
+            let snapshot = self.snapshots.lowest_outgoing_index();
             to = to
                 .min(slowest.unwrap_or(u64::MAX))
                 .min(snapshot.map_or(u64::MAX, |index| index.0));
         }
-        let most = flushed.saturating_sub(config.keep_entries);
-        let most = most.max(self.log_bytes.keeping(config.keep_bytes).0);
-        to.max(most.min(flushed))
+        let retention_floor = flushed.saturating_sub(config.max_retained_entries);
+        let retention_floor = retention_floor.max(self.log_size.index_retaining(config.max_retained_bytes).0);
+        to.max(retention_floor.min(flushed))
     }
 }
 
@@ -140,25 +140,25 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_counted_from_the_end_to_within_a_sample() {
-        let mut log = LogBytes::default();
+    fn retained_size_is_accurate_to_one_sample() {
+        let mut log = LogSizeTracker::default();
 
         log.append(&entries(1..101));
 
-        assert_eq!(log.keeping(10 << 20), LogIndex(78));
-        assert_eq!(log.keeping(100 << 20), LogIndex(0));
-        log.forget_to(LogIndex(78));
-        assert_eq!(log.keeping(10 << 20), LogIndex(78));
+        assert_eq!(log.index_retaining(10 << 20), LogIndex(78));
+        assert_eq!(log.index_retaining(100 << 20), LogIndex(0));
+        log.compact(LogIndex(78));
+        assert_eq!(log.index_retaining(10 << 20), LogIndex(78));
     }
 
     #[test]
-    fn replaced_entries_do_not_count_twice() {
-        let mut log = LogBytes::default();
+    fn overwritten_entries_are_not_counted_twice() {
+        let mut log = LogSizeTracker::default();
         log.append(&entries(1..101));
 
         log.append(&entries(41..61));
 
         assert_eq!(log.total, 30 << 20);
-        assert_eq!(log.keeping(10 << 20), LogIndex(38));
+        assert_eq!(log.index_retaining(10 << 20), LogIndex(38));
     }
 }

@@ -9,9 +9,9 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::Core;
 use crate::{
-    Committed, ConfEcho, Config, Input, LogPosition, LogStore as _, LogTask, LogWriter as _, MemLog,
-    MemReader, MemWriter, Membership, MonoTime, Output, PeerMessage, Proposal, ProposalId, ReadId, Recovered,
-    RoleChange, SimDisk, StateMark, Why, open,
+    CommittedEntry, ConfChangeAck, Config, Input, LogPosition, LogStore as _, LogTask, LogWriter as _,
+    MemLog, MemReader, MemWriter, Membership, MonoTime, Output, PeerMessage, Proposal, ProposalId, ReadId,
+    RecoveredLog, RejectReason, RoleChange, SimDisk, StateMetadata, open,
 };
 
 /// The tick interval, in hundredths of a millisecond.
@@ -19,9 +19,9 @@ const TICK: u64 = 2000;
 
 /// A copy of a member's state machine at some index: the applied entries and the membership.
 #[derive(Clone)]
-pub(super) struct View {
-    pub(super) mark: StateMark,
-    pub(super) applied: Vec<Committed>,
+pub(super) struct StateView {
+    pub(super) mark: StateMetadata,
+    pub(super) applied: Vec<CommittedEntry>,
 }
 
 /// A job for the simulated log thread.
@@ -32,7 +32,7 @@ pub(super) enum LogWork {
 }
 
 /// A job for the simulated apply thread.
-pub(super) enum Work {
+pub(super) enum ApplyWork {
     Entries(LogIndex),
     Conf(LogIndex),
     Install {
@@ -46,56 +46,56 @@ pub(super) enum Work {
     clippy::struct_excessive_bools,
     reason = "each flag is an independent fault that a test can inject"
 )]
-pub(super) struct Node {
+pub(super) struct TestNode {
     pub(super) core: Core<MemReader>,
     writer: MemWriter,
     pub(super) disk: SimDisk,
     /// While set, log tasks queue up instead of being written.
-    pub(super) hold_disk: bool,
+    pub(super) stall_disk: bool,
     pub(super) log_work: Vec<LogWork>,
     /// While set, the apply thread makes no progress.
-    pub(super) hold_apply: bool,
+    pub(super) stall_apply: bool,
     /// While set, a snapshot installation does not start.
-    pub(super) hold_install: bool,
-    pub(super) to_apply: VecDeque<Work>,
+    pub(super) stall_install: bool,
+    pub(super) apply_queue: VecDeque<ApplyWork>,
     /// The member's local clock, in hundredths of a millisecond. `next_tick` uses the same clock.
     pub(super) clock: u64,
     next_tick: u64,
     /// The clock rate in percent. 100 means no drift.
-    pub(super) rate: u64,
+    pub(super) clock_rate: u64,
     /// While set, the member does nothing but its clock keeps running, as under SIGSTOP.
     pub(super) paused: bool,
     pub(super) lease: Option<MonoTime>,
     /// The followers for which the core requested a snapshot that has not been created yet.
-    pub(super) wanted: Vec<RaftId>,
-    pub(super) hold_pins: bool,
+    pub(super) snapshot_requests: Vec<RaftId>,
+    pub(super) stall_snapshots: bool,
     pub(super) installs: usize,
     pub(super) compacted: Vec<LogPosition>,
-    pub(super) applied: Vec<Committed>,
+    pub(super) applied: Vec<CommittedEntry>,
     pub(super) applied_to: LogIndex,
-    pub(super) rejected: Vec<(ProposalId, Why)>,
+    pub(super) rejected: Vec<(ProposalId, RejectReason)>,
     pub(super) reads: Vec<(ReadId, LogIndex)>,
     pub(super) failed_reads: Vec<ReadId>,
     pub(super) roles: Vec<RoleChange>,
     pub(super) members: Vec<(LogIndex, Membership)>,
 }
 
-pub(super) struct Cluster {
-    pub(super) nodes: BTreeMap<u64, Node>,
+pub(super) struct TestCluster {
+    pub(super) nodes: BTreeMap<u64, TestNode>,
     pub(super) network: VecDeque<PeerMessage>,
-    pub(super) cut_off: BTreeSet<u64>,
+    pub(super) isolated: BTreeSet<u64>,
     /// Directed `(from, to)` links on which all messages are dropped.
-    pub(super) cut_links: BTreeSet<(u64, u64)>,
+    pub(super) blocked_links: BTreeSet<(u64, u64)>,
     pub(super) now: MonoTime,
     /// Each member's durable state. A member without an entry starts from the bootstrap state.
-    pub(super) flushed: BTreeMap<u64, View>,
+    pub(super) flushed: BTreeMap<u64, StateView>,
     /// The states captured for snapshots. A snapshot descriptor is an index into this list.
-    pub(super) views: Vec<View>,
+    pub(super) views: Vec<StateView>,
     /// Number of successful snapshot installations.
     pub(super) installed: usize,
     /// All messages sent since the test last cleared this list.
     pub(super) sent: Vec<Message>,
-    state: StateMark,
+    state: StateMetadata,
 }
 
 /// Returns a test configuration that retains little log. The election timeout is fixed at `15 + id` ticks, so
@@ -105,26 +105,26 @@ pub(super) fn config(id: u64, incarnation: u64) -> Config {
     Config {
         election_ticks_fixed: Some(timeout),
         trailing_entries: 10,
-        keep_entries: 50,
-        follower_silent_ms: 1000,
+        max_retained_entries: 50,
+        follower_timeout_ms: 1000,
         ..Config::new(RaftId(id), incarnation)
     }
 }
 
-impl Cluster {
+impl TestCluster {
     /// Starts a cluster of members 1 to `count`.
-    pub(super) fn of(count: u64) -> Self {
+    pub(super) fn new(count: u64) -> Self {
         Self::with_settings(count, config)
     }
 
     pub(super) fn with_settings(count: u64, settings: fn(u64, u64) -> Config) -> Self {
-        let state = StateMark::fresh(Membership::of_voters((1..=count).map(RaftId)));
-        let (nodes, network, cut_off) = (BTreeMap::new(), VecDeque::new(), BTreeSet::new());
+        let state = StateMetadata::bootstrap(Membership::from_voters((1..=count).map(RaftId)));
+        let (nodes, network, isolated) = (BTreeMap::new(), VecDeque::new(), BTreeSet::new());
         let mut cluster = Self {
             nodes,
             network,
-            cut_off,
-            cut_links: BTreeSet::new(),
+            isolated,
+            blocked_links: BTreeSet::new(),
             now: MonoTime(0),
             flushed: BTreeMap::new(),
             views: Vec::new(),
@@ -139,8 +139,8 @@ impl Cluster {
     }
 
     /// Starts a cluster and waits until member 1 is elected leader.
-    pub(super) fn led(count: u64) -> Self {
-        let mut cluster = Self::of(count);
+    pub(super) fn with_leader(count: u64) -> Self {
+        let mut cluster = Self::new(count);
         cluster.tick_until(|cluster| cluster.node(1).core.status().is_leader);
         cluster.settle();
         cluster
@@ -150,28 +150,28 @@ impl Cluster {
     pub(super) fn start(&mut self, config: Config, disk: SimDisk) {
         let id = config.id.0;
         let log = MemLog::open(&disk).unwrap();
-        let founding = View {
+        let initial = StateView {
             mark: self.state.clone(),
             applied: Vec::new(),
         };
-        let view = self.flushed.get(&id).unwrap_or(&founding).clone();
+        let view = self.flushed.get(&id).unwrap_or(&initial).clone();
         let (core, writer) = open(log, config, &view.mark).unwrap();
-        let node = Node {
+        let node = TestNode {
             core,
             writer,
             disk,
-            hold_disk: false,
+            stall_disk: false,
             log_work: Vec::new(),
-            hold_apply: false,
-            hold_install: false,
-            to_apply: VecDeque::new(),
+            stall_apply: false,
+            stall_install: false,
+            apply_queue: VecDeque::new(),
             clock: self.now.0 * 100,
             next_tick: self.now.0 * 100 + TICK,
-            rate: 100,
+            clock_rate: 100,
             paused: false,
             lease: None,
-            wanted: Vec::new(),
-            hold_pins: false,
+            snapshot_requests: Vec::new(),
+            stall_snapshots: false,
             installs: 0,
             compacted: Vec::new(),
             applied: view.applied,
@@ -186,7 +186,7 @@ impl Cluster {
         self.input(id, Input::Start);
     }
 
-    pub(super) fn node(&mut self, id: u64) -> &mut Node {
+    pub(super) fn node(&mut self, id: u64) -> &mut TestNode {
         self.nodes.get_mut(&id).unwrap()
     }
 
@@ -212,19 +212,19 @@ impl Cluster {
             }
             Output::ResetLog(to) => node.log_work.push(LogWork::Reset(to)),
             Output::Apply(entries) => {
-                node.to_apply
-                    .push_back(Work::Entries(entries.last().unwrap().index));
+                node.apply_queue
+                    .push_back(ApplyWork::Entries(entries.last().unwrap().index));
                 node.applied.extend(entries);
             }
             Output::ApplyConf(entry) => {
-                node.to_apply.push_back(Work::Conf(entry.index));
+                node.apply_queue.push_back(ApplyWork::Conf(entry.index));
                 node.applied.push(entry);
             }
             Output::Lease { until } => node.lease = until,
             Output::WantSnapshot { to } => {
-                node.wanted.push(to);
-                if !node.hold_pins {
-                    self.pin(id);
+                node.snapshot_requests.push(to);
+                if !node.stall_snapshots {
+                    self.create_snapshot(id);
                 }
             }
             Output::Install {
@@ -234,7 +234,7 @@ impl Cluster {
                 ..
             } => {
                 node.installs += 1;
-                node.to_apply.push_back(Work::Install {
+                node.apply_queue.push_back(ApplyWork::Install {
                     from,
                     position,
                     descriptor,
@@ -244,7 +244,7 @@ impl Cluster {
             Output::ReadReady { id, index } => node.reads.push((id, index)),
             Output::ReadFailed(id) => node.failed_reads.push(id),
             Output::Role(change) => node.roles.push(change),
-            Output::Rejected(id, why) => node.rejected.push((id, why)),
+            Output::Rejected(id, reason) => node.rejected.push((id, reason)),
         }
     }
 
@@ -282,27 +282,32 @@ impl Cluster {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         ids.iter()
             .any(|id| !self.node(*id).paused && (self.write(*id) || self.apply(*id)))
-            || ids.iter().any(|id| !self.node(*id).paused && self.lull(*id))
+            || ids
+                .iter()
+                .any(|id| !self.node(*id).paused && self.signal_idle(*id))
     }
 
     /// Sends [`Input::Idle`] to a leader that has an unsent commit index. Returns `true` if it did.
-    fn lull(&mut self, id: u64) -> bool {
-        let owes = self.node(id).core.owes_commit();
-        if owes {
-            self.input(id, Input::Lull);
+    fn signal_idle(&mut self, id: u64) -> bool {
+        let has_unsent = self.node(id).core.has_unsent_commit();
+        if has_unsent {
+            self.input(id, Input::Idle);
         }
-        owes
+        has_unsent
     }
 
     /// Returns `true` if a message from `from` would be delivered to `to`.
     pub(super) fn reaches(&self, from: u64, to: u64) -> bool {
-        let cut = |id| self.cut_off.contains(&id);
-        !cut(from) && !cut(to) && !self.cut_links.contains(&(from, to)) && self.nodes.contains_key(&to)
+        let is_isolated = |id| self.isolated.contains(&id);
+        !is_isolated(from)
+            && !is_isolated(to)
+            && !self.blocked_links.contains(&(from, to))
+            && self.nodes.contains_key(&to)
     }
 
     fn write(&mut self, id: u64) -> bool {
         let node = self.node(id);
-        if node.hold_disk || node.log_work.is_empty() {
+        if node.stall_disk || node.log_work.is_empty() {
             return false;
         }
         let work = std::mem::take(&mut node.log_work);
@@ -318,7 +323,7 @@ impl Cluster {
 
     fn write_all(&mut self, id: u64, work: Vec<LogWork>) {
         let mut tasks = Vec::new();
-        self.node(id).carry_out(work, &mut tasks);
+        self.node(id).run_log_work(work, &mut tasks);
         if let Some(last) = tasks.last() {
             self.input(id, Input::Persisted(last.ready_no));
         }
@@ -329,21 +334,21 @@ impl Cluster {
 
     fn apply(&mut self, id: u64) -> bool {
         let node = self.node(id);
-        let installs = matches!(node.to_apply.front(), Some(Work::Install { .. }));
-        if node.hold_apply || (node.hold_install && installs) {
+        let installs = matches!(node.apply_queue.front(), Some(ApplyWork::Install { .. }));
+        if node.stall_apply || (node.stall_install && installs) {
             return false;
         }
-        let index = match node.to_apply.pop_front() {
+        let index = match node.apply_queue.pop_front() {
             None => return false,
-            Some(Work::Entries(index)) => index,
-            Some(Work::Conf(index)) => {
+            Some(ApplyWork::Entries(index)) => index,
+            Some(ApplyWork::Conf(index)) => {
                 node.applied_to = index;
-                let conf = Some(ConfEcho::Accept);
+                let conf = Some(ConfChangeAck::Accept);
                 self.input(id, Input::Applied { index, conf });
                 assert_eq!(self.node(id).members.last().map(|&(at, _)| at), Some(index));
                 index
             }
-            Some(Work::Install {
+            Some(ApplyWork::Install {
                 from,
                 position,
                 descriptor,
@@ -358,7 +363,7 @@ impl Cluster {
     }
 
     /// Captures a member's current state.
-    pub(super) fn view(&mut self, id: u64) -> View {
+    pub(super) fn view(&mut self, id: u64) -> StateView {
         let node = self.node(id);
         let index = node.applied_to;
         let applied: Vec<_> = node
@@ -370,8 +375,8 @@ impl Cluster {
         let term = applied.last().map_or(lictor_proto::Term(1), |entry| entry.term);
         let members = node.members.last().unwrap().1.clone();
         let applied_at = LogPosition { index, term };
-        View {
-            mark: StateMark {
+        StateView {
+            mark: StateMetadata {
                 applied: applied_at,
                 installed: false,
                 members,
@@ -392,8 +397,8 @@ impl Cluster {
     }
 
     /// Fulfills a member's oldest snapshot request.
-    pub(super) fn pin(&mut self, id: u64) {
-        let to = self.node(id).wanted.remove(0);
+    pub(super) fn create_snapshot(&mut self, id: u64) {
+        let to = self.node(id).snapshot_requests.remove(0);
         let view = self.view(id);
         let input = Input::SnapshotReady {
             to,
@@ -435,7 +440,7 @@ impl Cluster {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         for id in ids {
             let node = self.node(id);
-            node.clock += ms * node.rate;
+            node.clock += ms * node.clock_rate;
             if node.clock >= node.next_tick && !node.paused {
                 // Missed ticks are not replayed.
                 node.next_tick = node.clock + TICK;
@@ -497,7 +502,7 @@ impl Cluster {
     }
 
     pub(super) fn leader(&self) -> Option<u64> {
-        let live = self.nodes.iter().filter(|(id, _)| !self.cut_off.contains(id));
+        let live = self.nodes.iter().filter(|(id, _)| !self.isolated.contains(id));
         live.filter(|(_, node)| node.core.status().is_leader)
             .map(|(&id, _)| id)
             .next()
@@ -512,7 +517,7 @@ impl Cluster {
 
     /// Simulates a power loss on a member, which may lose unsynced writes. Returns its disk and the recovered
     /// log state.
-    pub(super) fn crash(&mut self, id: u64, seed: u64) -> (SimDisk, Recovered) {
+    pub(super) fn crash(&mut self, id: u64, seed: u64) -> (SimDisk, RecoveredLog) {
         let mut node = self.nodes.remove(&id).unwrap();
         // Treat the tasks that were waiting for the disk as written but not synced.
         let mut unsynced = std::mem::take(&mut node.log_work);
@@ -525,17 +530,17 @@ impl Cluster {
         let before_reset = |work: &LogWork| !matches!(work, LogWork::Reset(_));
         let lost = unsynced.iter().position(|work| !before_reset(work));
         unsynced.truncate(lost.unwrap_or(unsynced.len()));
-        node.carry_out(unsynced, &mut Vec::new());
+        node.run_log_work(unsynced, &mut Vec::new());
         node.disk.crash(seed);
         let (recovered, _, _) = MemLog::open(&node.disk).unwrap().split();
         (node.disk, recovered)
     }
 }
 
-impl Node {
+impl TestNode {
     /// Executes log jobs as the log thread does: consecutive appends form one batch, and compactions and
     /// resets keep their order.
-    fn carry_out(&mut self, work: Vec<LogWork>, done: &mut Vec<LogTask>) {
+    fn run_log_work(&mut self, work: Vec<LogWork>, done: &mut Vec<LogTask>) {
         let mut batch = Vec::new();
         for work in work {
             match work {

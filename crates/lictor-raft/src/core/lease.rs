@@ -44,8 +44,8 @@ use crate::{Config, LogReader, MonoTime, Output};
 const MAX_ROUNDS: usize = 64;
 
 /// The lease state of this member.
-pub(super) struct Lease {
-    length_ms: u64,
+pub(super) struct LeaderLease {
+    duration_ms: u64,
     /// The prefix of each round's context: Raft ID, incarnation and a tag byte.
     prefix: Vec<u8>,
     /// The number and send time of each unacknowledged round.
@@ -56,24 +56,24 @@ pub(super) struct Lease {
     /// The time until which a quorum grants no vote to another member.
     until: Option<MonoTime>,
     /// The latest term in which this member sent `MsgTimeoutNow`.
-    handed_over: Option<Term>,
+    revoked_in_term: Option<Term>,
     published: Option<MonoTime>,
 }
 
-impl Lease {
+impl LeaderLease {
     pub(super) fn new(config: &Config) -> Self {
         // The tag byte distinguishes a lease round from a caller's ReadIndex request.
-        let words = [config.id.0, config.incarnation];
-        let mut prefix: Vec<u8> = words.iter().flat_map(|word| word.to_be_bytes()).collect();
+        let parts = [config.id.0, config.incarnation];
+        let mut prefix: Vec<u8> = parts.iter().flat_map(|word| word.to_be_bytes()).collect();
         prefix.push(b'l');
         Self {
-            length_ms: config.lease_ms(),
+            duration_ms: config.lease_ms(),
             prefix,
             rounds: VecDeque::new(),
             last_round: 0,
             ticks: 0,
             until: None,
-            handed_over: None,
+            revoked_in_term: None,
             published: None,
         }
     }
@@ -109,7 +109,7 @@ impl Lease {
             }
             self.rounds.pop_front();
             if round == number {
-                self.until = Some(sent.plus_ms(self.length_ms));
+                self.until = Some(sent.plus_ms(self.duration_ms));
             }
         }
     }
@@ -117,17 +117,17 @@ impl Lease {
 
 impl<R: LogReader> Core<R> {
     /// Counts a tick, and sends heartbeats if this member is the leader and they are due.
-    pub(super) fn beat_when_due(&mut self) {
+    pub(super) fn tick_heartbeat(&mut self) {
         self.lease.ticks += 1;
         if self.is_leader() && self.lease.ticks >= self.config.heartbeat_ticks {
-            self.beat();
+            self.send_heartbeats();
         }
     }
 
     /// Sends heartbeats. They form a lease round, unless raft-rs would not run a ReadIndex round now.
-    pub(super) fn beat(&mut self) {
+    pub(super) fn send_heartbeats(&mut self) {
         self.lease.ticks = 0;
-        if self.raw.raft.prs().is_singleton() || !self.has_committed {
+        if self.raw.raft.prs().is_singleton() || !self.has_committed_in_term {
             // raft-rs sends no heartbeats for a sole voter's ReadIndex or before the term's first commit, but
             // the other members still need them.
             self.raw.ping();
@@ -147,22 +147,22 @@ impl<R: LogReader> Core<R> {
     }
 
     /// Gives up the lease for the rest of the term. Must be called before `MsgTimeoutNow` is sent.
-    pub(super) fn hand_over_lease(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn revoke_lease_for_term(&mut self, out: &mut Vec<Output>) {
         self.lease.end();
-        self.lease.handed_over = Some(Term(self.raw.raft.term));
+        self.lease.revoked_in_term = Some(Term(self.raw.raft.term));
         self.publish_lease(out);
     }
 
     /// Emits [`Output::Lease`] if the lease deadline has changed.
     pub(super) fn publish_lease(&mut self, out: &mut Vec<Output>) {
         let raft = &self.raw.raft;
-        let may_have = self.is_leader()
+        let is_eligible = self.is_leader()
             && self.role.is_leader
-            && self.lease.handed_over != Some(Term(raft.term))
+            && self.lease.revoked_in_term != Some(Term(raft.term))
             && raft.raft_log.applied >= self.role.no_op.0;
-        let until = if !may_have {
+        let until = if !is_eligible {
             None
-        } else if self.votes_alone() {
+        } else if self.forms_quorum_alone() {
             Some(MonoTime(u64::MAX))
         } else {
             self.lease.until

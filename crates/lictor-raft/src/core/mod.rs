@@ -45,10 +45,10 @@
 //! * A leader waits forever if `MsgSnapshot` is lost. The core resends it: `lost_snapshot_message_is_resent`.
 
 mod apply;
-mod commits;
+mod commit_notify;
 mod compact;
 mod lease;
-mod old_copy;
+mod log_reversion;
 mod peers;
 mod proposals;
 mod reads;
@@ -70,23 +70,23 @@ use raft::{INVALID_ID, RawNode, StateRole};
 
 use crate::log::storage::LogView;
 use crate::{
-    Config, HardState, Input, LogPosition, LogReader, Membership, MonoTime, Output, PeerMessage, Recovered,
-    RoleChange, StateMark, Status, drain, message,
+    Config, HardState, Input, LogPosition, LogReader, Membership, MonoTime, Output, PeerMessage,
+    RecoveredLog, RoleChange, StateMetadata, Status, message, slog_bridge,
 };
-use apply::Applying;
-use commits::Commits;
-use compact::LogBytes;
-use lease::Lease;
-pub use old_copy::Acknowledged;
-use old_copy::OldCopies;
-use peers::Contacts;
-use proposals::{Load, Pending};
-use reads::Reads;
-use snapshots::Snapshots;
+use apply::ApplyProgress;
+use commit_notify::CommitNotifier;
+use compact::LogSizeTracker;
+use lease::LeaderLease;
+pub use log_reversion::AckedPositions;
+use log_reversion::ReversionTracker;
+use peers::ContactTracker;
+use proposals::{PendingProposals, ProposalSource};
+use reads::PendingReads;
+use snapshots::SnapshotTransfers;
 
 /// A member that cannot campaign considers its leader lost after this many maximum election timeouts without
 /// contact.
-const LOST_AFTER: usize = 2;
+const LEADER_LOST_TIMEOUTS: usize = 2;
 
 /// The Raft state machine of one member. Performs no I/O except log reads. Owned by the Raft thread.
 pub struct Core<R: LogReader> {
@@ -96,27 +96,27 @@ pub struct Core<R: LogReader> {
     /// Ticks since startup. Times the period in which a restarted member withholds its vote.
     ticks: usize,
     /// Whether this member may have voted or acknowledged a lease round before it restarted.
-    has_past: bool,
+    has_prior_state: bool,
     role: RoleChange,
     /// When this member became leader. Meaningful only while it is the leader.
-    leads_since: MonoTime,
+    leader_since: MonoTime,
     /// Whether this leader has committed an entry in its current term.
-    has_committed: bool,
-    lease: Lease,
-    contacts: Contacts,
-    old_copies: OldCopies,
-    pending: Pending,
-    reads: Reads,
-    commits: Commits,
-    applying: Applying,
-    snapshots: Snapshots,
-    log_bytes: LogBytes,
+    has_committed_in_term: bool,
+    lease: LeaderLease,
+    contacts: ContactTracker,
+    reversion: ReversionTracker,
+    proposals: PendingProposals,
+    reads: PendingReads,
+    commit_notifier: CommitNotifier,
+    apply_progress: ApplyProgress,
+    snapshots: SnapshotTransfers,
+    log_size: LogSizeTracker,
     /// Whether the disk has no free space for entries from the leader.
-    no_room: bool,
+    disk_full: bool,
     /// Index of the latest snapshot restore that is durable on this member.
     restored: LogIndex,
     /// Tasks sent to the log thread and not yet reported as persisted, oldest first.
-    writing: VecDeque<Writing>,
+    pending_writes: VecDeque<PendingWrite>,
     /// When the log thread last reported progress.
     persisted_at: MonoTime,
     /// Number of the latest `Ready` taken from raft-rs.
@@ -126,7 +126,7 @@ pub struct Core<R: LogReader> {
 }
 
 /// A task that the log thread has not completed yet.
-struct Writing {
+struct PendingWrite {
     ready_no: ReadyNo,
     since: MonoTime,
     /// Index of the first entry in the task, if any.
@@ -136,12 +136,17 @@ struct Writing {
     /// When the core noticed that a quorum of other members had committed the task's entries.
     committed_at: Option<MonoTime>,
     /// Whether the task persists a new term or vote.
-    votes: bool,
+    changes_vote: bool,
 }
 
 impl<R: LogReader> Core<R> {
     /// Creates a core from a log that has already been validated against the state.
-    pub(crate) fn new(config: Config, reader: R, log: &Recovered, state: &StateMark) -> raft::Result<Self> {
+    pub(crate) fn new(
+        config: Config,
+        reader: R,
+        log: &RecoveredLog,
+        state: &StateMetadata,
+    ) -> raft::Result<Self> {
         let view = LogView::new(
             reader,
             log.truncated,
@@ -150,36 +155,36 @@ impl<R: LogReader> Core<R> {
             state.members.to_raft(),
         );
         let applied = state.applied.index;
-        let raw = RawNode::new(&config.to_raft(applied.0), view, &drain::logger())?;
-        let has_past = log.hard_state.vote != RaftId(0)
-            || log.hard_state.term > LogPosition::FOUNDING.term
-            || log.last > LogPosition::FOUNDING;
+        let raw = RawNode::new(&config.to_raft(applied.0), view, &slog_bridge::logger())?;
+        let has_prior_state = log.hard_state.vote != RaftId(0)
+            || log.hard_state.term > LogPosition::BOOTSTRAP.term
+            || log.last > LogPosition::BOOTSTRAP;
         let term = Term(raw.raft.term);
         Ok(Self {
             raw,
             now: MonoTime::default(),
             ticks: 0,
-            has_past,
+            has_prior_state,
             role: RoleChange {
                 leader: None,
                 term,
                 is_leader: false,
                 no_op: LogIndex(0),
             },
-            leads_since: MonoTime::default(),
-            has_committed: false,
-            lease: Lease::new(&config),
-            contacts: Contacts::default(),
-            old_copies: OldCopies::new(config.acknowledged.clone()),
-            pending: Pending::default(),
-            reads: Reads::new(&config),
-            commits: Commits::default(),
-            applying: Applying::new(applied),
-            snapshots: Snapshots::default(),
-            log_bytes: LogBytes::default(),
-            no_room: false,
+            leader_since: MonoTime::default(),
+            has_committed_in_term: false,
+            lease: LeaderLease::new(&config),
+            contacts: ContactTracker::default(),
+            reversion: ReversionTracker::new(config.acked_positions.clone()),
+            proposals: PendingProposals::default(),
+            reads: PendingReads::new(&config),
+            commit_notifier: CommitNotifier::default(),
+            apply_progress: ApplyProgress::new(applied),
+            snapshots: SnapshotTransfers::default(),
+            log_size: LogSizeTracker::default(),
+            disk_full: false,
             restored: LogIndex(0),
-            writing: VecDeque::new(),
+            pending_writes: VecDeque::new(),
             persisted_at: MonoTime::default(),
             last_ready: 0,
             written_hard_state: log.hard_state,
@@ -196,39 +201,42 @@ impl<R: LogReader> Core<R> {
     pub fn handle(&mut self, input: Input, now: MonoTime, out: &mut Vec<Output>) {
         self.now = self.now.max(now);
         match input {
-            Input::Start => self.campaign_alone(),
+            Input::Start => self.campaign_if_sole_voter(),
             Input::Tick => self.tick(out),
-            Input::Peer(message) => self.peer(&message, out),
+            Input::Peer(message) => self.on_peer_message(&message, out),
             Input::Unreachable(member) => self.raw.report_unreachable(member.0),
-            Input::Propose(batch) => self.propose(batch, Load::Clients, out),
-            Input::ProposeOwn(batch) => self.propose(batch, Load::Own, out),
+            Input::Propose(batch) => self.propose(batch, ProposalSource::Client, out),
+            Input::ProposeInternal(batch) => self.propose(batch, ProposalSource::Internal, out),
             Input::ChangeMembers { id, changes, context } => self.change_members(id, &changes, context, out),
-            Input::ReadIndex { id, leased } => self.read_index(id, leased, out),
-            Input::Committed(entry) => self.hear_of_commit(entry),
-            Input::Lull => self.tell_commit(),
-            Input::Persisted(number) => self.persisted(number),
-            Input::Applied { index, conf: None } => self.applied(index, out),
+            Input::ReadIndex {
+                id,
+                allow_lease: leased,
+            } => self.read_index(id, leased, out),
+            Input::Committed(entry) => self.on_commit_hint(entry),
+            Input::Idle => self.broadcast_commit(),
+            Input::Persisted(number) => self.on_persisted(number),
+            Input::Applied { index, conf: None } => self.on_applied(index, out),
             Input::Applied {
                 index,
-                conf: Some(echo),
-            } => self.conf_reached(index, &echo, out),
-            Input::Flushed(index) => self.flushed(index, out),
-            Input::Restored(index) => self.restored(index, out),
-            Input::Transfer(to) => self.raw.transfer_leader(to.0),
+                conf: Some(ack),
+            } => self.on_conf_change_reached(index, &ack, out),
+            Input::Flushed(index) => self.on_flushed(index, out),
+            Input::Restored(index) => self.on_restored(index, out),
+            Input::TransferLeadership(to) => self.raw.transfer_leader(to.0),
             Input::SnapshotReady {
                 to,
                 position,
                 members,
                 descriptor,
-            } => self.snapshot_ready(to, position, &members, descriptor),
-            Input::SnapshotSent { to, ok } => self.snapshot_sent(to, ok),
-            Input::Installed { position, ok } => self.installed(position, ok, out),
+            } => self.on_snapshot_ready(to, position, &members, descriptor),
+            Input::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok),
+            Input::Installed { position, ok } => self.on_snapshot_installed(position, ok, out),
         }
-        self.notice_role(out);
-        self.pump(out);
-        self.want_snapshots(out);
+        self.detect_role_change(out);
+        self.drain_ready(out);
+        self.request_snapshots(out);
         self.publish_lease(out);
-        self.evict();
+        self.evict_cache();
     }
 
     /// Returns the current term, leader and log indexes.
@@ -261,30 +269,30 @@ impl<R: LogReader> Core<R> {
     /// No other member can become leader, so reads need no ReadIndex request. They must still wait until
     /// [`RoleChange::no_op`] is applied.
     pub fn is_sole_voter(&self) -> bool {
-        self.is_leader() && self.votes_alone()
+        self.is_leader() && self.forms_quorum_alone()
     }
 
     /// Returns `true` if this member is the leader and there are no other voters or learners. It then needs
     /// no ticks.
-    pub fn is_alone(&self) -> bool {
+    pub fn is_only_member(&self) -> bool {
         self.is_sole_voter() && self.raw.raft.prs().iter().nth(1).is_none()
     }
 
     /// Returns `true` while this leader is transferring leadership. Proposals are rejected until the transfer
     /// completes or is aborted.
-    pub fn is_handing_over(&self) -> bool {
+    pub fn is_transferring_leadership(&self) -> bool {
         self.is_leader() && self.raw.raft.lead_transferee.is_some()
     }
 
     /// Sets whether the disk is full. While it is, appends that carry entries are dropped as if lost, and the
     /// leader resends them later.
-    pub fn set_no_room(&mut self, no_room: bool) {
-        self.no_room = no_room;
+    pub fn set_disk_full(&mut self, disk_full: bool) {
+        self.disk_full = disk_full;
     }
 
     /// Returns the number of local proposals whose outcome is not yet known.
-    pub fn pending(&self) -> usize {
-        self.pending.len()
+    pub fn pending_proposals(&self) -> usize {
+        self.proposals.len()
     }
 
     /// Returns the membership as of the last applied membership change.
@@ -302,20 +310,24 @@ impl<R: LogReader> Core<R> {
         // its own timeout. One example is a learner that was promoted and removed without learning of either
         // change.
         let is_lost = !self.is_leader()
-            && (!raft.promotable() || self.is_old_copy())
-            && raft.election_elapsed > LOST_AFTER * self.config.election_ticks.end;
+            && (!raft.promotable() || self.is_log_reverted())
+            && raft.election_elapsed > LEADER_LOST_TIMEOUTS * self.config.election_ticks.end;
         (raft.leader_id != 0 && !is_lost).then_some(RaftId(raft.leader_id))
     }
 
     /// Returns `true` if this member is the only voter, whether or not it is the leader.
-    fn votes_alone(&self) -> bool {
+    fn forms_quorum_alone(&self) -> bool {
         self.raw.raft.prs().is_singleton() && self.raw.raft.promotable()
     }
 
     /// Starts an election immediately if this member is the only voter. raft-rs refuses while a membership
     /// change is unapplied, so this is retried whenever entries are applied.
-    fn campaign_alone(&mut self) {
-        if self.votes_alone() && !self.is_leader() && self.writing.is_empty() && !self.is_old_copy() {
+    fn campaign_if_sole_voter(&mut self) {
+        if self.forms_quorum_alone()
+            && !self.is_leader()
+            && self.pending_writes.is_empty()
+            && !self.is_log_reverted()
+        {
             // This local message needs no quorum, so there is no error worth reporting.
             let _ = self.raw.campaign();
         }
@@ -323,24 +335,24 @@ impl<R: LogReader> Core<R> {
 
     fn tick(&mut self, out: &mut Vec<Output>) {
         self.ticks = self.ticks.saturating_add(1);
-        self.tick_old_copies(out);
+        self.tick_reversion(out);
         if self.may_tick() {
             self.raw.tick();
         }
-        self.beat_when_due();
+        self.tick_heartbeat();
         self.retry_reads(out);
-        self.tell_again(out);
+        self.resend_snapshot_messages(out);
         self.leave_joint();
-        self.leave_slow_disk();
+        self.transfer_if_disk_stalled();
         // A committed entry cannot be applied here until it is persisted, so waiting is pointless while the
         // disk is stalled.
-        let patience = if self.is_disk_stuck() {
+        let timeout_ms = if self.is_disk_stalled() {
             0
         } else {
-            self.config.orphan_ms
+            self.config.orphan_timeout_ms
         };
-        let before = MonoTime(self.now.0.saturating_sub(patience));
-        self.pending.give_up(before, out);
+        let cutoff = MonoTime(self.now.0.saturating_sub(timeout_ms));
+        self.proposals.expire_orphans(cutoff, out);
     }
 
     fn may_tick(&mut self) -> bool {
@@ -349,7 +361,7 @@ impl<R: LogReader> Core<R> {
         }
         // A sole voter demoted by a higher term from a non-member would win its election immediately, with
         // entries still unpersisted. raft-rs asserts that a new leader has no such entries.
-        if self.votes_alone() && !self.writing.is_empty() {
+        if self.forms_quorum_alone() && !self.pending_writes.is_empty() {
             return false;
         }
         // Skip the tick that would start an election, but advance the election timer so that this member can
@@ -369,113 +381,117 @@ impl<R: LogReader> Core<R> {
     /// it panics if a snapshot has replaced them.
     fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
-        !self.snapshots.is_following()
-            && !self.is_old_copy()
+        !self.snapshots.is_resetting_log()
+            && !self.is_log_reverted()
             && log.committed - log.applied <= self.config.max_unapplied_entries
     }
 
-    fn peer(&mut self, peer: &PeerMessage, out: &mut Vec<Output>) {
+    fn on_peer_message(&mut self, peer: &PeerMessage, out: &mut Vec<Output>) {
         let mut message = match message::decode(peer, self.config.id) {
             Ok(message) => message,
-            Err(why) => {
-                tracing::warn!(from = %peer.from, why, "dropped a raft message");
+            Err(reason) => {
+                tracing::warn!(peer_raft_id = %peer.from, error = reason, "dropped invalid Raft message from peer");
                 return;
             }
         };
         let kind = message.get_msg_type();
-        if !self.hear_of_old_copies(&mut message, out) {
+        if !self.check_reversion(&mut message, out) {
             return;
         }
         let drop = match kind {
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.holds_votes(),
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.is_withholding_votes(),
             // The vote request was sent together with the `Persisted` report for all earlier writes. If the
             // response overtook that report, raft-rs would become leader with unpersisted entries and panic.
-            MessageType::MsgRequestVoteResponse => self.writing.iter().any(|task| task.first.is_some()),
-            MessageType::MsgHeartbeatResponse => self.answers_too_often(message.from),
-            MessageType::MsgTimeoutNow => self.votes_alone() || !self.may_campaign(),
+            MessageType::MsgRequestVoteResponse => {
+                self.pending_writes.iter().any(|task| task.first.is_some())
+            }
+            MessageType::MsgHeartbeatResponse => self.throttle_heartbeat_response(message.from),
+            MessageType::MsgTimeoutNow => self.forms_quorum_alone() || !self.may_campaign(),
             MessageType::MsgAppend => {
-                self.snapshots.is_installing() || self.no_room && !message.entries.is_empty()
+                self.snapshots.is_installing() || self.disk_full && !message.entries.is_empty()
             }
             _ => false,
-        } || self.is_late_answer(&message);
+        } || self.is_late_response(&message);
         if drop {
-            tracing::debug!(from = %peer.from, ?kind, "dropped a raft message that must not be handled now");
+            tracing::debug!(peer_raft_id = %peer.from, ?kind, "dropped Raft message that cannot be processed in the current state");
             return;
         }
         let (from, term) = (message.from, message.term);
         match kind {
-            MessageType::MsgSnapshot => self.told_of_snapshot(message, out),
-            MessageType::MsgReadIndex if self.may_answer_alone(&message) => self.answer_alone(message, out),
+            MessageType::MsgSnapshot => self.on_snapshot_message(message, out),
+            MessageType::MsgReadIndex if self.can_respond_under_lease(&message) => {
+                self.respond_under_lease(message, out)
+            }
             MessageType::MsgAppend => {
                 self.step(message);
-                self.use_heard_commit();
+                self.apply_commit_hint();
             }
             _ => self.step(message),
         }
-        self.notice_role(out);
+        self.detect_role_change(out);
         if term == self.raw.raft.term {
-            self.note_contact(from);
+            self.record_contact(from);
         }
     }
 
     fn step(&mut self, message: Message) {
         let (from, kind) = (message.from, message.get_msg_type());
         if let Err(error) = self.raw.step(message) {
-            tracing::debug!(from, ?kind, %error, "raft refused a message");
+            tracing::debug!(peer_raft_id = from, ?kind, %error, "failed to process Raft message");
         }
     }
 
     /// Returns `true` during the first election timeout after a restart. The member may have granted a lease
     /// that it no longer remembers, so it must not vote until that lease has expired (tikv #15035).
-    fn holds_votes(&self) -> bool {
-        self.has_past && self.ticks < self.config.election_ticks.start
+    fn is_withholding_votes(&self) -> bool {
+        self.has_prior_state && self.ticks < self.config.election_ticks.start
     }
 
     /// Returns `true` for a response from a higher term that reaches a follower in contact with its leader.
     ///
     /// raft-rs would forget the leader, and could then vote while that leader holds a lease. A follower needs
     /// no responses: it learns of the higher term once its leader times out.
-    fn is_late_answer(&self, message: &Message) -> bool {
+    fn is_late_response(&self, message: &Message) -> bool {
         let raft = &self.raw.raft;
-        let is_answer = matches!(
+        let is_response = matches!(
             message.get_msg_type(),
             MessageType::MsgRequestPreVoteResponse
                 | MessageType::MsgRequestVoteResponse
                 | MessageType::MsgAppendResponse
                 | MessageType::MsgHeartbeatResponse
         );
-        is_answer
+        is_response
             && message.term > raft.term
             && raft.state == StateRole::Follower
             && raft.leader_id != INVALID_ID
             && raft.election_elapsed < self.config.election_ticks.start
     }
 
-    fn notice_role(&mut self, out: &mut Vec<Output>) {
+    fn detect_role_change(&mut self, out: &mut Vec<Output>) {
         let (term, leader, is_leader) = (Term(self.raw.raft.term), self.leader(), self.is_leader());
-        let was = self.role;
-        if (was.term, was.leader, was.is_leader) == (term, leader, is_leader) {
+        let previous = self.role;
+        if (previous.term, previous.leader, previous.is_leader) == (term, leader, is_leader) {
             return;
         }
-        let reign_over = was.is_leader && (!is_leader || was.term != term);
-        let reign_new = is_leader && (!was.is_leader || was.term != term);
-        if was.term != term || was.is_leader != is_leader {
-            self.contacts.forget();
-            self.commits.forget_told();
+        let lost_leadership = previous.is_leader && (!is_leader || previous.term != term);
+        let gained_leadership = is_leader && (!previous.is_leader || previous.term != term);
+        if previous.term != term || previous.is_leader != is_leader {
+            self.contacts.clear();
+            self.commit_notifier.clear_sent();
             self.lease.end();
         }
-        if reign_over {
+        if lost_leadership {
             self.publish_lease(out);
-            self.pending.orphan(self.now);
-            self.snapshots.forget_outgoing();
+            self.proposals.orphan_all(self.now);
+            self.snapshots.clear_outgoing();
             self.raw.mut_store().withdraw_snapshots();
         }
-        if reign_over || !is_leader && leader.is_some() {
-            self.old_copies.forget_others();
+        if lost_leadership || !is_leader && leader.is_some() {
+            self.reversion.clear_peers();
         }
-        if reign_new {
-            self.has_committed = false;
-            self.leads_since = self.now;
+        if gained_leadership {
+            self.has_committed_in_term = false;
+            self.leader_since = self.now;
             // The last entry is the no-op, because a role change is detected in the same call in which it
             // happens.
             self.role.no_op = LogIndex(self.raw.raft.raft_log.last_index());
@@ -489,16 +505,16 @@ impl<R: LogReader> Core<R> {
             no_op: self.role.no_op,
         };
         out.push(Output::Role(self.role));
-        self.ask_reads_again();
+        self.resend_all_reads();
     }
 
     /// Evicts cached entries that are durable and that no pending log task overwrites.
-    fn evict(&mut self) {
+    fn evict_cache(&mut self) {
         let log = &self.raw.raft.raft_log;
-        let rewritten = self.writing.iter().filter_map(|task| task.first).min();
+        let rewritten = self.pending_writes.iter().filter_map(|task| task.first).min();
         let written = rewritten.map_or(u64::MAX, |first| first.0 - 1);
         let mut durable = log.persisted.min(written);
-        let alone = self.votes_alone();
+        let alone = self.forms_quorum_alone();
         if alone {
             durable = durable.min(log.applied);
         }

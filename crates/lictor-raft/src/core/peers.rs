@@ -7,18 +7,18 @@ use lictor_proto::{LogIndex, RaftId};
 use raft::ProgressState;
 
 use super::Core;
-use crate::{LogReader, MonoTime, PeerProgress, PeerStage};
+use crate::{LogReader, MonoTime, PeerProgress, ReplicationState};
 
 /// The time of the last message from each member. Cleared when the term or this member's role changes.
 #[derive(Default)]
-pub(super) struct Contacts {
+pub(super) struct ContactTracker {
     last: BTreeMap<u64, MonoTime>,
     /// When the last heartbeat response from each probed member was accepted.
     probed: BTreeMap<u64, MonoTime>,
 }
 
-impl Contacts {
-    pub(super) fn forget(&mut self) {
+impl ContactTracker {
+    pub(super) fn clear(&mut self) {
         self.last.clear();
         self.probed.clear();
     }
@@ -44,15 +44,15 @@ impl<R: LogReader> Core<R> {
                 is_learner: !raft.prs().conf().voters().contains(id),
                 matched: LogIndex(progress.matched),
                 next: LogIndex(progress.next_idx),
-                stage: match progress.state {
-                    ProgressState::Probe => PeerStage::Probing,
-                    ProgressState::Replicate => PeerStage::Replicating,
-                    ProgressState::Snapshot => PeerStage::Snapshotting,
+                state: match progress.state {
+                    ProgressState::Probe => ReplicationState::Probing,
+                    ProgressState::Replicate => ReplicationState::Replicating,
+                    ProgressState::Snapshot => ReplicationState::Snapshotting,
                 },
                 recent_active: progress.recent_active,
                 lag_entries: last.saturating_sub(progress.matched),
                 last_contact: self.contacts.last(id),
-                is_old_copy: self.old_copies.is_one(id),
+                is_log_reverted: self.reversion.is_reverted_peer(id),
             })
             .collect();
         peers.sort_unstable_by_key(|peer| peer.id);
@@ -68,10 +68,12 @@ impl<R: LogReader> Core<R> {
             return None;
         }
         let members = self.members();
-        let stays = |id: RaftId| members.voters().any(|voter| voter == id);
+        let remains_voter = |id: RaftId| members.voters().any(|voter| voter == id);
         let peers = self.peers().into_iter();
-        let fit = peers.filter(|peer| peer.recent_active && stays(peer.id));
-        fit.max_by_key(|peer| (peer.matched, peer.id)).map(|peer| peer.id)
+        let candidates = peers.filter(|peer| peer.recent_active && remains_voter(peer.id));
+        candidates
+            .max_by_key(|peer| (peer.matched, peer.id))
+            .map(|peer| peer.id)
     }
 
     /// Returns `true` if a heartbeat response from a probed member should be dropped, because one was
@@ -79,14 +81,14 @@ impl<R: LogReader> Core<R> {
     ///
     /// Each response makes raft-rs resend entries to the member, and a heavy read load causes hundreds of
     /// heartbeats per second.
-    pub(super) fn answers_too_often(&mut self, member: u64) -> bool {
+    pub(super) fn throttle_heartbeat_response(&mut self, member: u64) -> bool {
         let progress = self.raw.raft.prs().get(member);
         if !self.is_leader() || progress.is_none_or(|progress| progress.state != ProgressState::Probe) {
             return false;
         }
-        let pause = self.config.heartbeat_ticks as u64 * self.config.tick_ms;
+        let interval_ms = self.config.heartbeat_ticks as u64 * self.config.tick_ms;
         let last = self.contacts.probed.get(&member);
-        let too_often = last.is_some_and(|last| self.now.0 - last.0 < pause);
+        let too_often = last.is_some_and(|last| self.now.0 - last.0 < interval_ms);
         if !too_often {
             self.contacts.probed.insert(member, self.now);
         }
@@ -94,7 +96,7 @@ impl<R: LogReader> Core<R> {
     }
 
     /// Records that a message of the current term arrived from `from`.
-    pub(super) fn note_contact(&mut self, from: u64) {
+    pub(super) fn record_contact(&mut self, from: u64) {
         let raft = &self.raw.raft;
         if raft.leader_id == from || raft.prs().get(from).is_some() {
             self.contacts.last.insert(from, self.now);
@@ -105,26 +107,26 @@ impl<R: LogReader> Core<R> {
     ///
     /// A raft-rs leader applies only entries that it has persisted. With a stalled disk, writes would hang
     /// while heartbeats prevent an election. See `docs/internals/invariants.md`.
-    pub(super) fn leave_slow_disk(&mut self) {
+    pub(super) fn transfer_if_disk_stalled(&mut self) {
         let committed = LogIndex(self.raw.raft.raft_log.committed);
-        for task in &mut self.writing {
+        for task in &mut self.pending_writes {
             if task.committed_at.is_none() && task.last.is_some_and(|last| last <= committed) {
                 task.committed_at = Some(self.now);
             }
         }
-        if !self.is_disk_stuck() || !self.are_others_faster() || self.raw.raft.lead_transferee.is_some() {
+        if !self.is_disk_stalled() || !self.are_others_faster() || self.raw.raft.lead_transferee.is_some() {
             return;
         }
         if let Some(best) = self.best_successor() {
-            tracing::warn!(to = %best, "the disk is stuck: handing over the leadership");
+            tracing::warn!(peer_raft_id = %best, "Raft log writes have stalled on this server's disk; transferring leadership to peer");
             self.raw.transfer_leader(best.0);
         }
     }
 
     /// Returns `true` if the log thread has work but has completed none for `max_sync_ms`. A disk that is
     /// busy but progressing does not count, because the next leader would have the same load.
-    pub(super) fn is_disk_stuck(&self) -> bool {
-        let oldest = self.writing.front();
+    pub(super) fn is_disk_stalled(&self) -> bool {
+        let oldest = self.pending_writes.front();
         oldest.is_some_and(|task| {
             let since = task.since.max(self.persisted_at);
             self.now.0 - since.0 > self.config.max_sync_ms
@@ -137,12 +139,12 @@ impl<R: LogReader> Core<R> {
     /// restarts all session TTLs.
     fn are_others_faster(&self) -> bool {
         let first = self
-            .writing
+            .pending_writes
             .iter()
             .find_map(|task| Some((task.since, task.committed_at?)));
         first.is_some_and(|(since, committed_at)| {
-            let theirs = committed_at.0 - since.0;
-            self.now.0 - committed_at.0 > (2 * theirs).max(self.config.max_sync_ms)
+            let quorum_latency_ms = committed_at.0 - since.0;
+            self.now.0 - committed_at.0 > (2 * quorum_latency_ms).max(self.config.max_sync_ms)
         })
     }
 
@@ -150,7 +152,7 @@ impl<R: LogReader> Core<R> {
     ///
     /// A transfer is not possible at this point, because no member campaigns before it has applied the
     /// change. To avoid an election timeout, transfer leadership before proposing the change.
-    pub(super) fn resign_without_vote(&mut self) {
+    pub(super) fn step_down_if_not_voter(&mut self) {
         if self.is_leader() && !self.raw.raft.promotable() {
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);

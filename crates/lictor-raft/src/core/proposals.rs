@@ -8,7 +8,7 @@ use prost_011::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::Core;
-use crate::{LogReader, MemberChange, MonoTime, Output, Proposal, ProposalId, Why, member};
+use crate::{LogReader, MemberChange, MonoTime, Output, Proposal, ProposalId, RejectReason, membership};
 
 /// Local proposals that were appended to the log and are not yet known to be committed.
 ///
@@ -18,7 +18,7 @@ use crate::{LogReader, MemberChange, MonoTime, Output, Proposal, ProposalId, Why
 /// log is still undecided, because other members may commit it. Test:
 /// `deposed_leader_reports_replaced_proposals`.
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct PendingProposals {
     /// Proposals from the current leadership, in log order.
     waiting: VecDeque<(LogIndex, ProposalId)>,
     term: Term,
@@ -28,11 +28,11 @@ pub(super) struct Pending {
 
 /// The origin of a batch of proposals, which determines whether backpressure applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Load {
+pub(super) enum ProposalSource {
     /// Client writes, which are rejected while too many proposals are in flight.
-    Clients,
+    Client,
     /// Proposals that the leader generates itself. The caller limits their number.
-    Own,
+    Internal,
 }
 
 struct Orphan {
@@ -40,7 +40,7 @@ struct Orphan {
     since: MonoTime,
 }
 
-impl Pending {
+impl PendingProposals {
     fn add(&mut self, index: LogIndex, term: Term, id: ProposalId) {
         debug_assert!(self.waiting.is_empty() || self.term == term);
         self.term = term;
@@ -53,7 +53,12 @@ impl Pending {
 
     /// Returns the proposal that created the next committed entry, if any. Rejects all other proposals up to
     /// `index` as replaced.
-    pub(super) fn find(&mut self, index: LogIndex, term: Term, out: &mut Vec<Output>) -> Option<ProposalId> {
+    pub(super) fn resolve(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        out: &mut Vec<Output>,
+    ) -> Option<ProposalId> {
         let mut found = None;
         while let Some(&(waiting, id)) = self.waiting.front()
             && waiting <= index
@@ -62,7 +67,7 @@ impl Pending {
             if (waiting, self.term) == (index, term) {
                 found = Some(id);
             } else {
-                out.push(Output::Rejected(id, Why::Replaced));
+                out.push(Output::Rejected(id, RejectReason::Replaced));
             }
         }
         while let Some(first) = self.orphans.first_entry()
@@ -72,14 +77,14 @@ impl Pending {
             if key == (index, term) {
                 found = Some(orphan.id);
             } else {
-                out.push(Output::Rejected(orphan.id, Why::Replaced));
+                out.push(Output::Rejected(orphan.id, RejectReason::Replaced));
             }
         }
         found
     }
 
     /// Marks all waiting proposals as orphaned, because this member lost leadership.
-    pub(super) fn orphan(&mut self, now: MonoTime) {
+    pub(super) fn orphan_all(&mut self, now: MonoTime) {
         let term = self.term;
         let orphans = self.waiting.drain(..);
         self.orphans
@@ -87,35 +92,35 @@ impl Pending {
     }
 
     /// Rejects, with an unknown outcome, the proposals that were orphaned before `cutoff`.
-    pub(super) fn give_up(&mut self, before: MonoTime, out: &mut Vec<Output>) {
+    pub(super) fn expire_orphans(&mut self, cutoff: MonoTime, out: &mut Vec<Output>) {
         self.orphans.retain(|&(_, term), orphan| {
-            let stays = orphan.since >= before;
-            if !stays {
-                out.push(Output::Rejected(orphan.id, Why::OutcomeUnknown { term }));
+            let keep = orphan.since >= cutoff;
+            if !keep {
+                out.push(Output::Rejected(orphan.id, RejectReason::OutcomeUnknown { term }));
             }
-            stays
+            keep
         });
     }
 
     /// Rejects, with an unknown outcome, the orphans covered by a snapshot that ends at `upto`. A snapshot
     /// does not reveal which entries were committed.
-    pub(super) fn skip(&mut self, upto: LogIndex, out: &mut Vec<Output>) {
+    pub(super) fn on_snapshot(&mut self, upto: LogIndex, out: &mut Vec<Output>) {
         while let Some(first) = self.orphans.first_entry()
             && first.key().0 <= upto
         {
             let ((_, term), orphan) = first.remove_entry();
-            out.push(Output::Rejected(orphan.id, Why::OutcomeUnknown { term }));
+            out.push(Output::Rejected(orphan.id, RejectReason::OutcomeUnknown { term }));
         }
     }
 }
 
 impl<R: LogReader> Core<R> {
-    pub(super) fn propose(&mut self, batch: Vec<Proposal>, load: Load, out: &mut Vec<Output>) {
-        if let Some(why) = self.refusal(load, batch.len()) {
+    pub(super) fn propose(&mut self, batch: Vec<Proposal>, source: ProposalSource, out: &mut Vec<Output>) {
+        if let Some(reason) = self.check_admission(source, batch.len()) {
             out.extend(
                 batch
                     .into_iter()
-                    .map(|proposal| Output::Rejected(proposal.id, why)),
+                    .map(|proposal| Output::Rejected(proposal.id, reason)),
             );
             return;
         }
@@ -123,7 +128,7 @@ impl<R: LogReader> Core<R> {
         let mut entries = Vec::with_capacity(batch.len());
         for Proposal { id, data } in batch {
             if data.is_empty() {
-                out.push(Output::Rejected(id, Why::Invalid));
+                out.push(Output::Rejected(id, RejectReason::Invalid));
                 continue;
             }
             ids.push(id);
@@ -150,19 +155,19 @@ impl<R: LogReader> Core<R> {
             .to_conf_state()
             .voters_outgoing
             .is_empty();
-        let why = if changes.is_empty() {
-            Some(Why::Invalid)
-        } else if let Some(why) = self.refusal(Load::Own, 1) {
-            Some(why)
+        let reason = if changes.is_empty() {
+            Some(RejectReason::Invalid)
+        } else if let Some(reason) = self.check_admission(ProposalSource::Internal, 1) {
+            Some(reason)
         } else {
             // raft-rs would silently replace the change with an empty entry.
-            (joint || self.raw.raft.has_pending_conf()).then_some(Why::ChangePending)
+            (joint || self.raw.raft.has_pending_conf()).then_some(RejectReason::ChangePending)
         };
-        if let Some(why) = why {
-            out.push(Output::Rejected(id, why));
+        if let Some(reason) = reason {
+            out.push(Output::Rejected(id, reason));
             return;
         }
-        let data = member::to_conf_change(changes, context).encode_to_vec();
+        let data = membership::to_conf_change(changes, context).encode_to_vec();
         self.append(&[id], vec![conf_entry(data)], out);
     }
 
@@ -179,22 +184,22 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    fn refusal(&self, load: Load, count: usize) -> Option<Why> {
+    fn check_admission(&self, source: ProposalSource, count: usize) -> Option<RejectReason> {
         let raft = &self.raw.raft;
         let unapplied = raft.raft_log.committed - raft.raft_log.applied;
         if !self.is_leader() {
             // raft-rs would forward the proposal and return `Ok`, and the caller would never learn the
             // outcome.
-            Some(Why::NotLeader {
+            Some(RejectReason::NotLeader {
                 leader: self.leader(),
             })
         } else if raft.lead_transferee.is_some() {
-            Some(Why::Transferring)
-        } else if load == Load::Clients
+            Some(RejectReason::Transferring)
+        } else if source == ProposalSource::Client
             && (unapplied > self.config.max_unapplied_entries
-                || self.pending.len() + count > self.config.max_pending_proposals)
+                || self.proposals.len() + count > self.config.max_pending_proposals)
         {
-            Some(Why::Overloaded)
+            Some(RejectReason::Overloaded)
         } else {
             None
         }
@@ -215,12 +220,15 @@ impl<R: LogReader> Core<R> {
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, count = ids.len(), "failed to append proposals to the Raft log");
             // The only cause that was not checked earlier is the limit on uncommitted bytes.
-            out.extend(ids.iter().map(|&id| Output::Rejected(id, Why::Overloaded)));
+            out.extend(
+                ids.iter()
+                    .map(|&id| Output::Rejected(id, RejectReason::Overloaded)),
+            );
             return;
         }
         let term = Term(self.raw.raft.term);
         for (index, &id) in (before + 1..).zip(ids) {
-            self.pending.add(LogIndex(index), term, id);
+            self.proposals.add(LogIndex(index), term, id);
         }
     }
 }
@@ -240,22 +248,25 @@ mod tests {
 
     /// The entries are gone from this member's log, but another member may still commit them.
     #[test]
-    fn entries_that_were_replaced_only_here_are_not_given_up() {
-        let mut pending = Pending::default();
+    fn locally_overwritten_proposals_stay_pending() {
+        let mut pending = PendingProposals::default();
         let mut out = Vec::new();
         pending.add(LogIndex(5), Term(2), ProposalId(1));
         pending.add(LogIndex(6), Term(2), ProposalId(2));
-        pending.orphan(MonoTime(0));
+        pending.orphan_all(MonoTime(0));
         // The member becomes leader again, with a shorter log.
         pending.add(LogIndex(5), Term(4), ProposalId(3));
         pending.add(LogIndex(6), Term(4), ProposalId(4));
-        pending.orphan(MonoTime(9));
+        pending.orphan_all(MonoTime(9));
 
-        assert_eq!(pending.find(LogIndex(5), Term(2), &mut out), Some(ProposalId(1)));
-        assert_eq!(pending.find(LogIndex(6), Term(5), &mut out), None);
+        assert_eq!(
+            pending.resolve(LogIndex(5), Term(2), &mut out),
+            Some(ProposalId(1))
+        );
+        assert_eq!(pending.resolve(LogIndex(6), Term(5), &mut out), None);
 
         let replaced = |output: &Output| match output {
-            Output::Rejected(ProposalId(id), Why::Replaced) => *id,
+            Output::Rejected(ProposalId(id), RejectReason::Replaced) => *id,
             other => panic!("unexpected output: {other:?}"),
         };
         assert_eq!(out.iter().map(replaced).collect::<Vec<_>>(), [3, 2, 4]);

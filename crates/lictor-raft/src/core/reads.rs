@@ -19,25 +19,25 @@ use super::Core;
 use crate::{Config, LogReader, MonoTime, Output, PeerMessage, ReadId};
 
 /// The tag byte in a request context that allows the leader to respond under its lease.
-const LEASED: u8 = b'd';
-const LEASED_AT: usize = 16;
-const LEASED_BYTES: usize = LEASED_AT + 1 + 8;
+const LEASE_TAG: u8 = b'd';
+const LEASE_TAG_OFFSET: usize = 16;
+const LEASE_CONTEXT_BYTES: usize = LEASE_TAG_OFFSET + 1 + 8;
 
 /// The ReadIndex requests that await a response.
-pub(super) struct Reads {
+pub(super) struct PendingReads {
     raft_id: u64,
     incarnation: u64,
-    waiting: BTreeMap<ReadId, Round>,
+    waiting: BTreeMap<ReadId, PendingRead>,
 }
 
-struct Round {
+struct PendingRead {
     /// Whether the leader may respond under its lease. See [`crate::Input::ReadIndex`].
-    leased: bool,
-    since: MonoTime,
-    asked: MonoTime,
+    allow_lease: bool,
+    started_at: MonoTime,
+    sent_at: MonoTime,
 }
 
-impl Reads {
+impl PendingReads {
     pub(super) fn new(config: &Config) -> Self {
         Self {
             raft_id: config.id.0,
@@ -51,23 +51,23 @@ impl Reads {
     ///
     /// The leader's raft-rs identifies requests by context alone and drops duplicates, so plain counters
     /// would collide.
-    fn context(&self, id: ReadId, leased: bool) -> Vec<u8> {
-        let words = [self.raft_id, self.incarnation]
+    fn context(&self, id: ReadId, allow_lease: bool) -> Vec<u8> {
+        let prefix = [self.raft_id, self.incarnation]
             .into_iter()
             .flat_map(u64::to_be_bytes);
-        let mark = leased.then_some(LEASED);
-        words.chain(mark).chain(id.0.to_be_bytes()).collect()
+        let tag = allow_lease.then_some(LEASE_TAG);
+        prefix.chain(tag).chain(id.0.to_be_bytes()).collect()
     }
 
-    pub(super) fn answer(&mut self, context: &[u8], index: LogIndex, out: &mut Vec<Output>) {
+    pub(super) fn complete(&mut self, context: &[u8], index: LogIndex, out: &mut Vec<Output>) {
         let Some(counter) = context.last_chunk().map(|bytes| u64::from_be_bytes(*bytes)) else {
             return;
         };
         let id = ReadId(counter);
-        let Some(leased) = self.waiting.get(&id).map(|round| round.leased) else {
+        let Some(allow_lease) = self.waiting.get(&id).map(|read| read.allow_lease) else {
             return;
         };
-        if context == self.context(id, leased) {
+        if context == self.context(id, allow_lease) {
             self.waiting.remove(&id);
             out.push(Output::ReadReady { id, index });
         }
@@ -75,75 +75,77 @@ impl Reads {
 }
 
 impl<R: LogReader> Core<R> {
-    pub(super) fn read_index(&mut self, id: ReadId, leased: bool, out: &mut Vec<Output>) {
+    pub(super) fn read_index(&mut self, id: ReadId, allow_lease: bool, out: &mut Vec<Output>) {
         if self.reads.waiting.len() >= self.config.max_pending_reads {
             out.push(Output::ReadFailed(id));
             return;
         }
         self.reads.waiting.insert(
             id,
-            Round {
-                leased,
-                since: self.now,
-                asked: self.now,
+            PendingRead {
+                allow_lease,
+                started_at: self.now,
+                sent_at: self.now,
             },
         );
-        self.raw.read_index(self.reads.context(id, leased));
+        self.raw.read_index(self.reads.context(id, allow_lease));
     }
 
     /// Returns `true` if a follower's request allows a lease read and this leader holds a valid lease.
-    pub(super) fn may_answer_alone(&self, message: &Message) -> bool {
+    pub(super) fn can_respond_under_lease(&self, message: &Message) -> bool {
         let entry = message.entries.first();
-        entry.is_some_and(|entry| entry.data.len() == LEASED_BYTES && entry.data[LEASED_AT] == LEASED)
-            && self.has_lease()
+        entry.is_some_and(|entry| {
+            entry.data.len() == LEASE_CONTEXT_BYTES && entry.data[LEASE_TAG_OFFSET] == LEASE_TAG
+        }) && self.has_lease()
     }
 
     /// Responds with the commit index, which covers every write acknowledged before the request was made.
-    pub(super) fn answer_alone(&mut self, asked: Message, out: &mut Vec<Output>) {
+    pub(super) fn respond_under_lease(&mut self, request: Message, out: &mut Vec<Output>) {
         let raft = &self.raw.raft;
-        let mut answer = Message {
+        let mut response = Message {
             from: raft.id,
-            to: asked.from,
+            to: request.from,
             term: raft.term,
             index: raft.raft_log.committed,
-            entries: asked.entries,
+            entries: request.entries,
             ..Message::default()
         };
-        answer.set_msg_type(MessageType::MsgReadIndexResp);
+        response.set_msg_type(MessageType::MsgReadIndexResp);
         // The response also informs the follower of the commit index.
-        self.commits.note_told(asked.from, LogIndex(answer.index));
-        out.push(Output::Send(PeerMessage::from_raft(&answer)));
+        self.commit_notifier
+            .record_sent(request.from, LogIndex(response.index));
+        out.push(Output::Send(PeerMessage::from_raft(&response)));
     }
 
     pub(super) fn retry_reads(&mut self, out: &mut Vec<Output>) {
         let (now, timeout) = (self.now.0, self.config.read_timeout_ms);
-        self.reads.waiting.retain(|&id, round| {
-            let failed = now - round.since.0 >= timeout;
+        self.reads.waiting.retain(|&id, read| {
+            let failed = now - read.started_at.0 >= timeout;
             if failed {
                 out.push(Output::ReadFailed(id));
             }
             !failed
         });
         let retry = self.config.read_retry_ms;
-        self.ask(|round| now - round.asked.0 >= retry);
+        self.resend_reads(|read| now - read.sent_at.0 >= retry);
     }
 
     /// Resends all pending requests. Called after a leader change and after a leader's first commit, because
     /// raft-rs dropped earlier requests.
-    pub(super) fn ask_reads_again(&mut self) {
-        self.ask(|_| true);
+    pub(super) fn resend_all_reads(&mut self) {
+        self.resend_reads(|_| true);
     }
 
-    fn ask(&mut self, due: impl Fn(&Round) -> bool) {
+    fn resend_reads(&mut self, due: impl Fn(&PendingRead) -> bool) {
         let mut contexts = Vec::new();
-        for (&id, round) in &mut self.reads.waiting {
-            if due(round) {
-                round.asked = self.now;
-                contexts.push((id, round.leased));
+        for (&id, read) in &mut self.reads.waiting {
+            if due(read) {
+                read.sent_at = self.now;
+                contexts.push((id, read.allow_lease));
             }
         }
-        for (id, leased) in contexts {
-            self.raw.read_index(self.reads.context(id, leased));
+        for (id, allow_lease) in contexts {
+            self.raw.read_index(self.reads.context(id, allow_lease));
         }
     }
 }

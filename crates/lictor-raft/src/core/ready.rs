@@ -4,7 +4,7 @@ use lictor_proto::{LogIndex, RaftId, ReadyNo, Term};
 use raft::Ready;
 use raft::eraftpb::{Message, MessageType};
 
-use super::{Core, Writing};
+use super::{Core, PendingWrite};
 use crate::log::storage::from_raft;
 use crate::{HardState, LogEntry, LogReader, LogTask, Output, PeerMessage};
 
@@ -13,30 +13,31 @@ impl<R: LogReader> Core<R> {
     ///
     /// The loop terminates because each iteration consumes its `Ready`, and only [`Self::handle`] adds work.
     /// Entries held back from the apply thread yield an empty `Ready`, which also ends the loop.
-    pub(super) fn pump(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn drain_ready(&mut self, out: &mut Vec<Output>) {
         while self.raw.has_ready() {
-            let hold = self.applying.is_held(&self.config) || self.snapshots.is_installing();
-            self.raw.mut_store().hold_apply.set(hold);
+            let hold = self.apply_progress.is_paused(&self.config) || self.snapshots.is_installing();
+            self.raw.mut_store().apply_paused.set(hold);
             let ready = self.raw.ready();
-            self.raw.mut_store().hold_apply.set(false);
-            if !self.take(ready, out) {
+            self.raw.mut_store().apply_paused.set(false);
+            if !self.process_ready(ready, out) {
                 break;
             }
         }
     }
 
     /// Processes one `Ready`. Returns `false` if it was empty.
-    fn take(&mut self, mut ready: Ready, out: &mut Vec<Output>) -> bool {
+    fn process_ready(&mut self, mut ready: Ready, out: &mut Vec<Output>) -> bool {
         self.last_ready = ready.number();
-        let mut any = ready.ss().is_some() || ready.hs().is_some() || !ready.snapshot().is_empty();
+        let mut had_work = ready.ss().is_some() || ready.hs().is_some() || !ready.snapshot().is_empty();
         for mut message in ready.take_messages() {
-            self.tell_acknowledged(&mut message);
-            any = true;
+            self.attach_acked_positions(&mut message);
+            had_work = true;
             match message.get_msg_type() {
-                MessageType::MsgTimeoutNow => self.hand_over_lease(out),
-                MessageType::MsgSnapshot => self.note_told(&message),
+                MessageType::MsgTimeoutNow => self.revoke_lease_for_term(out),
+                MessageType::MsgSnapshot => self.record_snapshot_message(&message),
                 MessageType::MsgAppend | MessageType::MsgHeartbeat => {
-                    self.commits.note_told(message.to, LogIndex(message.commit));
+                    self.commit_notifier
+                        .record_sent(message.to, LogIndex(message.commit));
                 }
                 _ => {}
             }
@@ -46,29 +47,32 @@ impl<R: LogReader> Core<R> {
             self.reset_log(ready.snapshot(), ready.number(), out);
         }
         let entries: Vec<LogEntry> = ready.take_entries().into_iter().map(from_raft).collect();
-        let messages = self.split_messages(ready.take_persisted_messages(), out, &mut any);
+        let messages = self.split_messages(ready.take_persisted_messages(), out, &mut had_work);
         let reads = ready.take_read_states();
         let committed = ready.take_committed_entries();
-        any |= !entries.is_empty() || !messages.is_empty() || !reads.is_empty() || !committed.is_empty();
+        had_work |= !entries.is_empty() || !messages.is_empty() || !reads.is_empty() || !committed.is_empty();
 
         // raft-rs reads the entries from storage as soon as the `Ready` is advanced.
         self.raw.mut_store().append(&entries);
-        self.log_bytes.append(&entries);
+        self.log_size.append(&entries);
         let must_sync = ready.must_sync();
         self.raw.advance_append_async(ready);
-        self.write(entries, must_sync, messages, out);
+        self.emit_log_task(entries, must_sync, messages, out);
         for read in reads {
             self.renew_lease(&read.request_ctx);
-            self.reads.answer(&read.request_ctx, LogIndex(read.index), out);
+            self.reads.complete(&read.request_ctx, LogIndex(read.index), out);
         }
-        self.give(committed, out);
-        if self.is_leader() && !self.has_committed && self.raw.raft.raft_log.committed >= self.role.no_op.0 {
+        self.dispatch_committed(committed, out);
+        if self.is_leader()
+            && !self.has_committed_in_term
+            && self.raw.raft.raft_log.committed >= self.role.no_op.0
+        {
             // raft-rs dropped the ReadIndex requests made before this first commit.
-            self.has_committed = true;
-            self.ask_reads_again();
-            self.beat();
+            self.has_committed_in_term = true;
+            self.resend_all_reads();
+            self.send_heartbeats();
         }
-        any
+        had_work
     }
 
     /// Sends the follower messages that need not wait for the disk, and returns the rest.
@@ -83,36 +87,36 @@ impl<R: LogReader> Core<R> {
         &self,
         messages: Vec<Message>,
         out: &mut Vec<Output>,
-        any: &mut bool,
+        had_work: &mut bool,
     ) -> Vec<PeerMessage> {
-        let voting = self.writing.iter().any(|task| task.votes)
-            || self.hard_state().votes_differ(self.written_hard_state);
-        let mut waiting = Vec::new();
+        let vote_pending = self.pending_writes.iter().any(|task| task.changes_vote)
+            || self.hard_state().term_or_vote_differs(self.written_hard_state);
+        let mut deferred = Vec::new();
         for mut message in messages {
-            self.tell_acknowledged(&mut message);
-            *any = true;
+            self.attach_acked_positions(&mut message);
+            *had_work = true;
             match message.get_msg_type() {
                 MessageType::MsgReadIndex => out.push(Output::Send(PeerMessage::from_raft(&message))),
                 MessageType::MsgHeartbeatResponse => {
-                    if voting && !message.context.is_empty() {
-                        waiting.push(PeerMessage::from_raft(&message));
+                    if vote_pending && !message.context.is_empty() {
+                        deferred.push(PeerMessage::from_raft(&message));
                     }
-                    let context = if voting {
+                    let context = if vote_pending {
                         Vec::new()
                     } else {
                         message.context.clone()
                     };
-                    let sign_of_life = Message { context, ..message };
-                    out.push(Output::Send(PeerMessage::from_raft(&sign_of_life)));
+                    let immediate = Message { context, ..message };
+                    out.push(Output::Send(PeerMessage::from_raft(&immediate)));
                 }
-                _ => waiting.push(PeerMessage::from_raft(&message)),
+                _ => deferred.push(PeerMessage::from_raft(&message)),
             }
         }
-        waiting
+        deferred
     }
 
     /// Emits a task for the log thread, if anything must be written or must wait for earlier writes.
-    fn write(
+    fn emit_log_task(
         &mut self,
         entries: Vec<LogEntry>,
         must_sync: bool,
@@ -120,10 +124,10 @@ impl<R: LogReader> Core<R> {
         out: &mut Vec<Output>,
     ) {
         let hard_state = self.hard_state();
-        let votes = hard_state.votes_differ(self.written_hard_state);
+        let changes_vote = hard_state.term_or_vote_differs(self.written_hard_state);
         // A commit index change alone is not written. It is persisted with the next write, and `open` raises
         // a stale commit index to the applied index.
-        if !must_sync && self.writing.is_empty() {
+        if !must_sync && self.pending_writes.is_empty() {
             out.extend(messages.into_iter().map(Output::Send));
             self.raw.on_persist_ready(self.last_ready);
             return;
@@ -131,40 +135,44 @@ impl<R: LogReader> Core<R> {
         if !must_sync && messages.is_empty() {
             return;
         }
-        let carried = (must_sync && hard_state != self.written_hard_state).then_some(hard_state);
-        if carried.is_some() {
+        let new_hard_state = (must_sync && hard_state != self.written_hard_state).then_some(hard_state);
+        if new_hard_state.is_some() {
             self.written_hard_state = hard_state;
         }
         let ready_no = ReadyNo(self.last_ready);
-        self.writing.push_back(Writing {
+        self.pending_writes.push_back(PendingWrite {
             ready_no,
             since: self.now,
             first: entries.first().map(|entry| entry.index),
             last: entries.last().map(|entry| entry.index),
             committed_at: None,
-            votes,
+            changes_vote,
         });
         out.push(Output::Append(LogTask {
             ready_no,
             entries,
-            hard_state: carried,
+            hard_state: new_hard_state,
             must_sync,
             messages,
         }));
     }
 
-    pub(super) fn persisted(&mut self, number: ReadyNo) {
+    pub(super) fn on_persisted(&mut self, number: ReadyNo) {
         self.persisted_at = self.now;
-        while self.writing.front().is_some_and(|task| task.ready_no <= number) {
-            self.writing.pop_front();
+        while self
+            .pending_writes
+            .front()
+            .is_some_and(|task| task.ready_no <= number)
+        {
+            self.pending_writes.pop_front();
         }
         // A later `Ready` that produced no task had nothing to persist, so it counts as persisted too.
         let upto = self
-            .writing
+            .pending_writes
             .front()
             .map_or(self.last_ready, |task| task.ready_no.0 - 1);
         self.raw.on_persist_ready(upto);
-        self.log_follows(upto);
+        self.finish_log_reset(upto);
     }
 
     fn hard_state(&self) -> HardState {
@@ -178,7 +186,7 @@ impl<R: LogReader> Core<R> {
 }
 
 impl HardState {
-    fn votes_differ(self, other: Self) -> bool {
+    fn term_or_vote_differs(self, other: Self) -> bool {
         (self.term, self.vote) != (other.term, other.vote)
     }
 }

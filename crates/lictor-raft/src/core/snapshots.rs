@@ -32,30 +32,30 @@ use crate::{LogPosition, LogReader, Membership, MonoTime, Output, PeerMessage};
 
 /// The Raft snapshots that this member is sending or receiving.
 #[derive(Default)]
-pub(super) struct Snapshots {
-    outgoing: BTreeMap<u64, Outgoing>,
-    incoming: Option<Incoming>,
+pub(super) struct SnapshotTransfers {
+    outgoing: BTreeMap<u64, OutgoingSnapshot>,
+    incoming: Option<IncomingSnapshot>,
 }
 
 /// The leader's progress in sending a snapshot to one follower.
-enum Outgoing {
+enum OutgoingSnapshot {
     /// [`Output::WantSnapshot`] was emitted, and the snapshot is not ready yet.
-    Asked,
+    Requested,
     /// A snapshot at this index is ready, but raft-rs has not sent it yet.
     Ready(LogIndex),
     /// `MsgSnapshot` was sent to the follower.
-    Told { message: Box<Message>, at: MonoTime },
+    Sent { message: Box<Message>, at: MonoTime },
 }
 
 /// This member's progress in receiving a snapshot.
-enum Incoming {
+enum IncomingSnapshot {
     /// [`Output::Install`] was emitted and has not completed.
     Installing(Box<Message>),
     /// The snapshot has replaced the state, and the log reset is not durable yet.
-    Following { position: LogPosition, task: ReadyNo },
+    ResettingLog { position: LogPosition, task: ReadyNo },
 }
 
-impl Snapshots {
+impl SnapshotTransfers {
     /// Returns `true` while a snapshot is being received. No entries are applied or appended in that time.
     pub(super) fn is_installing(&self) -> bool {
         self.incoming.is_some()
@@ -63,49 +63,52 @@ impl Snapshots {
 
     /// Returns `true` while raft-rs has restored the snapshot but does not yet consider it applied. Its log
     /// then starts after its applied index, so campaigning would panic.
-    pub(super) fn is_following(&self) -> bool {
-        matches!(self.incoming, Some(Incoming::Following { .. }))
+    pub(super) fn is_resetting_log(&self) -> bool {
+        matches!(self.incoming, Some(IncomingSnapshot::ResettingLog { .. }))
     }
 
     /// Returns the lowest index of any outgoing snapshot. The receiver needs all entries after that index.
-    pub(super) fn first_under_way(&self) -> Option<LogIndex> {
-        let under_way = self.outgoing.values().filter_map(|outgoing| match outgoing {
-            Outgoing::Asked => None,
-            Outgoing::Ready(index) => Some(*index),
-            Outgoing::Told { message, .. } => Some(position_of(message.get_snapshot()).index),
+    pub(super) fn lowest_outgoing_index(&self) -> Option<LogIndex> {
+        let indexes = self.outgoing.values().filter_map(|outgoing| match outgoing {
+            OutgoingSnapshot::Requested => None,
+            OutgoingSnapshot::Ready(index) => Some(*index),
+            OutgoingSnapshot::Sent { message, .. } => Some(position_of(message.get_snapshot()).index),
         });
-        under_way.min()
+        indexes.min()
     }
 
     /// Discards the outgoing snapshots after a loss of leadership.
-    pub(super) fn forget_outgoing(&mut self) {
+    pub(super) fn clear_outgoing(&mut self) {
         self.outgoing.clear();
     }
 }
 
 impl<R: LogReader> Core<R> {
     /// Emits [`Output::WantSnapshot`] for each follower for which raft-rs requested a snapshot.
-    pub(super) fn want_snapshots(&mut self, out: &mut Vec<Output>) {
-        let wanted = self.raw.store().take_wanted();
+    pub(super) fn request_snapshots(&mut self, out: &mut Vec<Output>) {
+        let wanted = self.raw.store().take_snapshot_requests();
         let outgoing = &mut self.snapshots.outgoing;
         if !outgoing.is_empty() {
             let tracker = self.raw.raft.prs();
             outgoing.retain(|&to, outgoing| {
                 let progress = tracker.get(to);
-                let told = matches!(outgoing, Outgoing::Told { .. });
-                progress.is_some_and(|progress| !told || progress.state == ProgressState::Snapshot)
+                let sent = matches!(outgoing, OutgoingSnapshot::Sent { .. });
+                progress.is_some_and(|progress| !sent || progress.state == ProgressState::Snapshot)
             });
         }
         for to in wanted {
             // A repeated request for a snapshot that was ready means that the snapshot was too old.
-            if !matches!(outgoing.insert(to, Outgoing::Asked), Some(Outgoing::Asked)) {
+            if !matches!(
+                outgoing.insert(to, OutgoingSnapshot::Requested),
+                Some(OutgoingSnapshot::Requested)
+            ) {
                 out.push(Output::WantSnapshot { to: RaftId(to) });
             }
         }
     }
 
     /// Passes a snapshot that the runtime has prepared to raft-rs.
-    pub(super) fn snapshot_ready(
+    pub(super) fn on_snapshot_ready(
         &mut self,
         to: RaftId,
         position: LogPosition,
@@ -113,18 +116,18 @@ impl<R: LogReader> Core<R> {
         descriptor: Vec<u8>,
     ) {
         let outgoing = &mut self.snapshots.outgoing;
-        if !matches!(outgoing.get(&to.0), Some(Outgoing::Asked)) {
+        if !matches!(outgoing.get(&to.0), Some(OutgoingSnapshot::Requested)) {
             return;
         }
         // The log may have been compacted past the snapshot, or the snapshot may predate the follower's
         // membership. raft-rs then requests another.
-        let begin = self.raw.store().truncated().index;
-        if position.index < begin || !members.names(to) {
-            tracing::warn!(%to, %position, "a snapshot came too late");
+        let compacted = self.raw.store().truncated().index;
+        if position.index < compacted || !members.contains(to) {
+            tracing::warn!(peer_raft_id = %to, %position, "discarded outdated Raft snapshot for peer; a newer one will be created");
             outgoing.remove(&to.0);
             return;
         }
-        outgoing.insert(to.0, Outgoing::Ready(position.index));
+        outgoing.insert(to.0, OutgoingSnapshot::Ready(position.index));
         let mut snapshot = Snapshot {
             data: descriptor,
             ..Snapshot::default()
@@ -137,9 +140,9 @@ impl<R: LogReader> Core<R> {
     }
 
     /// Reports the result of a snapshot transfer to raft-rs.
-    pub(super) fn snapshot_sent(&mut self, to: RaftId, ok: bool) {
+    pub(super) fn on_snapshot_sent(&mut self, to: RaftId, ok: bool) {
         self.raw.mut_store().withdraw_snapshot(to.0);
-        if let Some(Outgoing::Told { .. }) = self.snapshots.outgoing.remove(&to.0) {
+        if let Some(OutgoingSnapshot::Sent { .. }) = self.snapshots.outgoing.remove(&to.0) {
             let status = if ok {
                 SnapshotStatus::Finish
             } else {
@@ -150,20 +153,20 @@ impl<R: LogReader> Core<R> {
     }
 
     /// Records an outgoing `MsgSnapshot`, so that it can be resent.
-    pub(super) fn note_told(&mut self, message: &Message) {
-        let told = Outgoing::Told {
+    pub(super) fn record_snapshot_message(&mut self, message: &Message) {
+        let sent = OutgoingSnapshot::Sent {
             message: Box::new(message.clone()),
             at: self.now,
         };
-        self.snapshots.outgoing.insert(message.to, told);
+        self.snapshots.outgoing.insert(message.to, sent);
     }
 
     /// Resends overdue `MsgSnapshot` messages. raft-rs sends the message once, and would wait forever for the
     /// transfer if it was lost.
-    pub(super) fn tell_again(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn resend_snapshot_messages(&mut self, out: &mut Vec<Output>) {
         let now = self.now;
         for outgoing in self.snapshots.outgoing.values_mut() {
-            if let Outgoing::Told { message, at } = outgoing
+            if let OutgoingSnapshot::Sent { message, at } = outgoing
                 && now.0 - at.0 >= self.config.snapshot_retry_ms
             {
                 *at = now;
@@ -173,14 +176,15 @@ impl<R: LogReader> Core<R> {
     }
 
     /// Handles a `MsgSnapshot` from the leader, and starts the installation if the snapshot is needed.
-    pub(super) fn told_of_snapshot(&mut self, message: Message, out: &mut Vec<Output>) {
+    pub(super) fn on_snapshot_message(&mut self, message: Message, out: &mut Vec<Output>) {
         let raft = &self.raw.raft;
         let position = position_of(message.get_snapshot());
         let LogPosition { index, term } = position;
         let log = &raft.raft_log;
-        let useless = message.term < raft.term || index.0 <= log.committed || log.match_term(index.0, term.0);
+        let is_redundant =
+            message.term < raft.term || index.0 <= log.committed || log.match_term(index.0, term.0);
         let members = Membership::from_raft(message.get_snapshot().get_metadata().get_conf_state().clone());
-        if useless {
+        if is_redundant {
             self.step(message);
             return;
         }
@@ -194,8 +198,8 @@ impl<R: LogReader> Core<R> {
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
         self.step(heartbeat);
         // A pending membership change must be applied first. The leader resends the message.
-        let busy = self.snapshots.is_installing() || self.applying.is_at_barrier();
-        if busy || self.is_leader() || !members.names(self.config.id) {
+        let busy = self.snapshots.is_installing() || self.apply_progress.is_at_barrier();
+        if busy || self.is_leader() || !members.contains(self.config.id) {
             return;
         }
         out.push(Output::Install {
@@ -204,16 +208,17 @@ impl<R: LogReader> Core<R> {
             members,
             descriptor: message.get_snapshot().data.clone(),
         });
-        self.snapshots.incoming = Some(Incoming::Installing(Box::new(message)));
+        self.snapshots.incoming = Some(IncomingSnapshot::Installing(Box::new(message)));
     }
 
     /// Handles the result of a snapshot installation.
-    pub(super) fn installed(&mut self, position: LogPosition, ok: bool, out: &mut Vec<Output>) {
-        let due = |incoming: &mut Incoming| match incoming {
-            Incoming::Installing(message) => position_of(message.get_snapshot()) == position,
-            Incoming::Following { .. } => false,
+    pub(super) fn on_snapshot_installed(&mut self, position: LogPosition, ok: bool, out: &mut Vec<Output>) {
+        let is_expected = |incoming: &mut IncomingSnapshot| match incoming {
+            IncomingSnapshot::Installing(message) => position_of(message.get_snapshot()) == position,
+            IncomingSnapshot::ResettingLog { .. } => false,
         };
-        let Some(Incoming::Installing(mut message)) = self.snapshots.incoming.take_if(due) else {
+        let Some(IncomingSnapshot::Installing(mut message)) = self.snapshots.incoming.take_if(is_expected)
+        else {
             tracing::warn!(%position, "ignoring the result of a Raft snapshot installation that is not in progress");
             return;
         };
@@ -234,30 +239,30 @@ impl<R: LogReader> Core<R> {
             self.raw.snap().is_some(),
             "raft-rs rejected the snapshot at {position}, which has already replaced the state"
         );
-        self.applying.restart(position.index);
-        self.pending.skip(position.index, out);
+        self.apply_progress.reset(position.index);
+        self.proposals.on_snapshot(position.index, out);
         // Use a placeholder: the task number is unknown until the `Ready` is taken.
         let task = ReadyNo(u64::MAX);
-        self.snapshots.incoming = Some(Incoming::Following { position, task });
+        self.snapshots.incoming = Some(IncomingSnapshot::ResettingLog { position, task });
     }
 
     /// Resets the log to the snapshot that raft-rs returned in the `Ready` with this number.
     pub(super) fn reset_log(&mut self, snapshot: &Snapshot, number: u64, out: &mut Vec<Output>) {
         let position = position_of(snapshot);
         self.raw.mut_store().reset(position);
-        self.log_bytes = super::compact::LogBytes::default();
+        self.log_size = super::compact::LogSizeTracker::default();
         out.push(Output::ResetLog(position));
         let task = ReadyNo(number);
-        self.snapshots.incoming = Some(Incoming::Following { position, task });
+        self.snapshots.incoming = Some(IncomingSnapshot::ResettingLog { position, task });
     }
 
     /// Completes the installation if the log reset is among the tasks up to `upto`, which are now durable.
-    pub(super) fn log_follows(&mut self, upto: u64) {
-        let done = |incoming: &mut Incoming| match incoming {
-            Incoming::Following { task, .. } => task.0 <= upto,
-            Incoming::Installing(_) => false,
+    pub(super) fn finish_log_reset(&mut self, upto: u64) {
+        let done = |incoming: &mut IncomingSnapshot| match incoming {
+            IncomingSnapshot::ResettingLog { task, .. } => task.0 <= upto,
+            IncomingSnapshot::Installing(_) => false,
         };
-        if let Some(Incoming::Following { position, .. }) = self.snapshots.incoming.take_if(done) {
+        if let Some(IncomingSnapshot::ResettingLog { position, .. }) = self.snapshots.incoming.take_if(done) {
             self.raw.advance_apply_to(position.index.0);
         }
     }

@@ -1,12 +1,12 @@
 use lictor_proto::{LogIndex, RaftId, Term};
 use raft::eraftpb::{Message, MessageType};
 
-use super::harness::{Cluster, config};
-use crate::{Input, MemberChange, Proposal, ProposalId, ReadId, SimDisk, Why};
+use super::harness::{TestCluster, config};
+use crate::{Input, MemberChange, Proposal, ProposalId, ReadId, RejectReason, SimDisk};
 
 #[test]
-fn a_sole_voter_leads_at_once_and_commits_what_its_own_disk_has() {
-    let mut cluster = Cluster::of(1);
+fn sole_voter_leads_immediately_and_commits_after_its_own_sync() {
+    let mut cluster = TestCluster::new(1);
     assert!(
         cluster.node(1).core.status().is_leader,
         "a sole voter should become leader before the first tick"
@@ -38,8 +38,8 @@ fn a_sole_voter_leads_at_once_and_commits_what_its_own_disk_has() {
 }
 
 #[test]
-fn a_batch_of_proposals_is_one_append_message_per_follower_and_one_task() {
-    let mut cluster = Cluster::led(3);
+fn proposal_batch_is_one_append_per_follower_and_one_log_task() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.sent.clear();
 
     cluster.propose(1, 0..100);
@@ -59,9 +59,9 @@ fn a_batch_of_proposals_is_one_append_message_per_follower_and_one_task() {
 }
 
 #[test]
-fn a_leader_sends_before_its_own_sync_and_applies_only_after_it() {
-    let mut cluster = Cluster::led(3);
-    cluster.node(1).hold_disk = true;
+fn leader_sends_before_its_own_sync_and_applies_after_it() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.node(1).stall_disk = true;
 
     cluster.propose(1, 0..1);
     cluster.settle();
@@ -79,7 +79,7 @@ fn a_leader_sends_before_its_own_sync_and_applies_only_after_it() {
             .iter()
             .all(|entry| entry.proposal.is_none())
     );
-    cluster.node(1).hold_disk = false;
+    cluster.node(1).stall_disk = false;
     cluster.settle();
     assert_eq!(
         cluster.node(1).applied.last().and_then(|entry| entry.proposal),
@@ -88,15 +88,15 @@ fn a_leader_sends_before_its_own_sync_and_applies_only_after_it() {
 }
 
 #[test]
-fn a_follower_acknowledges_only_after_its_sync() {
-    let mut cluster = Cluster::led(3);
-    cluster.node(2).hold_disk = true;
+fn follower_acknowledges_only_after_its_sync() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.node(2).stall_disk = true;
     cluster.sent.clear();
 
     cluster.propose(1, 0..1);
     cluster.settle();
 
-    let acks = |cluster: &Cluster| {
+    let acks = |cluster: &TestCluster| {
         cluster
             .sent(MessageType::MsgAppendResponse)
             .iter()
@@ -104,38 +104,38 @@ fn a_follower_acknowledges_only_after_its_sync() {
             .count()
     };
     assert_eq!(acks(&cluster), 0);
-    cluster.node(2).hold_disk = false;
+    cluster.node(2).stall_disk = false;
     cluster.settle();
     assert!(acks(&cluster) > 0);
 }
 
 #[test]
-fn a_follower_with_a_stuck_disk_still_answers_heartbeats() {
-    let mut cluster = Cluster::led(3);
-    cluster.node(2).hold_disk = true;
+fn follower_with_stalled_disk_responds_to_heartbeats() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.node(2).stall_disk = true;
     cluster.propose(1, 0..1);
     cluster.settle();
     cluster.sent.clear();
 
     cluster.ticks(3);
 
-    let answers = cluster.sent(MessageType::MsgHeartbeatResponse);
-    assert!(answers.iter().any(|message| message.from == 2));
+    let responses = cluster.sent(MessageType::MsgHeartbeatResponse);
+    assert!(responses.iter().any(|message| message.from == 2));
 }
 
 #[test]
-fn a_follower_rejects_proposals_and_names_the_leader() {
-    let mut cluster = Cluster::led(3);
+fn follower_rejects_proposals_with_leader_hint() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.sent.clear();
 
     cluster.propose(2, 7..9);
 
-    let why = Why::NotLeader {
+    let reason = RejectReason::NotLeader {
         leader: Some(RaftId(1)),
     };
     assert_eq!(
         cluster.node(2).rejected,
-        [(ProposalId(7), why), (ProposalId(8), why)]
+        [(ProposalId(7), reason), (ProposalId(8), reason)]
     );
     assert!(
         cluster.sent(MessageType::MsgPropose).is_empty(),
@@ -144,8 +144,8 @@ fn a_follower_rejects_proposals_and_names_the_leader() {
 }
 
 #[test]
-fn a_follower_gets_a_read_index_that_covers_what_was_committed_before() {
-    let mut cluster = Cluster::led(3);
+fn follower_read_index_covers_earlier_commits() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..5);
     cluster.settle();
     let commit = cluster.node(1).core.status().commit;
@@ -154,7 +154,7 @@ fn a_follower_gets_a_read_index_that_covers_what_was_committed_before() {
         3,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
     cluster.settle();
@@ -163,13 +163,13 @@ fn a_follower_gets_a_read_index_that_covers_what_was_committed_before() {
 }
 
 #[test]
-fn a_read_before_the_first_commit_of_the_term_is_answered_after_it() {
-    let mut cluster = Cluster::of(1);
+fn read_waits_for_first_commit_of_the_term() {
+    let mut cluster = TestCluster::new(1);
     cluster.input(
         1,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
     assert_eq!(
@@ -184,13 +184,13 @@ fn a_read_before_the_first_commit_of_the_term_is_answered_after_it() {
 }
 
 #[test]
-fn a_read_without_a_leader_waits_for_one_and_then_is_answered() {
-    let mut cluster = Cluster::of(3);
+fn read_without_a_leader_completes_after_an_election() {
+    let mut cluster = TestCluster::new(3);
     cluster.input(
         2,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
 
@@ -200,18 +200,18 @@ fn a_read_without_a_leader_waits_for_one_and_then_is_answered() {
 }
 
 #[test]
-fn a_read_whose_message_was_lost_is_asked_again() {
-    let mut cluster = Cluster::led(3);
-    cluster.cut_off.insert(2);
+fn lost_read_index_request_is_resent() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(2);
     cluster.input(
         2,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
     cluster.settle();
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
 
     let ticks = cluster.tick_until(|cluster| !cluster.node(2).reads.is_empty());
 
@@ -222,14 +222,14 @@ fn a_read_whose_message_was_lost_is_asked_again() {
 }
 
 #[test]
-fn a_read_without_a_quorum_fails_at_its_deadline() {
-    let mut cluster = Cluster::led(3);
-    cluster.cut_off.extend([2, 3]);
+fn read_without_a_quorum_times_out() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.extend([2, 3]);
     cluster.input(
         1,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
 
@@ -242,21 +242,21 @@ fn a_read_without_a_quorum_fails_at_its_deadline() {
 }
 
 #[test]
-fn r2_equal_read_ids_of_two_followers_and_two_lives_do_not_collide() {
-    let mut cluster = Cluster::led(3);
+fn read_ids_do_not_collide_across_followers_and_restarts() {
+    let mut cluster = TestCluster::with_leader(3);
 
     cluster.input(
         2,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
     cluster.input(
         3,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
     // Member 2 restarts and reuses the read ID while its earlier request is still in flight.
@@ -268,7 +268,7 @@ fn r2_equal_read_ids_of_two_followers_and_two_lives_do_not_collide() {
         2,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
     cluster.network.extend(network);
@@ -285,7 +285,7 @@ fn r2_equal_read_ids_of_two_followers_and_two_lives_do_not_collide() {
 }
 
 /// Returns the non-empty commands that a member has applied, as strings.
-fn commands(cluster: &mut Cluster, id: u64) -> Vec<String> {
+fn commands(cluster: &mut TestCluster, id: u64) -> Vec<String> {
     let applied = cluster.node(id).applied.iter();
     applied
         .map(|entry| String::from_utf8_lossy(&entry.data).into_owned())
@@ -294,9 +294,9 @@ fn commands(cluster: &mut Cluster, id: u64) -> Vec<String> {
 }
 
 #[test]
-fn a_deposed_leader_tells_what_became_of_its_last_entries() {
-    let mut cluster = Cluster::led(3);
-    cluster.cut_off.insert(1);
+fn deposed_leader_reports_replaced_proposals() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(1);
     cluster.propose(1, 0..2);
 
     cluster.tick_until(|cluster| cluster.leader().is_some());
@@ -308,33 +308,33 @@ fn a_deposed_leader_tells_what_became_of_its_last_entries() {
         [],
         "the isolated leader should not know the outcome yet"
     );
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
     cluster.ticks(5);
 
     // The new leader's no-op and command now occupy the indexes of the two proposals.
-    let lost = [0, 1].map(|id| (ProposalId(id), Why::Replaced));
+    let lost = [0, 1].map(|id| (ProposalId(id), RejectReason::Replaced));
     assert_eq!(cluster.node(1).rejected, lost);
-    assert_eq!(cluster.node(1).core.pending(), 0);
+    assert_eq!(cluster.node(1).core.pending_proposals(), 0);
     for id in 1..=3 {
         assert_eq!(commands(&mut cluster, id), ["command 10"]);
     }
 }
 
 #[test]
-fn a_deposed_leader_answers_what_the_next_one_commits() {
-    let mut cluster = Cluster::led(3);
+fn deposed_leader_completes_proposals_committed_by_its_successor() {
+    let mut cluster = TestCluster::with_leader(3);
     // The followers receive the entry, but their acknowledgments do not reach the leader.
     cluster.propose(1, 0..1);
-    cluster.cut_links.extend([(2, 1), (3, 1)]);
+    cluster.blocked_links.extend([(2, 1), (3, 1)]);
     cluster.settle();
 
     let ticks = cluster.tick_until(|cluster| (2..=3).any(|id| cluster.node(id).core.status().is_leader));
     assert_eq!(
-        cluster.node(1).core.pending(),
+        cluster.node(1).core.pending_proposals(),
         1,
         "the proposal should still be pending after {ticks} ticks"
     );
-    cluster.cut_links.clear();
+    cluster.blocked_links.clear();
     cluster.ticks(5);
 
     assert_eq!(cluster.node(1).rejected, []);
@@ -344,14 +344,14 @@ fn a_deposed_leader_answers_what_the_next_one_commits() {
         .iter()
         .find(|entry| entry.data == "command 0");
     assert_eq!(found.and_then(|entry| entry.proposal), Some(ProposalId(0)));
-    assert_eq!(cluster.node(1).core.pending(), 0);
+    assert_eq!(cluster.node(1).core.pending_proposals(), 0);
 }
 
 #[test]
-fn a_deposed_leader_that_hears_of_no_commit_gives_up() {
-    let mut cluster = Cluster::led(3);
+fn isolated_deposed_leader_reports_unknown_outcome() {
+    let mut cluster = TestCluster::with_leader(3);
     let term = cluster.node(1).core.status().term;
-    cluster.cut_off.insert(1);
+    cluster.isolated.insert(1);
     cluster.propose(1, 0..1);
 
     let ticks = cluster.tick_until(|cluster| !cluster.node(1).rejected.is_empty());
@@ -360,34 +360,37 @@ fn a_deposed_leader_that_hears_of_no_commit_gives_up() {
         ticks >= 100,
         "expected the proposal to time out 2 s (100 ticks) after the leader stepped down, took {ticks} ticks"
     );
-    let unknown = Why::OutcomeUnknown { term };
+    let unknown = RejectReason::OutcomeUnknown { term };
     assert_eq!(cluster.node(1).rejected, [(ProposalId(0), unknown)]);
-    assert_eq!(cluster.node(1).core.pending(), 0);
+    assert_eq!(cluster.node(1).core.pending_proposals(), 0);
 }
 
 #[test]
-fn a_planned_transfer_answers_everything_that_was_proposed() {
-    let mut cluster = Cluster::led(3);
+fn leadership_transfer_resolves_every_proposal() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..20);
-    cluster.input(1, Input::Transfer(RaftId(2)));
-    assert!(cluster.node(1).core.is_handing_over());
+    cluster.input(1, Input::TransferLeadership(RaftId(2)));
+    assert!(cluster.node(1).core.is_transferring_leadership());
     cluster.propose(1, 20..21);
     cluster.settle();
 
     assert_eq!(cluster.leader(), Some(2));
-    assert_eq!(cluster.node(1).rejected, [(ProposalId(20), Why::Transferring)]);
-    let answered: Vec<_> = cluster
+    assert_eq!(
+        cluster.node(1).rejected,
+        [(ProposalId(20), RejectReason::Transferring)]
+    );
+    let completed: Vec<_> = cluster
         .node(1)
         .applied
         .iter()
         .filter_map(|entry| entry.proposal)
         .collect();
-    assert_eq!(answered, (0..20).map(ProposalId).collect::<Vec<_>>());
+    assert_eq!(completed, (0..20).map(ProposalId).collect::<Vec<_>>());
 }
 
 #[test]
-fn an_empty_proposal_is_refused_alone() {
-    let mut cluster = Cluster::led(1);
+fn empty_proposal_is_rejected_without_affecting_its_batch() {
+    let mut cluster = TestCluster::with_leader(1);
     let proposal = |id, data: &[u8]| Proposal {
         id: ProposalId(id),
         data: data.to_vec(),
@@ -399,7 +402,7 @@ fn an_empty_proposal_is_refused_alone() {
     );
     cluster.settle();
 
-    assert_eq!(cluster.node(1).rejected, [(ProposalId(1), Why::Invalid)]);
+    assert_eq!(cluster.node(1).rejected, [(ProposalId(1), RejectReason::Invalid)]);
     let found: Vec<_> = cluster
         .node(1)
         .applied
@@ -411,8 +414,8 @@ fn an_empty_proposal_is_refused_alone() {
 
 #[test]
 fn proposals_are_rejected_while_apply_is_too_far_behind() {
-    let mut cluster = Cluster::led(1);
-    cluster.node(1).hold_apply = true;
+    let mut cluster = TestCluster::with_leader(1);
+    cluster.node(1).stall_apply = true;
     for batch in 0..6 {
         cluster.propose(1, batch * 1000..(batch + 1) * 1000);
         cluster.settle();
@@ -421,8 +424,11 @@ fn proposals_are_rejected_while_apply_is_too_far_behind() {
 
     cluster.propose(1, 6000..6001);
 
-    assert_eq!(cluster.node(1).rejected, [(ProposalId(6000), Why::Overloaded)]);
-    cluster.node(1).hold_apply = false;
+    assert_eq!(
+        cluster.node(1).rejected,
+        [(ProposalId(6000), RejectReason::Overloaded)]
+    );
+    cluster.node(1).stall_apply = false;
     cluster.settle();
     cluster.propose(1, 6001..6002);
     cluster.settle();
@@ -435,7 +441,7 @@ fn proposals_are_rejected_while_apply_is_too_far_behind() {
 #[test]
 fn proposals_are_rejected_while_too_many_bytes_are_uncommitted() {
     let disk = SimDisk::default();
-    let mut cluster = Cluster::of(1);
+    let mut cluster = TestCluster::new(1);
     cluster.start(
         crate::Config {
             max_uncommitted_bytes: 2 << 20,
@@ -444,7 +450,7 @@ fn proposals_are_rejected_while_too_many_bytes_are_uncommitted() {
         disk,
     );
     cluster.settle();
-    cluster.node(1).hold_disk = true;
+    cluster.node(1).stall_disk = true;
     let mut big = |id| {
         let data = vec![b'x'; 800 << 10];
         cluster.input(
@@ -458,26 +464,29 @@ fn proposals_are_rejected_while_too_many_bytes_are_uncommitted() {
 
     (0..3).for_each(&mut big);
 
-    assert_eq!(cluster.node(1).rejected, [(ProposalId(2), Why::Overloaded)]);
+    assert_eq!(
+        cluster.node(1).rejected,
+        [(ProposalId(2), RejectReason::Overloaded)]
+    );
 }
 
 #[test]
-fn entries_wait_for_a_busy_apply_and_all_come_in_order() {
-    let mut cluster = Cluster::led(1);
+fn busy_apply_thread_delays_entries_but_keeps_their_order() {
+    let mut cluster = TestCluster::with_leader(1);
     let node = cluster.node(1);
-    node.hold_apply = true;
+    node.stall_apply = true;
     let before = node.applied.len();
     for batch in 0..12 {
         cluster.propose(1, batch * 500..(batch + 1) * 500);
         cluster.settle();
     }
-    let given = cluster.node(1).applied.len() - before;
+    let dispatched = cluster.node(1).applied.len() - before;
     assert!(
-        (5000..5600).contains(&given),
-        "{given} entries were dispatched to a stalled apply thread"
+        (5000..5600).contains(&dispatched),
+        "{dispatched} entries were dispatched to a stalled apply thread"
     );
 
-    cluster.node(1).hold_apply = false;
+    cluster.node(1).stall_apply = false;
     cluster.settle();
 
     let found: Vec<u64> = cluster
@@ -492,9 +501,9 @@ fn entries_wait_for_a_busy_apply_and_all_come_in_order() {
 }
 
 #[test]
-fn a_conf_change_is_a_barrier_for_apply() {
-    let mut cluster = Cluster::led(1);
-    cluster.node(1).hold_apply = true;
+fn conf_change_is_a_barrier_for_apply() {
+    let mut cluster = TestCluster::with_leader(1);
+    cluster.node(1).stall_apply = true;
     let change = vec![MemberChange::AddLearner(RaftId(9))];
     cluster.propose(1, 0..1);
     cluster.input(
@@ -507,7 +516,7 @@ fn a_conf_change_is_a_barrier_for_apply() {
     );
     cluster.propose(1, 2..3);
     cluster.settle();
-    let applied = |cluster: &mut Cluster| -> Vec<_> {
+    let applied = |cluster: &mut TestCluster| -> Vec<_> {
         cluster
             .node(1)
             .applied
@@ -522,7 +531,7 @@ fn a_conf_change_is_a_barrier_for_apply() {
         "entries after the membership change should be held back"
     );
 
-    cluster.node(1).hold_apply = false;
+    cluster.node(1).stall_apply = false;
     cluster.settle();
 
     assert_eq!(applied(&mut cluster), [0, 1, 2]);
@@ -540,8 +549,8 @@ fn a_conf_change_is_a_barrier_for_apply() {
 }
 
 #[test]
-fn a_second_conf_change_is_refused_while_one_is_pending() {
-    let mut cluster = Cluster::led(1);
+fn second_conf_change_is_rejected_while_one_is_pending() {
+    let mut cluster = TestCluster::with_leader(1);
     let add = |id| vec![MemberChange::AddLearner(RaftId(id))];
 
     cluster.input(
@@ -562,7 +571,10 @@ fn a_second_conf_change_is_refused_while_one_is_pending() {
     );
     cluster.settle();
 
-    assert_eq!(cluster.node(1).rejected, [(ProposalId(1), Why::ChangePending)]);
+    assert_eq!(
+        cluster.node(1).rejected,
+        [(ProposalId(1), RejectReason::ChangePending)]
+    );
     assert_eq!(
         cluster.node(1).core.members().learners().collect::<Vec<_>>(),
         [RaftId(8)]
@@ -570,13 +582,13 @@ fn a_second_conf_change_is_refused_while_one_is_pending() {
 }
 
 #[test]
-fn a_new_leader_leaves_a_joint_step_it_did_not_enter() {
-    let mut cluster = Cluster::led(3);
+fn new_leader_leaves_inherited_joint_consensus() {
+    let mut cluster = TestCluster::with_leader(3);
     let changes = vec![
         MemberChange::AddLearner(RaftId(8)),
         MemberChange::AddLearner(RaftId(9)),
     ];
-    cluster.node(1).hold_apply = true;
+    cluster.node(1).stall_apply = true;
     cluster.input(
         1,
         Input::ChangeMembers {
@@ -591,7 +603,7 @@ fn a_new_leader_leaves_a_joint_step_it_did_not_enter() {
         "member 2 should have entered joint consensus, although the leader has not applied the change"
     );
 
-    cluster.cut_off.insert(1);
+    cluster.isolated.insert(1);
     cluster.tick_until(|cluster| cluster.leader().is_some());
     cluster.tick_until(|cluster| !cluster.node(2).core.members().is_joint());
 
@@ -602,10 +614,10 @@ fn a_new_leader_leaves_a_joint_step_it_did_not_enter() {
 }
 
 #[test]
-fn a_member_that_restarted_gives_no_vote_for_one_election_timeout() {
-    let mut cluster = Cluster::led(3);
+fn restarted_member_withholds_its_vote_for_one_election_timeout() {
+    let mut cluster = TestCluster::with_leader(3);
     let disk = cluster.node(3).disk.clone();
-    cluster.cut_off.insert(1);
+    cluster.isolated.insert(1);
     // Member 2 is about to campaign.
     cluster.ticks(12);
     cluster.start(config(3, 2), disk);
@@ -619,13 +631,13 @@ fn a_member_that_restarted_gives_no_vote_for_one_election_timeout() {
 }
 
 #[test]
-fn a_vote_that_overtakes_the_report_of_the_disk_does_not_break_raft() {
-    let mut cluster = Cluster::led(3);
+fn vote_that_overtakes_the_persisted_report_is_dropped() {
+    let mut cluster = TestCluster::with_leader(3);
     // Member 2 becomes a candidate while it still has unpersisted entries.
-    cluster.node(2).hold_disk = true;
+    cluster.node(2).stall_disk = true;
     cluster.propose(1, 0..1);
     cluster.settle();
-    cluster.cut_off.insert(1);
+    cluster.isolated.insert(1);
     cluster.ticks(20);
     let term = cluster.node(2).core.status().term;
     let mut vote = raft::eraftpb::Message {
@@ -645,7 +657,7 @@ fn a_vote_that_overtakes_the_report_of_the_disk_does_not_break_raft() {
     }
     assert!(!cluster.node(2).core.status().is_leader);
 
-    cluster.node(2).hold_disk = false;
+    cluster.node(2).stall_disk = false;
     cluster.tick_until(|cluster| cluster.leader().is_some());
 
     let leader = cluster.leader().unwrap();
@@ -653,22 +665,22 @@ fn a_vote_that_overtakes_the_report_of_the_disk_does_not_break_raft() {
 }
 
 #[test]
-fn a_sole_voter_demoted_by_a_stranger_waits_for_its_disk_and_leads_again() {
-    let mut cluster = Cluster::led(1);
-    cluster.node(1).hold_disk = true;
+fn demoted_sole_voter_waits_for_its_disk_then_leads_again() {
+    let mut cluster = TestCluster::with_leader(1);
+    cluster.node(1).stall_disk = true;
     cluster.propose(1, 0..1);
-    let mut stranger = raft::eraftpb::Message {
+    let mut foreign_heartbeat = raft::eraftpb::Message {
         from: 5,
         to: 1,
         term: 99,
         ..Default::default()
     };
-    stranger.set_msg_type(MessageType::MsgHeartbeat);
-    cluster.input(1, Input::Peer(crate::PeerMessage::from_raft(&stranger)));
+    foreign_heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    cluster.input(1, Input::Peer(crate::PeerMessage::from_raft(&foreign_heartbeat)));
 
     cluster.ticks(60);
     assert!(!cluster.node(1).core.status().is_leader);
-    cluster.node(1).hold_disk = false;
+    cluster.node(1).stall_disk = false;
     cluster.ticks(60);
 
     assert!(cluster.node(1).core.status().is_leader);
@@ -685,14 +697,14 @@ fn a_sole_voter_demoted_by_a_stranger_waits_for_its_disk_and_leads_again() {
     let term = Term(2);
     assert_eq!(
         cluster.node(1).rejected,
-        [(ProposalId(0), Why::OutcomeUnknown { term })]
+        [(ProposalId(0), RejectReason::OutcomeUnknown { term })]
     );
 }
 
 #[test]
-fn r8_a_leader_with_a_stuck_disk_hands_over() {
-    let mut cluster = Cluster::led(3);
-    cluster.node(1).hold_disk = true;
+fn leader_with_stalled_disk_transfers_leadership() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.node(1).stall_disk = true;
     cluster.propose(1, 0..1);
     cluster.settle();
 
@@ -705,15 +717,15 @@ fn r8_a_leader_with_a_stuck_disk_hands_over() {
     // The old leader fails its pending proposal instead of waiting for the disk.
     let term = Term(2);
     cluster.ticks(2);
-    let unknown = Why::OutcomeUnknown { term };
+    let unknown = RejectReason::OutcomeUnknown { term };
     assert_eq!(cluster.node(1).rejected, [(ProposalId(0), unknown)]);
 }
 
 /// A transfer would not help, because the next leader would have the same write load.
 #[test]
-fn a_leader_whose_disk_is_busy_but_gets_on_stays() {
-    let mut cluster = Cluster::led(3);
-    cluster.node(1).hold_disk = true;
+fn leader_with_busy_but_progressing_disk_keeps_leadership() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.node(1).stall_disk = true;
     for n in 0..5 {
         cluster.propose(1, n..n + 1);
     }
@@ -729,17 +741,17 @@ fn a_leader_whose_disk_is_busy_but_gets_on_stays() {
 
 /// Each new leader would transfer leadership again, and every transfer restarts all session TTLs.
 #[test]
-fn a_leader_stays_where_all_disks_are_slow() {
-    let mut cluster = Cluster::led(3);
+fn leader_keeps_leadership_if_all_disks_are_slow() {
+    let mut cluster = TestCluster::with_leader(3);
     for n in 0..4 {
-        (1..=3).for_each(|id| cluster.node(id).hold_disk = true);
+        (1..=3).for_each(|id| cluster.node(id).stall_disk = true);
         cluster.propose(1, n..n + 1);
         cluster.settle();
         cluster.ticks(50);
         // The followers' writes complete after one second, and the leader's write takes one second longer.
-        (2..=3).for_each(|id| cluster.node(id).hold_disk = false);
+        (2..=3).for_each(|id| cluster.node(id).stall_disk = false);
         cluster.ticks(50);
-        cluster.node(1).hold_disk = false;
+        cluster.node(1).stall_disk = false;
         cluster.ticks(5);
     }
 
@@ -748,10 +760,10 @@ fn a_leader_stays_where_all_disks_are_slow() {
 }
 
 #[test]
-fn a_transfer_moves_the_leadership_without_an_election_timeout() {
-    let mut cluster = Cluster::led(3);
+fn leadership_transfer_needs_no_election_timeout() {
+    let mut cluster = TestCluster::with_leader(3);
 
-    cluster.input(1, Input::Transfer(RaftId(3)));
+    cluster.input(1, Input::TransferLeadership(RaftId(3)));
     cluster.settle();
 
     assert_eq!(cluster.leader(), Some(3));
@@ -762,8 +774,8 @@ fn a_transfer_moves_the_leadership_without_an_election_timeout() {
 }
 
 #[test]
-fn flushed_entries_are_compacted_away_and_the_log_goes_on() {
-    let mut cluster = Cluster::led(1);
+fn flushed_entries_are_compacted_and_appends_continue() {
+    let mut cluster = TestCluster::with_leader(1);
     cluster.propose(1, 0..50);
     cluster.settle();
 
@@ -780,9 +792,9 @@ fn flushed_entries_are_compacted_away_and_the_log_goes_on() {
 }
 
 #[test]
-fn a_compaction_never_passes_what_is_applied() {
-    let mut cluster = Cluster::led(1);
-    cluster.node(1).hold_apply = true;
+fn compaction_never_passes_the_applied_index() {
+    let mut cluster = TestCluster::with_leader(1);
+    cluster.node(1).stall_apply = true;
     cluster.propose(1, 0..50);
     cluster.settle();
 
@@ -794,12 +806,12 @@ fn a_compaction_never_passes_what_is_applied() {
 #[test]
 fn acknowledged_entries_survive_the_crash_of_any_member() {
     for seed in 0..30 {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = TestCluster::with_leader(3);
         cluster.propose(1, 0..20);
         cluster.settle();
-        cluster.node(1).hold_disk = true;
+        cluster.node(1).stall_disk = true;
         cluster.propose(1, 20..40);
-        cluster.node(2).hold_disk = true;
+        cluster.node(2).stall_disk = true;
         cluster.settle();
         let applied = cluster.node(3).applied.len();
 
@@ -834,15 +846,15 @@ fn acknowledged_entries_survive_the_crash_of_any_member() {
 }
 
 #[test]
-fn a_clock_that_goes_back_is_ignored() {
-    let mut cluster = Cluster::led(1);
+fn clock_going_backwards_is_ignored() {
+    let mut cluster = TestCluster::with_leader(1);
     cluster.node(1).clock = 0;
 
     cluster.input(
         1,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
     cluster.tick();
@@ -851,10 +863,10 @@ fn a_clock_that_goes_back_is_ignored() {
 }
 
 #[test]
-fn a_follower_that_lags_gets_many_messages_and_no_large_one() {
+fn appends_to_a_lagging_follower_respect_the_size_limit() {
     const ENTRY_BYTES: usize = 500_000;
-    let mut cluster = Cluster::led(3);
-    cluster.cut_off.insert(3);
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(3);
     for id in 0..40 {
         let data = vec![7; ENTRY_BYTES];
         let id = ProposalId(id);
@@ -862,7 +874,7 @@ fn a_follower_that_lags_gets_many_messages_and_no_large_one() {
         cluster.settle();
     }
     let last = cluster.node(1).core.status().last;
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
     cluster.sent.clear();
 
     cluster.tick_until(|cluster| cluster.node(3).core.status().last == last);
@@ -876,18 +888,18 @@ fn a_follower_that_lags_gets_many_messages_and_no_large_one() {
     };
     let appends = cluster.sent(MessageType::MsgAppend);
     let largest = appends.iter().map(|append| bytes(append)).max();
-    let most = usize::try_from(config(1, 1).max_append_bytes).unwrap();
+    let limit = usize::try_from(config(1, 1).max_append_bytes).unwrap();
     assert!(
-        largest <= Some(most),
+        largest <= Some(limit),
         "the largest append has {largest:?} bytes, which exceeds the limit"
     );
 }
 
 #[test]
-fn a_sole_voter_with_a_learner_is_not_alone() {
-    let mut cluster = Cluster::of(1);
+fn sole_voter_with_a_learner_is_not_the_only_member() {
+    let mut cluster = TestCluster::new(1);
     cluster.settle();
-    assert!(cluster.node(1).core.is_alone());
+    assert!(cluster.node(1).core.is_only_member());
 
     let changes = vec![MemberChange::AddLearner(RaftId(2))];
     let (id, context) = (ProposalId(0), Vec::new());
@@ -895,33 +907,33 @@ fn a_sole_voter_with_a_learner_is_not_alone() {
     cluster.settle();
 
     assert!(cluster.node(1).core.is_sole_voter());
-    assert!(!cluster.node(1).core.is_alone());
+    assert!(!cluster.node(1).core.is_only_member());
 }
 
 /// The learner may have been promoted and removed without learning of either change.
 #[test]
-fn a_learner_that_hears_of_no_leader_for_long_knows_none() {
-    let mut cluster = Cluster::led(3);
+fn learner_forgets_an_unresponsive_leader() {
+    let mut cluster = TestCluster::with_leader(3);
     let changes = vec![MemberChange::AddLearner(RaftId(3))];
     let (id, context) = (ProposalId(0), Vec::new());
     cluster.input(1, Input::ChangeMembers { id, changes, context });
     cluster.ticks(10);
     assert_eq!(cluster.node(3).core.status().leader, Some(RaftId(1)));
 
-    cluster.cut_off.insert(3);
+    cluster.isolated.insert(3);
     cluster.ticks(100);
     assert_eq!(cluster.node(3).core.status().leader, None);
 
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
     cluster.ticks(10);
     assert_eq!(cluster.node(3).core.status().leader, Some(RaftId(1)));
 }
 
 #[test]
-fn a_follower_without_room_takes_no_entries_and_catches_up_once_there_is() {
-    let mut cluster = Cluster::led(3);
+fn follower_with_full_disk_drops_appends_and_catches_up_later() {
+    let mut cluster = TestCluster::with_leader(3);
     let before = cluster.node(3).core.status().last;
-    cluster.node(3).core.set_no_room(true);
+    cluster.node(3).core.set_disk_full(true);
     for batch in 0..5 {
         cluster.propose(1, batch * 10..batch * 10 + 10);
         cluster.settle();
@@ -939,6 +951,6 @@ fn a_follower_without_room_takes_no_entries_and_catches_up_once_there_is() {
         "the leader should not change while the follower's disk is full"
     );
 
-    cluster.node(3).core.set_no_room(false);
+    cluster.node(3).core.set_disk_full(false);
     cluster.tick_until(|cluster| cluster.node(3).core.status().commit >= commit);
 }

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overlapping_append_replaces_the_tail() {
+    fn overlapping_append_replaces_the_tail() {
         let mut cache = EntryCache::default();
         cache.append(&entries(5..10, 1));
 
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_durable_is_never_evicted() {
+    fn unpersisted_entries_are_never_evicted() {
         let mut cache = EntryCache::default();
         cache.append(&entries(1..100, 1));
 

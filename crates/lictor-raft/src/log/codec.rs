@@ -12,12 +12,12 @@ use lictor_proto::{LogIndex, RaftId, Term};
 
 use super::{DecodeError, EntryKind, HardState, LogEntry};
 
-const MARK_VERSION: u8 = 1;
+const SYNC_MARK_VERSION: u8 = 1;
 
 /// The metadata that a store writes with each synced batch. It lets recovery distinguish a torn write from
 /// corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Mark {
+pub struct SyncMark {
     /// The hard state as of this batch.
     pub hard_state: HardState,
     /// The log was durable up to this index before this batch was written. A log that ends below a readable
@@ -25,11 +25,11 @@ pub struct Mark {
     pub synced_through: LogIndex,
 }
 
-impl Mark {
+impl SyncMark {
     /// Encodes the mark for storage.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(24);
-        out.push(MARK_VERSION);
+        out.push(SYNC_MARK_VERSION);
         out.extend_from_slice(&self.hard_state.vote.0.to_le_bytes());
         put_varint(&mut out, self.hard_state.term.0);
         put_varint(&mut out, self.hard_state.commit.0);
@@ -52,7 +52,7 @@ impl Mark {
             commit: LogIndex(take_varint(&mut bytes)?),
         };
         let synced_through = LogIndex(take_varint(&mut bytes)?);
-        if version != MARK_VERSION || !bytes.is_empty() {
+        if version != SYNC_MARK_VERSION || !bytes.is_empty() {
             return Err(DecodeError);
         }
         Ok(Self {
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_costs_two_bytes_beside_its_data_in_low_terms() {
+    fn entry_overhead_is_two_bytes_for_small_terms() {
         let entry = LogEntry {
             index: LogIndex(9),
             term: Term(5),
@@ -163,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_read_back() {
-        let mark = Mark {
+    fn sync_mark_round_trips() {
+        let mark = SyncMark {
             hard_state: HardState {
                 term: Term(300),
                 vote: RaftId(u64::MAX),
@@ -173,17 +173,17 @@ mod tests {
             synced_through: LogIndex(7),
         };
 
-        assert_eq!(Mark::decode(&mark.encode()), Ok(mark));
+        assert_eq!(SyncMark::decode(&mark.encode()), Ok(mark));
     }
 
     #[test]
-    fn other_bytes_are_refused() {
-        let mark = Mark::default().encode();
+    fn malformed_bytes_are_rejected() {
+        let mark = SyncMark::default().encode();
         let mut long = mark.clone();
         long.push(0);
 
         for bytes in [&[][..], &[2], &mark[..mark.len() - 1], &long] {
-            assert_eq!(Mark::decode(bytes), Err(DecodeError), "{bytes:?}");
+            assert_eq!(SyncMark::decode(bytes), Err(DecodeError), "{bytes:?}");
         }
         for bytes in [
             &[][..],

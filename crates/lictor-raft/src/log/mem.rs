@@ -16,13 +16,13 @@ use lictor_proto::{LogIndex, Term};
 
 use super::codec::{put_varint, take_varint};
 use super::{
-    DecodeError, LogEntry, LogError, LogPosition, LogReader, LogStore, LogTask, LogWriter, Mark, Recovered,
-    SimDisk,
+    DecodeError, LogEntry, LogError, LogPosition, LogReader, LogStore, LogTask, LogWriter, RecoveredLog,
+    SimDisk, SyncMark,
 };
 
 const MAGIC: [u8; 4] = *b"lrec";
-const HEADER: usize = 12;
-const FORGET: u64 = 1;
+const HEADER_BYTES: usize = 12;
+const FLAG_RESET: u64 = 1;
 /// The file is rewritten when it has grown to this multiple of its size after the previous rewrite.
 const REWRITE_FACTOR: usize = 4;
 const REWRITE_MIN_BYTES: usize = 256 << 10;
@@ -31,28 +31,28 @@ const REWRITE_MIN_BYTES: usize = 256 << 10;
 #[derive(Debug, Default)]
 pub struct MemLog {
     disk: Option<SimDisk>,
-    contents: Contents,
+    contents: LogContents,
 }
 
 /// The reader half of a [`MemLog`].
 #[derive(Debug, Clone)]
 pub struct MemReader {
-    shared: Arc<Mutex<Contents>>,
+    shared: Arc<Mutex<LogContents>>,
 }
 
 /// The writer half of a [`MemLog`].
 #[derive(Debug)]
 pub struct MemWriter {
-    shared: Arc<Mutex<Contents>>,
+    shared: Arc<Mutex<LogContents>>,
     disk: Option<SimDisk>,
     rewritten_bytes: usize,
 }
 
 #[derive(Debug, Default, Clone)]
-struct Contents {
+struct LogContents {
     entries: VecDeque<LogEntry>,
     truncated: LogPosition,
-    mark: Mark,
+    mark: SyncMark,
     /// The index of the last entry in the last synced batch.
     synced: LogIndex,
 }
@@ -60,8 +60,8 @@ struct Contents {
 /// The decoded form of one record in the file.
 #[derive(Debug, Default)]
 struct Record {
-    mark: Mark,
-    forget: bool,
+    mark: SyncMark,
+    reset: bool,
     truncated: LogPosition,
     entries: Vec<LogEntry>,
 }
@@ -74,19 +74,19 @@ impl MemLog {
     /// Returns [`LogError::Corrupt`] if a record has a valid checksum but cannot be decoded.
     pub fn open(disk: &SimDisk) -> Result<Self, LogError> {
         let bytes = disk.read();
-        let mut contents = Contents::default();
+        let mut contents = LogContents::default();
         let mut at = 0;
         while let Some((payload, next)) = record_at(&bytes, at) {
             let record = Record::decode(payload).map_err(|DecodeError| {
                 LogError::Corrupt(format!("failed to decode the record at byte offset {at}"))
             })?;
-            contents.take_in(record);
+            contents.apply_record(record);
             at = next;
         }
         // Look for sync marks after the invalid record. Its length field may be corrupt too, so try every
         // offset.
-        let behind = (at..bytes.len()).filter_map(|place| record_at(&bytes, place));
-        let proven = behind.filter_map(|(payload, _)| Record::decode(payload).ok());
+        let later_records = (at..bytes.len()).filter_map(|offset| record_at(&bytes, offset));
+        let proven = later_records.filter_map(|(payload, _)| Record::decode(payload).ok());
         let proven = proven
             .map(|record| record.mark.synced_through)
             .max()
@@ -107,8 +107,8 @@ impl LogStore for MemLog {
     type Reader = MemReader;
     type Writer = MemWriter;
 
-    fn split(self) -> (Recovered, MemReader, MemWriter) {
-        let recovered = Recovered {
+    fn split(self) -> (RecoveredLog, MemReader, MemWriter) {
+        let recovered = RecoveredLog {
             hard_state: self.contents.mark.hard_state,
             truncated: self.contents.truncated,
             last: self.contents.last(),
@@ -134,15 +134,15 @@ impl LogStore for MemLog {
 impl LogReader for MemReader {
     fn entries(&self, low: LogIndex, high: LogIndex, max_bytes: u64) -> Result<Vec<LogEntry>, LogError> {
         let contents = lock(&self.shared);
-        let mut left = max_bytes;
+        let mut remaining_bytes = max_bytes;
         let mut found = Vec::new();
         for index in low.0..high.0 {
             let entry = contents.get(LogIndex(index))?;
             let size = entry.data.len() as u64;
-            if !found.is_empty() && size > left {
+            if !found.is_empty() && size > remaining_bytes {
                 break;
             }
-            left = left.saturating_sub(size);
+            remaining_bytes = remaining_bytes.saturating_sub(size);
             found.push(entry.clone());
         }
         Ok(found)
@@ -157,10 +157,10 @@ impl LogWriter for MemWriter {
     fn append(&mut self, tasks: &[LogTask]) -> Result<(), LogError> {
         let mut synced = None;
         for task in tasks {
-            let record = lock(&self.shared).record_of(task);
-            self.put(&record);
+            let record = lock(&self.shared).record_for_task(task);
+            self.write_record(&record);
             let mut contents = lock(&self.shared);
-            contents.take_in(record);
+            contents.apply_record(record);
             if task.must_sync {
                 synced = Some(());
             }
@@ -180,8 +180,8 @@ impl LogWriter for MemWriter {
                 ..Record::default()
             }
         };
-        self.put(&record);
-        lock(&self.shared).take_in(record);
+        self.write_record(&record);
+        lock(&self.shared).apply_record(record);
         if let Some(disk) = &self.disk
             && disk.len_bytes() > REWRITE_MIN_BYTES.max(self.rewritten_bytes * REWRITE_FACTOR)
         {
@@ -193,25 +193,25 @@ impl LogWriter for MemWriter {
     fn reset(&mut self, to: LogPosition) -> Result<(), LogError> {
         let record = {
             let contents = lock(&self.shared);
-            let mark = Mark {
+            let mark = SyncMark {
                 synced_through: LogIndex(0),
                 ..contents.mark
             };
             Record {
                 mark,
-                forget: true,
+                reset: true,
                 truncated: to,
                 entries: Vec::new(),
             }
         };
-        self.put(&record);
-        lock(&self.shared).take_in(record);
+        self.write_record(&record);
+        lock(&self.shared).apply_record(record);
         self.sync()
     }
 }
 
 impl MemWriter {
-    fn put(&self, record: &Record) {
+    fn write_record(&self, record: &Record) {
         if let Some(disk) = &self.disk {
             disk.append(&record.encode());
         }
@@ -221,7 +221,7 @@ impl MemWriter {
         let last = lock(&self.shared).last().index;
         let synced = self.disk.as_ref().map_or(Ok(()), SimDisk::sync);
         synced.map_err(|text| LogError::Io {
-            what: "failed to sync the simulated disk",
+            operation: "failed to sync the simulated disk",
             source: text.into(),
         })?;
         lock(&self.shared).synced = last;
@@ -230,11 +230,11 @@ impl MemWriter {
 }
 
 /// Rewrites the file as a single record, and returns the new file size.
-fn rewrite(disk: &SimDisk, shared: &Mutex<Contents>) -> usize {
+fn rewrite(disk: &SimDisk, shared: &Mutex<LogContents>) -> usize {
     let mut contents = lock(shared);
     let record = Record {
         mark: contents.mark,
-        forget: true,
+        reset: true,
         truncated: contents.truncated,
         entries: contents.entries.iter().cloned().collect(),
     };
@@ -245,7 +245,7 @@ fn rewrite(disk: &SimDisk, shared: &Mutex<Contents>) -> usize {
     written
 }
 
-impl Contents {
+impl LogContents {
     fn last(&self) -> LogPosition {
         let last = self.entries.back();
         last.map_or(self.truncated, |entry| LogPosition {
@@ -261,22 +261,22 @@ impl Contents {
     }
 
     /// Returns the record that stores `task`.
-    fn record_of(&self, task: &LogTask) -> Record {
+    fn record_for_task(&self, task: &LogTask) -> Record {
         let kept = task.entries.first().map_or(u64::MAX, |entry| entry.index.0 - 1);
         Record {
-            mark: Mark {
+            mark: SyncMark {
                 hard_state: task.hard_state.unwrap_or(self.mark.hard_state),
                 synced_through: LogIndex(self.synced.0.min(kept)),
             },
-            forget: false,
+            reset: false,
             truncated: self.truncated,
             entries: task.entries.clone(),
         }
     }
 
-    fn take_in(&mut self, record: Record) {
+    fn apply_record(&mut self, record: Record) {
         self.mark = record.mark;
-        if record.forget {
+        if record.reset {
             self.entries.clear();
         }
         while self
@@ -305,7 +305,7 @@ impl Record {
     fn encode(&self) -> Vec<u8> {
         let mut payload = Vec::new();
         put_bytes(&mut payload, &self.mark.encode());
-        put_varint(&mut payload, if self.forget { FORGET } else { 0 });
+        put_varint(&mut payload, if self.reset { FLAG_RESET } else { 0 });
         put_varint(&mut payload, self.truncated.index.0);
         put_varint(&mut payload, self.truncated.term.0);
         let mut value = Vec::new();
@@ -325,8 +325,8 @@ impl Record {
 
     fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
         let bytes = &mut bytes;
-        let mark = Mark::decode(take_bytes(bytes)?)?;
-        let forget = take_varint(bytes)? == FORGET;
+        let mark = SyncMark::decode(take_bytes(bytes)?)?;
+        let reset = take_varint(bytes)? == FLAG_RESET;
         let truncated = LogPosition::new(take_varint(bytes)?, take_varint(bytes)?);
         let mut entries = Vec::new();
         while !bytes.is_empty() {
@@ -335,7 +335,7 @@ impl Record {
         }
         Ok(Self {
             mark,
-            forget,
+            reset,
             truncated,
             entries,
         })
@@ -345,7 +345,7 @@ impl Record {
 /// Returns the payload of the record at offset `at` and the offset of the next record, or `None` if the
 /// record is invalid.
 fn record_at(bytes: &[u8], at: usize) -> Option<(&[u8], usize)> {
-    let (header, rest) = bytes.get(at..)?.split_first_chunk::<HEADER>()?;
+    let (header, rest) = bytes.get(at..)?.split_first_chunk::<HEADER_BYTES>()?;
     let word = |from: usize| {
         u32::from_le_bytes([header[from], header[from + 1], header[from + 2], header[from + 3]])
     };
@@ -356,7 +356,7 @@ fn record_at(bytes: &[u8], at: usize) -> Option<(&[u8], usize)> {
     // A header torn after its magic reads as an empty payload with a valid checksum of 0. Real records are
     // never empty, so reject it.
     (!payload.is_empty() && crc32c::crc32c(payload) == word(8))
-        .then_some((payload, at + HEADER + payload.len()))
+        .then_some((payload, at + HEADER_BYTES + payload.len()))
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -371,7 +371,7 @@ fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     Ok(taken)
 }
 
-fn lock(shared: &Mutex<Contents>) -> MutexGuard<'_, Contents> {
+fn lock(shared: &Mutex<LogContents>) -> MutexGuard<'_, LogContents> {
     // Ignore poisoning, because no critical section leaves the contents inconsistent.
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

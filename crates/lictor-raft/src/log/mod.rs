@@ -9,15 +9,15 @@
 
 mod cache;
 mod codec;
-mod disk;
 mod mem;
+mod sim_disk;
 pub(crate) mod storage;
 #[cfg(test)]
 mod tests;
 
-pub use codec::Mark;
-pub use disk::{SimDisk, SplitMix};
+pub use codec::SyncMark;
 pub use mem::{MemLog, MemReader, MemWriter};
+pub use sim_disk::{SimDisk, SplitMix};
 
 use std::fmt;
 
@@ -42,7 +42,7 @@ impl LogPosition {
         term: Term(0),
     };
     /// The position at which a newly bootstrapped cluster starts. See [`crate::StateMetadata::bootstrap`].
-    pub const FOUNDING: Self = Self {
+    pub const BOOTSTRAP: Self = Self {
         index: LogIndex(1),
         term: Term(1),
     };
@@ -119,10 +119,10 @@ pub struct LogTask {
 #[non_exhaustive]
 pub enum LogError {
     /// The disk or the database returned an error.
-    #[error("Raft log I/O error: {what}")]
+    #[error("Raft log I/O error: {operation}")]
     Io {
         /// A description of the operation that failed.
-        what: &'static str,
+        operation: &'static str,
         /// The underlying error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
@@ -134,7 +134,7 @@ pub enum LogError {
 
 /// The state of a log store when it was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Recovered {
+pub struct RecoveredLog {
     /// The last persisted hard state.
     pub hard_state: HardState,
     /// The position of the last compacted entry.
@@ -196,7 +196,7 @@ pub trait LogStore {
     type Writer: LogWriter;
 
     /// Returns the recovered log state, the reader and the writer.
-    fn split(self) -> (Recovered, Self::Reader, Self::Writer);
+    fn split(self) -> (RecoveredLog, Self::Reader, Self::Writer);
 }
 
 /// A stored log entry or sync mark is malformed.

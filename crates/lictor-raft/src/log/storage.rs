@@ -12,7 +12,7 @@ use super::cache::EntryCache;
 use super::{EntryKind, HardState, LogEntry, LogPosition, LogReader};
 
 /// The approximate size that raft-rs counts for an entry in addition to its payload.
-const ENTRY_BYTES: u64 = 16;
+const ENTRY_OVERHEAD_BYTES: u64 = 16;
 
 /// The current log, including entries that are not yet persisted. Owned by the core.
 pub(crate) struct LogView<R> {
@@ -24,11 +24,11 @@ pub(crate) struct LogView<R> {
     members: ConfState,
     /// While set, no committed entries are returned for applying. raft-rs has no option to pause applying,
     /// but it fetches these entries only inside `RawNode::ready` and accepts an empty result.
-    pub(crate) hold_apply: Cell<bool>,
+    pub(crate) apply_paused: Cell<bool>,
     /// The snapshots that are ready for raft-rs, keyed by the receiver's Raft ID.
     offered: RefCell<BTreeMap<u64, Snapshot>>,
     /// The members for which raft-rs requested a snapshot that was not ready.
-    wanted: RefCell<BTreeSet<u64>>,
+    requested: RefCell<BTreeSet<u64>>,
 }
 
 impl<R: LogReader> LogView<R> {
@@ -39,8 +39,8 @@ impl<R: LogReader> LogView<R> {
         hard_state: HardState,
         members: ConfState,
     ) -> Self {
-        let (cache, hold_apply) = (EntryCache::default(), Cell::new(false));
-        let (offered, wanted) = (RefCell::default(), RefCell::default());
+        let (cache, apply_paused) = (EntryCache::default(), Cell::new(false));
+        let (offered, requested) = (RefCell::default(), RefCell::default());
         Self {
             reader,
             cache,
@@ -48,9 +48,9 @@ impl<R: LogReader> LogView<R> {
             last,
             hard_state,
             members,
-            hold_apply,
+            apply_paused,
             offered,
-            wanted,
+            requested,
         }
     }
 
@@ -102,8 +102,8 @@ impl<R: LogReader> LogView<R> {
     }
 
     /// Returns and clears the set of members for which raft-rs requested a snapshot.
-    pub(crate) fn take_wanted(&self) -> BTreeSet<u64> {
-        self.wanted.take()
+    pub(crate) fn take_snapshot_requests(&self) -> BTreeSet<u64> {
+        self.requested.take()
     }
 
     /// Returns the position of the entry at `index`, which may also be the last compacted entry.
@@ -115,7 +115,7 @@ impl<R: LogReader> LogView<R> {
     }
 
     fn read(&self, low: u64, high: u64, max_bytes: u64) -> raft::Result<Vec<Entry>> {
-        let mut left = max_bytes;
+        let mut remaining_bytes = max_bytes;
         let mut found = Vec::new();
         let cached_from = self.cache.first().map_or(self.last.index.0 + 1, |first| first.0);
         if low < cached_from {
@@ -123,10 +123,10 @@ impl<R: LogReader> LogView<R> {
             let stored = self
                 .reader
                 .entries(LogIndex(low), LogIndex(stored_to), max_bytes)
-                .map_err(failed)?;
+                .map_err(storage_error)?;
             found.reserve(stored.len());
             for entry in &stored {
-                left = left.saturating_sub(size_of_entry(entry));
+                remaining_bytes = remaining_bytes.saturating_sub(size_of_entry(entry));
                 found.push(to_raft(entry));
             }
         }
@@ -136,10 +136,10 @@ impl<R: LogReader> LogView<R> {
                 break;
             };
             let size = size_of_entry(entry);
-            if !found.is_empty() && size > left {
+            if !found.is_empty() && size > remaining_bytes {
                 break;
             }
-            left = left.saturating_sub(size);
+            remaining_bytes = remaining_bytes.saturating_sub(size);
             found.push(to_raft(entry));
         }
         Ok(found)
@@ -169,7 +169,7 @@ impl<R: LogReader> Storage for LogView<R> {
         if high > self.last.index.0 + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
-        if self.hold_apply.get() && !context.can_async() {
+        if self.apply_paused.get() && !context.can_async() {
             return Ok(Vec::new());
         }
         self.read(low, high, max_size.into().unwrap_or(u64::MAX))
@@ -194,7 +194,7 @@ impl<R: LogReader> Storage for LogView<R> {
         self.reader
             .term(LogIndex(index))
             .map(|term| term.0)
-            .map_err(failed)
+            .map_err(storage_error)
     }
 
     fn first_index(&self) -> raft::Result<u64> {
@@ -211,17 +211,17 @@ impl<R: LogReader> Storage for LogView<R> {
         if let Some(snapshot) = offered.filter(|snapshot| snapshot.get_metadata().index >= needed) {
             return Ok(snapshot);
         }
-        self.wanted.borrow_mut().insert(to);
+        self.requested.borrow_mut().insert(to);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }
 
-fn failed(error: super::LogError) -> Error {
+fn storage_error(error: super::LogError) -> Error {
     Error::Store(StorageError::Other(Box::new(error)))
 }
 
 fn size_of_entry(entry: &LogEntry) -> u64 {
-    entry.data.len() as u64 + ENTRY_BYTES
+    entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
 }
 
 fn to_raft(entry: &LogEntry) -> Entry {
@@ -230,14 +230,14 @@ fn to_raft(entry: &LogEntry) -> Entry {
         EntryKind::Conf => EntryType::EntryConfChange,
         EntryKind::ConfV2 => EntryType::EntryConfChangeV2,
     };
-    let mut made = Entry {
+    let mut converted = Entry {
         index: entry.index.0,
         term: entry.term.0,
         data: entry.data.to_vec(),
         ..Entry::default()
     };
-    made.set_entry_type(kind);
-    made
+    converted.set_entry_type(kind);
+    converted
 }
 
 /// Converts a raft-rs entry. Drops its `context`, which Lictor does not use; a membership change carries its

@@ -53,7 +53,7 @@ impl Model {
         })
     }
 
-    fn of(recovered: &Recovered, reader: &MemReader) -> Self {
+    fn of(recovered: &RecoveredLog, reader: &MemReader) -> Self {
         let range = LogIndex(recovered.truncated.index.0 + 1)..LogIndex(recovered.last.index.0 + 1);
         let entries = reader.entries(range.start, range.end, u64::MAX).unwrap();
         Self {
@@ -108,7 +108,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_crash_loses_nothing_that_was_synced_and_invents_nothing(steps in steps()) {
+    fn crash_keeps_synced_data_and_invents_none(steps in steps()) {
         let disk = SimDisk::default();
         let (_, mut reader, mut writer) = MemLog::open(&disk).unwrap().split();
         // The versions of the log since the last sync, from the durable one to the newest.
@@ -162,7 +162,7 @@ proptest! {
 }
 
 #[test]
-fn the_checker_sees_a_lost_entry() {
+fn corrupt_record_is_not_recovered() {
     let disk = SimDisk::default();
     let (_, _, mut writer) = MemLog::open(&disk).unwrap().split();
     let empty = Model::default();
@@ -181,7 +181,7 @@ fn the_checker_sees_a_lost_entry() {
         .unwrap();
     let length = disk.len_bytes();
 
-    disk.damage(length - 1);
+    disk.corrupt_byte(length - 1);
 
     let (recovered, _, _) = MemLog::open(&disk).unwrap().split();
     assert_eq!(
@@ -189,12 +189,12 @@ fn the_checker_sees_a_lost_entry() {
         LogIndex(3),
         "the corrupt batch should be discarded"
     );
-    disk.damage(20);
+    disk.corrupt_byte(20);
     assert_eq!(MemLog::open(&disk).unwrap().split().0.last.index, LogIndex(0));
 }
 
 #[test]
-fn a_batch_of_tasks_costs_one_sync_and_none_if_none_asks() {
+fn batch_syncs_once_and_only_if_required() {
     let disk = SimDisk::default();
     let (_, _, mut writer) = MemLog::open(&disk).unwrap().split();
     let mut model = Model::default();
@@ -213,7 +213,7 @@ fn a_batch_of_tasks_costs_one_sync_and_none_if_none_asks() {
 }
 
 #[test]
-fn a_failed_sync_is_an_error_and_its_batch_is_not_durable() {
+fn failed_sync_is_an_error_and_its_batch_is_not_durable() {
     let disk = SimDisk::default();
     let (_, _, mut writer) = MemLog::open(&disk).unwrap().split();
     disk.on_sync(|| Err("no power".to_owned()));
@@ -230,7 +230,7 @@ fn a_failed_sync_is_an_error_and_its_batch_is_not_durable() {
 }
 
 #[test]
-fn reading_stops_at_the_byte_limit_but_gives_one_entry_at_least() {
+fn read_respects_the_byte_limit_but_returns_at_least_one_entry() {
     let (_, reader, mut writer) = MemLog::default().split();
     writer.append(&[task(&Model::default(), 1, 6, 0, true)]).unwrap();
     let read = |max_bytes| reader.entries(LogIndex(1), LogIndex(7), max_bytes).unwrap().len();

@@ -39,33 +39,33 @@ fn disk(last: u64, commit: u64) -> SimDisk {
     disk
 }
 
-fn state(index: u64, term: u64, installed: bool) -> StateMark {
-    StateMark {
+fn state(index: u64, term: u64, installed: bool) -> StateMetadata {
+    StateMetadata {
         applied: LogPosition::new(index, term),
         installed,
-        members: Membership::of_voters([ME, RaftId(2)]),
+        members: Membership::from_voters([ME, RaftId(2)]),
     }
 }
 
-fn opened(disk: &SimDisk, state: &StateMark) -> Result<Core<crate::MemReader>, OpenError> {
+fn open_core(disk: &SimDisk, state: &StateMetadata) -> Result<Core<crate::MemReader>, OpenError> {
     open(MemLog::open(disk)?, Config::new(ME, 1), state).map(|(core, _)| core)
 }
 
-fn error(disk: &SimDisk, state: &StateMark) -> String {
-    opened(disk, state).map(|_| ()).unwrap_err().to_string()
+fn open_error(disk: &SimDisk, state: &StateMetadata) -> String {
+    open_core(disk, state).map(|_| ()).unwrap_err().to_string()
 }
 
 #[test]
-fn r5_the_commit_index_is_at_least_the_flushed_applied_index() {
-    let core = opened(&disk(10, 3), &state(7, 1, false)).unwrap();
+fn commit_index_is_at_least_the_flushed_applied_index() {
+    let core = open_core(&disk(10, 3), &state(7, 1, false)).unwrap();
 
     assert_eq!(core.status().commit, LogIndex(7));
     assert_eq!(core.status().applied, LogIndex(7));
 }
 
 #[test]
-fn r5_a_later_recorded_commit_index_stays() {
-    let core = opened(&disk(10, 9), &state(7, 1, false)).unwrap();
+fn higher_persisted_commit_index_is_kept() {
+    let core = open_core(&disk(10, 9), &state(7, 1, false)).unwrap();
 
     assert_eq!(
         (core.status().commit, core.status().applied),
@@ -74,47 +74,47 @@ fn r5_a_later_recorded_commit_index_stays() {
 }
 
 #[test]
-fn r6_an_installed_state_ahead_of_the_log_resets_the_log() {
+fn installed_state_ahead_of_the_log_resets_the_log() {
     let disk = disk(10, 3);
     let state = state(25, 4, true);
 
-    let core = opened(&disk, &state).unwrap();
+    let core = open_core(&disk, &state).unwrap();
 
     let status = core.status();
     assert_eq!(
         (status.first, status.last, status.commit),
         (LogIndex(26), LogIndex(25), LogIndex(25))
     );
-    let (again, _, _) = MemLog::open(&disk).unwrap().split();
+    let (reopened, _, _) = MemLog::open(&disk).unwrap().split();
     assert_eq!(
-        (again.truncated, again.last),
+        (reopened.truncated, reopened.last),
         (state.applied, state.applied),
         "the log reset should be durable"
     );
     assert_eq!(
-        again.hard_state.vote, ME,
+        reopened.hard_state.vote, ME,
         "the log reset should preserve the vote"
     );
-    assert_eq!(again.hard_state.term, Term(1));
+    assert_eq!(reopened.hard_state.term, Term(1));
 }
 
 #[test]
-fn r6_an_installed_state_replaces_a_log_of_another_history() {
-    let core = opened(&disk(10, 3), &state(8, 4, true)).unwrap();
+fn installed_state_replaces_a_diverged_log() {
+    let core = open_core(&disk(10, 3), &state(8, 4, true)).unwrap();
 
     assert_eq!(core.status().last, LogIndex(8));
 }
 
 #[test]
-fn an_installed_state_that_the_log_knows_resets_nothing() {
-    let core = opened(&disk(10, 3), &state(8, 1, true)).unwrap();
+fn installed_state_within_the_log_does_not_reset_it() {
+    let core = open_core(&disk(10, 3), &state(8, 1, true)).unwrap();
 
     assert_eq!(core.status().last, LogIndex(10));
 }
 
 #[test]
-fn a_log_that_ends_before_the_applied_state_has_lost_entries() {
-    let text = error(&disk(10, 3), &state(11, 1, false));
+fn log_that_ends_before_the_applied_index_is_rejected() {
+    let text = open_error(&disk(10, 3), &state(11, 1, false));
 
     assert_eq!(
         text,
@@ -124,30 +124,30 @@ fn a_log_that_ends_before_the_applied_state_has_lost_entries() {
 }
 
 #[test]
-fn a_missing_log_beside_a_state_is_a_loss() {
-    assert!(error(&SimDisk::default(), &state(2, 1, false)).contains("ends at index 0"));
+fn empty_log_with_an_applied_state_is_rejected() {
+    assert!(open_error(&SimDisk::default(), &state(2, 1, false)).contains("ends at index 0"));
 }
 
 #[test]
-fn a_log_of_another_history_than_the_state_is_refused() {
+fn log_that_diverges_from_the_state_is_rejected() {
     assert!(
-        error(&disk(10, 3), &state(8, 4, false))
+        open_error(&disk(10, 3), &state(8, 4, false))
             .starts_with("the state does not match the Raft log: the state last applied entry 8 of term 4")
     );
 }
 
 #[test]
-fn a_log_that_begins_behind_the_state_is_refused() {
+fn log_compacted_past_the_state_is_rejected() {
     let disk = disk(10, 10);
     let (_, _, mut writer) = MemLog::open(&disk).unwrap().split();
     writer.compact(LogPosition::new(6, 1)).unwrap();
 
-    assert!(error(&disk, &state(4, 1, false)).starts_with("the Raft log is compacted up to index 6"));
-    assert!(opened(&disk, &state(6, 1, false)).is_ok());
+    assert!(open_error(&disk, &state(4, 1, false)).starts_with("the Raft log is compacted up to index 6"));
+    assert!(open_core(&disk, &state(6, 1, false)).is_ok());
 }
 
 #[test]
-fn r7_a_torn_tail_is_cut() {
+fn torn_write_is_truncated() {
     for seed in 0..100 {
         let disk = disk(10, 3);
         let (_, _, mut writer) = MemLog::open(&disk).unwrap().split();
@@ -164,7 +164,7 @@ fn r7_a_torn_tail_is_cut() {
             .unwrap();
         disk.crash(seed);
 
-        let core = opened(&disk, &state(7, 1, false)).unwrap();
+        let core = open_core(&disk, &state(7, 1, false)).unwrap();
 
         let last = core.status().last;
         assert!(
@@ -175,7 +175,7 @@ fn r7_a_torn_tail_is_cut() {
 }
 
 #[test]
-fn r7_unsynced_batches_that_reached_the_disk_out_of_order_are_a_tear() {
+fn reordered_unsynced_batches_count_as_a_torn_write() {
     let mut later_survived = 0;
     for seed in 0..300 {
         let disk = disk(10, 3);
@@ -196,7 +196,7 @@ fn r7_unsynced_batches_that_reached_the_disk_out_of_order_are_a_tear() {
         disk.crash(seed);
         let length = disk.len_bytes();
 
-        let core = opened(&disk, &state(7, 1, false)).unwrap();
+        let core = open_core(&disk, &state(7, 1, false)).unwrap();
 
         assert!(core.status().last >= LogIndex(10), "seed {seed}");
         later_survived += usize::from(disk.len_bytes() < length && core.status().last < LogIndex(30));
@@ -208,16 +208,16 @@ fn r7_unsynced_batches_that_reached_the_disk_out_of_order_are_a_tear() {
 }
 
 #[test]
-fn r7_damage_before_a_synced_mark_is_corruption() {
-    let whole = disk(20, 3);
-    let length = whole.len_bytes();
+fn invalid_record_before_a_sync_mark_is_corruption() {
+    let intact = disk(20, 3);
+    let length = intact.len_bytes();
     let mut proven = 0;
     for at in 0..length {
-        let damaged = disk(20, 3);
-        damaged.damage(at);
+        let corrupted = disk(20, 3);
+        corrupted.corrupt_byte(at);
 
         // The state is at index 1, so only the log's own sync marks can reveal the loss.
-        match opened(&damaged, &state(1, 1, true)) {
+        match open_core(&corrupted, &state(1, 1, true)) {
             // The newest mark proves only the batch before it, so corruption in the last two batches may look
             // like a torn write.
             Ok(core) => assert!(
@@ -236,10 +236,10 @@ fn r7_damage_before_a_synced_mark_is_corruption() {
 }
 
 #[test]
-fn a_new_cluster_begins_at_its_founding_position() {
-    let mut core = opened(
+fn new_cluster_starts_at_the_bootstrap_position() {
+    let mut core = open_core(
         &SimDisk::default(),
-        &StateMark::fresh(Membership::of_voters([ME])),
+        &StateMetadata::bootstrap(Membership::from_voters([ME])),
     )
     .unwrap();
     let mut out = Vec::new();
@@ -257,10 +257,10 @@ fn a_new_cluster_begins_at_its_founding_position() {
 }
 
 #[test]
-fn a_restarted_sole_voter_applies_again_what_the_state_had_not_flushed() {
+fn restarted_sole_voter_reapplies_unflushed_entries() {
     let disk = disk(10, 3);
-    let members = Membership::of_voters([ME]);
-    let state = StateMark {
+    let members = Membership::from_voters([ME]);
+    let state = StateMetadata {
         applied: LogPosition::new(4, 1),
         installed: false,
         members,

@@ -8,57 +8,57 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use lictor_proto::SessionId;
 
-use super::{Breach, Checked, ensure};
+use super::{CheckResult, InvariantViolation, ensure};
 
 /// Maximum drift of a server's clock, in percent.
 pub(super) const DRIFT_PERCENT: u64 = 5;
 
 /// Tracks sessions, lock holders and lock-delays, and checks their invariants.
 #[derive(Debug, Default)]
-pub struct Locks {
-    sessions: BTreeMap<SessionId, Session>,
+pub struct LockChecker {
+    sessions: BTreeMap<SessionId, TrackedSession>,
     holders: BTreeMap<Bytes, BTreeSet<SessionId>>,
     /// The earliest time at which each key's lock-delay may end.
     delays: BTreeMap<Bytes, u64>,
 }
 
 #[derive(Debug)]
-struct Session {
+struct TrackedSession {
     ttl_ms: u64,
     /// The time at which the last acknowledged create or renew request was sent.
-    sign: u64,
+    renewed_at: u64,
     /// Whether the client has requested that the session be destroyed.
-    given_up: bool,
+    destroy_requested: bool,
     /// The time at which the session was removed from the state.
-    ended: Option<u64>,
+    removed_at: Option<u64>,
 }
 
-impl Session {
+impl TrackedSession {
     /// Returns the time until which the client may rely on the session.
-    fn good_until(&self) -> u64 {
-        self.sign + at_least(self.ttl_ms)
+    fn valid_until(&self) -> u64 {
+        self.renewed_at + min_true_duration(self.ttl_ms)
     }
 }
 
 /// Returns the shortest true duration that a fast server clock can measure as `ms`.
-pub(super) fn at_least(ms: u64) -> u64 {
+pub(super) fn min_true_duration(ms: u64) -> u64 {
     ms * 100 / (100 + DRIFT_PERCENT)
 }
 
-impl Locks {
+impl LockChecker {
     /// Records that the creation of a session, requested at `sent`, was acknowledged.
     ///
     /// # Errors
     ///
     /// Returns a violation if the session has already expired too early.
-    pub fn created(&mut self, id: SessionId, ttl_ms: u64, sent: u64) -> Checked {
-        self.sessions.entry(id).or_insert(Session {
+    pub fn on_session_created(&mut self, id: SessionId, ttl_ms: u64, sent: u64) -> CheckResult {
+        self.sessions.entry(id).or_insert(TrackedSession {
             ttl_ms,
-            sign: sent,
-            given_up: false,
-            ended: None,
+            renewed_at: sent,
+            destroy_requested: false,
+            removed_at: None,
         });
-        self.renewed(id, sent)
+        self.on_session_renewed(id, sent)
     }
 
     /// Records that a renewal, requested at `sent`, was acknowledged.
@@ -66,24 +66,26 @@ impl Locks {
     /// # Errors
     ///
     /// Returns a violation if the session has already expired too early.
-    pub fn renewed(&mut self, id: SessionId, sent: u64) -> Checked {
+    pub fn on_session_renewed(&mut self, id: SessionId, sent: u64) -> CheckResult {
         let Some(session) = self.sessions.get_mut(&id) else {
             return Ok(());
         };
-        session.sign = session.sign.max(sent);
-        no_early_end(id, session)
+        session.renewed_at = session.renewed_at.max(sent);
+        check_not_expired_early(id, session)
     }
 
     /// Records that the client requested the destruction of its session.
-    pub fn given_up(&mut self, id: SessionId) {
+    pub fn on_destroy_requested(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get_mut(&id) {
-            session.given_up = true;
+            session.destroy_requested = true;
         }
     }
 
     /// Returns whether the client requested the destruction of its session.
-    pub fn is_given_up(&self, id: SessionId) -> bool {
-        self.sessions.get(&id).is_some_and(|session| session.given_up)
+    pub fn is_destroy_requested(&self, id: SessionId) -> bool {
+        self.sessions
+            .get(&id)
+            .is_some_and(|session| session.destroy_requested)
     }
 
     /// Records that a session was removed from the state.
@@ -91,12 +93,12 @@ impl Locks {
     /// # Errors
     ///
     /// Returns a violation if the session expired before its TTL had elapsed.
-    pub fn ended(&mut self, id: SessionId, now: u64) -> Checked {
+    pub fn on_session_removed(&mut self, id: SessionId, now: u64) -> CheckResult {
         let Some(session) = self.sessions.get_mut(&id) else {
             return Ok(());
         };
-        session.ended.get_or_insert(now);
-        no_early_end(id, session)
+        session.removed_at.get_or_insert(now);
+        check_not_expired_early(id, session)
     }
 
     /// Records that a lock acquisition was acknowledged to a client.
@@ -104,33 +106,33 @@ impl Locks {
     /// # Errors
     ///
     /// Returns a violation if another live session also holds the lock.
-    pub fn locked(&mut self, key: &Bytes, id: SessionId, now: u64) -> Checked {
-        let good = |id: &SessionId| {
+    pub fn on_lock_acknowledged(&mut self, key: &Bytes, id: SessionId, now: u64) -> CheckResult {
+        let is_live = |id: &SessionId| {
             let session = self.sessions.get(id);
-            session.is_some_and(|session| !session.given_up && now < session.good_until())
+            session.is_some_and(|session| !session.destroy_requested && now < session.valid_until())
         };
         let holders = self.holders.entry(key.clone()).or_default();
-        if !good(&id) {
+        if !is_live(&id) {
             return Ok(());
         }
         holders.insert(id);
-        let other = holders.iter().find(|&other| *other != id && good(other));
+        let other = holders.iter().find(|&other| *other != id && is_live(other));
         ensure(other.is_none(), || {
             format!("lock {key:?} is held by two live sessions: {id} and {other:?}")
         })
     }
 
     /// Records that a client is releasing a lock.
-    pub fn released(&mut self, key: &Bytes, id: SessionId) {
+    pub fn on_lock_released(&mut self, key: &Bytes, id: SessionId) {
         if let Some(holders) = self.holders.get_mut(key) {
             holders.remove(&id);
         }
     }
 
     /// Records the lock-delay that starts when a session holding `key` is invalidated.
-    pub fn delayed(&mut self, key: &Bytes, delay_ms: u64, now: u64) {
+    pub fn on_lock_delay(&mut self, key: &Bytes, delay_ms: u64, now: u64) {
         let end = self.delays.entry(key.clone()).or_default();
-        *end = (*end).max(now + at_least(delay_ms));
+        *end = (*end).max(now + min_true_duration(delay_ms));
     }
 
     /// Checks that a free lock may be acquired at `now`.
@@ -138,7 +140,7 @@ impl Locks {
     /// # Errors
     ///
     /// Returns a violation if the key's lock-delay is still in effect.
-    pub fn taken(&self, key: &Bytes, now: u64) -> Checked {
+    pub fn check_lock_delay(&self, key: &Bytes, now: u64) -> CheckResult {
         let end = self.delays.get(key).copied().unwrap_or(0);
         ensure(now >= end, || {
             format!(
@@ -149,13 +151,15 @@ impl Locks {
     }
 }
 
-fn no_early_end(id: SessionId, session: &Session) -> Checked {
-    match session.ended {
-        Some(ended) if !session.given_up && ended < session.good_until() => Err(Breach(format!(
-            "session {id} with a TTL of {} ms expired only {} ms after its last renewal",
-            session.ttl_ms,
-            ended.saturating_sub(session.sign)
-        ))),
+fn check_not_expired_early(id: SessionId, session: &TrackedSession) -> CheckResult {
+    match session.removed_at {
+        Some(removed_at) if !session.destroy_requested && removed_at < session.valid_until() => {
+            Err(InvariantViolation(format!(
+                "session {id} with a TTL of {} ms expired only {} ms after its last renewal",
+                session.ttl_ms,
+                removed_at.saturating_sub(session.renewed_at)
+            )))
+        }
         _ => Ok(()),
     }
 }
@@ -167,62 +171,62 @@ mod tests {
     const ONE: SessionId = SessionId([1; 16]);
     const TWO: SessionId = SessionId([2; 16]);
 
-    fn two_sessions() -> Locks {
-        let mut locks = Locks::default();
-        locks.created(ONE, 1000, 0).unwrap();
-        locks.created(TWO, 1000, 0).unwrap();
+    fn two_sessions() -> LockChecker {
+        let mut locks = LockChecker::default();
+        locks.on_session_created(ONE, 1000, 0).unwrap();
+        locks.on_session_created(TWO, 1000, 0).unwrap();
         locks
     }
 
     #[test]
-    fn two_live_holders_are_seen() {
+    fn two_live_holders_are_detected() {
         let key = Bytes::from_static(b"k");
         let mut locks = two_sessions();
-        assert_eq!(locks.locked(&key, ONE, 100), Ok(()));
+        assert_eq!(locks.on_lock_acknowledged(&key, ONE, 100), Ok(()));
 
-        assert!(locks.locked(&key, TWO, 200).is_err());
+        assert!(locks.on_lock_acknowledged(&key, TWO, 200).is_err());
     }
 
     #[test]
-    fn a_lock_may_pass_on_when_it_was_given_back_or_its_session_is_over() {
+    fn lock_can_change_holder_after_release_or_expiry() {
         let key = Bytes::from_static(b"k");
-        let mut back = two_sessions();
-        back.locked(&key, ONE, 100).unwrap();
-        back.released(&key, ONE);
-        assert_eq!(back.locked(&key, TWO, 200), Ok(()));
+        let mut released = two_sessions();
+        released.on_lock_acknowledged(&key, ONE, 100).unwrap();
+        released.on_lock_released(&key, ONE);
+        assert_eq!(released.on_lock_acknowledged(&key, TWO, 200), Ok(()));
 
-        let mut over = two_sessions();
-        over.locked(&key, ONE, 100).unwrap();
-        over.renewed(TWO, 900).unwrap();
-        assert_eq!(over.locked(&key, TWO, 1000), Ok(()));
+        let mut expired = two_sessions();
+        expired.on_lock_acknowledged(&key, ONE, 100).unwrap();
+        expired.on_session_renewed(TWO, 900).unwrap();
+        assert_eq!(expired.on_lock_acknowledged(&key, TWO, 1000), Ok(()));
     }
 
     #[test]
-    fn an_early_end_is_seen_even_if_the_renewal_is_acknowledged_later() {
-        assert!(two_sessions().ended(ONE, 900).is_err());
-        assert_eq!(two_sessions().ended(ONE, 1000), Ok(()));
+    fn early_expiry_is_detected_even_if_renewal_is_acknowledged_later() {
+        assert!(two_sessions().on_session_removed(ONE, 900).is_err());
+        assert_eq!(two_sessions().on_session_removed(ONE, 1000), Ok(()));
 
         let mut late = two_sessions();
-        late.ended(ONE, 1000).unwrap();
-        assert!(late.renewed(ONE, 500).is_err());
+        late.on_session_removed(ONE, 1000).unwrap();
+        assert!(late.on_session_renewed(ONE, 500).is_err());
     }
 
     #[test]
-    fn an_end_that_was_asked_for_is_never_early() {
+    fn requested_destroy_is_never_early() {
         let mut locks = two_sessions();
-        locks.given_up(ONE);
+        locks.on_destroy_requested(ONE);
 
-        assert_eq!(locks.ended(ONE, 1), Ok(()));
+        assert_eq!(locks.on_session_removed(ONE, 1), Ok(()));
     }
 
     #[test]
-    fn a_lock_inside_a_delay_is_seen() {
+    fn lock_during_lock_delay_is_detected() {
         let key = Bytes::from_static(b"k");
-        let mut locks = Locks::default();
-        locks.delayed(&key, 1050, 100);
-        locks.delayed(&key, 10, 200);
+        let mut locks = LockChecker::default();
+        locks.on_lock_delay(&key, 1050, 100);
+        locks.on_lock_delay(&key, 10, 200);
 
-        assert!(locks.taken(&key, 1099).is_err());
-        assert_eq!(locks.taken(&key, 1100), Ok(()));
+        assert!(locks.check_lock_delay(&key, 1099).is_err());
+        assert_eq!(locks.check_lock_delay(&key, 1100), Ok(()));
     }
 }

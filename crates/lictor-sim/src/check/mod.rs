@@ -1,26 +1,30 @@
 //! Invariant checkers. Each checker is notified of events, keeps the state that it needs, and returns the
 //! first violation.
 
-pub mod linear;
+pub mod linearizability;
 mod locks;
 mod model;
 mod queues;
 mod raft;
 
-pub use locks::Locks;
-pub use model::Model;
-pub(crate) use model::digest_of;
-pub use queues::Queues;
-pub use raft::Raft;
+pub use locks::LockChecker;
+pub use model::ReferenceModel;
+pub(crate) use model::state_hash;
+pub use queues::QueueChecker;
+pub use raft::RaftChecker;
 
 /// A description of a violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Breach(pub String);
+pub struct InvariantViolation(pub String);
 
 /// The result of an invariant check.
-pub type Checked = Result<(), Breach>;
+pub type CheckResult = Result<(), InvariantViolation>;
 
 /// Returns a violation with the given message unless `holds` is true.
-pub(crate) fn ensure(holds: bool, breach: impl FnOnce() -> String) -> Checked {
-    if holds { Ok(()) } else { Err(Breach(breach())) }
+pub(crate) fn ensure(holds: bool, message: impl FnOnce() -> String) -> CheckResult {
+    if holds {
+        Ok(())
+    } else {
+        Err(InvariantViolation(message()))
+    }
 }

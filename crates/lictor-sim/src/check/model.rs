@@ -5,31 +5,31 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use lictor_proto::v1::KvLockEnter;
+use lictor_proto::v1::KvLockEnqueue;
 use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogPosition};
 use lictor_state::{Effect, Effects, State, snapshot};
 
-use super::{Breach, Checked, ensure};
-use crate::server::Context;
+use super::{CheckResult, InvariantViolation, ensure};
+use crate::server::SimContext;
 
 /// States are compared at indexes that are multiples of this value.
 const COMPARE_EVERY: u64 = 64;
 /// Number of past reference states kept for comparison with lagging servers.
-const KEPT: usize = 250;
+const STATES_KEPT: usize = 250;
 
 /// The reference state that all servers must match.
 #[derive(Debug)]
-pub struct Model {
+pub struct ReferenceModel {
     state: State,
     /// Past reference states, by log index.
     states: BTreeMap<LogIndex, State>,
 }
 
-impl Default for Model {
+impl Default for ReferenceModel {
     fn default() -> Self {
         let mut state = State::default();
-        state.apply_empty(LogPosition::FOUNDING.index, LogPosition::FOUNDING.term);
+        state.apply_empty(LogPosition::BOOTSTRAP.index, LogPosition::BOOTSTRAP.term);
         Self {
             state,
             states: BTreeMap::new(),
@@ -37,20 +37,20 @@ impl Default for Model {
     }
 }
 
-impl Model {
+impl ReferenceModel {
     /// Advances the reference to the applied index of `server_state`, using the server's log `entries`, and
     /// compares the two states.
-    pub(crate) fn follow(
-        context: &mut Context<'_>,
+    pub(crate) fn check_server(
+        context: &mut SimContext<'_>,
         server: u64,
         entries: &BTreeMap<LogIndex, LogEntry>,
-        shown: &State,
-    ) -> Checked {
-        let (applied, term) = shown.applied();
+        server_state: &State,
+    ) -> CheckResult {
+        let (applied, term) = server_state.applied();
         for index in context.model.state.applied().0.0 + 1..=applied.0 {
             let entry = entries.get(&LogIndex(index));
             let entry = entry.ok_or_else(|| {
-                Breach(format!(
+                InvariantViolation(format!(
                     "server {server} applied entry {index}, which is not in its log"
                 ))
             })?;
@@ -64,61 +64,67 @@ impl Model {
         let Some(state) = context.model.states.get(&applied) else {
             return Ok(());
         };
-        let is_equal = state.applied() == shown.applied() && digest_of(state)? == digest_of(shown)?;
+        let is_equal =
+            state.applied() == server_state.applied() && state_hash(state)? == state_hash(server_state)?;
         ensure(is_equal, || {
             format!("state of server {server} differs from the reference state at index {applied}")
         })
     }
 }
 
-fn apply(entry: &LogEntry, context: &mut Context<'_>) -> Checked {
+fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
     let (index, term) = (entry.index, entry.term);
     let model = &mut *context.model;
     let mut effects = Effects::default();
-    let (mut taken, mut ends_ttls) = (None, false);
+    let (mut acquired, mut expires_keys) = (None, false);
     if entry.data.is_empty() || entry.kind != EntryKind::Normal {
         model.state.apply_empty(index, term);
     } else {
         let command = Command::from_entry_bytes(entry.data.clone()).ok().flatten();
-        let command = command.ok_or_else(|| Breach(format!("log entry {index} is not a valid command")))?;
+        let command =
+            command.ok_or_else(|| InvariantViolation(format!("log entry {index} is not a valid command")))?;
         let is_free = |state: &State, key: &[u8]| state.kv_get(key).is_none_or(|row| row.session().is_none());
         let was_free = match &command {
-            Command::KvLock(lock) | Command::KvLockEnter(KvLockEnter { lock: Some(lock), .. }) => {
+            Command::KvLock(lock) | Command::KvLockEnqueue(KvLockEnqueue { lock: Some(lock), .. }) => {
                 is_free(&model.state, &lock.key).then(|| lock.key.clone())
             }
             _ => None,
         };
-        context.counts.levelled += u64::from(command.level() > 0);
-        ends_ttls = matches!(command, Command::KvTtlOver(_));
+        context.stats.versioned_entries += u64::from(command.min_cluster_version() > 0);
+        expires_keys = matches!(command, Command::KvExpire(_));
         model.state.apply(index, term, &command, &mut effects);
-        taken = was_free.filter(|key| !is_free(&model.state, key));
+        acquired = was_free.filter(|key| !is_free(&model.state, key));
     }
     if index.0.is_multiple_of(COMPARE_EVERY) {
         model.states.insert(index, model.state.clone());
-        if model.states.len() > KEPT {
+        if model.states.len() > STATES_KEPT {
             model.states.pop_first();
         }
     }
-    context.counts.entries += 1;
-    note_effects(&effects.events, taken.as_ref(), context)?;
-    note_queues(index.0, &effects, ends_ttls, context)
+    context.stats.entries += 1;
+    check_lock_effects(&effects.events, acquired.as_ref(), context)?;
+    check_queue_effects(index.0, &effects, expires_keys, context)
 }
 
 /// Passes an entry's effects on sessions and locks to the checkers.
-fn note_effects(effects: &[Effect], taken: Option<&Bytes>, context: &mut Context<'_>) -> Checked {
+fn check_lock_effects(
+    effects: &[Effect],
+    acquired: Option<&Bytes>,
+    context: &mut SimContext<'_>,
+) -> CheckResult {
     let now = context.now / 1000;
-    if let Some(key) = taken {
-        context.counts.locked += 1;
-        context.locks.taken(key, now)?;
-        context.queues.taken_past(key)?;
+    if let Some(key) = acquired {
+        context.stats.locks_acquired += 1;
+        context.locks.check_lock_delay(key, now)?;
+        context.queues.check_queue_empty(key)?;
     }
     for effect in effects {
         match effect {
-            Effect::SessionGone { id } => {
-                context.counts.expired += u64::from(!context.locks.is_given_up(*id));
-                context.locks.ended(*id, now)?;
+            Effect::SessionRemoved { id } => {
+                context.stats.sessions_expired += u64::from(!context.locks.is_destroy_requested(*id));
+                context.locks.on_session_removed(*id, now)?;
             }
-            Effect::LockDelay { key, delay_ms, .. } => context.locks.delayed(key, *delay_ms, now),
+            Effect::LockDelaySet { key, delay_ms, .. } => context.locks.on_lock_delay(key, *delay_ms, now),
             _ => {}
         }
     }
@@ -126,42 +132,48 @@ fn note_effects(effects: &[Effect], taken: Option<&Bytes>, context: &mut Context
 }
 
 /// Passes an entry's effects on fair locks, lock queues and key TTLs to the queue checker.
-fn note_queues(index: u64, effects: &Effects, ends_ttls: bool, context: &mut Context<'_>) -> Checked {
+fn check_queue_effects(
+    index: u64,
+    effects: &Effects,
+    expires_keys: bool,
+    context: &mut SimContext<'_>,
+) -> CheckResult {
     let now = context.now / 1000;
     let state = &context.model.state;
     for effect in &effects.events {
         match effect {
             Effect::QueueLease(lease) => {
-                if !context.queues.stands(&lease.name, lease.index) {
-                    let waits = state.lock_wait(&lease.name, lease.index);
-                    let session = waits.map_or("", |row| &row.session);
-                    context.queues.entered(&lease.name, lease.index, session)?;
-                } else if lease.holds {
-                    context.counts.fair += 1;
+                if !context.queues.contains(&lease.name, lease.index) {
+                    let waiter_row = state.lock_waiter(&lease.name, lease.index);
+                    let session = waiter_row.map_or("", |row| &row.session);
+                    context.queues.on_enqueued(&lease.name, lease.index, session)?;
+                } else if lease.is_holder {
+                    context.stats.fair_lock_grants += 1;
                 }
-                if lease.holds {
-                    context.queues.holds(&lease.name, lease.index)?;
+                if lease.is_holder {
+                    context.queues.on_fair_lock_granted(&lease.name, lease.index)?;
                 }
             }
             Effect::LockGranted {
-                place: Some(place), ..
+                waiter_index: Some(waiter),
+                ..
             } => {
-                let place = *place;
-                let key = context.queues.name_of(place)?;
-                if state.lock_wait(&key, place).is_some() {
-                    return Err(Breach(format!(
-                        "waiter {place} was granted a lock but is still in the lock queue"
+                let waiter = *waiter;
+                let key = context.queues.name_of(waiter)?;
+                if state.lock_waiter(&key, waiter).is_some() {
+                    return Err(InvariantViolation(format!(
+                        "waiter {waiter} was granted a lock but is still in the lock queue"
                     )));
                 }
-                context.counts.in_line += 1;
-                context.locks.taken(&key, now)?;
-                context.queues.granted(&key, place, index)?;
+                context.stats.queued_lock_grants += 1;
+                context.locks.check_lock_delay(&key, now)?;
+                context.queues.on_lock_granted(&key, waiter, index)?;
             }
-            Effect::QueueGone { index } => context.queues.gone(*index, now)?,
-            Effect::KvTtl { key, ttl_ms, .. } => context.queues.ttl_set(key, *ttl_ms, now),
-            Effect::KvTtlGone { key, .. } if ends_ttls => {
-                context.counts.ttls_over += 1;
-                context.queues.ttl_over(key, now)?;
+            Effect::QueueEntryRemoved { index } => context.queues.on_waiter_removed(*index, now)?,
+            Effect::KvTtlSet { key, ttl_ms, .. } => context.queues.on_ttl_set(key, *ttl_ms, now),
+            Effect::KvTtlRemoved { key, .. } if expires_keys => {
+                context.stats.keys_expired += 1;
+                context.queues.on_key_expired(key, now)?;
             }
             _ => {}
         }
@@ -170,9 +182,9 @@ fn note_queues(index: u64, effects: &Effects, ends_ttls: bool, context: &mut Con
 }
 
 /// Returns a hash of all rows and indexes of `state`.
-pub(crate) fn digest_of(state: &State) -> Result<[u8; 32], Breach> {
+pub(crate) fn state_hash(state: &State) -> Result<[u8; 32], InvariantViolation> {
     let written = snapshot::write(state, &state.meta(), &mut std::io::sink());
-    let summary =
-        written.map_err(|error| Breach(format!("failed to serialize the state for hashing: {error}")))?;
+    let summary = written
+        .map_err(|error| InvariantViolation(format!("failed to serialize the state for hashing: {error}")))?;
     Ok(summary.sha256)
 }

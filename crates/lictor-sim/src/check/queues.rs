@@ -8,60 +8,60 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::locks::at_least;
-use super::{Breach, Checked, ensure};
+use super::locks::min_true_duration;
+use super::{CheckResult, InvariantViolation, ensure};
 
 /// Tracks queues and keys with a TTL, and checks their invariants. A waiter is identified by the log index at
 /// which it was enqueued.
 #[derive(Debug, Default)]
-pub struct Queues {
+pub struct QueueChecker {
     /// The waiters of each queue by index, including the holders of fair locks.
-    standing: BTreeMap<Bytes, BTreeMap<u64, Place>>,
+    waiters: BTreeMap<Bytes, BTreeMap<u64, TrackedWaiter>>,
     /// The leases that clients rely on, by waiter index.
-    leases: BTreeMap<u64, Lease>,
+    leases: BTreeMap<u64, TrackedLease>,
     /// For each lock queue, the log index of the last grant and the session that received it.
-    last: BTreeMap<Bytes, (u64, String)>,
+    last_grant: BTreeMap<Bytes, (u64, String)>,
     /// For each key with a TTL, the time at which the TTL was set and its duration.
     ttls: BTreeMap<Bytes, (u64, u64)>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct TrackedWaiter {
     /// The session that waits for the lock. Empty for a fair lock.
     session: String,
-    holds: bool,
+    is_holder: bool,
 }
 
 #[derive(Debug, Default)]
-struct Lease {
-    good_until: u64,
+struct TrackedLease {
+    valid_until: u64,
     /// Whether the client has requested a release.
-    is_given_up: bool,
+    release_requested: bool,
     /// The time at which the waiter left its queue.
-    gone: Option<u64>,
+    removed_at: Option<u64>,
 }
 
-impl Queues {
+impl QueueChecker {
     /// Records that a waiter joined a queue. `session` is the waiting session in a lock queue.
     ///
     /// # Errors
     ///
     /// Returns a violation if the waiter's index is not above those of all existing waiters.
-    pub fn entered(&mut self, name: &Bytes, place: u64, session: &str) -> Checked {
-        let line = self.standing.entry(name.clone()).or_default();
-        let last = line.last_key_value().map(|(place, _)| *place);
-        let (session, holds) = (session.to_owned(), false);
-        line.insert(place, Place { session, holds });
-        ensure(last.is_none_or(|last| last < place), || {
-            format!("waiter {place} joined queue {name:?} ahead of waiter {last:?}")
+    pub fn on_enqueued(&mut self, name: &Bytes, waiter: u64, session: &str) -> CheckResult {
+        let queue = self.waiters.entry(name.clone()).or_default();
+        let last = queue.last_key_value().map(|(waiter, _)| *waiter);
+        let (session, is_holder) = (session.to_owned(), false);
+        queue.insert(waiter, TrackedWaiter { session, is_holder });
+        ensure(last.is_none_or(|last| last < waiter), || {
+            format!("waiter {waiter} joined queue {name:?} ahead of waiter {last:?}")
         })
     }
 
     /// Returns whether `waiter` is in the queue `name`.
-    pub fn stands(&self, name: &Bytes, place: u64) -> bool {
-        self.standing
+    pub fn contains(&self, name: &Bytes, waiter: u64) -> bool {
+        self.waiters
             .get(name)
-            .is_some_and(|line| line.contains_key(&place))
+            .is_some_and(|queue| queue.contains_key(&waiter))
     }
 
     /// Returns the name of the queue that contains `waiter`.
@@ -69,10 +69,11 @@ impl Queues {
     /// # Errors
     ///
     /// Returns a violation if the waiter is not in any queue.
-    pub fn name_of(&self, place: u64) -> Result<Bytes, Breach> {
-        let line = self.standing.iter().find(|(_, line)| line.contains_key(&place));
-        line.map(|(name, _)| name.clone())
-            .ok_or_else(|| Breach(format!("waiter {place} is not in any queue")))
+    pub fn name_of(&self, waiter: u64) -> Result<Bytes, InvariantViolation> {
+        let queue = self.waiters.iter().find(|(_, queue)| queue.contains_key(&waiter));
+        queue
+            .map(|(name, _)| name.clone())
+            .ok_or_else(|| InvariantViolation(format!("waiter {waiter} is not in any queue")))
     }
 
     /// Records that a waiter was granted a fair lock.
@@ -80,18 +81,18 @@ impl Queues {
     /// # Errors
     ///
     /// Returns a violation if the waiter is not first in the queue or the lock has another holder.
-    pub fn holds(&mut self, name: &Bytes, place: u64) -> Checked {
-        let line = self.standing.entry(name.clone()).or_default();
-        let first = line.first_key_value().map(|(first, _)| *first);
-        let was_first = first == Some(place);
-        if let Some(entry) = line.get_mut(&place) {
-            entry.holds = true;
+    pub fn on_fair_lock_granted(&mut self, name: &Bytes, waiter: u64) -> CheckResult {
+        let queue = self.waiters.entry(name.clone()).or_default();
+        let first = queue.first_key_value().map(|(first, _)| *first);
+        let was_first = first == Some(waiter);
+        if let Some(entry) = queue.get_mut(&waiter) {
+            entry.is_holder = true;
         }
-        let holders = line.values().filter(|entry| entry.holds).count();
+        let holders = queue.values().filter(|entry| entry.is_holder).count();
         ensure(was_first && holders == 1, || {
             format!(
-                "fair lock {name:?} was granted to waiter {place}, but the first waiter is {first:?} and \
-             there are {holders} holders"
+                "fair lock {name:?} was granted to waiter {waiter}, but the first waiter is {first:?} \
+             and there are {holders} holders"
             )
         })
     }
@@ -102,19 +103,19 @@ impl Queues {
     ///
     /// Returns a violation if the waiter is not first in the queue, unless the same entry just granted the
     /// lock to the same session.
-    pub fn granted(&mut self, name: &Bytes, place: u64, index: u64) -> Checked {
-        let line = self.standing.entry(name.clone()).or_default();
-        let first = line.first_key_value().map(|(first, _)| *first);
-        let Some(session) = line.get(&place).map(|entry| entry.session.clone()) else {
-            return Err(Breach(format!(
-                "lock {name:?} was granted to waiter {place}, which is not in its queue"
+    pub fn on_lock_granted(&mut self, name: &Bytes, waiter: u64, index: u64) -> CheckResult {
+        let queue = self.waiters.entry(name.clone()).or_default();
+        let first = queue.first_key_value().map(|(first, _)| *first);
+        let Some(session) = queue.get(&waiter).map(|entry| entry.session.clone()) else {
+            return Err(InvariantViolation(format!(
+                "lock {name:?} was granted to waiter {waiter}, which is not in its queue"
             )));
         };
         let now = (index, session);
-        let is_same = self.last.get(name) == Some(&now);
-        self.last.insert(name.clone(), now);
-        ensure(first == Some(place) || is_same, || {
-            format!("lock {name:?} was granted to waiter {place} ahead of waiter {first:?}")
+        let is_same = self.last_grant.get(name) == Some(&now);
+        self.last_grant.insert(name.clone(), now);
+        ensure(first == Some(waiter) || is_same, || {
+            format!("lock {name:?} was granted to waiter {waiter} ahead of waiter {first:?}")
         })
     }
 
@@ -123,10 +124,10 @@ impl Queues {
     /// # Errors
     ///
     /// Returns a violation if the lock's queue has waiters.
-    pub fn taken_past(&self, name: &Bytes) -> Checked {
-        let line = self.standing.get(name).filter(|line| !line.is_empty());
-        ensure(line.is_none(), || {
-            format!("lock {name:?} was acquired ahead of its queued waiters {line:?}")
+    pub fn check_queue_empty(&self, name: &Bytes) -> CheckResult {
+        let queue = self.waiters.get(name).filter(|queue| !queue.is_empty());
+        ensure(queue.is_none(), || {
+            format!("lock {name:?} was acquired ahead of its queued waiters {queue:?}")
         })
     }
 
@@ -135,13 +136,13 @@ impl Queues {
     /// # Errors
     ///
     /// Returns a violation if the waiter's lease is still valid.
-    pub fn gone(&mut self, place: u64, now: u64) -> Checked {
-        for line in self.standing.values_mut() {
-            line.remove(&place);
+    pub fn on_waiter_removed(&mut self, waiter: u64, now: u64) -> CheckResult {
+        for queue in self.waiters.values_mut() {
+            queue.remove(&waiter);
         }
-        let lease = self.leases.entry(place).or_default();
-        lease.gone.get_or_insert(now);
-        lease.check(place)
+        let lease = self.leases.entry(waiter).or_default();
+        lease.removed_at.get_or_insert(now);
+        lease.check(waiter)
     }
 
     /// Records that a renewal for `ttl_ms`, requested at `sent`, was acknowledged.
@@ -149,24 +150,24 @@ impl Queues {
     /// # Errors
     ///
     /// Returns a violation if the waiter has already been removed too early.
-    pub fn renewed(&mut self, place: u64, ttl_ms: u64, sent: u64) -> Checked {
-        let lease = self.leases.entry(place).or_default();
-        lease.good_until = lease.good_until.max(sent + at_least(ttl_ms));
-        lease.check(place)
+    pub fn on_lease_renewed(&mut self, waiter: u64, ttl_ms: u64, sent: u64) -> CheckResult {
+        let lease = self.leases.entry(waiter).or_default();
+        lease.valid_until = lease.valid_until.max(sent + min_true_duration(ttl_ms));
+        lease.check(waiter)
     }
 
     /// Records that the client no longer relies on its earlier renewals.
-    pub fn forgotten(&mut self, place: u64) {
-        self.leases.entry(place).or_default().good_until = 0;
+    pub fn on_lease_abandoned(&mut self, waiter: u64) {
+        self.leases.entry(waiter).or_default().valid_until = 0;
     }
 
     /// Records that the client requested a release.
-    pub fn given_up(&mut self, place: u64) {
-        self.leases.entry(place).or_default().is_given_up = true;
+    pub fn on_release_requested(&mut self, waiter: u64) {
+        self.leases.entry(waiter).or_default().release_requested = true;
     }
 
     /// Records that a key was written with a TTL.
-    pub fn ttl_set(&mut self, key: &Bytes, ttl_ms: u64, now: u64) {
+    pub fn on_ttl_set(&mut self, key: &Bytes, ttl_ms: u64, now: u64) {
         self.ttls.insert(key.clone(), (now, ttl_ms));
     }
 
@@ -175,22 +176,24 @@ impl Queues {
     /// # Errors
     ///
     /// Returns a violation if the key has no TTL or the TTL has not elapsed.
-    pub fn ttl_over(&mut self, key: &Bytes, now: u64) -> Checked {
+    pub fn on_key_expired(&mut self, key: &Bytes, now: u64) -> CheckResult {
         let set = self.ttls.remove(key);
-        let early = set.is_none_or(|(set, ttl_ms)| now < set + at_least(ttl_ms));
+        let early = set.is_none_or(|(set, ttl_ms)| now < set + min_true_duration(ttl_ms));
         ensure(!early, || {
             format!("key {key:?} expired early at {now} ms; its TTL as (set at, duration) is {set:?}")
         })
     }
 }
 
-impl Lease {
-    fn check(&self, place: u64) -> Checked {
-        match self.gone {
-            Some(gone) if !self.is_given_up && gone < self.good_until => Err(Breach(format!(
-                "waiter {place} was removed at {gone} ms, but its lease is valid until {} ms",
-                self.good_until
-            ))),
+impl TrackedLease {
+    fn check(&self, waiter: u64) -> CheckResult {
+        match self.removed_at {
+            Some(removed_at) if !self.release_requested && removed_at < self.valid_until => {
+                Err(InvariantViolation(format!(
+                    "waiter {waiter} was removed at {removed_at} ms, but its lease is valid until {} ms",
+                    self.valid_until
+                )))
+            }
             _ => Ok(()),
         }
     }
@@ -204,103 +207,110 @@ mod tests {
         Bytes::from_static(b"n")
     }
 
-    fn line(places: &[(u64, &str)]) -> Queues {
-        let mut queues = Queues::default();
-        for (place, session) in places {
-            queues.entered(&name(), *place, session).unwrap();
+    fn queue_with(waiters: &[(u64, &str)]) -> QueueChecker {
+        let mut queues = QueueChecker::default();
+        for (waiter, session) in waiters {
+            queues.on_enqueued(&name(), *waiter, session).unwrap();
         }
         queues
     }
 
     #[test]
-    fn whoever_comes_before_another_is_seen() {
-        assert!(line(&[(5, "")]).entered(&name(), 4, "").is_err());
-        assert_eq!(line(&[(5, "")]).entered(&name(), 6, ""), Ok(()));
+    fn out_of_order_enqueue_is_detected() {
+        assert!(queue_with(&[(5, "")]).on_enqueued(&name(), 4, "").is_err());
+        assert_eq!(queue_with(&[(5, "")]).on_enqueued(&name(), 6, ""), Ok(()));
     }
 
     #[test]
-    fn a_fair_lock_that_passes_somebody_over_is_seen() {
-        assert!(line(&[(5, ""), (6, "")]).holds(&name(), 6).is_err());
-        assert_eq!(line(&[(5, ""), (6, "")]).holds(&name(), 5), Ok(()));
-    }
-
-    #[test]
-    fn two_holders_of_a_fair_lock_are_seen() {
-        let mut queues = line(&[(5, ""), (6, "")]);
-        queues.holds(&name(), 5).unwrap();
-
-        assert!(queues.holds(&name(), 6).is_err());
-        queues.gone(5, 0).unwrap();
-        assert_eq!(queues.holds(&name(), 6), Ok(()));
-    }
-
-    #[test]
-    fn a_line_that_is_not_served_in_order_is_seen() {
-        let places = [(5, "a"), (6, "b"), (7, "a"), (8, "c")];
-
-        assert!(line(&places).granted(&name(), 6, 20).is_err());
-        let mut queues = line(&places);
-        assert_eq!(queues.granted(&name(), 5, 20), Ok(()));
-        assert_eq!(queues.gone(5, 0), Ok(()));
+    fn fair_lock_granted_out_of_order_is_detected() {
+        assert!(
+            queue_with(&[(5, ""), (6, "")])
+                .on_fair_lock_granted(&name(), 6)
+                .is_err()
+        );
         assert_eq!(
-            queues.granted(&name(), 7, 20),
+            queue_with(&[(5, ""), (6, "")]).on_fair_lock_granted(&name(), 5),
+            Ok(())
+        );
+    }
+
+    #[test]
+    fn two_fair_lock_holders_are_detected() {
+        let mut queues = queue_with(&[(5, ""), (6, "")]);
+        queues.on_fair_lock_granted(&name(), 5).unwrap();
+
+        assert!(queues.on_fair_lock_granted(&name(), 6).is_err());
+        queues.on_waiter_removed(5, 0).unwrap();
+        assert_eq!(queues.on_fair_lock_granted(&name(), 6), Ok(()));
+    }
+
+    #[test]
+    fn lock_queue_served_out_of_order_is_detected() {
+        let waiters = [(5, "a"), (6, "b"), (7, "a"), (8, "c")];
+
+        assert!(queue_with(&waiters).on_lock_granted(&name(), 6, 20).is_err());
+        let mut queues = queue_with(&waiters);
+        assert_eq!(queues.on_lock_granted(&name(), 5, 20), Ok(()));
+        assert_eq!(queues.on_waiter_removed(5, 0), Ok(()));
+        assert_eq!(
+            queues.on_lock_granted(&name(), 7, 20),
             Ok(()),
             "waiters of the same session may be granted together"
         );
-        queues.gone(7, 0).unwrap();
-        assert!(queues.granted(&name(), 8, 21).is_err());
+        queues.on_waiter_removed(7, 0).unwrap();
+        assert!(queues.on_lock_granted(&name(), 8, 21).is_err());
         assert!(
-            queues.granted(&name(), 5, 22).is_err(),
+            queues.on_lock_granted(&name(), 5, 22).is_err(),
             "a waiter that has left cannot be granted the lock"
         );
     }
 
     #[test]
-    fn a_lock_that_was_taken_past_the_line_is_seen() {
-        let mut queues = line(&[(5, "a")]);
-        assert!(queues.taken_past(&name()).is_err());
+    fn lock_acquired_ahead_of_queue_is_detected() {
+        let mut queues = queue_with(&[(5, "a")]);
+        assert!(queues.check_queue_empty(&name()).is_err());
 
-        queues.gone(5, 0).unwrap();
+        queues.on_waiter_removed(5, 0).unwrap();
 
-        assert_eq!(queues.taken_past(&name()), Ok(()));
+        assert_eq!(queues.check_queue_empty(&name()), Ok(()));
     }
 
     #[test]
-    fn an_entry_that_lapses_early_is_seen_even_if_its_renewal_is_acknowledged_later() {
-        let lapsed = |gone| {
-            let mut queues = line(&[(5, "")]);
-            queues.renewed(5, 1050, 100).unwrap();
-            queues.gone(5, gone)
+    fn early_lease_expiry_is_detected_even_if_renewal_is_acknowledged_later() {
+        let remove_at = |removed_at| {
+            let mut queues = queue_with(&[(5, "")]);
+            queues.on_lease_renewed(5, 1050, 100).unwrap();
+            queues.on_waiter_removed(5, removed_at)
         };
-        assert!(lapsed(1099).is_err());
-        assert_eq!(lapsed(1100), Ok(()));
-        let mut late = line(&[(5, "")]);
-        late.gone(5, 500).unwrap();
-        assert!(late.renewed(5, 1050, 100).is_err());
+        assert!(remove_at(1099).is_err());
+        assert_eq!(remove_at(1100), Ok(()));
+        let mut late = queue_with(&[(5, "")]);
+        late.on_waiter_removed(5, 500).unwrap();
+        assert!(late.on_lease_renewed(5, 1050, 100).is_err());
 
-        let mut shortened = line(&[(5, "")]);
-        shortened.renewed(5, 1050, 100).unwrap();
-        shortened.forgotten(5);
-        assert_eq!(shortened.gone(5, 200), Ok(()));
-        let mut released = line(&[(5, "")]);
-        released.renewed(5, 1050, 100).unwrap();
-        released.given_up(5);
-        assert_eq!(released.gone(5, 200), Ok(()));
+        let mut shortened = queue_with(&[(5, "")]);
+        shortened.on_lease_renewed(5, 1050, 100).unwrap();
+        shortened.on_lease_abandoned(5);
+        assert_eq!(shortened.on_waiter_removed(5, 200), Ok(()));
+        let mut released = queue_with(&[(5, "")]);
+        released.on_lease_renewed(5, 1050, 100).unwrap();
+        released.on_release_requested(5);
+        assert_eq!(released.on_waiter_removed(5, 200), Ok(()));
     }
 
     #[test]
-    fn a_key_that_goes_before_its_ttl_is_seen() {
-        let gone = |now| {
-            let mut queues = Queues::default();
-            queues.ttl_set(&name(), 10, 0);
-            queues.ttl_set(&name(), 1050, 100);
-            queues.ttl_over(&name(), now)
+    fn early_key_expiry_is_detected() {
+        let expire_at = |now| {
+            let mut queues = QueueChecker::default();
+            queues.on_ttl_set(&name(), 10, 0);
+            queues.on_ttl_set(&name(), 1050, 100);
+            queues.on_key_expired(&name(), now)
         };
 
-        assert!(gone(1099).is_err(), "the TTL of the later write applies");
-        assert_eq!(gone(1100), Ok(()));
+        assert!(expire_at(1099).is_err(), "the TTL of the later write applies");
+        assert_eq!(expire_at(1100), Ok(()));
         assert!(
-            Queues::default().ttl_over(&name(), 9_999).is_err(),
+            QueueChecker::default().on_key_expired(&name(), 9_999).is_err(),
             "a key without a TTL cannot expire"
         );
     }

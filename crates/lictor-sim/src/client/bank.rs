@@ -4,35 +4,35 @@ use bytes::Bytes;
 use lictor_proto::Command;
 use lictor_proto::v1::{KvTxnOp, KvVerb, Txn, TxnOp, txn_op};
 
-use super::Surroundings;
-use crate::check::{Breach, Checked, ensure};
-use crate::request::{Mode, Query, Reply, Request, Row};
+use super::ClientContext;
+use crate::check::{CheckResult, InvariantViolation, ensure};
+use crate::request::{Query, ReadMode, Reply, Request, Row};
 
 const ACCOUNTS: u64 = 4;
-const EACH: u64 = 100;
+const INITIAL_BALANCE: u64 = 100;
 /// The sum of all account balances.
-pub(crate) const TOTAL: u64 = ACCOUNTS * EACH;
+pub(crate) const TOTAL: u64 = ACCOUNTS * INITIAL_BALANCE;
 
 /// A client that transfers money between accounts.
 #[derive(Debug, Default)]
-pub(crate) struct Bank {
+pub(crate) struct BankClient {
     rows: Option<Vec<Row>>,
 }
 
-impl Bank {
-    pub(super) fn ask(&mut self, around: &mut Surroundings<'_>) -> Request {
+impl BankClient {
+    pub(super) fn next_request(&mut self, context: &mut ClientContext<'_>) -> Request {
         match self.rows.take() {
             None => {
-                let modes = [Mode::Default, Mode::Consistent, Mode::Stale];
-                let mode = modes[usize::try_from(around.random.below(3)).unwrap_or(0)];
-                Request::Read(Query::Below(Bytes::from_static(b"bank/")), mode)
+                let modes = [ReadMode::Default, ReadMode::Consistent, ReadMode::Stale];
+                let mode = modes[usize::try_from(context.random.below(3)).unwrap_or(0)];
+                Request::Read(Query::Prefix(Bytes::from_static(b"bank/")), mode)
             }
             Some(rows) if rows.is_empty() => open_accounts(),
-            Some(rows) => transfer(&rows, around),
+            Some(rows) => transfer(&rows, context),
         }
     }
 
-    pub(super) fn hear(&mut self, reply: &Reply) -> Checked {
+    pub(super) fn on_reply(&mut self, reply: &Reply) -> CheckResult {
         if let Reply::Rows(rows) = reply {
             check_total(rows)?;
             self.rows = Some(rows.clone());
@@ -42,12 +42,12 @@ impl Bank {
 }
 
 /// Checks that either no account exists or the balances add up to `TOTAL`.
-pub(crate) fn check_total(rows: &[Row]) -> Checked {
+pub(crate) fn check_total(rows: &[Row]) -> CheckResult {
     let mut total = 0;
     for row in rows {
         let text = std::str::from_utf8(&row.value).unwrap_or_default();
         let balance: u64 = text.parse().map_err(|_| {
-            Breach(format!(
+            InvariantViolation(format!(
                 "account {:?} has the non-numeric balance {text:?}",
                 row.key
             ))
@@ -64,13 +64,13 @@ fn open_accounts() -> Request {
     for number in 0..ACCOUNTS {
         let key = Bytes::from(format!("bank/{number}"));
         ops.push(op(KvVerb::CheckNotExists, &key, 0, 0));
-        ops.push(op(KvVerb::Set, &key, EACH, 0));
+        ops.push(op(KvVerb::Set, &key, INITIAL_BALANCE, 0));
     }
     txn(ops)
 }
 
-fn transfer(rows: &[Row], around: &mut Surroundings<'_>) -> Request {
-    let mut pick = || &rows[usize::try_from(around.random.below(rows.len() as u64)).unwrap_or(0)];
+fn transfer(rows: &[Row], context: &mut ClientContext<'_>) -> Request {
+    let mut pick = || &rows[usize::try_from(context.random.below(rows.len() as u64)).unwrap_or(0)];
     let (from, to) = (pick(), pick());
     let balance = |row: &Row| -> u64 {
         let text = std::str::from_utf8(&row.value).unwrap_or_default();
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_total_is_seen() {
+    fn wrong_total_is_detected() {
         let rows = |last: &'static str| {
             let row = |number: usize, value| Row {
                 key: format!("bank/{number}").into(),

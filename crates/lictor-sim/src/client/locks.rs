@@ -3,14 +3,14 @@
 
 use bytes::Bytes;
 use lictor_proto::v1::{
-    KvLock, KvLockEnter, KvUnlock, NodeRow, Register, SessionBehavior, SessionCreate, SessionDestroy,
+    KvLock, KvLockEnqueue, KvUnlock, NodeRow, Register, SessionBehavior, SessionCreate, SessionDestroy,
     SessionRow,
 };
 use lictor_proto::{Command, SessionId};
-use lictor_state::{ApplyError, Explained, Outcome};
+use lictor_state::{ApplyError, KvWriteDetails, Outcome};
 
-use super::Surroundings;
-use crate::check::Checked;
+use super::ClientContext;
+use crate::check::CheckResult;
 use crate::request::{Reply, Request};
 
 const KEYS: u64 = 3;
@@ -18,76 +18,76 @@ const NODE: &str = "client";
 
 /// A client that acquires locks with a session.
 #[derive(Debug, Default)]
-pub(crate) struct Locker {
-    session: Option<Session>,
-    asked: Option<(Asked, u64)>,
+pub(crate) struct LockClient {
+    session: Option<ClientSession>,
+    pending: Option<(PendingLockRequest, u64)>,
     registered: bool,
     /// The client simulates a crash by sending no requests until this time.
     silent_until: u64,
 }
 
 #[derive(Debug, Clone)]
-struct Session {
+struct ClientSession {
     id: SessionId,
     ttl_ms: u64,
     /// The time at which the last acknowledged create or renew request was sent.
-    sign: u64,
-    holds: Option<Bytes>,
+    renewed_at: u64,
+    held_key: Option<Bytes>,
 }
 
 #[derive(Debug, Clone)]
-enum Asked {
+enum PendingLockRequest {
     Register,
-    Create(Session),
+    Create(ClientSession),
     Renew,
     Lock(Bytes),
     Unlock,
     Destroy,
 }
 
-impl Locker {
-    pub(super) fn ask(&mut self, around: &mut Surroundings<'_>) -> Option<Request> {
-        if around.now_ms < self.silent_until {
+impl LockClient {
+    pub(super) fn next_request(&mut self, context: &mut ClientContext<'_>) -> Option<Request> {
+        if context.now_ms < self.silent_until {
             return None;
         }
-        let (asked, request) = match &mut self.session {
-            None if !self.registered => (Asked::Register, register()),
-            None => create(around),
-            Some(session) if around.now_ms >= session.sign + session.ttl_ms / 3 => {
-                (Asked::Renew, Request::Renew(session.id))
+        let (pending, request) = match &mut self.session {
+            None if !self.registered => (PendingLockRequest::Register, register()),
+            None => create(context),
+            Some(session) if context.now_ms >= session.renewed_at + session.ttl_ms / 3 => {
+                (PendingLockRequest::Renew, Request::Renew(session.id))
             }
-            Some(session) => match (&session.holds, around.random.below(100)) {
-                (None, _) => lock(session, around),
+            Some(session) => match (&session.held_key, context.random.below(100)) {
+                (None, _) => lock(session, context),
                 (Some(key), 0..30) => {
-                    around.locks.released(key, session.id);
+                    context.locks.on_lock_released(key, session.id);
                     let request = unlock(key, session.id);
-                    session.holds = None;
-                    (Asked::Unlock, request)
+                    session.held_key = None;
+                    (PendingLockRequest::Unlock, request)
                 }
                 (_, 30..35) => {
-                    around.locks.given_up(session.id);
-                    (Asked::Destroy, destroy(session.id))
+                    context.locks.on_destroy_requested(session.id);
+                    (PendingLockRequest::Destroy, destroy(session.id))
                 }
                 (_, 35..42) => {
                     // Stop renewing, so that the session has to expire.
-                    self.silent_until = around.now_ms + around.random.below(3 * session.ttl_ms);
+                    self.silent_until = context.now_ms + context.random.below(3 * session.ttl_ms);
                     self.session = None;
                     return None;
                 }
-                _ => (Asked::Renew, Request::Renew(session.id)),
+                _ => (PendingLockRequest::Renew, Request::Renew(session.id)),
             },
         };
-        self.asked = Some((asked, around.now_ms));
+        self.pending = Some((pending, context.now_ms));
         Some(request)
     }
 
-    pub(super) fn hear(&mut self, reply: &Reply, around: &mut Surroundings<'_>) -> Checked {
-        let Some((asked, sent)) = self.asked.take() else {
+    pub(super) fn on_reply(&mut self, reply: &Reply, context: &mut ClientContext<'_>) -> CheckResult {
+        let Some((pending, sent)) = self.pending.take() else {
             return Ok(());
         };
         let done = match reply {
             Reply::Done(outcome) => match **outcome {
-                Outcome::Bool(done) | Outcome::Explained(Explained { done, .. }) => Some(done),
+                Outcome::Bool(done) | Outcome::Explained(KvWriteDetails { done, .. }) => Some(done),
                 Outcome::Failed(ApplyError::MissingNode) => {
                     self.registered = false;
                     None
@@ -96,37 +96,41 @@ impl Locker {
             },
             _ => None,
         };
-        match asked {
-            Asked::Register => self.registered = done == Some(true),
-            Asked::Create(session) if done == Some(true) => {
-                around.locks.created(session.id, session.ttl_ms, sent)?;
-                self.session = Some(Session {
-                    sign: sent,
+        match pending {
+            PendingLockRequest::Register => self.registered = done == Some(true),
+            PendingLockRequest::Create(session) if done == Some(true) => {
+                context
+                    .locks
+                    .on_session_created(session.id, session.ttl_ms, sent)?;
+                self.session = Some(ClientSession {
+                    renewed_at: sent,
                     ..session
                 });
             }
-            Asked::Renew => match (reply, &mut self.session) {
+            PendingLockRequest::Renew => match (reply, &mut self.session) {
                 (Reply::Renewed(true), Some(session)) => {
-                    session.sign = session.sign.max(sent);
-                    around.locks.renewed(session.id, sent)?;
+                    session.renewed_at = session.renewed_at.max(sent);
+                    context.locks.on_session_renewed(session.id, sent)?;
                 }
                 (Reply::Renewed(false), _) => self.session = None,
                 _ => {}
             },
-            Asked::Lock(key) => match (&mut self.session, done, reply) {
+            PendingLockRequest::Lock(key) => match (&mut self.session, done, reply) {
                 (Some(session), Some(true), _) => {
-                    around.locks.locked(&key, session.id, around.now_ms)?;
-                    session.holds = Some(key);
+                    context
+                        .locks
+                        .on_lock_acknowledged(&key, session.id, context.now_ms)?;
+                    session.held_key = Some(key);
                 }
                 // Either the outcome is unknown or the session is gone, so start over with a new session.
                 (_, None, Reply::Unknown | Reply::Done(_)) => self.session = None,
                 _ => {}
             },
-            Asked::Destroy => self.session = None,
+            PendingLockRequest::Destroy => self.session = None,
             // The release may still be applied later, and would then drop a lock that this session has
             // reacquired.
-            Asked::Unlock if matches!(reply, Reply::Unknown) => self.session = None,
-            Asked::Create(_) | Asked::Unlock => {}
+            PendingLockRequest::Unlock if matches!(reply, Reply::Unknown) => self.session = None,
+            PendingLockRequest::Create(_) | PendingLockRequest::Unlock => {}
         }
         Ok(())
     }
@@ -148,13 +152,13 @@ fn register() -> Request {
     }))
 }
 
-fn create(around: &mut Surroundings<'_>) -> (Asked, Request) {
+fn create(context: &mut ClientContext<'_>) -> (PendingLockRequest, Request) {
     let mut id = [0; 16];
-    id[..8].copy_from_slice(&around.random.draw().to_be_bytes());
-    id[8..].copy_from_slice(&around.random.draw().to_be_bytes());
-    let ttl_ms = 800 + around.random.below(2000);
-    let delay_ms = around.random.below(1500);
-    let behavior = if around.random.below(2) == 0 {
+    id[..8].copy_from_slice(&context.random.next_u64().to_be_bytes());
+    id[8..].copy_from_slice(&context.random.next_u64().to_be_bytes());
+    let ttl_ms = 800 + context.random.below(2000);
+    let delay_ms = context.random.below(1500);
+    let behavior = if context.random.below(2) == 0 {
         SessionBehavior::Release
     } else {
         SessionBehavior::Delete
@@ -167,31 +171,37 @@ fn create(around: &mut Surroundings<'_>) -> (Asked, Request) {
         ttl_ms,
         ..SessionRow::default()
     };
-    let session = Session {
+    let session = ClientSession {
         id: SessionId(id),
         ttl_ms,
-        sign: around.now_ms,
-        holds: None,
+        renewed_at: context.now_ms,
+        held_key: None,
     };
     let create = SessionCreate { session: Some(row) };
-    (Asked::Create(session), write(Command::SessionCreate(create)))
+    (
+        PendingLockRequest::Create(session),
+        write(Command::SessionCreate(create)),
+    )
 }
 
-fn lock(session: &Session, around: &mut Surroundings<'_>) -> (Asked, Request) {
-    let key = Bytes::from(format!("lock/{}", around.random.below(KEYS)));
+fn lock(session: &ClientSession, context: &mut ClientContext<'_>) -> (PendingLockRequest, Request) {
+    let key = Bytes::from(format!("lock/{}", context.random.below(KEYS)));
     let lock = KvLock {
         key: key.clone(),
         session: session.id.to_string(),
         ..KvLock::default()
     };
-    if around.random.below(2) == 0 {
-        let enter = KvLockEnter {
+    if context.random.below(2) == 0 {
+        let enter = KvLockEnqueue {
             lock: Some(lock),
-            request: Bytes::copy_from_slice(&around.random.draw().to_be_bytes()),
+            request_id: Bytes::copy_from_slice(&context.random.next_u64().to_be_bytes()),
         };
-        return (Asked::Lock(key), write(Command::KvLockEnter(enter)));
+        return (
+            PendingLockRequest::Lock(key),
+            write(Command::KvLockEnqueue(enter)),
+        );
     }
-    (Asked::Lock(key), write(Command::KvLock(lock)))
+    (PendingLockRequest::Lock(key), write(Command::KvLock(lock)))
 }
 
 fn unlock(key: &Bytes, id: SessionId) -> Request {

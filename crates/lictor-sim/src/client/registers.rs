@@ -9,10 +9,10 @@ use lictor_proto::Command;
 use lictor_proto::v1::{AclDelete, AclPolicyRow, AclSet, KvDelete, KvSet, acl_delete, acl_set};
 use lictor_state::Outcome;
 
-use super::Surroundings;
-use crate::check::linear::{Action, Operation, Value};
-use crate::check::{Breach, Checked};
-use crate::request::{Mode, Query, Reply, Request, Row};
+use super::ClientContext;
+use crate::check::linearizability::{Action, Operation, Value};
+use crate::check::{CheckResult, InvariantViolation};
+use crate::request::{Query, ReadMode, Reply, Request, Row};
 
 const REGISTERS: u64 = 5;
 const COUNTERS: u64 = 2;
@@ -23,7 +23,7 @@ const POLICY: &[u8] = b"0123456789abcdef";
 /// The result of a client's last read of a key: the write that it saw, the modify index and the counter
 /// value.
 #[derive(Debug, Clone, Copy, Default)]
-struct Seen {
+struct LastRead {
     value: Value,
     modify_index: u64,
     count: u64,
@@ -31,38 +31,38 @@ struct Seen {
 
 /// A client that operates on registers and counters.
 #[derive(Debug, Default)]
-pub(crate) struct Registers {
-    seen: BTreeMap<Bytes, Seen>,
-    asked: Option<Asked>,
+pub(crate) struct RegisterClient {
+    seen: BTreeMap<Bytes, LastRead>,
+    pending: Option<PendingOperation>,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingOperation {
     key: Bytes,
-    called: u64,
+    invoked_at: u64,
     action: Action,
     /// Whether the request is a stale read.
     stale: bool,
 }
 
 /// Parses a value of the form `write:count` into the number of the write and the counter value.
-pub(crate) fn parse(row: &Row) -> Result<(u64, u64), Breach> {
+pub(crate) fn parse_value(row: &Row) -> Result<(u64, u64), InvariantViolation> {
     let text = std::str::from_utf8(&row.value).unwrap_or_default();
     let parts = text.split_once(':');
     let parts = parts.and_then(|(value, count)| Some((value.parse().ok()?, count.parse().ok()?)));
     parts.ok_or_else(|| {
-        Breach(format!(
+        InvariantViolation(format!(
             "key {:?} has the value {text:?}, which no client wrote",
             row.key
         ))
     })
 }
 
-impl Registers {
-    pub(super) fn ask(&mut self, around: &mut Surroundings<'_>) -> Request {
-        let number = around.random.below(REGISTERS + COUNTERS + POLICIES);
+impl RegisterClient {
+    pub(super) fn next_request(&mut self, context: &mut ClientContext<'_>) -> Request {
+        let number = context.random.below(REGISTERS + COUNTERS + POLICIES);
         if number >= REGISTERS + COUNTERS {
-            return self.ask_for_rules(around);
+            return self.next_policy_request(context);
         }
         let is_counter = number >= REGISTERS;
         let key = if is_counter {
@@ -73,23 +73,23 @@ impl Registers {
         let seen = self.seen.get(&key).copied();
         let (mut action, mut request, mut stale) = (
             Action::Read(None),
-            Request::Read(Query::Key(key.clone()), Mode::Default),
+            Request::Read(Query::Key(key.clone()), ReadMode::Default),
             false,
         );
-        match (around.random.below(100), seen) {
+        match (context.random.below(100), seen) {
             (40..85, Some(seen)) if is_counter => {
-                let (new, expected) = (number_of(around), seen.value);
+                let (new, expected) = (next_value(context), seen.value);
                 let done = None;
                 action = Action::Cas { expected, new, done };
                 request = set(&key, new, seen.count + 1, Some(seen.modify_index));
             }
             (40..70, _) if !is_counter => {
-                let new = number_of(around);
+                let new = next_value(context);
                 action = Action::Write(new);
                 request = set(&key, new, 0, None);
             }
             (70..85, Some(seen)) => {
-                let (new, expected) = (number_of(around), seen.value);
+                let (new, expected) = (next_value(context), seen.value);
                 let done = None;
                 action = Action::Cas { expected, new, done };
                 request = set(&key, new, 0, Some(seen.modify_index));
@@ -101,29 +101,29 @@ impl Registers {
             }
             (93..97, _) => {
                 stale = true;
-                request = Request::Read(Query::Key(key.clone()), Mode::Stale);
+                request = Request::Read(Query::Key(key.clone()), ReadMode::Stale);
             }
-            (0..15, _) => request = Request::Read(Query::Key(key.clone()), Mode::Consistent),
+            (0..15, _) => request = Request::Read(Query::Key(key.clone()), ReadMode::Consistent),
             _ => {}
         }
-        self.asked = Some(Asked {
+        self.pending = Some(PendingOperation {
             key,
-            called: around.moment,
+            invoked_at: context.sequence,
             action,
             stale,
         });
         request
     }
 
-    fn ask_for_rules(&mut self, around: &mut Surroundings<'_>) -> Request {
+    fn next_policy_request(&mut self, context: &mut ClientContext<'_>) -> Request {
         let name = Bytes::from_static(b"policy");
         let is_known = self.seen.get(&name).is_some_and(|seen| seen.value.is_some());
-        let (action, request) = match around.random.below(100) {
+        let (action, request) = match context.random.below(100) {
             0..60 => {
-                let mode = if around.random.below(4) == 0 {
-                    Mode::Consistent
+                let mode = if context.random.below(4) == 0 {
+                    ReadMode::Consistent
                 } else {
-                    Mode::Default
+                    ReadMode::Default
                 };
                 (
                     Action::Read(None),
@@ -131,7 +131,7 @@ impl Registers {
                 )
             }
             60..95 => {
-                let new = number_of(around);
+                let new = next_value(context);
                 let row = AclPolicyRow {
                     id: Bytes::from_static(POLICY),
                     name: "policy".to_owned(),
@@ -150,85 +150,85 @@ impl Registers {
                 (Action::Delete, Request::Write(Box::new(delete)))
             }
         };
-        self.asked = Some(Asked {
+        self.pending = Some(PendingOperation {
             key: name,
-            called: around.moment,
+            invoked_at: context.sequence,
             action,
             stale: false,
         });
         request
     }
 
-    pub(super) fn hear(&mut self, reply: &Reply, around: &mut Surroundings<'_>) -> Checked {
-        let Some(asked) = self.asked.take() else {
+    pub(super) fn on_reply(&mut self, reply: &Reply, context: &mut ClientContext<'_>) -> CheckResult {
+        let Some(pending) = self.pending.take() else {
             return Ok(());
         };
         let mut operation = Operation {
-            called: asked.called,
-            answered: Some(around.moment),
-            action: asked.action,
+            invoked_at: pending.invoked_at,
+            completed_at: Some(context.sequence),
+            action: pending.action,
         };
         match reply {
             Reply::Rows(rows) => {
-                let mut seen = Seen::default();
+                let mut seen = LastRead::default();
                 if let Some(row) = rows.first() {
-                    let (value, count) = parse(row)?;
-                    seen = Seen {
+                    let (value, count) = parse_value(row)?;
+                    seen = LastRead {
                         value: Some(value),
                         modify_index: row.modify_index,
                         count,
                     };
                 }
                 operation.action = Action::Read(seen.value);
-                if asked.stale {
+                if pending.stale {
                     // A stale read is not part of the history, but its result was once current and can be the
                     // basis of a CAS.
-                    self.seen.insert(asked.key, seen);
+                    self.seen.insert(pending.key, seen);
                     return Ok(());
                 }
-                self.seen.insert(asked.key.clone(), seen);
+                self.seen.insert(pending.key.clone(), seen);
             }
             // The write failed because the client was wrong about whether the policy exists. Nothing changed,
             // so only correct that assumption.
-            Reply::Done(outcome) if matches!(**outcome, Outcome::Failed(_)) && asked.key == "policy" => {
-                let is_known = self.seen.entry(asked.key).or_default();
+            Reply::Done(outcome) if matches!(**outcome, Outcome::Failed(_)) && pending.key == "policy" => {
+                let is_known = self.seen.entry(pending.key).or_default();
                 is_known.value = is_known.value.xor(Some(0));
                 return Ok(());
             }
             Reply::Done(outcome) => {
-                let Outcome::Bool(answer) = **outcome else {
-                    return Err(Breach(format!(
+                let Outcome::Bool(succeeded) = **outcome else {
+                    return Err(InvariantViolation(format!(
                         "unexpected outcome for {:?}: {outcome:?}",
-                        asked.action
+                        pending.action
                     )));
                 };
                 if let Action::Cas { done, .. } = &mut operation.action {
-                    *done = Some(answer);
+                    *done = Some(succeeded);
                 }
             }
-            Reply::Unknown => operation.answered = None,
-            Reply::Refused | Reply::Renewed(_) | Reply::Changed(..) => return Ok(()),
+            Reply::Unknown => operation.completed_at = None,
+            Reply::Rejected | Reply::Renewed(_) | Reply::Changed(..) => return Ok(()),
         }
-        if asked.key.starts_with(b"count/")
+        if pending.key.starts_with(b"count/")
             && let Action::Cas { done, .. } = operation.action
         {
-            let count = around.histories.counters.entry(asked.key.clone()).or_default();
+            let count = context.histories.counters.entry(pending.key.clone()).or_default();
             count.0 += u64::from(done == Some(true));
             count.1 += u64::from(done != Some(false));
         }
-        around
+        context
             .histories
             .keys
-            .entry(asked.key)
+            .entry(pending.key)
             .or_default()
             .push(operation);
         Ok(())
     }
 }
 
-fn number_of(around: &mut Surroundings<'_>) -> u64 {
-    around.histories.last_value += 1;
-    around.histories.last_value
+fn next_value(context: &mut ClientContext<'_>) -> u64 {
+    context.histories.last_value += 1;
+    context.histories.last_value
 }
 
 fn set(key: &Bytes, value: u64, count: u64, cas: Option<u64>) -> Request {

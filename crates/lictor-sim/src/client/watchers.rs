@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use super::Surroundings;
-use crate::check::{Checked, ensure};
-use crate::request::{Query, Reply, Request, Version};
+use super::ClientContext;
+use crate::check::{CheckResult, ensure};
+use crate::request::{Query, Reply, Request, ResultVersion};
 
 /// The watched targets: single keys, followed by prefixes of different lengths.
 const WATCHED: [&str; 6] = ["reg/0", "count/5", "lock/0", "reg/", "lock/", ""];
@@ -13,38 +13,38 @@ const KEYS: usize = 3;
 
 /// A client that sends blocking queries.
 #[derive(Debug, Default)]
-pub(crate) struct Watcher {
-    known: [Version; WATCHED.len()],
-    asked: Option<usize>,
+pub(crate) struct WatchClient {
+    known: [ResultVersion; WATCHED.len()],
+    pending: Option<usize>,
 }
 
-impl Watcher {
-    pub(super) fn ask(&mut self, around: &mut Surroundings<'_>) -> Request {
-        let at = around.random.below(WATCHED.len() as u64);
-        let at = usize::try_from(at).unwrap_or(0);
-        self.asked = Some(at);
-        let name = Bytes::from_static(WATCHED[at].as_bytes());
-        let query = if at < KEYS {
+impl WatchClient {
+    pub(super) fn next_request(&mut self, context: &mut ClientContext<'_>) -> Request {
+        let target = context.random.below(WATCHED.len() as u64);
+        let target = usize::try_from(target).unwrap_or(0);
+        self.pending = Some(target);
+        let name = Bytes::from_static(WATCHED[target].as_bytes());
+        let query = if target < KEYS {
             Query::Key(name)
         } else {
-            Query::Below(name)
+            Query::Prefix(name)
         };
-        Request::Watch(query, self.known[at].clone())
+        Request::Watch(query, self.known[target].clone())
     }
 
-    pub(super) fn hear(&mut self, reply: &Reply) -> Checked {
-        let Some(at) = self.asked.take() else {
+    pub(super) fn on_reply(&mut self, reply: &Reply) -> CheckResult {
+        let Some(target) = self.pending.take() else {
             return Ok(());
         };
         if let Reply::Changed(rows, version) = reply {
-            let shown = rows.iter().map(|row| (row.key.clone(), row.modify_index));
-            ensure(shown.eq(version.iter().cloned()), || {
+            let returned = rows.iter().map(|row| (row.key.clone(), row.modify_index));
+            ensure(returned.eq(version.iter().cloned()), || {
                 format!(
                     "blocking query for {:?} returned rows that do not match its reported version",
-                    WATCHED[at]
+                    WATCHED[target]
                 )
             })?;
-            self.known[at].clone_from(version);
+            self.known[target].clone_from(version);
         }
         Ok(())
     }

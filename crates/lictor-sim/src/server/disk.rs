@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lictor_node::{Checkpoint, CheckpointError, Roster, WriteSet};
+use lictor_node::{Checkpoint, CheckpointError, ClusterMembership, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
 use lictor_raft::{
-    LogEntry, LogError, LogPosition, LogStore, LogTask, LogWriter, MemLog, MemReader, MemWriter, Recovered,
-    SimDisk,
+    LogEntry, LogError, LogPosition, LogStore, LogTask, LogWriter, MemLog, MemReader, MemWriter,
+    RecoveredLog, SimDisk,
 };
-use lictor_state::{LoadError, Loader, State, Table, Write};
+use lictor_state::{LoadError, Loader, RowWrite, State, Table};
 use parking_lot::Mutex;
 
 /// The rows and metadata of a checkpoint.
 #[derive(Debug, Clone, Default)]
-struct Rows {
+struct CheckpointData {
     meta: MetaRow,
     rows: BTreeMap<(Table, Bytes), Vec<u8>>,
 }
@@ -25,12 +25,12 @@ struct Rows {
 /// An in-memory checkpoint. A clone shares the flushed data and discards unflushed writes, like a process
 /// restarted on the same disk.
 #[derive(Debug, Default)]
-pub(super) struct Copy {
-    flushed: Arc<Mutex<Rows>>,
-    written: Rows,
+pub(super) struct SimCheckpoint {
+    flushed: Arc<Mutex<CheckpointData>>,
+    written: CheckpointData,
 }
 
-impl Clone for Copy {
+impl Clone for SimCheckpoint {
     fn clone(&self) -> Self {
         Self {
             flushed: Arc::clone(&self.flushed),
@@ -39,12 +39,14 @@ impl Clone for Copy {
     }
 }
 
-impl Copy {
+impl SimCheckpoint {
     /// Loads the flushed state and membership, and whether that state came from a full install. Returns
     /// `None` before the first flush.
-    pub(super) fn open(&self) -> Result<Option<(State, Roster, bool)>, LoadError> {
-        let Rows { meta, rows } = &*self.flushed.lock();
-        let Some(roster) = Roster::decode(&meta.conf_state).filter(|_| !meta.conf_state.is_empty()) else {
+    pub(super) fn open(&self) -> Result<Option<(State, ClusterMembership, bool)>, LoadError> {
+        let CheckpointData { meta, rows } = &*self.flushed.lock();
+        let Some(membership) =
+            ClusterMembership::decode(&meta.conf_state).filter(|_| !meta.conf_state.is_empty())
+        else {
             return Ok(None);
         };
         let mut loader = Loader::new(meta);
@@ -52,7 +54,7 @@ impl Copy {
             loader.push_bytes(*table, key, value)?;
         }
         let is_installed = meta.installed_index == meta.applied_index;
-        Ok(Some((loader.finish(), roster, is_installed)))
+        Ok(Some((loader.finish(), membership, is_installed)))
     }
 
     /// Returns an independent copy of the flushed data.
@@ -65,13 +67,13 @@ impl Copy {
     }
 
     /// Writes the initial state and membership of a new cluster.
-    pub(super) fn found(&mut self, state: &State, members: &Roster) {
+    pub(super) fn bootstrap(&mut self, state: &State, members: &ClusterMembership) {
         self.replace(state, members.encode().into());
     }
 
     fn replace(&mut self, state: &State, members: Bytes) {
         let meta = state.meta();
-        self.written = Rows {
+        self.written = CheckpointData {
             rows: state
                 .dump()
                 .map(|row| ((row.table(), row.key_bytes()), row.value_bytes()))
@@ -86,9 +88,9 @@ impl Copy {
     }
 }
 
-impl Checkpoint for Copy {
+impl Checkpoint for SimCheckpoint {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
-        let Rows { meta, rows } = &mut self.written;
+        let CheckpointData { meta, rows } = &mut self.written;
         *meta = MetaRow {
             installed_index: meta.installed_index,
             conf_state: match &set.members {
@@ -99,14 +101,14 @@ impl Checkpoint for Copy {
         };
         for write in &set.writes {
             match write {
-                Write::Put(row) => {
+                RowWrite::Put(row) => {
                     rows.insert((row.table(), row.key_bytes()), row.value_bytes());
                 }
-                Write::Gone(table, key) => {
+                RowWrite::Delete(table, key) => {
                     rows.remove(&(*table, key.clone()));
                 }
-                Write::TreeGone(table, prefix) => {
-                    rows.retain(|(of, key), _| of != table || !key.starts_with(prefix));
+                RowWrite::DeletePrefix(table, prefix) => {
+                    rows.retain(|(row_table, key), _| row_table != table || !key.starts_with(prefix));
                 }
             }
         }
@@ -124,50 +126,50 @@ impl Checkpoint for Copy {
         Ok(LogIndex(self.written.meta.applied_index))
     }
 
-    fn space(&self) -> Result<(u64, u64), String> {
+    fn disk_space(&self) -> Result<(u64, u64), String> {
         Ok((u64::MAX, u64::MAX))
     }
 }
 
 /// A write to the Raft log.
 #[derive(Debug)]
-pub(super) enum Note {
+pub(super) enum LogEvent {
     Entry(LogEntry),
     /// All entries of the log were discarded.
     Reset,
 }
 
-pub(super) type Notes = Arc<Mutex<Vec<Note>>>;
+pub(super) type LogEvents = Arc<Mutex<Vec<LogEvent>>>;
 
 /// A log wrapper that records every append and reset.
 #[derive(Debug)]
-pub(super) struct Noted<L> {
+pub(super) struct RecordingLog<L> {
     log: L,
-    notes: Notes,
+    events: LogEvents,
 }
 
-impl Noted<MemLog> {
-    pub(super) fn open(disk: &SimDisk, notes: &Notes) -> Result<Self, LogError> {
-        let (log, notes) = (MemLog::open(disk)?, Arc::clone(notes));
-        Ok(Self { log, notes })
+impl RecordingLog<MemLog> {
+    pub(super) fn open(disk: &SimDisk, events: &LogEvents) -> Result<Self, LogError> {
+        let (log, events) = (MemLog::open(disk)?, Arc::clone(events));
+        Ok(Self { log, events })
     }
 }
 
-impl LogStore for Noted<MemLog> {
+impl LogStore for RecordingLog<MemLog> {
     type Reader = MemReader;
-    type Writer = Noted<MemWriter>;
+    type Writer = RecordingLog<MemWriter>;
 
-    fn split(self) -> (Recovered, MemReader, Noted<MemWriter>) {
+    fn split(self) -> (RecoveredLog, MemReader, RecordingLog<MemWriter>) {
         let (recovered, reader, log) = self.log.split();
-        let notes = self.notes;
-        (recovered, reader, Noted { log, notes })
+        let events = self.events;
+        (recovered, reader, RecordingLog { log, events })
     }
 }
 
-impl LogWriter for Noted<MemWriter> {
+impl LogWriter for RecordingLog<MemWriter> {
     fn append(&mut self, tasks: &[LogTask]) -> Result<(), LogError> {
         let entries = tasks.iter().flat_map(|task| &task.entries);
-        self.notes.lock().extend(entries.cloned().map(Note::Entry));
+        self.events.lock().extend(entries.cloned().map(LogEvent::Entry));
         self.log.append(tasks)
     }
 
@@ -176,7 +178,7 @@ impl LogWriter for Noted<MemWriter> {
     }
 
     fn reset(&mut self, to: LogPosition) -> Result<(), LogError> {
-        self.notes.lock().push(Note::Reset);
+        self.events.lock().push(LogEvent::Reset);
         self.log.reset(to)
     }
 }

@@ -3,31 +3,31 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_node::{Ask, Consistency, Node, ProposeError, Topic};
+use lictor_node::{Consistency, LockRequest, Node, ProposeError, Topic};
 use lictor_proto::Command;
-use lictor_state::{Area, KvRow, Outcome, State};
+use lictor_state::{KvRow, Outcome, State, WatchScope};
 
-use super::Counts;
-use crate::request::{Mode, Query, Reply, Request, Row, Version};
+use super::RunStats;
+use crate::request::{Query, ReadMode, Reply, Request, ResultVersion, Row};
 
 /// Timeout of a blocking query.
-const WAIT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reply to a completed client request.
 #[derive(Debug)]
-pub(super) struct Served {
+pub(super) struct CompletedRequest {
     pub(super) client: usize,
-    pub(super) call: u64,
+    pub(super) request_id: u64,
     pub(super) reply: Reply,
     /// For a non-stale read, whether it was served without waiting.
-    pub(super) at_once: Option<bool>,
+    pub(super) immediate: Option<bool>,
 }
 
-impl Served {
-    pub(super) fn count(&self, counts: &mut Counts) {
-        counts.lease_reads += u64::from(self.at_once == Some(true));
-        counts.round_reads += u64::from(self.at_once == Some(false));
-        counts.woken += u64::from(matches!(self.reply, Reply::Changed(..)));
+impl CompletedRequest {
+    pub(super) fn count(&self, stats: &mut RunStats) {
+        stats.lease_reads += u64::from(self.immediate == Some(true));
+        stats.read_index_reads += u64::from(self.immediate == Some(false));
+        stats.blocking_queries += u64::from(matches!(self.reply, Reply::Changed(..)));
     }
 }
 
@@ -38,67 +38,69 @@ pub(super) async fn serve(node: &Node, request: Request) -> (Reply, Option<bool>
         Request::Write(command) => write(node, *command).await,
         Request::Renew(id) => match node.renew_session(id).await {
             Ok(session) => Reply::Renewed(session.is_some()),
-            Err(error) => refusal(&error),
+            Err(error) => error_reply(&error),
         },
     };
     (reply, None)
 }
 
-async fn read(node: &Node, query: &Query, mode: Mode) -> (Reply, Option<bool>) {
+async fn read(node: &Node, query: &Query, mode: ReadMode) -> (Reply, Option<bool>) {
     let consistency = match mode {
-        Mode::Stale => Consistency::Stale,
-        Mode::Default => Consistency::Default,
-        Mode::Consistent => Consistency::Consistent,
+        ReadMode::Stale => Consistency::Stale,
+        ReadMode::Default => Consistency::Default,
+        ReadMode::Consistent => Consistency::Consistent,
     };
-    let at_once = node.try_read(consistency).is_some();
+    let immediate = node.try_read(consistency).is_some();
     let reply = match node.read(consistency).await {
         Ok(_) => Reply::Rows(rows(&node.view(), query)),
-        Err(_) => Reply::Refused,
+        Err(_) => Reply::Rejected,
     };
-    (reply, (mode != Mode::Stale).then_some(at_once))
+    (reply, (mode != ReadMode::Stale).then_some(immediate))
 }
 
 /// Runs a blocking query: registers the watch, yields once, and then waits while the result matches `known`.
-async fn watch(node: &Node, query: &Query, known: Version) -> Reply {
+async fn watch(node: &Node, query: &Query, known: ResultVersion) -> Reply {
     let topic = match query {
         Query::Key(key) => Topic::Key(key),
-        Query::Below(prefix) => Topic::Prefix(prefix),
-        Query::Policy(_) => Topic::Row(Area::AclPolicies, b""),
+        Query::Prefix(prefix) => Topic::Prefix(prefix),
+        Query::Policy(_) => Topic::Row(WatchScope::AclPolicies, b""),
     };
     let Ok(mut waiter) = node.watches().register(&[topic]) else {
-        return Reply::Refused;
+        return Reply::Rejected;
     };
     tokio::task::yield_now().await;
-    let deadline = tokio::time::Instant::now() + WAIT;
-    let mut is_late = false;
+    let deadline = tokio::time::Instant::now() + QUERY_TIMEOUT;
+    let mut timed_out = false;
     loop {
         {
             let state = node.view();
             let version = version(&state, query);
-            if version != known || is_late {
+            if version != known || timed_out {
                 return Reply::Changed(rows(&state, query), version);
             }
         }
-        is_late = tokio::time::timeout_at(deadline, waiter.changed()).await.is_err();
+        timed_out = tokio::time::timeout_at(deadline, waiter.changed()).await.is_err();
     }
 }
 
 async fn write(node: &Node, command: Command) -> Reply {
     match command {
-        Command::QueueEnter(enter) => stand_in_line(node, Ask::Fair(enter)).await,
-        Command::KvLockEnter(enter) => stand_in_line(node, Ask::Key(enter.lock.unwrap_or_default())).await,
+        Command::FairLockAcquire(enter) => wait_for_lock(node, LockRequest::Fair(enter)).await,
+        Command::KvLockEnqueue(enter) => {
+            wait_for_lock(node, LockRequest::Key(enter.lock.unwrap_or_default())).await
+        }
         command => match node.propose(command).await {
             Ok(outcome) => done(outcome),
             Err(ProposeError::LockDelay(_)) => done(Outcome::Bool(false)),
-            Err(error) => refusal(&error),
+            Err(error) => error_reply(&error),
         },
     }
 }
 
-async fn stand_in_line(node: &Node, ask: Ask) -> Reply {
-    let mut attempt = match node.stand_in_line(ask).await {
+async fn wait_for_lock(node: &Node, request: LockRequest) -> Reply {
+    let mut attempt = match node.acquire_or_wait(request).await {
         Ok(attempt) => attempt,
-        Err(error) => return refusal(&error),
+        Err(error) => return error_reply(&error),
     };
     loop {
         match attempt.outcome() {
@@ -113,10 +115,10 @@ fn done(outcome: Outcome) -> Reply {
     Reply::Done(Box::new(outcome))
 }
 
-fn refusal(error: &ProposeError) -> Reply {
+fn error_reply(error: &ProposeError) -> Reply {
     match error {
         ProposeError::OutcomeUnknown => Reply::Unknown,
-        _ => Reply::Refused,
+        _ => Reply::Rejected,
     }
 }
 
@@ -129,9 +131,9 @@ pub(crate) fn rows(state: &State, query: &Query) -> Vec<Row> {
     };
     match query {
         Query::Key(key) => state.kv_get(key).map(row).into_iter().collect(),
-        Query::Below(prefix) => state.kv_list(prefix).map(row).collect(),
+        Query::Prefix(prefix) => state.kv_list(prefix).map(row).collect(),
         Query::Policy(name) => {
-            let policy = state.acl_policy_named(&String::from_utf8_lossy(name));
+            let policy = state.acl_policy_by_name(&String::from_utf8_lossy(name));
             let row = policy.map(|policy| Row {
                 key: name.clone(),
                 value: policy.rules.clone().into(),
@@ -143,7 +145,7 @@ pub(crate) fn rows(state: &State, query: &Query) -> Vec<Row> {
 }
 
 /// Returns the keys and modify indexes that match `query`, which suffice to detect a change.
-pub(super) fn version(state: &State, query: &Query) -> Version {
+pub(super) fn version(state: &State, query: &Query) -> ResultVersion {
     let rows = rows(state, query).into_iter();
     rows.map(|row| (row.key, row.modify_index)).collect()
 }

@@ -11,9 +11,9 @@ use lictor_node::Node;
 use lictor_state::State;
 use parking_lot::Mutex;
 
-use super::serve::{Served, serve, version};
-use crate::check::{Checked, ensure};
-use crate::request::{Query, Request, Version};
+use super::serve::{CompletedRequest, serve, version};
+use crate::check::{CheckResult, ensure};
+use crate::request::{Query, Request, ResultVersion};
 
 #[derive(Default)]
 pub(super) struct Tasks {
@@ -21,32 +21,32 @@ pub(super) struct Tasks {
     last: u64,
     woken: Arc<Mutex<Vec<u64>>>,
     /// The task ID of each in-flight request, by (client, request ID).
-    calls: BTreeMap<(usize, u64), u64>,
-    served: Arc<Mutex<Vec<Served>>>,
+    requests: BTreeMap<(usize, u64), u64>,
+    completed: Arc<Mutex<Vec<CompletedRequest>>>,
 }
 
 struct Task {
     future: BoxFuture<'static, ()>,
-    alarm: Arc<Alarm>,
+    wake_state: Arc<TaskWaker>,
     waker: Waker,
     /// The query and known version, if the task is a blocking query.
-    watches: Option<(Query, Version)>,
+    watches: Option<(Query, ResultVersion)>,
 }
 
 /// The waker of one task.
-struct Alarm {
+struct TaskWaker {
     task: u64,
-    is_set: AtomicBool,
+    is_woken: AtomicBool,
     woken: Arc<Mutex<Vec<u64>>>,
 }
 
-impl Wake for Alarm {
+impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if !self.is_set.swap(true, Ordering::Relaxed) {
+        if !self.is_woken.swap(true, Ordering::Relaxed) {
             self.woken.lock().push(self.task);
         }
     }
@@ -55,63 +55,63 @@ impl Wake for Alarm {
 impl Tasks {
     pub(super) fn add(&mut self, future: BoxFuture<'static, ()>) -> u64 {
         self.last += 1;
-        let alarm = Arc::new(Alarm {
+        let wake_state = Arc::new(TaskWaker {
             task: self.last,
-            is_set: AtomicBool::new(false),
+            is_woken: AtomicBool::new(false),
             woken: Arc::clone(&self.woken),
         });
-        alarm.wake_by_ref();
+        wake_state.wake_by_ref();
         let task = Task {
             future,
-            waker: Waker::from(Arc::clone(&alarm)),
-            alarm,
+            waker: Waker::from(Arc::clone(&wake_state)),
+            wake_state,
             watches: None,
         };
         self.all.insert(self.last, task);
         self.last
     }
 
-    pub(super) fn serve(&mut self, node: Node, client: usize, call: u64, request: Request) {
+    pub(super) fn serve(&mut self, node: Node, client: usize, request_id: u64, request: Request) {
         let watches = match &request {
             Request::Watch(query, known) => Some((query.clone(), known.clone())),
             _ => None,
         };
-        let served = Arc::clone(&self.served);
+        let completed = Arc::clone(&self.completed);
         let task = self.add(Box::pin(async move {
-            let (reply, at_once) = serve(&node, request).await;
-            served.lock().push(Served {
+            let (reply, immediate) = serve(&node, request).await;
+            completed.lock().push(CompletedRequest {
                 client,
-                call,
+                request_id,
                 reply,
-                at_once,
+                immediate,
             });
         }));
-        self.calls.insert((client, call), task);
+        self.requests.insert((client, request_id), task);
         if let Some(task) = self.all.get_mut(&task) {
             task.watches = watches;
         }
     }
 
     /// Takes the replies that are ready to be sent to clients.
-    pub(super) fn take_served(&mut self) -> Vec<Served> {
-        let served = std::mem::take(&mut *self.served.lock());
-        for served in &served {
-            self.calls.remove(&(served.client, served.call));
+    pub(super) fn take_completed(&mut self) -> Vec<CompletedRequest> {
+        let completed = std::mem::take(&mut *self.completed.lock());
+        for completed in &completed {
+            self.requests.remove(&(completed.client, completed.request_id));
         }
-        served
+        completed
     }
 
-    pub(super) fn hang_up(&mut self, client: usize, call: u64) {
-        let task = self.calls.remove(&(client, call));
+    pub(super) fn cancel_request(&mut self, client: usize, request_id: u64) {
+        let task = self.requests.remove(&(client, request_id));
         task.and_then(|task| self.all.remove(&task));
     }
 
     /// Returns the (client, request ID) pairs of the requests in flight.
-    pub(super) fn callers(&self) -> Vec<(usize, u64)> {
-        self.calls.keys().copied().collect()
+    pub(super) fn in_flight(&self) -> Vec<(usize, u64)> {
+        self.requests.keys().copied().collect()
     }
 
-    pub(super) fn are_woken(&self) -> bool {
+    pub(super) fn has_woken(&self) -> bool {
         !self.woken.lock().is_empty()
     }
 
@@ -124,7 +124,7 @@ impl Tasks {
             let Some(task) = self.all.get_mut(&id) else {
                 continue;
             };
-            task.alarm.is_set.store(false, Ordering::Relaxed);
+            task.wake_state.is_woken.store(false, Ordering::Relaxed);
             let mut context = Context::from_waker(&task.waker);
             if task.future.as_mut().poll(&mut context).is_ready() {
                 self.all.remove(&id);
@@ -133,12 +133,12 @@ impl Tasks {
     }
 
     /// Checks that every blocking query whose result has changed in `state` has been woken.
-    pub(super) fn nobody_sleeps_on(&self, server: u64, state: &State) -> Checked {
+    pub(super) fn check_no_missed_wakeups(&self, server: u64, state: &State) -> CheckResult {
         for task in self.all.values() {
             let Some((query, known)) = &task.watches else {
                 continue;
             };
-            if task.alarm.is_set.load(Ordering::Relaxed) {
+            if task.wake_state.is_woken.load(Ordering::Relaxed) {
                 continue;
             }
             let now = version(state, query);

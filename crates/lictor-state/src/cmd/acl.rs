@@ -11,100 +11,100 @@ use lictor_proto::v1::{
 };
 
 use super::Apply;
-use crate::key::Key;
-use crate::{ApplyError, Area, Table, TableRow};
+use crate::composite_key::Key;
+use crate::{ApplyError, Table, TableRow, WatchScope};
 
-fn refused<T>(text: impl Into<String>) -> Result<T, ApplyError> {
-    Err(ApplyError::Other(text.into()))
+fn reject<T>(message: impl Into<String>) -> Result<T, ApplyError> {
+    Err(ApplyError::Other(message.into()))
 }
 
 /// Formats a binary ID as a UUID string.
-fn text(id: &[u8]) -> String {
+fn format_id(id: &[u8]) -> String {
     SessionId::from_slice(id).map_or_else(String::new, |id| id.to_string())
 }
 
 /// Copies IDs out of the command, so that the row does not keep the whole log entry in memory.
-fn own(ids: &[Bytes]) -> Vec<Bytes> {
+fn copy_ids(ids: &[Bytes]) -> Vec<Bytes> {
     ids.iter().map(|id| Bytes::copy_from_slice(id)).collect()
 }
 
 impl Apply<'_> {
     pub(super) fn acl_set(&mut self, set: &AclSet) -> Result<bool, ApplyError> {
         match &set.row {
-            Some(acl_set::Row::Token(row)) => self.acl_token(row, set.is_new),
-            Some(acl_set::Row::Policy(row)) => self.acl_policy(row, set.is_new),
-            Some(acl_set::Row::Role(row)) => self.acl_role(row, set.is_new),
-            Some(acl_set::Row::AuthMethod(row)) => self.acl_auth_method(row, set.is_new),
-            Some(acl_set::Row::BindingRule(row)) => self.acl_binding_rule(row, set.is_new),
-            None => refused("ACL command contains no object to write"),
+            Some(acl_set::Row::Token(row)) => self.set_acl_token(row, set.is_new),
+            Some(acl_set::Row::Policy(row)) => self.set_acl_policy(row, set.is_new),
+            Some(acl_set::Row::Role(row)) => self.set_acl_role(row, set.is_new),
+            Some(acl_set::Row::AuthMethod(row)) => self.set_acl_auth_method(row, set.is_new),
+            Some(acl_set::Row::BindingRule(row)) => self.set_acl_binding_rule(row, set.is_new),
+            None => reject("ACL command contains no object to write"),
         }
         .map(|()| true)
     }
 
-    fn acl_token(&mut self, row: &AclTokenRow, is_new: bool) -> Result<(), ApplyError> {
+    fn set_acl_token(&mut self, row: &AclTokenRow, is_new: bool) -> Result<(), ApplyError> {
         let state = &self.state;
         let old = state.acl_token(&row.accessor);
         if row.accessor.len() != 16 {
-            return refused("Invalid Token: AccessorID - not a valid UUID");
+            return reject("Invalid Token: AccessorID - not a valid UUID");
         }
         if is_new && old.is_some() {
-            return refused("Invalid Token: AccessorID is already in use");
+            return reject("Invalid Token: AccessorID is already in use");
         }
         if !is_new && old.is_none() {
-            return refused(format!("Cannot find token {:?}", text(&row.accessor)));
+            return reject(format!("Cannot find token {:?}", format_id(&row.accessor)));
         }
         if state
-            .acl_token_of(&row.secret)
+            .acl_token_by_secret(&row.secret)
             .is_some_and(|other| other.accessor != row.accessor)
         {
-            return refused("Invalid Token: SecretID is already in use");
+            return reject("Invalid Token: SecretID is already in use");
         }
         if is_new && !row.auth_method.is_empty() && state.acl_auth_method(&row.auth_method).is_none() {
             // The auth method was deleted during the login, and its tokens must not outlive it.
-            return refused(format!("auth method {:?} not found", row.auth_method));
+            return reject(format!("auth method {:?} not found", row.auth_method));
         }
-        self.acl_links(&row.policies, &row.roles)?;
+        self.check_acl_links(&row.policies, &row.roles)?;
         let row = Arc::new(AclTokenRow {
             accessor: Bytes::copy_from_slice(&row.accessor),
-            policies: own(&row.policies),
-            roles: own(&row.roles),
+            policies: copy_ids(&row.policies),
+            roles: copy_ids(&row.roles),
             create_index: old.map_or(self.index, |old| old.create_index),
             modify_index: self.index,
             ..row.clone()
         });
         self.state.acl.tokens.add(&row);
-        self.acl_changed(Area::AclTokens);
-        self.put(TableRow::AclToken(row));
+        self.acl_changed(WatchScope::AclTokens);
+        self.record_put(TableRow::AclToken(row));
         Ok(())
     }
 
     /// Checks that the linked policies and roles exist. They may be deleted later, which leaves the links
     /// dangling.
-    fn acl_links(&self, policies: &[Bytes], roles: &[Bytes]) -> Result<(), ApplyError> {
+    fn check_acl_links(&self, policies: &[Bytes], roles: &[Bytes]) -> Result<(), ApplyError> {
         let missing = policies.iter().find(|id| self.state.acl_policy(id).is_none());
         if let Some(id) = missing {
-            return refused(format!("No such ACL policy with ID {:?}", text(id)));
+            return reject(format!("No such ACL policy with ID {:?}", format_id(id)));
         }
         match roles.iter().find(|id| self.state.acl_role(id).is_none()) {
-            Some(id) => refused(format!("No such ACL role with ID {:?}", text(id))),
+            Some(id) => reject(format!("No such ACL role with ID {:?}", format_id(id))),
             None => Ok(()),
         }
     }
 
-    fn acl_policy(&mut self, row: &AclPolicyRow, is_new: bool) -> Result<(), ApplyError> {
+    fn set_acl_policy(&mut self, row: &AclPolicyRow, is_new: bool) -> Result<(), ApplyError> {
         let old = self.state.acl_policy(&row.id);
         if row.id.len() != 16 || is_new == old.is_some() {
-            return refused(format!(
+            return reject(format!(
                 "Invalid Policy: ID {:?} is already in use (on create) or does not exist (on update)",
-                text(&row.id)
+                format_id(&row.id)
             ));
         }
         if self
             .state
-            .acl_policy_named(&row.name)
+            .acl_policy_by_name(&row.name)
             .is_some_and(|other| other.id != row.id)
         {
-            return refused(format!(
+            return reject(format!(
                 "Invalid Policy: A Policy with Name {:?} already exists",
                 row.name
             ));
@@ -116,53 +116,53 @@ impl Apply<'_> {
             ..row.clone()
         });
         self.state.acl.policies.add(&row);
-        self.acl_changed(Area::AclPolicies);
-        self.put(TableRow::AclPolicy(row));
+        self.acl_changed(WatchScope::AclPolicies);
+        self.record_put(TableRow::AclPolicy(row));
         Ok(())
     }
 
-    fn acl_role(&mut self, row: &AclRoleRow, is_new: bool) -> Result<(), ApplyError> {
+    fn set_acl_role(&mut self, row: &AclRoleRow, is_new: bool) -> Result<(), ApplyError> {
         let old = self.state.acl_role(&row.id);
         if row.id.len() != 16 || is_new == old.is_some() {
-            return refused(format!(
+            return reject(format!(
                 "Invalid Role: ID {:?} is already in use (on create) or does not exist (on update)",
-                text(&row.id)
+                format_id(&row.id)
             ));
         }
         if self
             .state
-            .acl_role_named(&row.name)
+            .acl_role_by_name(&row.name)
             .is_some_and(|other| other.id != row.id)
         {
-            return refused(format!(
+            return reject(format!(
                 "Invalid Role: A Role with Name {:?} already exists",
                 row.name
             ));
         }
-        self.acl_links(&row.policies, &[])?;
+        self.check_acl_links(&row.policies, &[])?;
         let row = Arc::new(AclRoleRow {
             id: Bytes::copy_from_slice(&row.id),
-            policies: own(&row.policies),
+            policies: copy_ids(&row.policies),
             create_index: old.map_or(self.index, |old| old.create_index),
             modify_index: self.index,
             ..row.clone()
         });
         self.state.acl.roles.add(&row);
-        self.acl_changed(Area::AclPolicies);
-        self.put(TableRow::AclRole(row));
+        self.acl_changed(WatchScope::AclPolicies);
+        self.record_put(TableRow::AclRole(row));
         Ok(())
     }
 
-    fn acl_auth_method(&mut self, row: &AclAuthMethodRow, is_new: bool) -> Result<(), ApplyError> {
+    fn set_acl_auth_method(&mut self, row: &AclAuthMethodRow, is_new: bool) -> Result<(), ApplyError> {
         let old = self.state.acl_auth_method(&row.name);
         if is_new && old.is_some() {
-            return refused(format!(
+            return reject(format!(
                 "Invalid Auth Method: an auth method {:?} already exists",
                 row.name
             ));
         }
         if row.name.is_empty() || !is_new && old.is_none() {
-            return refused(format!("Cannot find auth method {:?}", row.name));
+            return reject(format!("Cannot find auth method {:?}", row.name));
         }
         let row = Arc::new(AclAuthMethodRow {
             create_index: old.map_or(self.index, |old| old.create_index),
@@ -170,18 +170,18 @@ impl Apply<'_> {
             ..row.clone()
         });
         self.state.acl.methods.add(&row);
-        self.acl_changed(Area::AclMethods);
-        self.put(TableRow::AclAuthMethod(row));
+        self.acl_changed(WatchScope::AclMethods);
+        self.record_put(TableRow::AclAuthMethod(row));
         Ok(())
     }
 
-    fn acl_binding_rule(&mut self, row: &AclBindingRuleRow, is_new: bool) -> Result<(), ApplyError> {
+    fn set_acl_binding_rule(&mut self, row: &AclBindingRuleRow, is_new: bool) -> Result<(), ApplyError> {
         let old = self.state.acl_binding_rule(&row.id);
         if row.id.len() != 16 || is_new == old.is_some() {
-            return refused(format!("Cannot find binding rule {:?}", text(&row.id)));
+            return reject(format!("Cannot find binding rule {:?}", format_id(&row.id)));
         }
         if self.state.acl_auth_method(&row.auth_method).is_none() {
-            return refused(format!(
+            return reject(format!(
                 "Invalid Binding Rule: no such auth method: {:?}",
                 row.auth_method
             ));
@@ -193,67 +193,67 @@ impl Apply<'_> {
             ..row.clone()
         });
         self.state.acl.bindings.add(&row);
-        self.acl_changed(Area::AclMethods);
-        self.put(TableRow::AclBindingRule(row));
+        self.acl_changed(WatchScope::AclMethods);
+        self.record_put(TableRow::AclBindingRule(row));
         Ok(())
     }
 
     /// Deletes an ACL object and returns whether it existed.
     pub(super) fn acl_delete(&mut self, delete: &AclDelete) -> bool {
         match &delete.row {
-            Some(acl_delete::Row::Token(id)) => self.acl_token_gone(id),
+            Some(acl_delete::Row::Token(id)) => self.delete_acl_token(id),
             Some(acl_delete::Row::Policy(id)) => {
-                let was_there = self.state.acl.policies.remove(id).is_some();
-                self.acl_gone(was_there, Area::AclPolicies, Table::AclPolicy, id)
+                let existed = self.state.acl.policies.remove(id).is_some();
+                self.record_acl_delete(existed, WatchScope::AclPolicies, Table::AclPolicy, id)
             }
             Some(acl_delete::Row::Role(id)) => {
-                let was_there = self.state.acl.roles.remove(id).is_some();
-                self.acl_gone(was_there, Area::AclPolicies, Table::AclRole, id)
+                let existed = self.state.acl.roles.remove(id).is_some();
+                self.record_acl_delete(existed, WatchScope::AclPolicies, Table::AclRole, id)
             }
-            Some(acl_delete::Row::BindingRule(id)) => self.acl_binding_gone(id),
+            Some(acl_delete::Row::BindingRule(id)) => self.delete_acl_binding_rule(id),
             Some(acl_delete::Row::AuthMethod(name)) => {
                 let tokens: Vec<_> = self
                     .state
                     .acl
-                    .of_method(name)
+                    .tokens_by_method(name)
                     .map(|row| row.accessor.clone())
                     .collect();
                 let bindings: Vec<_> = self
                     .state
                     .acl
-                    .bindings_of(name)
+                    .bindings_by_method(name)
                     .map(|row| row.id.clone())
                     .collect();
                 for id in tokens {
-                    self.acl_token_gone(&id);
+                    self.delete_acl_token(&id);
                 }
                 for id in bindings {
-                    self.acl_binding_gone(&id);
+                    self.delete_acl_binding_rule(&id);
                 }
                 let key = Key::name(name);
-                let was_there = self.state.acl.methods.remove(&key).is_some();
-                self.acl_gone(was_there, Area::AclMethods, Table::AclAuthMethod, &key)
+                let existed = self.state.acl.methods.remove(&key).is_some();
+                self.record_acl_delete(existed, WatchScope::AclMethods, Table::AclAuthMethod, &key)
             }
             None => false,
         }
     }
 
-    fn acl_token_gone(&mut self, id: &[u8]) -> bool {
-        let was_there = self.state.acl.tokens.remove(id).is_some();
-        self.acl_gone(was_there, Area::AclTokens, Table::AclToken, id)
+    fn delete_acl_token(&mut self, id: &[u8]) -> bool {
+        let existed = self.state.acl.tokens.remove(id).is_some();
+        self.record_acl_delete(existed, WatchScope::AclTokens, Table::AclToken, id)
     }
 
-    fn acl_binding_gone(&mut self, id: &[u8]) -> bool {
-        let was_there = self.state.acl.bindings.remove(id).is_some();
-        self.acl_gone(was_there, Area::AclMethods, Table::AclBindingRule, id)
+    fn delete_acl_binding_rule(&mut self, id: &[u8]) -> bool {
+        let existed = self.state.acl.bindings.remove(id).is_some();
+        self.record_acl_delete(existed, WatchScope::AclMethods, Table::AclBindingRule, id)
     }
 
-    fn acl_gone(&mut self, was_there: bool, area: Area, table: Table, key: &[u8]) -> bool {
-        if was_there {
-            self.acl_changed(area);
-            self.gone(table, Bytes::copy_from_slice(key));
+    fn record_acl_delete(&mut self, existed: bool, scope: WatchScope, table: Table, key: &[u8]) -> bool {
+        if existed {
+            self.acl_changed(scope);
+            self.record_delete(table, Bytes::copy_from_slice(key));
         }
-        was_there
+        existed
     }
 
     /// Creates the initial management token. After the first bootstrap, `reset_index` must be the index of
@@ -261,23 +261,23 @@ impl Apply<'_> {
     pub(super) fn acl_bootstrap(&mut self, bootstrap: &AclBootstrap) -> Result<bool, ApplyError> {
         let last = self.state.acl_bootstrap_index;
         if bootstrap.reset_index != last {
-            return refused(format!("ACL bootstrap no longer allowed (reset index: {last})"));
+            return reject(format!("ACL bootstrap no longer allowed (reset index: {last})"));
         }
         let Some(token) = &bootstrap.token else {
-            return refused("ACL bootstrap command contains no token");
+            return reject("ACL bootstrap command contains no token");
         };
-        self.acl_token(token, true)?;
+        self.set_acl_token(token, true)?;
         self.state.acl_bootstrap_index = self.index;
         Ok(true)
     }
 
-    fn acl_changed(&mut self, area: Area) {
+    fn acl_changed(&mut self, scope: WatchScope) {
         let indexes = &mut self.state.indexes;
-        *match area {
-            Area::AclTokens => &mut indexes.acl_tokens,
-            Area::AclPolicies => &mut indexes.acl_policies,
+        *match scope {
+            WatchScope::AclTokens => &mut indexes.acl_tokens,
+            WatchScope::AclPolicies => &mut indexes.acl_policies,
             _ => &mut indexes.acl_methods,
         } = self.index;
-        self.touch(area, Bytes::new());
+        self.mark_dirty(scope, Bytes::new());
     }
 }

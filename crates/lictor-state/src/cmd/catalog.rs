@@ -7,9 +7,9 @@ use lictor_proto::v1::{self, CheckRow, NodeRow, ServiceRow};
 
 use super::Apply;
 use super::session::CRITICAL;
-use crate::key::Key;
-use crate::row::Mark;
-use crate::{ApplyError, Area, Table, TableRow};
+use crate::composite_key::Key;
+use crate::row::IndexedKey;
+use crate::{ApplyError, Table, TableRow, WatchScope};
 
 /// The ID of the check that reports whether a node is alive.
 const SERF_HEALTH: &str = "serfHealth";
@@ -48,17 +48,17 @@ impl Apply<'_> {
     /// old name is deregistered along with its services and checks.
     pub(super) fn ensure_node(&mut self, row: &NodeRow) -> Result<(), ApplyError> {
         let mut row = row.clone();
-        let named = self.state.catalog.node(&row.node).cloned();
-        if let Some(named) = &named {
+        let same_name_node = self.state.catalog.node(&row.node).cloned();
+        if let Some(same_name_node) = &same_name_node {
             if row.id.is_empty() {
-                row.id.clone_from(&named.id);
+                row.id.clone_from(&same_name_node.id);
             }
             // Only the client agent itself sets this field. Preserve it when another client registers a
             // service on the node.
             if row.client.is_none() {
-                row.client.clone_from(&named.client);
+                row.client.clone_from(&same_name_node.client);
             }
-            self.check_name_is_free(&row, named)?;
+            self.check_name_is_free(&row, same_name_node)?;
         }
         let same_id = self
             .state
@@ -70,7 +70,7 @@ impl Apply<'_> {
         if let Some(old) = &renamed {
             self.delete_node(&old.node);
         }
-        let old = named.or(renamed);
+        let old = same_name_node.or(renamed);
         row.create_index = old.as_ref().map_or(self.index, |old| old.create_index);
         row.modify_index = self.index;
         if old.is_some_and(|old| {
@@ -84,28 +84,28 @@ impl Apply<'_> {
         let row = Arc::new(row);
         self.state.catalog.nodes.add(&row);
         self.node_changed(&row.node);
-        self.touch_services_of(&row.node);
-        self.put(TableRow::Node(row));
+        self.mark_node_services_dirty(&row.node);
+        self.record_put(TableRow::Node(row));
         Ok(())
     }
 
     /// Rejects the registration if the node name belongs to a live node with a different ID.
-    fn check_name_is_free(&self, row: &NodeRow, named: &NodeRow) -> Result<(), ApplyError> {
-        if named.id.is_empty() || named.id.eq_ignore_ascii_case(&row.id) {
+    fn check_name_is_free(&self, row: &NodeRow, same_name_node: &NodeRow) -> Result<(), ApplyError> {
+        if same_name_node.id.is_empty() || same_name_node.id.eq_ignore_ascii_case(&row.id) {
             return Ok(());
         }
         let alive = self
             .state
             .catalog
-            .check(&named.node, SERF_HEALTH)
+            .check(&same_name_node.node, SERF_HEALTH)
             .is_some_and(|c| c.status != CRITICAL);
         if !alive {
             return Ok(());
         }
-        let (name, holder, address) = (&row.node, &named.id, &named.address);
+        let (name, holder, address) = (&row.node, &same_name_node.id, &same_name_node.address);
         Err(ApplyError::Other(format!(
             "failed inserting node: Node name {name} is reserved by node {holder} with name {} ({address})",
-            named.node
+            same_name_node.node
         )))
     }
 
@@ -132,12 +132,12 @@ impl Apply<'_> {
             {
                 return Ok(());
             }
-            self.touch_name(Area::Service, &old.service);
+            self.mark_name_dirty(WatchScope::Service, &old.service);
         }
         let row = Arc::new(row);
         self.state.catalog.services.add(&row);
         self.service_changed(&row);
-        self.put(TableRow::Service(row));
+        self.record_put(TableRow::Service(row));
         Ok(())
     }
 
@@ -182,9 +182,9 @@ impl Apply<'_> {
         self.state.catalog.checks.add(&row);
         self.check_changed(&row);
         if row.status == CRITICAL {
-            self.end_sessions_of_check(&row.node, &row.check_id);
+            self.invalidate_check_sessions(&row.node, &row.check_id);
         }
-        self.put(TableRow::Check(row));
+        self.record_put(TableRow::Check(row));
         Ok(())
     }
 
@@ -201,11 +201,11 @@ impl Apply<'_> {
         for check in checks {
             self.delete_check(node, &check.check_id);
         }
-        self.end_sessions_of_node(node);
+        self.invalidate_node_sessions(node);
         let key = Key::name(node);
         self.state.catalog.nodes.remove(&key);
         self.node_changed(&row.node);
-        self.gone(Table::Node, key.into_bytes());
+        self.record_delete(Table::Node, key.into_bytes());
     }
 
     /// Removes a service and its checks.
@@ -217,7 +217,7 @@ impl Apply<'_> {
         let key = Key::name(node).and_name(id);
         if let Some(row) = self.state.catalog.services.remove(&key) {
             self.service_changed(&row);
-            self.gone(Table::Service, key.into_bytes());
+            self.record_delete(Table::Service, key.into_bytes());
         }
     }
 
@@ -226,68 +226,68 @@ impl Apply<'_> {
         let key = Key::name(node).and_name(id);
         if let Some(row) = self.state.catalog.checks.remove(&key) {
             self.check_changed(&row);
-            self.gone(Table::Check, key.into_bytes());
-            self.end_sessions_of_check(node, id);
+            self.record_delete(Table::Check, key.into_bytes());
+            self.invalidate_check_sessions(node, id);
         }
     }
 
     fn node_changed(&mut self, node: &str) {
         self.state.indexes.nodes = self.index;
-        self.touch_name(Area::Node, node);
-        self.touch(Area::Nodes, Bytes::new());
+        self.mark_name_dirty(WatchScope::Node, node);
+        self.mark_dirty(WatchScope::Nodes, Bytes::new());
     }
 
     fn service_changed(&mut self, row: &ServiceRow) {
         self.state.indexes.services = self.index;
-        self.touch_name(Area::Node, &row.node);
-        self.touch_name(Area::Service, &row.service);
-        self.touch(Area::Services, Bytes::new());
+        self.mark_name_dirty(WatchScope::Node, &row.node);
+        self.mark_name_dirty(WatchScope::Service, &row.service);
+        self.mark_dirty(WatchScope::Services, Bytes::new());
     }
 
     /// Marks the scopes affected by a check as dirty. A service check affects its service, and a node check
     /// affects all services on the node.
     fn check_changed(&mut self, row: &CheckRow) {
         self.state.indexes.checks = self.index;
-        self.touch_name(Area::Node, &row.node);
-        self.touch(Area::Checks, Bytes::new());
+        self.mark_name_dirty(WatchScope::Node, &row.node);
+        self.mark_dirty(WatchScope::Checks, Bytes::new());
         if row.service_id.is_empty() {
-            self.touch_services_of(&row.node);
+            self.mark_node_services_dirty(&row.node);
         } else {
-            self.touch_name(Area::Service, &row.service_name);
+            self.mark_name_dirty(WatchScope::Service, &row.service_name);
         }
     }
 
-    fn touch_services_of(&mut self, node: &str) {
+    fn mark_node_services_dirty(&mut self, node: &str) {
         let services: Vec<_> = self.state.catalog.services_of_node(node).cloned().collect();
         for service in services {
-            self.touch_name(Area::Service, &service.service);
+            self.mark_name_dirty(WatchScope::Service, &service.service);
         }
     }
 
     /// Sets the index of a service to the current index. If the service has no instances left, drops its
     /// index instead: reads then fall back to the table index, which is at least as high.
-    pub(super) fn raise_service(&mut self, folded: &[u8]) {
-        let name = String::from_utf8_lossy(folded);
+    pub(super) fn update_service_index(&mut self, folded_name: &[u8]) {
+        let name = String::from_utf8_lossy(folded_name);
         let key = Key::name(&name);
         if self.state.catalog.services_named(&name).next().is_some() {
             self.state
                 .catalog
                 .service_indexes
-                .insert(Mark::new(&key, self.index));
+                .insert(IndexedKey::new(&key, self.index));
         } else {
             self.state.catalog.service_indexes.remove(&key);
         }
     }
 
     /// Sets the index of a node to the current index, or drops its index if the node was removed.
-    pub(super) fn raise_node(&mut self, folded: &[u8]) {
-        let name = String::from_utf8_lossy(folded);
+    pub(super) fn update_node_index(&mut self, folded_name: &[u8]) {
+        let name = String::from_utf8_lossy(folded_name);
         let key = Key::name(&name);
         if self.state.catalog.node(&name).is_some() {
             self.state
                 .catalog
                 .node_indexes
-                .insert(Mark::new(&key, self.index));
+                .insert(IndexedKey::new(&key, self.index));
         } else {
             self.state.catalog.node_indexes.remove(&key);
         }

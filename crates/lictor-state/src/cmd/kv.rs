@@ -4,8 +4,8 @@ use bytes::Bytes;
 use lictor_proto::SessionId;
 
 use super::Apply;
-use crate::key::{Key, Kind, reap_key, split_reap_key};
-use crate::row::{KvParts, KvRow, Mark};
+use crate::composite_key::{Key, TombstoneKind, reap_key, split_reap_key};
+use crate::row::{IndexedKey, KvFields, KvRow};
 use crate::tree::{Row, Tree};
 use crate::{Dirty, Effect, Table, TableRow};
 
@@ -18,19 +18,19 @@ impl Apply<'_> {
     pub(super) fn kv_set(&mut self, key: &Bytes, value: &[u8], flags: u64, cas: Option<u64>) -> bool {
         let old = self.state.kv.rows.get(key).cloned();
         let found = old.as_ref().map_or(0, KvRow::modify_index);
-        if cas.is_some_and(|wanted| wanted != found) {
+        if cas.is_some_and(|expected| expected != found) {
             return false;
         }
-        self.end_ttl(key);
+        self.clear_ttl(key);
         let session = old.as_ref().and_then(KvRow::session);
         self.kv_write(
             key,
             old.as_ref(),
-            &KvParts {
+            &KvFields {
                 value,
                 flags,
                 session,
-                ..KvParts::default()
+                ..KvFields::default()
             },
         );
         true
@@ -38,30 +38,30 @@ impl Apply<'_> {
 
     /// Replaces `old`, the current row of `key`, with the value, flags, session and `LockIndex` of `new`.
     /// Does nothing if all four are unchanged.
-    pub(super) fn kv_write(&mut self, key: &Bytes, old: Option<&KvRow>, new: &KvParts<'_>) {
-        let same = |old: KvParts<'_>| {
+    pub(super) fn kv_write(&mut self, key: &Bytes, old: Option<&KvRow>, new: &KvFields<'_>) {
+        let same = |old: KvFields<'_>| {
             (old.flags, old.lock_index, old.session, old.value)
                 == (new.flags, new.lock_index, new.session, new.value)
         };
-        if old.is_some_and(|old| same(old.parts())) {
+        if old.is_some_and(|old| same(old.fields())) {
             return;
         }
         let create_index = old.map_or(self.index, KvRow::create_index);
-        let row = KvRow::new(&KvParts {
+        let row = KvRow::new(&KvFields {
             key,
             create_index,
             modify_index: self.index,
             author: self.author,
             ..*new
         });
-        self.move_lock(key, old.and_then(KvRow::session), new.session);
+        self.update_lock_holder(key, old.and_then(KvRow::session), new.session);
         if old.is_none() && !self.state.kv.tombstones.is_empty() {
             self.drop_tombstone(key);
         }
         self.state.kv.rows.insert(row.clone());
         self.state.indexes.kv = self.index;
-        self.out.dirty.push(Dirty::Key(key.clone()));
-        self.put(TableRow::Kv(row));
+        self.effects.dirty.push(Dirty::Key(key.clone()));
+        self.record_put(TableRow::Kv(row));
     }
 
     /// Deletes a key (Consul's `delete` and `delete-cas` operations). Returns `false` only if the key exists
@@ -70,16 +70,16 @@ impl Apply<'_> {
         let Some(row) = self.state.kv.rows.get(key) else {
             return true;
         };
-        if cas.is_some_and(|wanted| wanted != row.modify_index()) {
+        if cas.is_some_and(|expected| expected != row.modify_index()) {
             return false;
         }
         let row = row.clone();
-        self.end_ttl(key);
-        self.move_lock(key, row.session(), None);
+        self.clear_ttl(key);
+        self.update_lock_holder(key, row.session(), None);
         self.state.kv.rows.remove(key);
-        self.gone(Table::Kv, key.clone());
+        self.record_delete(Table::Kv, key.clone());
         self.add_tombstone(key);
-        self.out.dirty.push(Dirty::Key(key.clone()));
+        self.effects.dirty.push(Dirty::Key(key.clone()));
         true
     }
 
@@ -94,37 +94,39 @@ impl Apply<'_> {
         if removed == 0 {
             return;
         }
-        self.release_below(prefix, &before, removed);
-        self.freed_below(prefix);
-        self.end_ttls_below(prefix);
-        self.tree_gone(Table::Kv, prefix);
-        self.drop_marks_below(prefix);
+        self.unindex_held_keys(prefix, &before, removed);
+        self.mark_prefix_released(prefix);
+        self.clear_ttls_under(prefix);
+        self.record_delete_prefix(Table::Kv, prefix);
+        self.drop_tombstones_under(prefix);
         if prefix.is_empty() {
             // All earlier deletion history is discarded immediately.
             self.state.indexes.tombstone_horizon = self.index;
         } else {
-            let mark = Mark::new(prefix, self.index);
-            self.state.kv.tree_marks.insert(mark.clone());
-            let key = reap_key(self.index, Kind::TreeMark, prefix);
-            self.state.kv.reap.insert(Mark::new(&key, self.index));
-            self.put(TableRow::KvTree(mark));
-            self.tombstone_event();
+            let tombstone = IndexedKey::new(prefix, self.index);
+            self.state.kv.prefix_tombstones.insert(tombstone.clone());
+            let key = reap_key(self.index, TombstoneKind::Prefix, prefix);
+            self.state.kv.reap_index.insert(IndexedKey::new(&key, self.index));
+            self.record_put(TableRow::KvTree(tombstone));
+            self.emit_tombstone_event();
         }
         self.state.indexes.kv = self.index;
         self.state.indexes.tombstones = self.index;
-        self.out.dirty.push(Dirty::Tree(prefix.clone()));
+        self.effects.dirty.push(Dirty::Tree(prefix.clone()));
     }
 
     /// Removes the keys under `prefix` from the index of held keys. `before` is the KV table before the
     /// deletion, in which the prefix had `count` rows. Scans either the held keys or the deleted rows,
     /// whichever set is smaller.
-    fn release_below(&mut self, prefix: &[u8], before: &Tree<KvRow>, count: usize) {
+    fn unindex_held_keys(&mut self, prefix: &[u8], before: &Tree<KvRow>, count: usize) {
         const SESSION_BYTES: usize = 16;
         let held = &self.state.kv.held;
-        let gone: Vec<Bytes> = if held.len() <= count {
-            let is_below = |mark: &&Mark| mark.key()[SESSION_BYTES..].starts_with(prefix);
-            let below = held.iter().filter(is_below);
-            below.map(|mark| Bytes::copy_from_slice(mark.key())).collect()
+        let removed_keys: Vec<Bytes> = if held.len() <= count {
+            let has_prefix = |entry: &&IndexedKey| entry.key()[SESSION_BYTES..].starts_with(prefix);
+            let matching = held.iter().filter(has_prefix);
+            matching
+                .map(|entry| Bytes::copy_from_slice(entry.key()))
+                .collect()
         } else {
             let holder = |row: &KvRow| row.session().and_then(SessionId::parse);
             let rows = before.prefix(prefix);
@@ -138,40 +140,43 @@ impl Apply<'_> {
             })
             .collect()
         };
-        for key in gone {
+        for key in removed_keys {
             self.state.kv.held.remove(&key);
         }
     }
 
-    fn drop_marks_below(&mut self, prefix: &Bytes) {
+    fn drop_tombstones_under(&mut self, prefix: &Bytes) {
         let kv = &mut self.state.kv;
         let mut reaped = Vec::new();
         let tombstones = kv.tombstones.remove_prefix(prefix, |row| {
-            reaped.push(reap_key(row.index(), Kind::Tombstone, row.key()));
+            reaped.push(reap_key(row.index(), TombstoneKind::Key, row.key()));
         });
-        let marks = kv.tree_marks.remove_prefix(prefix, |row| {
-            reaped.push(reap_key(row.index(), Kind::TreeMark, row.key()));
+        let prefix_tombstones = kv.prefix_tombstones.remove_prefix(prefix, |row| {
+            reaped.push(reap_key(row.index(), TombstoneKind::Prefix, row.key()));
         });
         for key in reaped {
-            kv.reap.remove(&key);
+            kv.reap_index.remove(&key);
         }
         if tombstones > 0 {
-            self.tree_gone(Table::KvTomb, prefix);
+            self.record_delete_prefix(Table::KvTomb, prefix);
         }
-        if marks > 0 {
-            self.tree_gone(Table::KvTree, prefix);
+        if prefix_tombstones > 0 {
+            self.record_delete_prefix(Table::KvTree, prefix);
         }
     }
 
     fn add_tombstone(&mut self, key: &Bytes) {
-        let tombstone = Mark::new(key, self.index);
+        let tombstone = IndexedKey::new(key, self.index);
         self.state.kv.tombstones.insert(tombstone.clone());
-        let reap = reap_key(self.index, Kind::Tombstone, key);
-        self.state.kv.reap.insert(Mark::new(&reap, self.index));
+        let reap = reap_key(self.index, TombstoneKind::Key, key);
+        self.state
+            .kv
+            .reap_index
+            .insert(IndexedKey::new(&reap, self.index));
         self.state.indexes.kv = self.index;
         self.state.indexes.tombstones = self.index;
-        self.put(TableRow::KvTomb(tombstone));
-        self.tombstone_event();
+        self.record_put(TableRow::KvTomb(tombstone));
+        self.emit_tombstone_event();
     }
 
     /// Removes the tombstone of a key that is being recreated. The new row has a higher `ModifyIndex`, so the
@@ -180,37 +185,42 @@ impl Apply<'_> {
         if let Some(old) = self.state.kv.tombstones.remove(key) {
             self.state
                 .kv
-                .reap
-                .remove(&reap_key(old.index(), Kind::Tombstone, key));
-            self.gone(Table::KvTomb, key.clone());
+                .reap_index
+                .remove(&reap_key(old.index(), TombstoneKind::Key, key));
+            self.record_delete(Table::KvTomb, key.clone());
         }
     }
 
     /// Notifies the leader, once per command, that there is a new tombstone to reap later.
-    fn tombstone_event(&mut self) {
+    fn emit_tombstone_event(&mut self) {
         let effect = Effect::Tombstone { index: self.index };
-        if self.out.events.last() != Some(&effect) {
-            self.event(effect);
+        if self.effects.events.last() != Some(&effect) {
+            self.emit(effect);
         }
     }
 
     /// Removes all tombstones and prefix tombstones up to and including index `up_to`, and raises the
     /// tombstone horizon to the highest index removed.
     pub(super) fn reap_tombstones(&mut self, up_to: u64) {
-        let due = self.state.kv.reap.iter().take_while(|row| row.index() <= up_to);
-        let due: Vec<Mark> = due.cloned().collect();
+        let due = self
+            .state
+            .kv
+            .reap_index
+            .iter()
+            .take_while(|row| row.index() <= up_to);
+        let due: Vec<IndexedKey> = due.cloned().collect();
         for row in &due {
-            self.state.kv.reap.remove(row.key());
+            self.state.kv.reap_index.remove(row.key());
             let (kind, key) = split_reap_key(row.key());
-            let gone = Bytes::copy_from_slice(key);
+            let owned_key = Bytes::copy_from_slice(key);
             match kind {
-                Kind::Tombstone => {
+                TombstoneKind::Key => {
                     self.state.kv.tombstones.remove(key);
-                    self.gone(Table::KvTomb, gone);
+                    self.record_delete(Table::KvTomb, owned_key);
                 }
-                Kind::TreeMark => {
-                    self.state.kv.tree_marks.remove(key);
-                    self.gone(Table::KvTree, gone);
+                TombstoneKind::Prefix => {
+                    self.state.kv.prefix_tombstones.remove(key);
+                    self.record_delete(Table::KvTree, owned_key);
                 }
             }
         }
@@ -220,12 +230,12 @@ impl Apply<'_> {
 
     /// Updates the index of held keys when the lock holder changes. Session IDs are compared exactly as the
     /// client sent them, including case.
-    fn move_lock(&mut self, key: &[u8], from: Option<&str>, to: Option<&str>) {
+    fn update_lock_holder(&mut self, key: &[u8], from: Option<&str>, to: Option<&str>) {
         if from == to {
             return;
         }
         if to.is_none() {
-            self.freed(key);
+            self.mark_released(key);
         }
         if let Some(id) = from.and_then(SessionId::parse) {
             self.state.kv.held.remove(&Key::session(id).and_bytes(key));
@@ -234,7 +244,7 @@ impl Apply<'_> {
             self.state
                 .kv
                 .held
-                .insert(Mark::new(&Key::session(id).and_bytes(key), 0));
+                .insert(IndexedKey::new(&Key::session(id).and_bytes(key), 0));
         }
     }
 }

@@ -9,7 +9,7 @@ use lictor_proto::limits::LOCK_DELAY_MAX;
 use lictor_proto::v1::{self, LockDelayRow, SessionRow};
 
 use super::Apply;
-use crate::row::{KvParts, KvRow};
+use crate::row::{KvFields, KvRow};
 use crate::{ApplyError, Effect, Table, TableRow};
 
 impl Apply<'_> {
@@ -25,19 +25,19 @@ impl Apply<'_> {
         session: &str,
         checked_at: u64,
     ) -> Result<bool, ApplyError> {
-        if self.delayed(key, checked_at) {
+        if self.has_lock_delay_since(key, checked_at) {
             return Ok(false);
         }
         self.check_session(session)?;
         // The holder may reacquire the lock. Any other session must not bypass the lock queue.
-        let is_free_to = match self.state.kv.rows.get(key).and_then(KvRow::session) {
+        let can_acquire = match self.state.kv.rows.get(key).and_then(KvRow::session) {
             Some(holder) => holder == session,
-            None => self.state.kv.lines.line(key).next().is_none(),
+            None => self.state.kv.lock_waiters.queue(key).next().is_none(),
         };
-        if is_free_to {
+        if can_acquire {
             self.take_lock(key, value, flags, session);
         }
-        Ok(is_free_to)
+        Ok(can_acquire)
     }
 
     /// Makes `session` the lock holder. The caller must have checked that no other session holds the lock.
@@ -47,14 +47,14 @@ impl Apply<'_> {
             None => 1,
             Some(row) => row.lock_index() + u64::from(row.session().is_none()),
         };
-        self.end_lock_delay(key);
-        self.end_ttl(key);
-        let new = KvParts {
+        self.remove_lock_delay(key);
+        self.clear_ttl(key);
+        let new = KvFields {
             value,
             flags,
             session: Some(session),
             lock_index,
-            ..KvParts::default()
+            ..KvFields::default()
         };
         self.kv_write(key, old.as_ref(), &new);
     }
@@ -82,22 +82,22 @@ impl Apply<'_> {
             return Ok(false);
         };
         let lock_index = old.lock_index();
-        self.end_ttl(key);
+        self.clear_ttl(key);
         self.kv_write(
             key,
             Some(&old),
-            &KvParts {
+            &KvFields {
                 value,
                 flags,
                 lock_index,
-                ..KvParts::default()
+                ..KvFields::default()
             },
         );
         Ok(true)
     }
 
     /// Returns whether a lock-delay was set on `key` after index `checked_at`.
-    pub(super) fn delayed(&self, key: &[u8], checked_at: u64) -> bool {
+    pub(super) fn has_lock_delay_since(&self, key: &[u8], checked_at: u64) -> bool {
         self.state
             .kv
             .lock_delays
@@ -117,11 +117,11 @@ impl Apply<'_> {
     }
 
     /// Releases or deletes a key that an invalidated session held, and starts the key's lock-delay.
-    pub(super) fn lose_lock(&mut self, key: &Bytes, session: &SessionRow) {
+    pub(super) fn invalidate_lock(&mut self, key: &Bytes, session: &SessionRow) {
         let Some(old) = self.state.kv.rows.get(key).cloned() else {
             return;
         };
-        let delay_ms = acting_delay_ms(session.lock_delay_ns);
+        let delay_ms = effective_delay_ms(session.lock_delay_ns);
         if delay_ms > 0 {
             self.set_lock_delay(key, delay_ms);
         }
@@ -130,9 +130,9 @@ impl Apply<'_> {
                 self.kv_write(
                     key,
                     Some(&old),
-                    &KvParts {
+                    &KvFields {
                         session: None,
-                        ..old.parts()
+                        ..old.fields()
                     },
                 );
             }
@@ -149,44 +149,44 @@ impl Apply<'_> {
             delay_ms,
         });
         self.state.kv.lock_delays.add(&row);
-        self.event(Effect::LockDelay {
+        self.emit(Effect::LockDelaySet {
             key: row.key.clone(),
             set_index: self.index,
             delay_ms,
         });
-        self.put(TableRow::LockDelay(row));
-        self.lines_changed();
+        self.record_put(TableRow::LockDelay(row));
+        self.lock_queues_changed();
     }
 
     /// Removes expired lock-delays. A newer lock-delay on the same key is left in place.
-    pub(super) fn lock_delay_over(&mut self, over: &v1::LockDelayOver) {
-        for ended in &over.delays {
-            let delay = self.state.kv.lock_delays.get(&ended.key);
-            if delay.is_some_and(|delay| delay.set_index == ended.set_index) {
-                self.end_lock_delay(&ended.key);
-                self.freed(&ended.key);
+    pub(super) fn expire_lock_delays(&mut self, command: &v1::LockDelayExpire) {
+        for expired in &command.delays {
+            let delay = self.state.kv.lock_delays.get(&expired.key);
+            if delay.is_some_and(|delay| delay.set_index == expired.set_index) {
+                self.remove_lock_delay(&expired.key);
+                self.mark_released(&expired.key);
             }
         }
     }
 
-    fn end_lock_delay(&mut self, key: &Bytes) {
-        if let Some(gone) = self.state.kv.lock_delays.remove(key) {
-            self.event(Effect::LockDelayGone {
+    fn remove_lock_delay(&mut self, key: &Bytes) {
+        if let Some(removed) = self.state.kv.lock_delays.remove(key) {
+            self.emit(Effect::LockDelayRemoved {
                 key: key.clone(),
-                set_index: gone.set_index,
+                set_index: removed.set_index,
             });
-            self.gone(Table::LockDelay, key.clone());
-            self.lines_changed();
+            self.record_delete(Table::LockDelay, key.clone());
+            self.lock_queues_changed();
         }
     }
 }
 
 /// Returns the effective lock-delay in milliseconds: rounded up, capped at [`LOCK_DELAY_MAX`], and 0 if the
 /// requested value is not positive.
-fn acting_delay_ms(lock_delay_ns: i64) -> u64 {
-    let most = u64::try_from(LOCK_DELAY_MAX.as_millis()).unwrap_or(u64::MAX);
+fn effective_delay_ms(lock_delay_ns: i64) -> u64 {
+    let max_ms = u64::try_from(LOCK_DELAY_MAX.as_millis()).unwrap_or(u64::MAX);
     u64::try_from(lock_delay_ns)
         .unwrap_or(0)
         .div_ceil(1_000_000)
-        .min(most)
+        .min(max_ms)
 }

@@ -8,9 +8,9 @@ use lictor_proto::SessionId;
 use lictor_proto::v1::SessionRow;
 
 use super::Apply;
-use crate::key::Key;
-use crate::tables::bound_checks;
-use crate::{ApplyError, Area, Effect, Table, TableRow};
+use crate::composite_key::Key;
+use crate::table_groups::bound_checks;
+use crate::{ApplyError, Effect, Table, TableRow, WatchScope};
 
 /// The check status that invalidates dependent sessions.
 pub(super) const CRITICAL: &str = "critical";
@@ -30,8 +30,8 @@ impl Apply<'_> {
             .ok_or(ApplyError::MissingNode)?;
         for check in bound_checks(row) {
             if check.is_empty() {
-                let what = "failed check lookup: index error: object is missing a value for this index";
-                return Err(ApplyError::Other(what.to_owned()));
+                let message = "failed check lookup: index error: object is missing a value for this index";
+                return Err(ApplyError::Other(message.to_owned()));
             }
             match self.state.catalog.check(&node.node, check) {
                 None => return Err(ApplyError::MissingCheck(check.to_owned())),
@@ -50,60 +50,60 @@ impl Apply<'_> {
         });
         self.state.sessions.add(&row);
         self.session_changed(&row);
-        self.event(Effect::SessionCreated {
+        self.emit(Effect::SessionCreated {
             id,
             ttl_ms: row.ttl_ms,
             ttl_exact: row.ttl_exact,
         });
-        self.put(TableRow::Session(row));
+        self.record_put(TableRow::Session(row));
         Ok(true)
     }
 
     /// Destroys a session. Succeeds even if the session does not exist.
     pub(super) fn session_destroy(&mut self, id: &[u8]) -> bool {
         if let Some(id) = SessionId::from_slice(id) {
-            self.end_session(id);
+            self.invalidate_session(id);
         }
         true
     }
 
     /// Invalidates the sessions that depend on a check.
-    pub(super) fn end_sessions_of_check(&mut self, node: &str, check: &str) {
-        for id in self.state.sessions.of_check(node, check) {
-            self.end_session(id);
+    pub(super) fn invalidate_check_sessions(&mut self, node: &str, check: &str) {
+        for id in self.state.sessions.ids_by_check(node, check) {
+            self.invalidate_session(id);
         }
     }
 
     /// Invalidates all sessions of a node.
-    pub(super) fn end_sessions_of_node(&mut self, node: &str) {
-        for id in self.state.sessions.of_node(node) {
-            self.end_session(id);
+    pub(super) fn invalidate_node_sessions(&mut self, node: &str) {
+        for id in self.state.sessions.ids_by_node(node) {
+            self.invalidate_session(id);
         }
     }
 
-    fn end_session(&mut self, id: SessionId) {
+    fn invalidate_session(&mut self, id: SessionId) {
         let Some(row) = self.state.sessions.remove(&id.0) else {
             return;
         };
         self.session_changed(&row);
-        self.event(Effect::SessionGone { id });
-        self.gone(Table::Session, Bytes::copy_from_slice(&id.0));
-        self.end_queries_of_session(id);
-        self.leave_lines(id);
+        self.emit(Effect::SessionRemoved { id });
+        self.record_delete(Table::Session, Bytes::copy_from_slice(&id.0));
+        self.delete_session_queries(id);
+        self.remove_session_waiters(id);
         let prefix = Key::session(id);
         let held = self.state.kv.held.prefix(&prefix);
         let held: Vec<Bytes> = held
-            .map(|mark| Bytes::copy_from_slice(&mark.key()[prefix.len()..]))
+            .map(|entry| Bytes::copy_from_slice(&entry.key()[prefix.len()..]))
             .collect();
         for key in held {
-            self.lose_lock(&key, &row);
+            self.invalidate_lock(&key, &row);
         }
     }
 
     fn session_changed(&mut self, row: &SessionRow) {
         self.state.indexes.sessions = self.index;
-        self.touch(Area::Session, row.id.clone());
-        self.touch_name(Area::SessionsOfNode, &row.node);
-        self.touch(Area::Sessions, Bytes::new());
+        self.mark_dirty(WatchScope::Session, row.id.clone());
+        self.mark_name_dirty(WatchScope::SessionsOfNode, &row.node);
+        self.mark_dirty(WatchScope::Sessions, Bytes::new());
     }
 }

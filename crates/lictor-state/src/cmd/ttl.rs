@@ -25,47 +25,47 @@ impl Apply<'_> {
             ttl_ms: command.ttl_ms,
         });
         self.state.kv.ttls.add(&row);
-        self.event(Effect::KvTtl {
+        self.emit(Effect::KvTtlSet {
             key: row.key.clone(),
             set_index: row.set_index,
             ttl_ms: row.ttl_ms,
         });
-        self.put(TableRow::KvTtl(row));
+        self.record_put(TableRow::KvTtl(row));
         true
     }
 
     /// Deletes keys whose TTL has expired, except those that have been written since the TTL was set.
-    pub(super) fn kv_ttl_over(&mut self, over: &v1::KvTtlOver) {
-        for ended in &over.ttls {
-            let ttl = self.state.kv.ttls.get(&ended.key);
-            if ttl.is_some_and(|ttl| ttl.set_index == ended.set_index) {
-                self.kv_delete(&ended.key, None);
+    pub(super) fn kv_expire(&mut self, command: &v1::KvExpire) {
+        for expired in &command.ttls {
+            let ttl = self.state.kv.ttls.get(&expired.key);
+            if ttl.is_some_and(|ttl| ttl.set_index == expired.set_index) {
+                self.kv_delete(&expired.key, None);
             }
         }
     }
 
     /// Removes the TTL of a key that is being written or deleted.
-    pub(super) fn end_ttl(&mut self, key: &Bytes) {
+    pub(super) fn clear_ttl(&mut self, key: &Bytes) {
         if self.state.kv.ttls.is_empty() {
             return;
         }
-        if let Some(gone) = self.state.kv.ttls.remove(key) {
-            self.event(Effect::KvTtlGone {
+        if let Some(removed) = self.state.kv.ttls.remove(key) {
+            self.emit(Effect::KvTtlRemoved {
                 key: key.clone(),
-                set_index: gone.set_index,
+                set_index: removed.set_index,
             });
-            self.gone(Table::KvTtl, key.clone());
+            self.record_delete(Table::KvTtl, key.clone());
         }
     }
 
     /// Removes the TTLs of all keys under a prefix.
-    pub(super) fn end_ttls_below(&mut self, prefix: &Bytes) {
-        let gone = self.state.kv.ttls.remove_below(prefix);
-        if !gone.is_empty() {
-            self.tree_gone(Table::KvTtl, prefix);
+    pub(super) fn clear_ttls_under(&mut self, prefix: &Bytes) {
+        let removed = self.state.kv.ttls.remove_prefix(prefix);
+        if !removed.is_empty() {
+            self.record_delete_prefix(Table::KvTtl, prefix);
         }
-        for row in gone {
-            self.event(Effect::KvTtlGone {
+        for row in removed {
+            self.emit(Effect::KvTtlRemoved {
                 key: row.key.clone(),
                 set_index: row.set_index,
             });

@@ -7,8 +7,8 @@ use lictor_proto::v1::txn_op::Op;
 use lictor_proto::v1::{CatalogVerb, CheckTxnOp, KvTxnOp, KvVerb, NodeTxnOp, ServiceTxnOp, Txn, TxnOp};
 
 use super::Apply;
-use crate::quote::quote;
-use crate::row::{KvParts, KvRow};
+use crate::go_quote::quote;
+use crate::row::{KvFields, KvRow};
 use crate::{ApplyError, Outcome, State, TxnError, TxnOutcome, TxnResult};
 
 /// The error for an unknown verb. It is only a fallback, because verbs are validated before a transaction is
@@ -16,7 +16,7 @@ use crate::{ApplyError, Outcome, State, TxnError, TxnOutcome, TxnResult};
 const UNKNOWN_KV: &str = "unknown KV operation: ";
 
 /// The rows that an operation returns, or its error message.
-type Done = Result<Vec<TxnResult>, String>;
+type OpResult = Result<Vec<TxnResult>, String>;
 
 /// Evaluates a read-only transaction.
 pub(crate) fn txn_read(state: &State, txn: &Txn) -> TxnOutcome {
@@ -27,7 +27,7 @@ pub(crate) fn txn_read(state: &State, txn: &Txn) -> TxnOutcome {
 }
 
 /// Returns the position of the operation at which the encoded read results would exceed `max_bytes`, if any.
-pub(crate) fn txn_reads_over(state: &State, txn: &Txn, max_bytes: usize) -> Option<usize> {
+pub(crate) fn txn_first_oversized_read(state: &State, txn: &Txn, max_bytes: usize) -> Option<usize> {
     let mut bytes = 0;
     txn.ops.iter().position(|op| {
         let rows = op.op.as_ref().and_then(|op| read(state, op)?.ok());
@@ -41,9 +41,9 @@ pub(crate) fn txn_reads_over(state: &State, txn: &Txn, max_bytes: usize) -> Opti
 /// Runs all operations and collects their results. Continues after a failure, so that all errors are reported
 /// together. Stops early only if the results exceed their size limits, which prevents a small request from
 /// reading the whole store many times over.
-fn collect(ops: &[TxnOp], mut run: impl FnMut(&Op) -> Done) -> TxnOutcome {
+fn collect(ops: &[TxnOp], mut run: impl FnMut(&Op) -> OpResult) -> TxnOutcome {
     let mut outcome = TxnOutcome::default();
-    let mut size = Size::default();
+    let mut size = ResultSize::default();
     for (op_index, op) in ops.iter().enumerate() {
         match op.op.as_ref().map_or(Ok(Vec::new()), &mut run) {
             Ok(rows) => {
@@ -63,12 +63,12 @@ fn collect(ops: &[TxnOp], mut run: impl FnMut(&Op) -> Done) -> TxnOutcome {
 
 /// The accumulated size of a transaction's results.
 #[derive(Debug, Default)]
-struct Size {
+struct ResultSize {
     rows: usize,
     bytes: usize,
 }
 
-impl Size {
+impl ResultSize {
     /// Adds a row and returns whether the results are still within the limits. The bytes of catalog rows are
     /// not counted, because a catalog operation returns at most one row.
     fn add(&mut self, row: &TxnResult) -> bool {
@@ -84,18 +84,21 @@ impl Size {
 }
 
 fn too_large(op_index: usize) -> TxnOutcome {
-    let what = format!(
+    let message = format!(
         "transaction results are too large: the limit is {TXN_RESULT_ROWS_MAX} rows and \
          {TXN_RESULT_BYTES_MAX} bytes of keys and values"
     );
     TxnOutcome {
         results: Vec::new(),
-        errors: vec![TxnError { op_index, what }],
+        errors: vec![TxnError {
+            op_index,
+            what: message,
+        }],
     }
 }
 
 /// Evaluates a read operation. Returns `None` for a write operation.
-fn read(state: &State, op: &Op) -> Option<Done> {
+fn read(state: &State, op: &Op) -> Option<OpResult> {
     match op {
         Op::Kv(op) => read_kv(state, op),
         Op::Node(op) if op.verb() == CatalogVerb::Get => Some(read_node(state, op)),
@@ -105,20 +108,20 @@ fn read(state: &State, op: &Op) -> Option<Done> {
     }
 }
 
-fn read_kv(state: &State, op: &KvTxnOp) -> Option<Done> {
-    if writes(op) {
+fn read_kv(state: &State, op: &KvTxnOp) -> Option<OpResult> {
+    if is_write(op) {
         return None;
     }
     let key = || quote(&op.key);
     let row = state.kv_get(&op.key);
     Some(match op.verb() {
         KvVerb::Get => match row {
-            Some(row) => Ok(shown(row, true)),
+            Some(row) => Ok(kv_result(row, true)),
             None => Err(format!("key {} doesn't exist", key())),
         },
         KvVerb::GetOrEmpty => match row {
-            Some(row) => Ok(shown(row, true)),
-            None => Ok(shown(&echo(op), false)),
+            Some(row) => Ok(kv_result(row, true)),
+            None => Ok(kv_result(&row_from_op(op), false)),
         },
         KvVerb::GetTree => {
             let rows = state.kv_list(&op.key);
@@ -134,23 +137,23 @@ fn read_kv(state: &State, op: &KvTxnOp) -> Option<Done> {
         KvVerb::CheckIndex => match row {
             None => Err(format!("failed to check index, key {} doesn't exist", key())),
             Some(row) if row.modify_index() != op.index => {
-                let (key, found, wanted) = (key(), row.modify_index(), op.index);
+                let (key, found, requested) = (key(), row.modify_index(), op.index);
                 Err(format!(
-                    "failed index check for key {key}, current modify index {found} != {wanted}"
+                    "failed index check for key {key}, current modify index {found} != {requested}"
                 ))
             }
-            Some(row) => Ok(shown(row, false)),
+            Some(row) => Ok(kv_result(row, false)),
         },
         KvVerb::CheckSession => match row {
             None => Err(format!("failed to check session, key {} doesn't exist", key())),
             Some(row) if row.session().unwrap_or_default() != op.session => {
                 let (key, found) = (key(), quote(row.session().unwrap_or_default().as_bytes()));
-                let wanted = quote(op.session.as_bytes());
+                let requested = quote(op.session.as_bytes());
                 Err(format!(
-                    "failed session check for key {key}, current session {found} != {wanted}"
+                    "failed session check for key {key}, current session {found} != {requested}"
                 ))
             }
-            Some(row) => Ok(shown(row, false)),
+            Some(row) => Ok(kv_result(row, false)),
         },
         KvVerb::CheckNotExists => match row {
             Some(_) => Err(format!("key {} exists", key())),
@@ -160,7 +163,7 @@ fn read_kv(state: &State, op: &KvTxnOp) -> Option<Done> {
     })
 }
 
-fn writes(op: &KvTxnOp) -> bool {
+fn is_write(op: &KvTxnOp) -> bool {
     use KvVerb::{Cas, Delete, DeleteCas, DeleteTree, Lock, Set, Unlock};
     matches!(
         op.verb(),
@@ -168,7 +171,7 @@ fn writes(op: &KvTxnOp) -> bool {
     )
 }
 
-fn shown(row: &KvRow, with_value: bool) -> Vec<TxnResult> {
+fn kv_result(row: &KvRow, with_value: bool) -> Vec<TxnResult> {
     vec![TxnResult::Kv {
         row: row.clone(),
         with_value,
@@ -176,8 +179,8 @@ fn shown(row: &KvRow, with_value: bool) -> Vec<TxnResult> {
 }
 
 /// Returns the row that `get-or-empty` reports for a missing key, which echoes the fields of the operation.
-fn echo(op: &KvTxnOp) -> KvRow {
-    KvRow::new(&KvParts {
+fn row_from_op(op: &KvTxnOp) -> KvRow {
+    KvRow::new(&KvFields {
         key: &op.key,
         value: &[],
         flags: op.flags,
@@ -190,42 +193,42 @@ fn echo(op: &KvTxnOp) -> KvRow {
 }
 
 /// Looks up a node by its ID if the operation has one, otherwise by its name.
-fn read_node(state: &State, op: &NodeTxnOp) -> Done {
-    let wanted = op.node.clone().unwrap_or_default();
-    let found = if wanted.id.is_empty() {
-        state.node(&wanted.node)
+fn read_node(state: &State, op: &NodeTxnOp) -> OpResult {
+    let requested = op.node.clone().unwrap_or_default();
+    let found = if requested.id.is_empty() {
+        state.node(&requested.node)
     } else {
-        state.node_by_id(&wanted.id)
+        state.node_by_id(&requested.id)
     };
     match found {
         Some(row) => Ok(vec![TxnResult::Node(Arc::clone(row))]),
-        None => Err(format!("node {} doesn't exist", quote(wanted.node.as_bytes()))),
+        None => Err(format!("node {} doesn't exist", quote(requested.node.as_bytes()))),
     }
 }
 
-fn read_service(state: &State, op: &ServiceTxnOp) -> Done {
-    let wanted = op.service.clone().unwrap_or_default();
-    match state.service(&wanted.node, &wanted.id) {
+fn read_service(state: &State, op: &ServiceTxnOp) -> OpResult {
+    let requested = op.service.clone().unwrap_or_default();
+    match state.service(&requested.node, &requested.id) {
         Some(row) => Ok(vec![TxnResult::Service(Arc::clone(row))]),
         None => Err(format!(
             "{} doesn't exist",
-            service_name(&wanted.node, &wanted.id)
+            describe_service(&requested.node, &requested.id)
         )),
     }
 }
 
-fn read_check(state: &State, op: &CheckTxnOp) -> Done {
-    let wanted = op.check.clone().unwrap_or_default();
-    match state.check(&wanted.node, &wanted.check_id) {
+fn read_check(state: &State, op: &CheckTxnOp) -> OpResult {
+    let requested = op.check.clone().unwrap_or_default();
+    match state.check(&requested.node, &requested.check_id) {
         Some(row) => Ok(vec![TxnResult::Check(Arc::clone(row))]),
         None => Err(format!(
             "{} doesn't exist",
-            check_name(&wanted.node, &wanted.check_id)
+            describe_check(&requested.node, &requested.check_id)
         )),
     }
 }
 
-fn service_name(node: &str, id: &str) -> String {
+fn describe_service(node: &str, id: &str) -> String {
     format!(
         "service {} on node {}",
         quote(id.as_bytes()),
@@ -233,7 +236,7 @@ fn service_name(node: &str, id: &str) -> String {
     )
 }
 
-fn check_name(node: &str, id: &str) -> String {
+fn describe_check(node: &str, id: &str) -> String {
     format!(
         "check {} on node {}",
         quote(id.as_bytes()),
@@ -256,19 +259,19 @@ impl Apply<'_> {
             .ops
             .iter()
             .any(can_fail)
-            .then(|| (self.state.clone(), self.mark()));
+            .then(|| (self.state.clone(), self.savepoint()));
         let outcome = collect(&txn.ops, |op| match read(self.state, op) {
-            Some(done) => done,
+            Some(result) => result,
             None => self.txn_write(op, txn.checked_at),
         });
-        if let Some((before, mark)) = before.filter(|_| !outcome.errors.is_empty()) {
-            self.undo(before, &mark);
+        if let Some((before, savepoint)) = before.filter(|_| !outcome.errors.is_empty()) {
+            self.rollback(before, &savepoint);
         }
-        self.flush();
+        self.finish();
         Outcome::Txn(outcome)
     }
 
-    fn txn_write(&mut self, op: &Op, checked_at: u64) -> Done {
+    fn txn_write(&mut self, op: &Op, checked_at: u64) -> OpResult {
         match op {
             Op::Kv(op) => self.txn_kv(op, checked_at),
             Op::Node(op) => self.txn_node(op),
@@ -277,7 +280,7 @@ impl Apply<'_> {
         }
     }
 
-    fn txn_kv(&mut self, op: &KvTxnOp, checked_at: u64) -> Done {
+    fn txn_kv(&mut self, op: &KvTxnOp, checked_at: u64) -> OpResult {
         let KvTxnOp {
             key,
             value,
@@ -287,7 +290,7 @@ impl Apply<'_> {
             ..
         } = op;
         let quoted = || quote(key);
-        let text = |error: ApplyError| error.to_string();
+        let to_message = |error: ApplyError| error.to_string();
         match op.verb() {
             KvVerb::Set => {
                 self.kv_set(key, value, *flags, None);
@@ -298,20 +301,20 @@ impl Apply<'_> {
                 }
             }
             KvVerb::Lock => {
-                if self.delayed(key, checked_at) {
+                if self.has_lock_delay_since(key, checked_at) {
                     return Err(format!("failed to lock key {} due to lock delay", quoted()));
                 }
                 if !self
                     .kv_lock(key, value, *flags, session, checked_at)
-                    .map_err(text)?
+                    .map_err(to_message)?
                 {
                     return Err(format!("failed to lock key {}, lock is already held", quoted()));
                 }
             }
             KvVerb::Unlock => {
-                if !self.kv_unlock(key, value, *flags, session).map_err(text)? {
-                    let why = "lock isn't held, or is held by another session";
-                    return Err(format!("failed to unlock key {}, {why}", quoted()));
+                if !self.kv_unlock(key, value, *flags, session).map_err(to_message)? {
+                    let reason = "lock isn't held, or is held by another session";
+                    return Err(format!("failed to unlock key {}, {reason}", quoted()));
                 }
             }
             KvVerb::Delete => {
@@ -337,12 +340,12 @@ impl Apply<'_> {
             .collect())
     }
 
-    fn txn_node(&mut self, op: &NodeTxnOp) -> Done {
+    fn txn_node(&mut self, op: &NodeTxnOp) -> OpResult {
         let row = op.node.clone().unwrap_or_default();
         let found = self.state.catalog.node(&row.node).map(|found| found.modify_index);
-        let stale = |what| {
+        let stale = |verb| {
             Err(format!(
-                "failed to {what} node {}, index is stale",
+                "failed to {verb} node {}, index is stale",
                 quote(row.node.as_bytes())
             ))
         };
@@ -370,17 +373,17 @@ impl Apply<'_> {
             .collect())
     }
 
-    fn txn_service(&mut self, op: &ServiceTxnOp) -> Done {
+    fn txn_service(&mut self, op: &ServiceTxnOp) -> OpResult {
         let row = op.service.clone().unwrap_or_default();
         let found = self
             .state
             .catalog
             .service(&row.node, &row.id)
             .map(|found| found.modify_index);
-        let stale = |what| {
+        let stale = |verb| {
             Err(format!(
-                "failed to {what} {}, index is stale",
-                service_name(&row.node, &row.id)
+                "failed to {verb} {}, index is stale",
+                describe_service(&row.node, &row.id)
             ))
         };
         match op.verb() {
@@ -401,15 +404,15 @@ impl Apply<'_> {
         Ok(row.map(TxnResult::Service).into_iter().collect())
     }
 
-    fn txn_check(&mut self, op: &CheckTxnOp) -> Done {
+    fn txn_check(&mut self, op: &CheckTxnOp) -> OpResult {
         let row = op.check.clone().unwrap_or_default();
         let found = self
             .state
             .catalog
             .check(&row.node, &row.check_id)
             .map(|found| found.modify_index);
-        let name = || check_name(&row.node, &row.check_id);
-        let stale = |what| Err(format!("failed to {what} {}, index is stale", name()));
+        let name = || describe_check(&row.node, &row.check_id);
+        let stale = |verb| Err(format!("failed to {verb} {}, index is stale", name()));
         match op.verb() {
             CatalogVerb::Cas if found.unwrap_or(0) != row.modify_index => return stale("set"),
             CatalogVerb::DeleteCas if found.is_some_and(|found| found != row.modify_index) => {

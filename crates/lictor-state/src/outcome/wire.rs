@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use lictor_proto::ConsulIndex;
 use lictor_proto::v1::{
-    ApplyFailure, ApplyFailureKind, ExplainedMessage, OutcomeMessage, QueueAnswerKind, QueueAnswerMessage,
-    TxnErrorMessage, TxnKvMessage, TxnOutcomeMessage, TxnResultMessage, explained_message, outcome_message,
-    txn_result_message,
+    ApplyFailure, ApplyFailureKind, KvWriteDetailsMessage, OutcomeMessage, QueueOutcomeKind,
+    QueueOutcomeMessage, TxnErrorMessage, TxnKvMessage, TxnOutcomeMessage, TxnResultMessage,
+    kv_write_details_message, outcome_message, txn_result_message,
 };
 
 use prost::Message as _;
 
 use super::{ApplyError, Outcome, TxnError, TxnOutcome, TxnResult};
-use crate::{Explained, KvParts, KvRow, QueueAnswer, Refused};
+use crate::{KvFields, KvRow, KvWriteDetails, QueueOutcome, RefusalReason};
 
 impl Outcome {
     /// Converts this outcome to its protobuf message.
@@ -23,9 +23,9 @@ impl Outcome {
                 results: txn.results.iter().map(result_to_message).collect(),
                 errors: txn.errors.iter().map(error_to_message).collect(),
             }),
-            Self::Queue(answer) => outcome_message::Kind::Queue(answer_to_message(*answer)),
+            Self::Queue(outcome) => outcome_message::Kind::Queue(queue_outcome_to_message(*outcome)),
             Self::Failed(error) => outcome_message::Kind::Failed(failure_to_message(error)),
-            Self::Explained(explained) => outcome_message::Kind::Explained(explained_to_message(explained)),
+            Self::Explained(details) => outcome_message::Kind::Explained(details_to_message(details)),
         };
         OutcomeMessage { kind: Some(kind) }
     }
@@ -36,12 +36,20 @@ impl Outcome {
         Some(match message.kind? {
             outcome_message::Kind::Done(done) => Self::Bool(done),
             outcome_message::Kind::Txn(txn) => Self::Txn(TxnOutcome {
-                results: txn.results.into_iter().map(result).collect::<Option<_>>()?,
-                errors: txn.errors.into_iter().map(error).collect::<Option<_>>()?,
+                results: txn
+                    .results
+                    .into_iter()
+                    .map(result_from_message)
+                    .collect::<Option<_>>()?,
+                errors: txn
+                    .errors
+                    .into_iter()
+                    .map(error_from_message)
+                    .collect::<Option<_>>()?,
             }),
-            outcome_message::Kind::Queue(message) => Self::Queue(answer(message)?),
-            outcome_message::Kind::Failed(failed) => Self::Failed(failure(failed)),
-            outcome_message::Kind::Explained(message) => Self::Explained(explained(message)),
+            outcome_message::Kind::Queue(message) => Self::Queue(queue_outcome_from_message(message)?),
+            outcome_message::Kind::Failed(failed) => Self::Failed(failure_from_message(failed)),
+            outcome_message::Kind::Explained(message) => Self::Explained(details_from_message(message)),
         })
     }
 }
@@ -50,7 +58,7 @@ impl TxnOutcome {
     /// Returns a close upper bound on the size of the encoded message, without encoding it.
     pub fn message_bytes(&self) -> usize {
         let results: usize = self.results.iter().map(TxnResult::message_bytes).sum();
-        let errors = self.errors.iter().map(|error| FIXED_BYTES + error.what.len());
+        let errors = self.errors.iter().map(|error| OVERHEAD_BYTES + error.what.len());
         results + errors.sum::<usize>()
     }
 }
@@ -58,7 +66,7 @@ impl TxnOutcome {
 impl TxnResult {
     /// Returns a close upper bound on the encoded size of this row.
     pub(crate) fn message_bytes(&self) -> usize {
-        let own = match self {
+        let payload_bytes = match self {
             Self::Kv { row, with_value } => {
                 let value = if *with_value { row.value().len() } else { 0 };
                 row.key().len() + value + row.session().map_or(0, str::len)
@@ -67,12 +75,12 @@ impl TxnResult {
             Self::Service(row) => row.encoded_len(),
             Self::Check(row) => row.encoded_len(),
         };
-        FIXED_BYTES + own
+        OVERHEAD_BYTES + payload_bytes
     }
 }
 
 /// Upper bound on the bytes that integers, tags and length prefixes add to one row or error.
-const FIXED_BYTES: usize = 96;
+const OVERHEAD_BYTES: usize = 96;
 
 fn result_to_message(result: &TxnResult) -> TxnResultMessage {
     let row = match result {
@@ -93,10 +101,10 @@ fn result_to_message(result: &TxnResult) -> TxnResultMessage {
     TxnResultMessage { row: Some(row) }
 }
 
-fn result(message: TxnResultMessage) -> Option<TxnResult> {
+fn result_from_message(message: TxnResultMessage) -> Option<TxnResult> {
     Some(match message.row? {
         txn_result_message::Row::Kv(kv) => TxnResult::Kv {
-            row: KvRow::new(&KvParts {
+            row: KvRow::new(&KvFields {
                 key: &kv.key,
                 value: &kv.value,
                 flags: kv.flags,
@@ -121,40 +129,40 @@ fn error_to_message(error: &TxnError) -> TxnErrorMessage {
     }
 }
 
-fn error(message: TxnErrorMessage) -> Option<TxnError> {
+fn error_from_message(message: TxnErrorMessage) -> Option<TxnError> {
     Some(TxnError {
         op_index: usize::try_from(message.op_index).ok()?,
         what: message.what,
     })
 }
 
-fn answer_to_message(answer: QueueAnswer) -> QueueAnswerMessage {
-    let (kind, index) = match answer {
-        QueueAnswer::Granted { index } => (QueueAnswerKind::Granted, index),
-        QueueAnswer::Held { index } => (QueueAnswerKind::Held, index),
-        QueueAnswer::Waits { index } => (QueueAnswerKind::Waits, index),
-        QueueAnswer::Busy => (QueueAnswerKind::Busy, 0),
-        QueueAnswer::Done => (QueueAnswerKind::Done, 0),
-        QueueAnswer::NoEntry => (QueueAnswerKind::NoEntry, 0),
-        QueueAnswer::NoName => (QueueAnswerKind::NoName, 0),
-        QueueAnswer::ValueTaken => (QueueAnswerKind::ValueTaken, 0),
+fn queue_outcome_to_message(outcome: QueueOutcome) -> QueueOutcomeMessage {
+    let (kind, index) = match outcome {
+        QueueOutcome::Granted { index } => (QueueOutcomeKind::Granted, index),
+        QueueOutcome::AlreadyHeld { index } => (QueueOutcomeKind::AlreadyHeld, index),
+        QueueOutcome::Waiting { index } => (QueueOutcomeKind::Waiting, index),
+        QueueOutcome::Busy => (QueueOutcomeKind::Busy, 0),
+        QueueOutcome::Done => (QueueOutcomeKind::Done, 0),
+        QueueOutcome::EntryNotFound => (QueueOutcomeKind::EntryNotFound, 0),
+        QueueOutcome::LockNotFound => (QueueOutcomeKind::LockNotFound, 0),
+        QueueOutcome::ValueTaken => (QueueOutcomeKind::ValueTaken, 0),
     };
     let kind = kind.into();
-    QueueAnswerMessage { kind, index }
+    QueueOutcomeMessage { kind, index }
 }
 
-fn answer(message: QueueAnswerMessage) -> Option<QueueAnswer> {
+fn queue_outcome_from_message(message: QueueOutcomeMessage) -> Option<QueueOutcome> {
     let index = message.index;
     Some(match message.kind() {
-        QueueAnswerKind::Granted => QueueAnswer::Granted { index },
-        QueueAnswerKind::Held => QueueAnswer::Held { index },
-        QueueAnswerKind::Waits => QueueAnswer::Waits { index },
-        QueueAnswerKind::Busy => QueueAnswer::Busy,
-        QueueAnswerKind::Done => QueueAnswer::Done,
-        QueueAnswerKind::NoEntry => QueueAnswer::NoEntry,
-        QueueAnswerKind::NoName => QueueAnswer::NoName,
-        QueueAnswerKind::ValueTaken => QueueAnswer::ValueTaken,
-        QueueAnswerKind::Unspecified => return None,
+        QueueOutcomeKind::Granted => QueueOutcome::Granted { index },
+        QueueOutcomeKind::AlreadyHeld => QueueOutcome::AlreadyHeld { index },
+        QueueOutcomeKind::Waiting => QueueOutcome::Waiting { index },
+        QueueOutcomeKind::Busy => QueueOutcome::Busy,
+        QueueOutcomeKind::Done => QueueOutcome::Done,
+        QueueOutcomeKind::EntryNotFound => QueueOutcome::EntryNotFound,
+        QueueOutcomeKind::LockNotFound => QueueOutcome::LockNotFound,
+        QueueOutcomeKind::ValueTaken => QueueOutcome::ValueTaken,
+        QueueOutcomeKind::Unspecified => return None,
     })
 }
 
@@ -173,7 +181,7 @@ fn failure_to_message(error: &ApplyError) -> ApplyFailure {
     }
 }
 
-fn failure(message: ApplyFailure) -> ApplyError {
+fn failure_from_message(message: ApplyFailure) -> ApplyError {
     match message.kind() {
         ApplyFailureKind::MissingSession => ApplyError::MissingSession,
         ApplyFailureKind::InvalidSession => ApplyError::InvalidSession(message.text),
@@ -184,31 +192,39 @@ fn failure(message: ApplyFailure) -> ApplyError {
     }
 }
 
-fn explained_to_message(explained: &Explained) -> ExplainedMessage {
-    let refused = explained.refused.as_ref().map(|refused| match refused {
-        Refused::Held { session } => explained_message::Refused::Held(session.clone()),
-        Refused::NotHeld => explained_message::Refused::NotHeld(true),
-        Refused::LockDelay { remaining_ms } => explained_message::Refused::LockDelayMs(*remaining_ms),
-        Refused::Index { modify_index } => explained_message::Refused::Index(*modify_index),
-        Refused::Queued { waiting } => explained_message::Refused::Queued(*waiting),
+fn details_to_message(details: &KvWriteDetails) -> KvWriteDetailsMessage {
+    let refused = details.refused.as_ref().map(|refused| match refused {
+        RefusalReason::Held { session } => kv_write_details_message::Refused::Held(session.clone()),
+        RefusalReason::NotHeld => kv_write_details_message::Refused::NotHeld(true),
+        RefusalReason::LockDelay { remaining_ms } => {
+            kv_write_details_message::Refused::LockDelayMs(*remaining_ms)
+        }
+        RefusalReason::IndexMismatch { modify_index } => {
+            kv_write_details_message::Refused::Index(*modify_index)
+        }
+        RefusalReason::Queued { waiting } => kv_write_details_message::Refused::Queued(*waiting),
     });
-    ExplainedMessage {
-        done: explained.done,
-        modify_index: explained.modify_index.map(|index| index.0),
-        lock_index: explained.lock_index,
+    KvWriteDetailsMessage {
+        done: details.done,
+        modify_index: details.modify_index.map(|index| index.0),
+        lock_index: details.lock_index,
         refused,
     }
 }
 
-fn explained(message: ExplainedMessage) -> Explained {
+fn details_from_message(message: KvWriteDetailsMessage) -> KvWriteDetails {
     let refused = message.refused.map(|refused| match refused {
-        explained_message::Refused::Held(session) => Refused::Held { session },
-        explained_message::Refused::NotHeld(_) => Refused::NotHeld,
-        explained_message::Refused::LockDelayMs(remaining_ms) => Refused::LockDelay { remaining_ms },
-        explained_message::Refused::Index(modify_index) => Refused::Index { modify_index },
-        explained_message::Refused::Queued(waiting) => Refused::Queued { waiting },
+        kv_write_details_message::Refused::Held(session) => RefusalReason::Held { session },
+        kv_write_details_message::Refused::NotHeld(_) => RefusalReason::NotHeld,
+        kv_write_details_message::Refused::LockDelayMs(remaining_ms) => {
+            RefusalReason::LockDelay { remaining_ms }
+        }
+        kv_write_details_message::Refused::Index(modify_index) => {
+            RefusalReason::IndexMismatch { modify_index }
+        }
+        kv_write_details_message::Refused::Queued(waiting) => RefusalReason::Queued { waiting },
     });
-    Explained {
+    KvWriteDetails {
         done: message.done,
         modify_index: message.modify_index.map(ConsulIndex),
         lock_index: message.lock_index,
@@ -220,13 +236,13 @@ fn explained(message: ExplainedMessage) -> Explained {
 mod tests {
     use super::*;
 
-    fn again(outcome: &Outcome) -> Outcome {
+    fn round_trip(outcome: &Outcome) -> Outcome {
         Outcome::from_message(outcome.to_message()).expect("an outcome encoded by this build should decode")
     }
 
     #[test]
-    fn a_transaction_s_rows_come_back_as_they_were() {
-        let row = KvRow::new(&KvParts {
+    fn transaction_outcome_round_trips() {
+        let row = KvRow::new(&KvFields {
             key: b"k",
             value: b"v",
             flags: 7,
@@ -247,13 +263,13 @@ mod tests {
             }],
         });
 
-        assert_eq!(format!("{:?}", again(&outcome)), format!("{outcome:?}"));
+        assert_eq!(format!("{:?}", round_trip(&outcome)), format!("{outcome:?}"));
     }
 
     #[test]
-    fn a_transaction_takes_no_more_bytes_than_it_says() {
+    fn message_size_estimate_is_a_close_upper_bound() {
         let row = |key: &[u8], value: &[u8]| {
-            KvRow::new(&KvParts {
+            KvRow::new(&KvFields {
                 key,
                 value,
                 flags: u64::MAX,
@@ -275,61 +291,68 @@ mod tests {
                 what: "why".to_owned(),
             }],
         };
-        let told = txn.message_bytes();
+        let estimate = txn.message_bytes();
 
-        let takes = Outcome::Txn(txn).to_message().encoded_len();
+        let actual = Outcome::Txn(txn).to_message().encoded_len();
 
-        assert!(takes <= told, "actual size {takes}, estimate {told}");
-        assert!(told < takes + 1000, "actual size {takes}, estimate {told}");
+        assert!(actual <= estimate, "actual size {actual}, estimate {estimate}");
+        assert!(
+            estimate < actual + 1000,
+            "actual size {actual}, estimate {estimate}"
+        );
     }
 
     #[test]
-    fn every_answer_of_a_queue_comes_back_as_it_was() {
-        let answers = [
-            QueueAnswer::Granted { index: 7 },
-            QueueAnswer::Held { index: 8 },
-            QueueAnswer::Waits { index: 9 },
-            QueueAnswer::Busy,
-            QueueAnswer::Done,
-            QueueAnswer::NoEntry,
-            QueueAnswer::NoName,
-            QueueAnswer::ValueTaken,
+    fn queue_outcomes_round_trip() {
+        let outcomes = [
+            QueueOutcome::Granted { index: 7 },
+            QueueOutcome::AlreadyHeld { index: 8 },
+            QueueOutcome::Waiting { index: 9 },
+            QueueOutcome::Busy,
+            QueueOutcome::Done,
+            QueueOutcome::EntryNotFound,
+            QueueOutcome::LockNotFound,
+            QueueOutcome::ValueTaken,
         ];
 
-        for answer in answers {
-            assert!(matches!(again(&Outcome::Queue(answer)), Outcome::Queue(back) if back == answer));
+        for outcome in outcomes {
+            assert!(
+                matches!(round_trip(&Outcome::Queue(outcome)), Outcome::Queue(decoded) if decoded == outcome)
+            );
         }
     }
 
     #[test]
-    fn explanations_come_back_as_they_were() {
-        let done = Explained {
+    fn write_details_round_trip() {
+        let done = KvWriteDetails {
             done: true,
             modify_index: Some(ConsulIndex(7)),
             lock_index: Some(2),
             refused: None,
         };
         let reasons = [
-            Refused::Held {
+            RefusalReason::Held {
                 session: "S".to_owned(),
             },
-            Refused::NotHeld,
-            Refused::LockDelay { remaining_ms: 12_400 },
-            Refused::Index { modify_index: 0 },
-            Refused::Queued { waiting: 3 },
+            RefusalReason::NotHeld,
+            RefusalReason::LockDelay { remaining_ms: 12_400 },
+            RefusalReason::IndexMismatch { modify_index: 0 },
+            RefusalReason::Queued { waiting: 3 },
         ];
-        let refused = reasons.into_iter().map(|reason| Explained::refused(Some(reason)));
+        let refused = reasons
+            .into_iter()
+            .map(|reason| KvWriteDetails::refused(Some(reason)));
 
-        for explained in refused.chain([done, Explained::refused(None)]) {
-            let Outcome::Explained(back) = again(&Outcome::Explained(explained.clone())) else {
-                panic!("{explained:?} decoded as a different variant");
+        for details in refused.chain([done, KvWriteDetails::refused(None)]) {
+            let Outcome::Explained(decoded) = round_trip(&Outcome::Explained(details.clone())) else {
+                panic!("{details:?} decoded as a different variant");
             };
-            assert_eq!(back, explained);
+            assert_eq!(decoded, details);
         }
     }
 
     #[test]
-    fn every_failure_keeps_its_text() {
+    fn apply_errors_round_trip() {
         let errors = [
             ApplyError::MissingSession,
             ApplyError::InvalidSession("s".to_owned()),
@@ -340,10 +363,10 @@ mod tests {
         ];
 
         for error in errors {
-            let Outcome::Failed(back) = again(&Outcome::Failed(error.clone())) else {
+            let Outcome::Failed(decoded) = round_trip(&Outcome::Failed(error.clone())) else {
                 panic!("error `{error}` decoded as a different variant");
             };
-            assert_eq!(back, error);
+            assert_eq!(decoded, error);
         }
     }
 }

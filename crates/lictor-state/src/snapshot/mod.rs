@@ -26,7 +26,7 @@ mod read;
 mod tests;
 mod write;
 
-pub use read::{Decoder, Piece, Progress, Received, Receiver};
+pub use read::{DecodeStatus, Decoder, LoadedSnapshot, SnapshotLoader, SnapshotRecord};
 pub use write::{measure, write};
 
 use crate::{LoadError, Table};
@@ -38,7 +38,7 @@ use crate::{LoadError, Table};
 /// builds can read it.
 pub const FORMAT: u32 = 4;
 /// The snapshot format of builds that only support cluster version 0.
-pub(crate) const FORMAT_OF_LEVEL_0: u32 = 3;
+pub(crate) const BASELINE_FORMAT: u32 = 3;
 
 /// The magic bytes at the start of a snapshot stream.
 pub const MAGIC: &[u8; 16] = b"LICTOR-SNAPSHOT\n";
@@ -55,7 +55,7 @@ const TABLE_TAG: u8 = 0x08;
 const KEY_TAG: u8 = 0x12;
 const VALUE_TAG: u8 = 0x1a;
 /// The tables that a snapshot contains. Newer formats append tables to this list.
-const TABLES: [Table; Table::OF_STATE.len()] = Table::OF_STATE;
+const TABLES: [Table; Table::STATE_TABLES.len()] = Table::STATE_TABLES;
 
 /// Returns the number of tables in a format, or `None` if this build cannot read the format.
 fn table_count(format: u32) -> Option<usize> {
@@ -88,16 +88,16 @@ pub enum SnapshotError {
     NotASnapshot,
     /// The format version is not supported, probably because a newer build wrote the stream.
     #[error("unsupported snapshot format {found}; this build supports formats 1 to {FORMAT}")]
-    OtherFormat {
+    UnsupportedFormat {
         /// The format version in the stream's header.
         found: u32,
     },
     /// The stream ended before the trailer.
     #[error("the snapshot is truncated")]
-    CutOff,
+    Truncated,
     /// The stream is malformed or does not match its digest.
     #[error("the snapshot is corrupt: {0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
     /// The uncompressed stream exceeds the caller's size limit.
     #[error("the snapshot exceeds the size limit of {limit_bytes} bytes")]
     TooLarge {

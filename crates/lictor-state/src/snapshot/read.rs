@@ -14,13 +14,13 @@ use super::{
 };
 use crate::{Loader, State, Table};
 
-const HEAD_LEN: usize = MAGIC.len() + 4;
+const HEADER_LEN: usize = MAGIC.len() + 4;
 const LENGTHS_LEN: usize = 8;
-const NO_RECORD: SnapshotError = SnapshotError::Damaged("failed to decode a record");
+const INVALID_RECORD: SnapshotError = SnapshotError::Corrupt("failed to decode a record");
 
 /// One decoded record of a snapshot stream.
 #[derive(Debug)]
-pub enum Piece<'a> {
+pub enum SnapshotRecord<'a> {
     /// The meta row with the applied index. It is always the first record and occurs only once.
     Meta(Box<MetaRow>),
     /// A row, as its table, key and value.
@@ -29,7 +29,7 @@ pub enum Piece<'a> {
 
 /// Whether the decoder needs more input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Progress {
+pub enum DecodeStatus {
     /// The stream is not complete yet.
     More,
     /// The trailer has been read and verified.
@@ -49,21 +49,21 @@ pub struct Decoder {
     /// Buffered input that does not form a complete frame yet.
     pending: BytesMut,
     /// A reusable buffer for the decompressed frame.
-    plain: Vec<u8>,
-    at: At,
+    uncompressed: Vec<u8>,
+    phase: Phase,
     digest: Sha256,
     rows: [u64; TABLES.len()],
     /// The number of tables in the stream's format.
     table_count: usize,
     /// The table number of the previous row.
     table: u32,
-    unpacked_bytes: u64,
+    uncompressed_bytes: u64,
     limit_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum At {
-    Head,
+enum Phase {
+    Header,
     Meta,
     Rows,
     End,
@@ -74,13 +74,13 @@ impl Decoder {
     pub fn new(limit_bytes: u64) -> Self {
         Self {
             pending: BytesMut::new(),
-            plain: Vec::new(),
-            at: At::Head,
+            uncompressed: Vec::new(),
+            phase: Phase::Header,
             digest: Sha256::default(),
             rows: [0; TABLES.len()],
             table_count: 0,
             table: 0,
-            unpacked_bytes: 0,
+            uncompressed_bytes: 0,
             limit_bytes,
         }
     }
@@ -94,33 +94,33 @@ impl Decoder {
     pub fn push(
         &mut self,
         bytes: &[u8],
-        each: &mut dyn FnMut(Piece<'_>) -> Result<(), SnapshotError>,
-    ) -> Result<Progress, SnapshotError> {
-        if self.at == At::End {
-            return Ok(Progress::Done { unused: bytes.len() });
+        each: &mut dyn FnMut(SnapshotRecord<'_>) -> Result<(), SnapshotError>,
+    ) -> Result<DecodeStatus, SnapshotError> {
+        if self.phase == Phase::End {
+            return Ok(DecodeStatus::Done { unused: bytes.len() });
         }
         self.pending.extend_from_slice(bytes);
-        if self.at == At::Head && !self.head()? {
-            return Ok(Progress::More);
+        if self.phase == Phase::Header && !self.read_header()? {
+            return Ok(DecodeStatus::More);
         }
         while let Some((lengths, rest)) = self.pending.split_first_chunk::<LENGTHS_LEN>() {
-            let (plain_len, len) = split(*lengths);
-            check_lengths(plain_len, len)?;
+            let (uncompressed_len, len) = parse_lengths(*lengths);
+            check_lengths(uncompressed_len, len)?;
             if rest.len() < len {
                 break;
             }
             let frame = self.pending.split_to(LENGTHS_LEN + len);
-            if plain_len == 0 {
-                self.trailer(&frame[LENGTHS_LEN..])?;
-                self.at = At::End;
+            if uncompressed_len == 0 {
+                self.verify_trailer(&frame[LENGTHS_LEN..])?;
+                self.phase = Phase::End;
                 let unused = self.pending.len();
                 self.pending = BytesMut::new();
-                return Ok(Progress::Done { unused });
+                return Ok(DecodeStatus::Done { unused });
             }
             self.digest.update(&frame);
-            self.frame(&frame[LENGTHS_LEN..], plain_len, each)?;
+            self.decode_frame(&frame[LENGTHS_LEN..], uncompressed_len, each)?;
         }
-        Ok(Progress::More)
+        Ok(DecodeStatus::More)
     }
 
     /// Returns the summary of the complete stream.
@@ -129,118 +129,118 @@ impl Decoder {
     ///
     /// Returns [`SnapshotError::Truncated`] if the trailer has not been read.
     pub fn finish(self) -> Result<Summary, SnapshotError> {
-        match self.at {
-            At::End => Ok(Summary {
+        match self.phase {
+            Phase::End => Ok(Summary {
                 rows: self.rows,
                 sha256: self.digest.finalize(),
             }),
-            At::Head | At::Meta | At::Rows => Err(SnapshotError::CutOff),
+            Phase::Header | Phase::Meta | Phase::Rows => Err(SnapshotError::Truncated),
         }
     }
 
     /// Parses the header once enough bytes are buffered, and returns whether it has been parsed.
-    fn head(&mut self) -> Result<bool, SnapshotError> {
+    fn read_header(&mut self) -> Result<bool, SnapshotError> {
         let known = self.pending.len().min(MAGIC.len());
         if self.pending[..known] != MAGIC[..known] {
             return Err(SnapshotError::NotASnapshot);
         }
-        if self.pending.len() < HEAD_LEN {
+        if self.pending.len() < HEADER_LEN {
             return Ok(false);
         }
-        let head = self.pending.split_to(HEAD_LEN);
-        self.digest.update(&head);
-        let found = (&head[MAGIC.len()..]).get_u32_le();
-        self.table_count = table_count(found).ok_or(SnapshotError::OtherFormat { found })?;
-        self.at = At::Meta;
+        let header = self.pending.split_to(HEADER_LEN);
+        self.digest.update(&header);
+        let found = (&header[MAGIC.len()..]).get_u32_le();
+        self.table_count = table_count(found).ok_or(SnapshotError::UnsupportedFormat { found })?;
+        self.phase = Phase::Meta;
         Ok(true)
     }
 
-    fn frame(
+    fn decode_frame(
         &mut self,
-        packed: &[u8],
-        plain_len: usize,
-        each: &mut dyn FnMut(Piece<'_>) -> Result<(), SnapshotError>,
+        stored: &[u8],
+        uncompressed_len: usize,
+        each: &mut dyn FnMut(SnapshotRecord<'_>) -> Result<(), SnapshotError>,
     ) -> Result<(), SnapshotError> {
-        self.unpacked_bytes += plain_len as u64;
-        if self.unpacked_bytes > self.limit_bytes {
+        self.uncompressed_bytes += uncompressed_len as u64;
+        if self.uncompressed_bytes > self.limit_bytes {
             return Err(SnapshotError::TooLarge {
                 limit_bytes: self.limit_bytes,
             });
         }
-        let mut plain = std::mem::take(&mut self.plain);
-        let mut records = if packed.len() == plain_len {
-            packed
+        let mut uncompressed = std::mem::take(&mut self.uncompressed);
+        let mut records = if stored.len() == uncompressed_len {
+            stored
         } else {
-            plain.resize(plain_len, 0);
-            match lz4_flex::block::decompress_into(packed, &mut plain) {
-                Ok(len) if len == plain_len => &plain[..],
-                _ => return Err(SnapshotError::Damaged("failed to decompress a frame")),
+            uncompressed.resize(uncompressed_len, 0);
+            match lz4_flex::block::decompress_into(stored, &mut uncompressed) {
+                Ok(len) if len == uncompressed_len => &uncompressed[..],
+                _ => return Err(SnapshotError::Corrupt("failed to decompress a frame")),
             }
         };
-        if self.at == At::Meta {
-            let meta = MetaRow::decode_length_delimited(&mut records).or(Err(NO_RECORD))?;
-            each(Piece::Meta(Box::new(meta)))?;
-            self.at = At::Rows;
+        if self.phase == Phase::Meta {
+            let meta = MetaRow::decode_length_delimited(&mut records).or(Err(INVALID_RECORD))?;
+            each(SnapshotRecord::Meta(Box::new(meta)))?;
+            self.phase = Phase::Rows;
         }
         while !records.is_empty() {
-            let (table, key, value) = row(&mut records).ok_or(NO_RECORD)?;
-            each(Piece::Row(self.count(table)?, key, value))?;
+            let (table, key, value) = parse_row(&mut records).ok_or(INVALID_RECORD)?;
+            each(SnapshotRecord::Row(self.count_row(table)?, key, value))?;
         }
-        self.plain = plain;
+        self.uncompressed = uncompressed;
         Ok(())
     }
 
     /// Counts a row and returns its table. Rejects unknown and out-of-order table numbers.
-    fn count(&mut self, number: u32) -> Result<Table, SnapshotError> {
+    fn count_row(&mut self, number: u32) -> Result<Table, SnapshotError> {
         let found = TABLES
             .into_iter()
             .take(self.table_count)
             .enumerate()
             .find(|(_, table)| table.number() == number);
         let Some((at, table)) = found else {
-            return Err(SnapshotError::Damaged("a row belongs to an unknown table"));
+            return Err(SnapshotError::Corrupt("a row belongs to an unknown table"));
         };
         if number < self.table {
-            return Err(SnapshotError::Damaged("tables are out of order"));
+            return Err(SnapshotError::Corrupt("tables are out of order"));
         }
         self.table = number;
         self.rows[at] += 1;
         Ok(table)
     }
 
-    fn trailer(&self, bytes: &[u8]) -> Result<(), SnapshotError> {
+    fn verify_trailer(&self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let Ok(trailer) = SnapshotTrailer::decode(bytes) else {
-            return Err(SnapshotError::Damaged("failed to decode the trailer"));
+            return Err(SnapshotError::Corrupt("failed to decode the trailer"));
         };
         if trailer.sha256[..] != self.digest.clone().finalize()[..] {
-            return Err(SnapshotError::Damaged("SHA-256 checksum mismatch"));
+            return Err(SnapshotError::Corrupt("SHA-256 checksum mismatch"));
         }
-        if self.at != At::Rows || trailer.rows != self.rows[..self.table_count] {
-            return Err(SnapshotError::Damaged("row counts do not match the trailer"));
+        if self.phase != Phase::Rows || trailer.rows != self.rows[..self.table_count] {
+            return Err(SnapshotError::Corrupt("row counts do not match the trailer"));
         }
         Ok(())
     }
 }
 
-fn split(lengths: [u8; LENGTHS_LEN]) -> (usize, usize) {
+fn parse_lengths(lengths: [u8; LENGTHS_LEN]) -> (usize, usize) {
     let mut lengths = &lengths[..];
     (lengths.get_u32_le() as usize, lengths.get_u32_le() as usize)
 }
 
 /// Validates the lengths of a frame before its data is buffered, so that a corrupt length cannot exhaust
 /// memory.
-fn check_lengths(plain_len: usize, len: usize) -> Result<(), SnapshotError> {
-    let is_right = match plain_len {
+fn check_lengths(uncompressed_len: usize, len: usize) -> Result<(), SnapshotError> {
+    let is_valid = match uncompressed_len {
         0 => len <= TRAILER_MAX_BYTES,
-        _ => len > 0 && len <= plain_len && plain_len <= FRAME_MAX_BYTES,
+        _ => len > 0 && len <= uncompressed_len && uncompressed_len <= FRAME_MAX_BYTES,
     };
-    is_right
+    is_valid
         .then_some(())
-        .ok_or(SnapshotError::Damaged("invalid frame length"))
+        .ok_or(SnapshotError::Corrupt("invalid frame length"))
 }
 
 /// Parses the next `SnapshotRow` without copying. Returns its table number, key and value.
-fn row<'a>(records: &mut &'a [u8]) -> Option<(u32, &'a [u8], &'a [u8])> {
+fn parse_row<'a>(records: &mut &'a [u8]) -> Option<(u32, &'a [u8], &'a [u8])> {
     let delimited = |bytes: &mut &'a [u8]| {
         let len = usize::try_from(decode_varint(bytes).ok()?).ok()?;
         bytes.split_off(..len)
@@ -259,7 +259,7 @@ fn row<'a>(records: &mut &'a [u8]) -> Option<(u32, &'a [u8], &'a [u8])> {
 }
 
 /// Builds a [`State`] from a snapshot stream.
-pub struct Receiver {
+pub struct SnapshotLoader {
     decoder: Decoder,
     /// The meta row and the loader for the rows; `None` until the meta row has been read.
     loading: Option<(Box<MetaRow>, Loader)>,
@@ -267,7 +267,7 @@ pub struct Receiver {
 
 /// The contents of a fully loaded snapshot.
 #[derive(Debug)]
-pub struct Received {
+pub struct LoadedSnapshot {
     /// The meta row, with the applied index and the fields that the writer added, such as the membership.
     pub meta: MetaRow,
     /// The loaded state.
@@ -276,7 +276,7 @@ pub struct Received {
     pub summary: Summary,
 }
 
-impl Receiver {
+impl SnapshotLoader {
     /// Creates a loader that rejects streams larger than `limit_bytes` after decompression.
     pub fn new(limit_bytes: u64) -> Self {
         Self {
@@ -290,19 +290,19 @@ impl Receiver {
     /// # Errors
     ///
     /// Returns a [`SnapshotError`] if the stream is invalid. The loader must not be used after an error.
-    pub fn push(&mut self, bytes: &[u8]) -> Result<Progress, SnapshotError> {
+    pub fn push(&mut self, bytes: &[u8]) -> Result<DecodeStatus, SnapshotError> {
         let loading = &mut self.loading;
         self.decoder
-            .push(bytes, &mut |piece| match (piece, &mut *loading) {
-                (Piece::Meta(meta), loading) => {
+            .push(bytes, &mut |record| match (record, &mut *loading) {
+                (SnapshotRecord::Meta(meta), loading) => {
                     let loader = Loader::new(&meta);
                     *loading = Some((meta, loader));
                     Ok(())
                 }
-                (Piece::Row(table, key, value), Some((_, loader))) => {
+                (SnapshotRecord::Row(table, key, value), Some((_, loader))) => {
                     Ok(loader.push_bytes(table, key, value)?)
                 }
-                (Piece::Row(..), None) => Err(SnapshotError::Damaged("a row precedes the meta row")),
+                (SnapshotRecord::Row(..), None) => Err(SnapshotError::Corrupt("a row precedes the meta row")),
             })
     }
 
@@ -311,7 +311,7 @@ impl Receiver {
     /// # Errors
     ///
     /// Returns any I/O error of `source`. A [`SnapshotError`] is returned as [`io::ErrorKind::InvalidData`].
-    pub fn read(mut self, source: &mut impl io::Read) -> io::Result<Received> {
+    pub fn read(mut self, source: &mut impl io::Read) -> io::Result<LoadedSnapshot> {
         let invalid = |error: SnapshotError| io::Error::new(io::ErrorKind::InvalidData, error);
         let mut buffer = vec![0; super::FRAME_BYTES];
         loop {
@@ -321,9 +321,9 @@ impl Receiver {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             };
-            if matches!(self.push(&buffer[..len]).map_err(invalid)?, Progress::Done { unused } if unused > 0)
+            if matches!(self.push(&buffer[..len]).map_err(invalid)?, DecodeStatus::Done { unused } if unused > 0)
             {
-                return Err(invalid(SnapshotError::Damaged(
+                return Err(invalid(SnapshotError::Corrupt(
                     "unexpected data after the trailer",
                 )));
             }
@@ -336,10 +336,10 @@ impl Receiver {
     /// # Errors
     ///
     /// Returns [`SnapshotError::Truncated`] if the trailer has not been read.
-    pub fn finish(self) -> Result<Received, SnapshotError> {
+    pub fn finish(self) -> Result<LoadedSnapshot, SnapshotError> {
         let summary = self.decoder.finish()?;
-        let (meta, loader) = self.loading.ok_or(SnapshotError::CutOff)?;
-        Ok(Received {
+        let (meta, loader) = self.loading.ok_or(SnapshotError::Truncated)?;
+        Ok(LoadedSnapshot {
             meta: *meta,
             state: loader.finish(),
             summary,

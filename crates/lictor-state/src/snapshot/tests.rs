@@ -39,14 +39,14 @@ fn stream(state: &State) -> Vec<u8> {
     stream
 }
 
-fn read(stream: &[u8]) -> Result<Received, SnapshotError> {
-    let mut receiver = Receiver::new(u64::MAX);
-    receiver.push(stream)?;
-    receiver.finish()
+fn read(stream: &[u8]) -> Result<LoadedSnapshot, SnapshotError> {
+    let mut loader = SnapshotLoader::new(u64::MAX);
+    loader.push(stream)?;
+    loader.finish()
 }
 
 #[test]
-fn a_stream_has_the_documented_bytes() {
+fn stream_matches_the_documented_layout() {
     let stream = stream(&State::default());
 
     // The meta row contains only empty table indexes, so the frame is too short to compress.
@@ -59,21 +59,21 @@ fn a_stream_has_the_documented_bytes() {
 }
 
 #[test]
-fn many_frames_make_one_state() {
+fn multi_frame_stream_round_trips() {
     let state = state(10_000);
     let stream = stream(&state);
 
-    let received = read(&stream).unwrap();
+    let loaded = read(&stream).unwrap();
 
     assert!(
-        received
+        loaded
             .state
             .dump()
             .map(|row| row.value_bytes())
             .eq(state.dump().map(|row| row.value_bytes()))
     );
-    assert_eq!(received.summary.rows[..6], [10_000, 0, 0, 0, 0, 1]);
-    assert!(received.summary.rows[6..].iter().all(|count| *count == 0));
+    assert_eq!(loaded.summary.rows[..6], [10_000, 0, 0, 0, 0, 1]);
+    assert!(loaded.summary.rows[6..].iter().all(|count| *count == 0));
     assert!(
         stream.len() < 10_000 * 100,
         "the stream should be compressed, but has {} bytes",
@@ -82,29 +82,33 @@ fn many_frames_make_one_state() {
 }
 
 #[test]
-fn a_changed_byte_anywhere_is_refused() {
+fn any_flipped_bit_is_detected() {
     let stream = stream(&state(4));
 
     for at in 0..stream.len() {
         for bit in 0..8 {
-            let mut damaged = stream.clone();
-            damaged[at] ^= 1 << bit;
-            assert!(read(&damaged).is_err(), "bit {bit} of byte {at}");
+            let mut corrupted = stream.clone();
+            corrupted[at] ^= 1 << bit;
+            assert!(read(&corrupted).is_err(), "bit {bit} of byte {at}");
         }
     }
 }
 
 #[test]
-fn a_stream_that_is_cut_anywhere_is_refused() {
+fn any_truncation_is_detected() {
     let stream = stream(&state(4));
 
     for len in 0..stream.len() {
-        assert_eq!(read(&stream[..len]).unwrap_err(), SnapshotError::CutOff, "{len}");
+        assert_eq!(
+            read(&stream[..len]).unwrap_err(),
+            SnapshotError::Truncated,
+            "{len}"
+        );
     }
 }
 
 #[test]
-fn frames_that_are_left_out_or_swapped_are_refused() {
+fn missing_or_swapped_frames_are_detected() {
     let stream = stream(&state(10_000));
     let mut ends = vec![20];
     while let Some(lengths) = stream[ends[ends.len() - 1]..].first_chunk::<8>() {
@@ -127,7 +131,7 @@ fn frames_that_are_left_out_or_swapped_are_refused() {
 
 /// Older formats have fewer tables, so their trailers hold fewer row counts.
 #[test]
-fn streams_of_the_formats_before_are_read() {
+fn older_formats_are_readable() {
     let counts = |count: usize| {
         [4, 0, 0, 0, 0, 1]
             .into_iter()
@@ -136,14 +140,14 @@ fn streams_of_the_formats_before_are_read() {
             .collect()
     };
     for (format, rows) in [(1, counts(8)), (2, counts(12))] {
-        is_read(format, rows);
+        assert_format_is_readable(format, rows);
     }
 }
 
-fn is_read(format: u8, rows: Vec<u64>) {
+fn assert_format_is_readable(format: u8, rows: Vec<u64>) {
     let state = state(4);
     let mut stream = stream(&state);
-    let trailer_at = stream.len() - 8 - (2 + table_count(FORMAT_OF_LEVEL_0).unwrap() + 2 + 32);
+    let trailer_at = stream.len() - 8 - (2 + table_count(BASELINE_FORMAT).unwrap() + 2 + 32);
     stream.truncate(trailer_at);
     stream[16] = format;
     let trailer = lictor_proto::v1::SnapshotTrailer {
@@ -155,10 +159,10 @@ fn is_read(format: u8, rows: Vec<u64>) {
     stream.extend_from_slice(&u32::try_from(trailer.len()).unwrap().to_le_bytes());
     stream.extend_from_slice(&trailer);
 
-    let received = read(&stream).unwrap();
+    let loaded = read(&stream).unwrap();
 
     assert!(
-        received
+        loaded
             .state
             .dump()
             .map(|row| row.value_bytes())
@@ -167,29 +171,29 @@ fn is_read(format: u8, rows: Vec<u64>) {
 }
 
 #[test]
-fn another_format_is_named() {
+fn unsupported_format_is_reported() {
     let mut stream = stream(&state(1));
     stream[16] = 9;
 
     assert_eq!(
         read(&stream).unwrap_err(),
-        SnapshotError::OtherFormat { found: 9 }
+        SnapshotError::UnsupportedFormat { found: 9 }
     );
     assert_eq!(read(b"PK\x03\x04").unwrap_err(), SnapshotError::NotASnapshot);
 }
 
 #[test]
-fn a_stream_beyond_the_limit_is_refused_before_it_is_unpacked() {
+fn oversized_stream_is_rejected_early() {
     let stream = stream(&state(10_000));
-    let mut receiver = Receiver::new(600_000);
+    let mut loader = SnapshotLoader::new(600_000);
     let mut pushed = 0;
 
-    let refused = stream.chunks(1000).find_map(|piece| {
-        pushed += piece.len();
-        receiver.push(piece).err()
+    let error = stream.chunks(1000).find_map(|chunk| {
+        pushed += chunk.len();
+        loader.push(chunk).err()
     });
 
-    assert_eq!(refused, Some(SnapshotError::TooLarge { limit_bytes: 600_000 }));
+    assert_eq!(error, Some(SnapshotError::TooLarge { limit_bytes: 600_000 }));
     assert!(
         pushed < stream.len() / 2,
         "the limit was hit only after {pushed} of {} bytes",
@@ -198,7 +202,7 @@ fn a_stream_beyond_the_limit_is_refused_before_it_is_unpacked() {
 }
 
 #[test]
-fn an_impossible_length_is_refused_before_anything_is_kept() {
+fn invalid_frame_length_is_rejected_before_buffering() {
     for lengths in [
         [0xff, 0xff, 0xff, 0xff, 1, 0, 0, 0],
         [1, 0, 0, 0, 0xff, 0xff, 0xff, 0x7f],
@@ -208,20 +212,20 @@ fn an_impossible_length_is_refused_before_anything_is_kept() {
         let stream = [&MAGIC[..], &FORMAT.to_le_bytes(), &lengths].concat();
 
         assert!(
-            matches!(read(&stream), Err(SnapshotError::Damaged(_))),
+            matches!(read(&stream), Err(SnapshotError::Corrupt(_))),
             "{lengths:?}"
         );
     }
 }
 
 #[test]
-fn what_follows_the_end_is_left_to_the_caller_but_refused_in_a_file() {
+fn trailing_data_is_reported_by_push_and_rejected_by_read() {
     let mut stream = stream(&state(3));
     stream.extend_from_slice(b"next");
-    let mut receiver = Receiver::new(u64::MAX);
+    let mut loader = SnapshotLoader::new(u64::MAX);
 
-    assert_eq!(receiver.push(&stream).unwrap(), Progress::Done { unused: 4 });
-    assert_eq!(receiver.push(b"more").unwrap(), Progress::Done { unused: 4 });
-    assert!(receiver.finish().is_ok());
-    assert!(Receiver::new(u64::MAX).read(&mut &stream[..]).is_err());
+    assert_eq!(loader.push(&stream).unwrap(), DecodeStatus::Done { unused: 4 });
+    assert_eq!(loader.push(b"more").unwrap(), DecodeStatus::Done { unused: 4 });
+    assert!(loader.finish().is_ok());
+    assert!(SnapshotLoader::new(u64::MAX).read(&mut &stream[..]).is_err());
 }

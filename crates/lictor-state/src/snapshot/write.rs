@@ -8,10 +8,10 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::{
-    FORMAT, FORMAT_OF_LEVEL_0, FRAME_BYTES, FRAME_MAX_BYTES, KEY_TAG, MAGIC, Summary, TABLE_TAG, TABLES,
+    BASELINE_FORMAT, FORMAT, FRAME_BYTES, FRAME_MAX_BYTES, KEY_TAG, MAGIC, Summary, TABLE_TAG, TABLES,
     VALUE_TAG, table_count,
 };
-use crate::codec::{kv_len, put_kv};
+use crate::codec::{encode_kv, encoded_kv_len};
 use crate::tree::Tree;
 use crate::{KvRow, State, Table};
 
@@ -23,23 +23,23 @@ use crate::{KvRow, State, Table};
 /// # Errors
 ///
 /// Returns [`io::ErrorKind::InvalidData`] if a row is too large for a frame.
-pub fn measure(state: &State, meta: &MetaRow, share: usize, shares: usize) -> io::Result<u64> {
-    let (mut len, mut room) = (0, Vec::new());
-    let rows = frames(
+pub fn measure(state: &State, meta: &MetaRow, shard: usize, shard_count: usize) -> io::Result<u64> {
+    let (mut len, mut buffer) = (0, Vec::new());
+    let rows = for_each_frame(
         state,
         meta,
-        |number| number % shares == share,
-        |plain| {
-            len += pack(plain, &mut room)?.len() as u64;
+        |frame_number| frame_number % shard_count == shard,
+        |records| {
+            len += compress_frame(records, &mut buffer)?.len() as u64;
             Ok(())
         },
     )?;
-    if share == 0 {
+    if shard == 0 {
         let summary = Summary {
             rows,
             ..Summary::default()
         };
-        len += (head(state).len() + trailer(state, &summary).len()) as u64;
+        len += (header(state).len() + trailer(state, &summary).len()) as u64;
     }
     Ok(len)
 }
@@ -55,13 +55,18 @@ pub fn measure(state: &State, meta: &MetaRow, share: usize, shares: usize) -> io
 /// Returns any I/O error of `out`, or [`io::ErrorKind::InvalidData`] if a row is too large for a frame. No
 /// command creates such a row.
 pub fn write(state: &State, meta: &MetaRow, out: &mut impl io::Write) -> io::Result<Summary> {
-    let (mut digest, mut room) = (Sha256::default(), Vec::new());
+    let (mut digest, mut buffer) = (Sha256::default(), Vec::new());
     let mut put = |bytes: &[u8]| {
         digest.update(bytes);
         out.write_all(bytes)
     };
-    put(&head(state))?;
-    let rows = frames(state, meta, |_| true, |plain| put(pack(plain, &mut room)?))?;
+    put(&header(state))?;
+    let rows = for_each_frame(
+        state,
+        meta,
+        |_| true,
+        |records| put(compress_frame(records, &mut buffer)?),
+    )?;
     let summary = Summary {
         rows,
         sha256: digest.finalize(),
@@ -71,14 +76,10 @@ pub fn write(state: &State, meta: &MetaRow, out: &mut impl io::Write) -> io::Res
 }
 
 fn format(state: &State) -> u32 {
-    if state.has_acl() {
-        FORMAT
-    } else {
-        FORMAT_OF_LEVEL_0
-    }
+    if state.has_acl() { FORMAT } else { BASELINE_FORMAT }
 }
 
-fn head(state: &State) -> Vec<u8> {
+fn header(state: &State) -> Vec<u8> {
     [&MAGIC[..], &format(state).to_le_bytes()].concat()
 }
 
@@ -88,43 +89,43 @@ fn trailer(state: &State, summary: &Summary) -> Vec<u8> {
         sha256: summary.sha256.to_vec().into(),
     };
     let trailer = trailer.encode_to_vec();
-    [&number(0)[..], &number(trailer.len()), &trailer].concat()
+    [&encode_len(0)[..], &encode_len(trailer.len()), &trailer].concat()
 }
 
 /// Splits the records into frames, and calls `each` with the uncompressed contents of every frame whose
 /// number `is_wanted` selects. Returns the row count of each table.
-fn frames(
+fn for_each_frame(
     state: &State,
     meta: &MetaRow,
     is_wanted: impl Fn(usize) -> bool,
     mut each: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<[u64; TABLES.len()]> {
-    let (mut plain, mut rows) = (meta.encode_length_delimited_to_vec(), [0; TABLES.len()]);
-    let (mut number, mut wanted, mut filled) = (0, is_wanted(0), plain.len());
+    let (mut records, mut rows) = (meta.encode_length_delimited_to_vec(), [0; TABLES.len()]);
+    let (mut frame_number, mut wanted, mut filled) = (0, is_wanted(0), records.len());
     let mut add = |table: Table, len: usize, put: &dyn Fn(&mut Vec<u8>)| {
         if filled >= FRAME_BYTES {
             if wanted {
-                each(&plain)?;
+                each(&records)?;
             }
-            plain.clear();
-            (number, wanted, filled) = (number + 1, is_wanted(number + 1), 0);
+            records.clear();
+            (frame_number, wanted, filled) = (frame_number + 1, is_wanted(frame_number + 1), 0);
         }
         rows[table as usize] += 1;
         filled += encoded_len_varint(len as u64) + len;
         if wanted {
-            encode_varint(len as u64, &mut plain);
-            put(&mut plain);
+            encode_varint(len as u64, &mut records);
+            put(&mut records);
         }
         io::Result::Ok(())
     };
     // Fast path for KV rows, which are the vast majority: encode them directly, without cloning or
     // intermediate copies.
     for row in state.kv.rows.iter() {
-        let lens = [row.key().len(), kv_len(row)];
+        let lens = [row.key().len(), encoded_kv_len(row)];
         let fields = lens.map(|len| 1 + encoded_len_varint(len as u64) + len);
         // The table number is below 128, so its tag and value take 2 bytes.
-        add(Table::Kv, 2 + fields[0] + fields[1], &|plain| {
-            put_kv_record(row, lens[1], plain);
+        add(Table::Kv, 2 + fields[0] + fields[1], &|records| {
+            put_kv_record(row, lens[1], records);
         })?;
     }
     let mut rest = state.clone();
@@ -136,46 +137,46 @@ fn frames(
             value: row.value_bytes().into(),
         };
         let record = record.encode_to_vec();
-        add(row.table(), record.len(), &|plain| {
-            plain.extend_from_slice(&record);
+        add(row.table(), record.len(), &|records| {
+            records.extend_from_slice(&record);
         })?;
     }
     if wanted {
-        each(&plain)?;
+        each(&records)?;
     }
     Ok(rows)
 }
 
 /// Appends a KV row, encoded as a `SnapshotRow`.
-fn put_kv_record(row: &KvRow, value_len: usize, plain: &mut Vec<u8>) {
-    plain.push(TABLE_TAG);
-    encode_varint(Table::Kv.number().into(), plain);
-    plain.push(KEY_TAG);
-    encode_varint(row.key().len() as u64, plain);
-    plain.extend_from_slice(row.key());
-    plain.push(VALUE_TAG);
-    encode_varint(value_len as u64, plain);
-    put_kv(row, plain);
+fn put_kv_record(row: &KvRow, value_len: usize, records: &mut Vec<u8>) {
+    records.push(TABLE_TAG);
+    encode_varint(Table::Kv.number().into(), records);
+    records.push(KEY_TAG);
+    encode_varint(row.key().len() as u64, records);
+    records.extend_from_slice(row.key());
+    records.push(VALUE_TAG);
+    encode_varint(value_len as u64, records);
+    encode_kv(row, records);
 }
 
 /// Compresses the records into a frame, using `buffer` as storage.
-fn pack<'a>(plain: &[u8], room: &'a mut Vec<u8>) -> io::Result<&'a [u8]> {
-    if plain.len() > FRAME_MAX_BYTES {
-        let text = format!("a row of {} bytes is too large for a snapshot", plain.len());
+fn compress_frame<'a>(records: &[u8], buffer: &'a mut Vec<u8>) -> io::Result<&'a [u8]> {
+    if records.len() > FRAME_MAX_BYTES {
+        let text = format!("a row of {} bytes is too large for a snapshot", records.len());
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
-    room.resize(8 + lz4_flex::block::get_maximum_output_size(plain.len()), 0);
-    let mut len = lz4_flex::block::compress_into(plain, &mut room[8..]).map_err(io::Error::other)?;
-    if len >= plain.len() {
-        len = plain.len();
-        room[8..8 + len].copy_from_slice(plain);
+    buffer.resize(8 + lz4_flex::block::get_maximum_output_size(records.len()), 0);
+    let mut len = lz4_flex::block::compress_into(records, &mut buffer[8..]).map_err(io::Error::other)?;
+    if len >= records.len() {
+        len = records.len();
+        buffer[8..8 + len].copy_from_slice(records);
     }
-    room[..4].copy_from_slice(&number(plain.len()));
-    room[4..8].copy_from_slice(&number(len));
-    Ok(&room[..8 + len])
+    buffer[..4].copy_from_slice(&encode_len(records.len()));
+    buffer[4..8].copy_from_slice(&encode_len(len));
+    Ok(&buffer[..8 + len])
 }
 
 /// Encodes a length of at most [`FRAME_MAX_BYTES`].
-fn number(len: usize) -> [u8; 4] {
+fn encode_len(len: usize) -> [u8; 4] {
     u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes()
 }

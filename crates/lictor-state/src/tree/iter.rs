@@ -47,7 +47,7 @@ impl<'a, R: Row> Iter<'a, R> {
         loop {
             match node {
                 Node::Leaf(leaf) => {
-                    self.rows = &leaf.rows()[leaf.before(low)..];
+                    self.rows = &leaf.rows()[leaf.lower_bound(low)..];
                     return;
                 }
                 Node::Inner(inner) => {
@@ -89,23 +89,23 @@ impl<'a, R: Row> Iterator for Iter<'a, R> {
 }
 
 /// An iterator over rows in descending key order.
-pub(crate) struct Back<'a, R> {
+pub(crate) struct RevIter<'a, R> {
     /// The inner nodes on the path to the current leaf, each with the position of the current child.
     path: SmallVec<[(&'a Inner<R>, usize); 8]>,
     rows: &'a [R],
 }
 
-impl<'a, R: Row> Back<'a, R> {
+impl<'a, R: Row> RevIter<'a, R> {
     /// Creates an iterator over the keys that sort before `high`, or over all keys if `high` is `None`.
     pub(super) fn new(root: Option<&'a Child<R>>, high: Option<&[u8]>) -> Self {
-        let mut back = Self {
+        let mut iter = Self {
             path: SmallVec::new(),
             rows: &[],
         };
         if let Some(root) = root {
-            back.descend(&root.node, high);
+            iter.descend(&root.node, high);
         }
-        back
+        iter
     }
 
     fn descend(&mut self, mut node: &'a Node<R>, high: Option<&[u8]>) {
@@ -113,7 +113,7 @@ impl<'a, R: Row> Back<'a, R> {
             match node {
                 Node::Leaf(leaf) => {
                     let rows = leaf.rows();
-                    self.rows = &rows[..high.map_or(rows.len(), |high| leaf.before(high))];
+                    self.rows = &rows[..high.map_or(rows.len(), |high| leaf.lower_bound(high))];
                     return;
                 }
                 Node::Inner(inner) => {
@@ -140,7 +140,7 @@ impl<'a, R: Row> Back<'a, R> {
     }
 }
 
-impl<'a, R: Row> Iterator for Back<'a, R> {
+impl<'a, R: Row> Iterator for RevIter<'a, R> {
     type Item = &'a R;
 
     fn next(&mut self) -> Option<&'a R> {
@@ -173,16 +173,16 @@ impl<R: Row> Tree<R> {
 
     /// Returns the rows whose key sorts before `high`, in descending order. Returns all rows if `high` is
     /// `None`.
-    pub(crate) fn back(&self, high: Option<&[u8]>) -> Back<'_, R> {
-        Back::new(self.root(), high)
+    pub(crate) fn iter_rev(&self, high: Option<&[u8]>) -> RevIter<'_, R> {
+        RevIter::new(self.root(), high)
     }
 
     /// Returns the rows in the key range `low..high` whose index is greater than `since`, in key order. Skips
     /// subtrees that contain no such rows.
-    pub(crate) fn newer(&self, low: &[u8], high: Option<&[u8]>, than: u64) -> Vec<&R> {
+    pub(crate) fn changed_since(&self, low: &[u8], high: Option<&[u8]>, since: u64) -> Vec<&R> {
         let mut found = Vec::new();
         if let Some(root) = self.root() {
-            root.newer(low, high, than, &mut found);
+            root.collect_changed_since(low, high, since, &mut found);
         }
         found
     }

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use super::Row;
 use super::node::{Child, Inserted, LEAF_ROWS, Split};
-use super::seps::between;
+use super::separators::shortest_separator;
 
 #[derive(Clone)]
 pub(super) struct Leaf<R> {
@@ -51,7 +51,7 @@ impl<R: Row> Leaf<R> {
     }
 
     /// Returns the number of rows whose key sorts before `key`.
-    pub(super) fn before(&self, key: &[u8]) -> usize {
+    pub(super) fn lower_bound(&self, key: &[u8]) -> usize {
         // Fast path: an iterator passes the empty key whenever it moves to the next leaf.
         if key.is_empty() {
             return 0;
@@ -60,38 +60,38 @@ impl<R: Row> Leaf<R> {
     }
 
     /// Returns the number of rows whose key is less than or equal to `key`.
-    pub(super) fn up_to(&self, key: &[u8]) -> usize {
+    pub(super) fn upper_bound(&self, key: &[u8]) -> usize {
         self.rows.partition_point(|row| row.key() <= key)
     }
 
     /// Returns the positions of the rows in the key range `low..high`.
     pub(super) fn bounds(&self, low: &[u8], high: Option<&[u8]>) -> Range<usize> {
-        self.before(low)..high.map_or(self.rows.len(), |high| self.before(high))
+        self.lower_bound(low)..high.map_or(self.rows.len(), |high| self.lower_bound(high))
     }
 
     pub(super) fn insert(&mut self, row: R) -> Inserted<R> {
         if let Some(at) = self.find(row.key()) {
             return (Some(std::mem::replace(&mut self.rows[at], row)), None);
         }
-        let at = self.before(row.key());
+        let at = self.lower_bound(row.key());
         if self.rows.len() < LEAF_ROWS {
-            self.place(at, row);
+            self.insert_at(at, row);
             return (None, None);
         }
         // Keys are often inserted in order. When appending, leave the left leaf full instead of permanently
         // half empty.
-        let stay = if at == LEAF_ROWS { at } else { LEAF_ROWS / 2 };
-        let mut right = Self::new(self.rows.drain(stay..).collect());
-        match at.checked_sub(stay) {
-            Some(at) => right.place(at, row),
-            None => self.place(at, row),
+        let split_at = if at == LEAF_ROWS { at } else { LEAF_ROWS / 2 };
+        let mut right = Self::new(self.rows.drain(split_at..).collect());
+        match at.checked_sub(split_at) {
+            Some(at) => right.insert_at(at, row),
+            None => self.insert_at(at, row),
         }
-        let sep = between(self.rows[self.rows.len() - 1].key(), right.rows[0].key());
+        let sep = shortest_separator(self.rows[self.rows.len() - 1].key(), right.rows[0].key());
         let right = Child::leaf(right);
         (None, Some(Split { sep, right }))
     }
 
-    fn place(&mut self, at: usize, row: R) {
+    fn insert_at(&mut self, at: usize, row: R) {
         self.hashes.copy_within(at..LEAF_ROWS - 1, at + 1);
         self.hashes[at] = hash(row.key());
         self.rows.insert(at, row);
@@ -103,14 +103,14 @@ impl<R: Row> Leaf<R> {
         Some(self.rows.remove(at))
     }
 
-    pub(super) fn remove_rows(&mut self, range: Range<usize>, seen: &mut dyn FnMut(&R)) -> usize {
+    pub(super) fn remove_rows(&mut self, range: Range<usize>, on_remove: &mut dyn FnMut(&R)) -> usize {
         self.hashes.copy_within(range.end.., range.start);
-        self.rows.drain(range).map(|row| seen(&row)).count()
+        self.rows.drain(range).map(|row| on_remove(&row)).count()
     }
 
     pub(super) fn append(&mut self, other: Self) {
         for row in other.rows {
-            self.place(self.rows.len(), row);
+            self.insert_at(self.rows.len(), row);
         }
     }
 

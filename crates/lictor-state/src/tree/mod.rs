@@ -22,7 +22,7 @@
 mod iter;
 mod leaf;
 mod node;
-mod seps;
+mod separators;
 #[cfg(test)]
 mod tests;
 
@@ -30,7 +30,7 @@ use smallvec::SmallVec;
 
 use leaf::Leaf;
 use node::{Child, FAN_OUT, Inner, LEAF_ROWS, Node, Split};
-use seps::{Seps, between};
+use separators::{Separators, shortest_separator};
 
 /// A row of a [`Tree`]. Cloning must be cheap and share the underlying data.
 pub(crate) trait Row: Clone {
@@ -103,7 +103,7 @@ impl<R: Row> Tree<R> {
         if let Some(Split { sep, right }) = split
             && let Some(left) = self.root.take()
         {
-            let seps = Seps::pack(std::iter::once(&*sep));
+            let seps = Separators::pack(std::iter::once(&*sep));
             let children = SmallVec::from_iter([left, right]);
             self.root = Some(Child::inner(Inner { seps, children }));
         }
@@ -116,13 +116,13 @@ impl<R: Row> Tree<R> {
         self.get(key)?;
         let row = self.root.as_mut()?.remove(key);
         self.len -= usize::from(row.is_some());
-        self.lower();
+        self.shrink_root();
         row
     }
 
     /// Removes all rows whose key starts with `prefix`, calling `on_remove` for each. Returns the number of
     /// rows removed.
-    pub(crate) fn remove_prefix(&mut self, prefix: &[u8], mut seen: impl FnMut(&R)) -> usize {
+    pub(crate) fn remove_prefix(&mut self, prefix: &[u8], mut on_remove: impl FnMut(&R)) -> usize {
         let empty = self
             .range(prefix)
             .next()
@@ -130,20 +130,20 @@ impl<R: Row> Tree<R> {
         let Some(root) = self.root.as_mut().filter(|_| !empty) else {
             return 0;
         };
-        let removed = root.remove_range(prefix, prefix_end(prefix).as_deref(), &mut seen);
+        let removed = root.remove_range(prefix, prefix_end(prefix).as_deref(), &mut on_remove);
         self.len -= removed;
-        self.lower();
+        self.shrink_root();
         removed
     }
 
     /// Returns the highest index among the rows whose key starts with `prefix`, or 0 if there are none.
-    pub(crate) fn max_in(&self, prefix: &[u8]) -> u64 {
+    pub(crate) fn max_index_under(&self, prefix: &[u8]) -> u64 {
         let Some(root) = &self.root else { return 0 };
-        root.max_in(prefix, prefix_end(prefix).as_deref(), 0)
+        root.max_index_in(prefix, prefix_end(prefix).as_deref(), 0)
     }
 
     /// Removes root nodes that are empty or have only one child.
-    fn lower(&mut self) {
+    fn shrink_root(&mut self) {
         while let Some(root) = &self.root {
             let only = match &root.node {
                 node if node.len() == 0 => None,
@@ -209,7 +209,7 @@ impl<R: Row> Builder<R> {
             if last.key() >= first {
                 return false;
             }
-            *sep = between(last.key(), first);
+            *sep = shortest_separator(last.key(), first);
         }
         self.leaves.append(&mut other.leaves);
         self.last = other.last.or(self.last.take());
@@ -225,7 +225,7 @@ impl<R: Row> Builder<R> {
         let sep = self
             .last
             .as_ref()
-            .map(|last| between(last.key(), first.key()))
+            .map(|last| shortest_separator(last.key(), first.key()))
             .unwrap_or_default();
         self.last = Some(last);
         self.leaves.push((sep, Child::leaf(Leaf::new(rows))));
@@ -241,7 +241,7 @@ impl<R: Row> Builder<R> {
             while let Some((low, first)) = rest.next() {
                 let (seps, others): (Vec<_>, Vec<_>) = rest.by_ref().take(FAN_OUT - 1).unzip();
                 let children = std::iter::once(first).chain(others).collect();
-                let seps = Seps::pack(seps.iter().map(|sep| &**sep));
+                let seps = Separators::pack(seps.iter().map(|sep| &**sep));
                 above.push((low, Child::inner(Inner { seps, children })));
             }
             level = above;
@@ -256,8 +256,8 @@ impl<R: Row> Builder<R> {
 /// Returns the smallest key that is greater than every key starting with `prefix`, or `None` if there is no
 /// such key.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let kept = prefix.iter().rposition(|&byte| byte < u8::MAX)?;
-    let mut end = prefix[..=kept].to_vec();
-    end[kept] += 1;
+    let last = prefix.iter().rposition(|&byte| byte < u8::MAX)?;
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
     Some(end)
 }

@@ -5,7 +5,7 @@ use triomphe::Arc;
 
 use super::Row;
 use super::leaf::Leaf;
-use super::seps::Seps;
+use super::separators::Separators;
 
 /// Maximum number of rows in a leaf. Leaves are small because copying one increments the reference count of
 /// every row, and each increment is a likely cache miss.
@@ -14,8 +14,8 @@ pub(super) const LEAF_ROWS: usize = 16;
 pub(super) const FAN_OUT: usize = 16;
 /// A node that is less than a quarter full is merged with a sibling if the result is at most three quarters
 /// full.
-const SPARSE: usize = 4;
-const MERGED: usize = 12;
+const MERGE_THRESHOLD: usize = 4;
+const MERGED_LEN_MAX: usize = 12;
 
 /// A node and the highest index in its subtree.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ pub(super) enum Node<R> {
 #[derive(Clone)]
 pub(super) struct Inner<R> {
     /// The separator keys. There is one fewer than there are children.
-    pub(super) seps: Seps,
+    pub(super) seps: Separators,
     pub(super) children: SmallVec<[Child<R>; FAN_OUT]>,
 }
 
@@ -95,7 +95,7 @@ impl<R: Row> Child<R> {
         &mut self,
         low: &[u8],
         high: Option<&[u8]>,
-        seen: &mut dyn FnMut(&R),
+        visit: &mut dyn FnMut(&R),
     ) -> usize {
         let removed = match &mut self.node {
             Node::Leaf(leaf) => {
@@ -103,10 +103,10 @@ impl<R: Row> Child<R> {
                 if range.is_empty() {
                     0
                 } else {
-                    Arc::make_mut(leaf).remove_rows(range, seen)
+                    Arc::make_mut(leaf).remove_rows(range, visit)
                 }
             }
-            Node::Inner(inner) => Arc::make_mut(inner).remove_range(low, high, seen),
+            Node::Inner(inner) => Arc::make_mut(inner).remove_range(low, high, visit),
         };
         if removed > 0 {
             self.max = self.node.max();
@@ -115,7 +115,7 @@ impl<R: Row> Child<R> {
     }
 
     /// Returns the greater of `best` and the highest index in the key range `low..high`.
-    pub(super) fn max_in(&self, low: &[u8], high: Option<&[u8]>, best: u64) -> u64 {
+    pub(super) fn max_index_in(&self, low: &[u8], high: Option<&[u8]>, best: u64) -> u64 {
         if self.max <= best {
             return best;
         }
@@ -132,7 +132,7 @@ impl<R: Row> Child<R> {
                     best = if inside {
                         best.max(child.max)
                     } else {
-                        child.max_in(low, high, best)
+                        child.max_index_in(low, high, best)
                     };
                 }
                 best
@@ -141,19 +141,25 @@ impl<R: Row> Child<R> {
     }
 
     /// Appends to `found` the rows in the key range `low..high` whose index is greater than `since`.
-    pub(super) fn newer<'a>(&'a self, low: &[u8], high: Option<&[u8]>, than: u64, found: &mut Vec<&'a R>) {
-        if self.max <= than {
+    pub(super) fn collect_changed_since<'a>(
+        &'a self,
+        low: &[u8],
+        high: Option<&[u8]>,
+        since: u64,
+        found: &mut Vec<&'a R>,
+    ) {
+        if self.max <= since {
             return;
         }
         match &self.node {
             Node::Leaf(leaf) => {
                 let rows = leaf.rows()[leaf.bounds(low, high)].iter();
-                found.extend(rows.filter(|row| row.index() > than));
+                found.extend(rows.filter(|row| row.index() > since));
             }
             Node::Inner(inner) => {
                 let (first, last) = inner.bounds(low, high);
                 for child in &inner.children[first..=last] {
-                    child.newer(low, high, than, found);
+                    child.collect_changed_since(low, high, since, found);
                 }
             }
         }
@@ -162,7 +168,7 @@ impl<R: Row> Child<R> {
     /// Returns the row with the greatest key that is less than or equal to `key`.
     pub(super) fn floor(&self, key: &[u8]) -> Option<&R> {
         match &self.node {
-            Node::Leaf(leaf) => leaf.rows()[..leaf.up_to(key)].last(),
+            Node::Leaf(leaf) => leaf.rows()[..leaf.upper_bound(key)].last(),
             // Nodes are never empty, so this visits at most two children.
             Node::Inner(inner) => inner.children[..=inner.seps.find(key)]
                 .iter()
@@ -187,13 +193,17 @@ impl<R: Row> Node<R> {
         }
     }
 
-    fn for_each(&self, seen: &mut dyn FnMut(&R)) -> usize {
+    fn for_each(&self, visit: &mut dyn FnMut(&R)) -> usize {
         match self {
             Self::Leaf(leaf) => {
-                leaf.rows().iter().for_each(seen);
+                leaf.rows().iter().for_each(visit);
                 leaf.rows().len()
             }
-            Self::Inner(inner) => inner.children.iter().map(|child| child.node.for_each(seen)).sum(),
+            Self::Inner(inner) => inner
+                .children
+                .iter()
+                .map(|child| child.node.for_each(visit))
+                .sum(),
         }
     }
 }
@@ -212,21 +222,21 @@ impl<R: Row> Inner<R> {
     fn insert(&mut self, row: R) -> Inserted<R> {
         let at = self.seps.find(row.key());
         let (old, split) = self.children[at].insert(row);
-        (old, split.and_then(|split| self.adopt(at, split)))
+        (old, split.and_then(|split| self.insert_split(at, split)))
     }
 
     /// Inserts the node that was split off child `at`. If this node is full, splits it too and returns that
     /// split.
-    fn adopt(&mut self, at: usize, split: Split<R>) -> Option<Split<R>> {
+    fn insert_split(&mut self, at: usize, split: Split<R>) -> Option<Split<R>> {
         if self.children.len() < FAN_OUT {
-            self.place(at, split);
+            self.insert_child(at, split);
             return None;
         }
         if at + 1 == FAN_OUT {
             let mut children = SmallVec::new();
             children.push(split.right);
             let right = Self {
-                seps: Seps::pack(std::iter::empty()),
+                seps: Separators::pack(std::iter::empty()),
                 children,
             };
             return Some(Split {
@@ -236,15 +246,15 @@ impl<R: Row> Inner<R> {
         }
         let half = FAN_OUT / 2;
         let mut right = Self {
-            seps: Seps::pack(self.seps.iter().skip(half)),
+            seps: Separators::pack(self.seps.iter().skip(half)),
             children: self.children.drain(half..).collect(),
         };
         let sep = self.seps.get(half - 1).into();
-        self.seps = Seps::pack(self.seps.iter().take(half - 1));
+        self.seps = Separators::pack(self.seps.iter().take(half - 1));
         if at < half {
-            self.place(at, split);
+            self.insert_child(at, split);
         } else {
-            right.place(at - half, split);
+            right.insert_child(at - half, split);
         }
         Some(Split {
             sep,
@@ -252,10 +262,10 @@ impl<R: Row> Inner<R> {
         })
     }
 
-    fn place(&mut self, at: usize, split: Split<R>) {
+    fn insert_child(&mut self, at: usize, split: Split<R>) {
         let low = self.seps.iter().take(at);
         let high = self.seps.iter().skip(at);
-        let seps = Seps::pack(low.chain(std::iter::once(&*split.sep)).chain(high));
+        let seps = Separators::pack(low.chain(std::iter::once(&*split.sep)).chain(high));
         self.seps = seps;
         self.children.insert(at + 1, split.right);
     }
@@ -263,49 +273,49 @@ impl<R: Row> Inner<R> {
     fn remove(&mut self, key: &[u8]) -> Option<R> {
         let at = self.seps.find(key);
         let row = self.children[at].remove(key);
-        self.mend(at);
+        self.rebalance(at);
         row
     }
 
-    fn remove_range(&mut self, low: &[u8], high: Option<&[u8]>, seen: &mut dyn FnMut(&R)) -> usize {
+    fn remove_range(&mut self, low: &[u8], high: Option<&[u8]>, visit: &mut dyn FnMut(&R)) -> usize {
         let (first, last) = self.bounds(low, high);
-        let mut removed = self.children[first].remove_range(low, high, seen);
+        let mut removed = self.children[first].remove_range(low, high, visit);
         if first == last {
-            self.mend(first);
+            self.rebalance(first);
             return removed;
         }
         for child in &self.children[first + 1..last] {
-            removed += child.node.for_each(seen);
+            removed += child.node.for_each(visit);
         }
-        removed += self.children[last].remove_range(low, high, seen);
+        removed += self.children[last].remove_range(low, high, visit);
         if last > first + 1 {
             self.children.drain(first + 1..last);
             self.drop_seps(first, last - first - 1);
         }
         // If the left boundary child is empty, remove it first, because an empty node must never be merged.
         if self.children[first].node.len() > 0 {
-            self.mend(first + 1);
+            self.rebalance(first + 1);
         } else {
-            self.mend(first);
+            self.rebalance(first);
         }
-        self.mend(first);
+        self.rebalance(first);
         removed
     }
 
     /// Removes child `at` if it is empty, or merges it with a sibling if it is sparse. The sibling must not
     /// be empty.
-    fn mend(&mut self, at: usize) {
+    fn rebalance(&mut self, at: usize) {
         let len = self.children[at].node.len();
         if len == 0 {
             self.children.remove(at);
             if self.seps.len() > 0 {
                 self.drop_seps(at.saturating_sub(1), 1);
             }
-        } else if len < SPARSE {
+        } else if len < MERGE_THRESHOLD {
             let fits = |other: usize| {
                 self.children
                     .get(other)
-                    .is_some_and(|c| c.node.len() + len <= MERGED)
+                    .is_some_and(|c| c.node.len() + len <= MERGED_LEN_MAX)
             };
             if fits(at + 1) {
                 self.merge(at);
@@ -329,7 +339,7 @@ impl<R: Row> Inner<R> {
                 let right = Arc::unwrap_or_clone(right);
                 let left = Arc::make_mut(left);
                 let middle = std::iter::once(self.seps.get(at));
-                left.seps = Seps::pack(left.seps.iter().chain(middle).chain(right.seps.iter()));
+                left.seps = Separators::pack(left.seps.iter().chain(middle).chain(right.seps.iter()));
                 left.children.extend(right.children);
             }
             _ => unreachable!("sibling nodes have the same type because all leaves are at the same depth"),
@@ -338,7 +348,7 @@ impl<R: Row> Inner<R> {
     }
 
     fn drop_seps(&mut self, at: usize, count: usize) {
-        let seps = Seps::pack(self.seps.iter().take(at).chain(self.seps.iter().skip(at + count)));
+        let seps = Separators::pack(self.seps.iter().take(at).chain(self.seps.iter().skip(at + count)));
         self.seps = seps;
     }
 }

@@ -104,7 +104,7 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Generates keys from a key space large enough to produce a three-level tree.
-fn one_of_many() -> impl Strategy<Value = Vec<u8>> {
+fn wide_key() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![1 => key(), 9 => (0u32..5000).prop_map(numbered)]
 }
 
@@ -136,14 +136,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn behaves_like_an_ordered_map_and_snapshots_never_change(
+    fn tree_matches_btree_map_and_clones_never_change(
         steps in proptest::collection::vec(step(), 1..400),
         prefixes in proptest::collection::vec(prefix(), 5),
     ) {
         let (mut tree, mut model) = (Tree::default(), Model::new());
         let mut snapshots = Vec::new();
         for (at, step) in steps.into_iter().enumerate() {
-            let whole = matches!(step, Step::RemovePrefix(_));
+            let is_range_removal = matches!(step, Step::RemovePrefix(_));
             match step {
                 Step::Insert(key, index) => {
                     let old = tree.insert(item(&key, index));
@@ -162,37 +162,37 @@ proptest! {
                 }
                 Step::Snapshot => snapshots.push((tree.clone(), model.clone())),
             }
-            if whole || at % 16 == 0 {
+            if is_range_removal || at % 16 == 0 {
                 tree.check();
             }
         }
         tree.check();
         prop_assert!(same(&tree, &model));
-        prop_assert!(tree.back(None).map(Row::key).eq(model.keys().rev().map(|key| &key[..])));
-        for (snapshot, then) in &snapshots {
+        prop_assert!(tree.iter_rev(None).map(Row::key).eq(model.keys().rev().map(|key| &key[..])));
+        for (snapshot, expected_model) in &snapshots {
             snapshot.check();
-            prop_assert!(same(snapshot, then));
+            prop_assert!(same(snapshot, expected_model));
         }
         for prefix in &prefixes {
             let below = model.iter().filter(|(key, _)| key.starts_with(prefix));
-            prop_assert_eq!(tree.max_in(prefix), below.map(|(_, &index)| index).max().unwrap_or(0));
+            prop_assert_eq!(tree.max_index_under(prefix), below.map(|(_, &index)| index).max().unwrap_or(0));
             let floor = model.range(..=prefix.clone()).next_back().map(|(key, _)| &key[..]);
             prop_assert_eq!(tree.floor(prefix).map(Row::key), floor);
             prop_assert_eq!(tree.get(prefix).map(Row::index), model.get(prefix).copied());
             let from = model.range(prefix.clone()..).map(|(key, _)| &key[..]);
             prop_assert!(tree.range(prefix).map(Row::key).eq(from));
             let back = model.range(..prefix.clone()).rev().map(|(key, _)| &key[..]);
-            prop_assert!(tree.back(Some(prefix)).map(Row::key).eq(back));
-            let newer = tree.newer(prefix, prefix_end(prefix).as_deref(), 500);
+            prop_assert!(tree.iter_rev(Some(prefix)).map(Row::key).eq(back));
+            let newer = tree.changed_since(prefix, prefix_end(prefix).as_deref(), 500);
             let below = model.iter().filter(|(key, index)| key.starts_with(prefix) && **index > 500);
             prop_assert!(newer.iter().map(|row| row.key()).eq(below.map(|(key, _)| &key[..])));
         }
     }
 
     #[test]
-    fn seeking_finds_what_a_new_range_finds(
-        keys in proptest::collection::btree_set(one_of_many(), 0..1500),
-        mut targets in proptest::collection::vec((one_of_many(), 0usize..40), 1..40),
+    fn seek_matches_a_new_range_scan(
+        keys in proptest::collection::btree_set(wide_key(), 0..1500),
+        mut targets in proptest::collection::vec((wide_key(), 0usize..40), 1..40),
     ) {
         let mut builder = Builder::default();
         for key in &keys {
@@ -220,7 +220,7 @@ proptest! {
     /// Builds trees deep enough that a prefix removal empties entire inner nodes, both at the ends of the
     /// range and inside it.
     #[test]
-    fn groups_of_rows_come_and_go(
+    fn bulk_inserts_and_prefix_removals_match_the_model(
         steps in proptest::collection::vec((0u8..12, 0u16..700, any::<bool>(), any::<bool>()), 1..40),
     ) {
         let (mut tree, mut model) = (Tree::default(), Model::new());
@@ -244,7 +244,7 @@ proptest! {
     }
 
     #[test]
-    fn a_built_tree_equals_an_inserted_one(keys in proptest::collection::btree_map(one_of_many(), 0u64..99, 0..1500)) {
+    fn bulk_loaded_tree_equals_incrementally_built_tree(keys in proptest::collection::btree_map(wide_key(), 0u64..99, 0..1500)) {
         let (mut builder, mut part) = (Builder::default(), Builder::default());
         let mut inserted = Tree::default();
         for (key, &index) in &keys {
@@ -263,7 +263,7 @@ proptest! {
 }
 
 #[test]
-fn rows_in_order_fill_their_leaves() {
+fn sequential_inserts_fill_leaves_completely() {
     let mut tree = Tree::default();
     for number in 0..10_000 {
         tree.insert(item(&numbered(number), 1));
@@ -282,7 +282,7 @@ fn rows_in_order_fill_their_leaves() {
 }
 
 #[test]
-fn the_builder_refuses_rows_out_of_order() {
+fn builder_rejects_unsorted_rows() {
     let mut builder = Builder::default();
     for number in 0..100 {
         builder.push(item(&numbered(number), 1)).unwrap();
@@ -297,7 +297,7 @@ fn the_builder_refuses_rows_out_of_order() {
 }
 
 #[test]
-fn removing_row_by_row_shrinks_the_tree_to_nothing() {
+fn removing_every_row_empties_the_tree() {
     let mut tree = Tree::default();
     for number in 0..5_000 {
         tree.insert(item(&numbered(number * 7919 % 5_000), u64::from(number)));
@@ -313,7 +313,7 @@ fn removing_row_by_row_shrinks_the_tree_to_nothing() {
 }
 
 #[test]
-fn a_prefix_that_fills_an_inner_node_can_be_removed() {
+fn prefix_spanning_an_inner_node_can_be_removed() {
     for size in 1..600u16 {
         let mut tree = Tree::default();
         for number in 0..size {
@@ -325,12 +325,12 @@ fn a_prefix_that_fills_an_inner_node_can_be_removed() {
 
         assert_eq!(tree.remove_prefix(b"a/", |_| ()), usize::from(size));
         tree.check();
-        assert_eq!((tree.len(), tree.max_in(b"")), (20, 2));
+        assert_eq!((tree.len(), tree.max_index_under(b"")), (20, 2));
     }
 }
 
 #[test]
-fn the_end_of_a_prefix_skips_bytes_that_cannot_grow() {
+fn prefix_end_skips_trailing_ff_bytes() {
     assert_eq!(prefix_end(b"a/"), Some(b"a0".to_vec()));
     assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
     assert_eq!(prefix_end(b"\xff"), None);

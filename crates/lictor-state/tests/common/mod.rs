@@ -8,41 +8,41 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use lictor_proto::v1::{self, txn_op};
 use lictor_proto::{Command, LogIndex, SessionId, Term};
-use lictor_state::{Dirty, Effect, Effects, Outcome, QueueAnswer, State, Table, TxnOutcome, Write};
+use lictor_state::{Dirty, Effect, Effects, Outcome, QueueOutcome, RowWrite, State, Table, TxnOutcome};
 
 /// A state to which commands are applied at consecutive log indexes.
 #[derive(Default)]
-pub(crate) struct Log {
+pub(crate) struct Harness {
     pub(crate) state: State,
-    pub(crate) at: u64,
+    pub(crate) last_index: u64,
     /// The effects of the most recent command.
-    pub(crate) out: Effects,
+    pub(crate) effects: Effects,
 }
 
-impl Log {
+impl Harness {
     pub(crate) fn apply(&mut self, command: &Command) -> Outcome {
-        self.at += 1;
-        self.out.clear();
+        self.last_index += 1;
+        self.effects.clear();
         self.state
-            .apply(LogIndex(self.at), Term(1), command, &mut self.out)
+            .apply(LogIndex(self.last_index), Term(1), command, &mut self.effects)
     }
 
     /// Applies a command and returns its boolean outcome.
-    pub(crate) fn ask(&mut self, command: &Command) -> bool {
+    pub(crate) fn apply_bool(&mut self, command: &Command) -> bool {
         match self.apply(command) {
-            Outcome::Bool(answer) => answer,
+            Outcome::Bool(outcome) => outcome,
             other => panic!("expected a boolean outcome, got {other:?}"),
         }
     }
 
     /// Applies a command, asserts that it succeeded, and returns its log index.
-    pub(crate) fn done(&mut self, command: &Command) -> u64 {
-        assert!(self.ask(command), "command was refused: {command:?}");
-        self.at
+    pub(crate) fn apply_ok(&mut self, command: &Command) -> u64 {
+        assert!(self.apply_bool(command), "command was refused: {command:?}");
+        self.last_index
     }
 
     /// Applies a command, asserts that it failed, and returns the error message.
-    pub(crate) fn fail(&mut self, command: &Command) -> String {
+    pub(crate) fn apply_err(&mut self, command: &Command) -> String {
         match self.apply(command) {
             Outcome::Failed(error) => error.to_string(),
             other => panic!("expected the command to fail, got {other:?}"),
@@ -50,9 +50,9 @@ impl Log {
     }
 
     /// Applies a queue command and returns its outcome.
-    pub(crate) fn queue(&mut self, command: &Command) -> QueueAnswer {
+    pub(crate) fn apply_queue(&mut self, command: &Command) -> QueueOutcome {
         match self.apply(command) {
-            Outcome::Queue(answer) => answer,
+            Outcome::Queue(outcome) => outcome,
             other => panic!("expected a queue outcome, got {other:?}"),
         }
     }
@@ -69,25 +69,25 @@ impl Log {
     }
 
     pub(crate) fn set(&mut self, key: &str, value: &str) -> u64 {
-        self.done(&set(key, value))
+        self.apply_ok(&set(key, value))
     }
 
     pub(crate) fn delete(&mut self, key: &str) -> u64 {
-        self.done(&delete(key))
+        self.apply_ok(&delete(key))
     }
 
     pub(crate) fn delete_tree(&mut self, prefix: &str) -> u64 {
-        self.done(&delete_tree(prefix))
+        self.apply_ok(&delete_tree(prefix))
     }
 
     pub(crate) fn acquire(&mut self, key: &str, session: &str) -> bool {
-        let checked_at = self.at;
-        self.ask(&lock(key, "locked", session, checked_at))
+        let checked_at = self.last_index;
+        self.apply_bool(&lock(key, "locked", session, checked_at))
     }
 
     /// Registers a node.
     pub(crate) fn node(&mut self, name: &str) {
-        self.done(&register(name, None, vec![]));
+        self.apply_ok(&register(name, None, vec![]));
     }
 
     /// Registers node `n`, creates a session on it, and returns the session ID.
@@ -103,7 +103,7 @@ impl Log {
             behavior: behavior.into(),
             ..session_row(number, "n")
         };
-        self.done(&Command::SessionCreate(v1::SessionCreate { session: Some(row) }));
+        self.apply_ok(&Command::SessionCreate(v1::SessionCreate { session: Some(row) }));
         session_id(number).to_string()
     }
 
@@ -134,12 +134,12 @@ impl Log {
     }
 
     /// Returns whether the most recent command had no effects.
-    pub(crate) fn silent(&self) -> bool {
-        self.out.events.is_empty() && self.out.dirty.is_empty() && self.out.writes.is_empty()
+    pub(crate) fn had_no_effects(&self) -> bool {
+        self.effects.events.is_empty() && self.effects.dirty.is_empty() && self.effects.writes.is_empty()
     }
 
     pub(crate) fn dirty_keys(&self) -> Vec<&[u8]> {
-        let keys = self.out.dirty.iter().filter_map(|dirty| match dirty {
+        let keys = self.effects.dirty.iter().filter_map(|dirty| match dirty {
             Dirty::Key(key) => Some(&key[..]),
             _ => None,
         });
@@ -148,8 +148,8 @@ impl Log {
 
     /// Returns the lock-delays that the most recent command set, as key and duration in milliseconds.
     pub(crate) fn delays(&self) -> Vec<(&[u8], u64)> {
-        let delays = self.out.events.iter().filter_map(|effect| match effect {
-            Effect::LockDelay { key, delay_ms, .. } => Some((&key[..], *delay_ms)),
+        let delays = self.effects.events.iter().filter_map(|effect| match effect {
+            Effect::LockDelaySet { key, delay_ms, .. } => Some((&key[..], *delay_ms)),
             _ => None,
         });
         delays.collect()
@@ -206,9 +206,9 @@ pub(crate) fn lock(key: &str, value: &str, session: &str, checked_at: u64) -> Co
 }
 
 /// Returns a command that acquires a lock or waits in its queue.
-pub(crate) fn enter(key: &str, value: &str, session: &str, checked_at: u64, request: u8) -> Command {
+pub(crate) fn enqueue(key: &str, value: &str, session: &str, checked_at: u64, request: u8) -> Command {
     let (key, value, session) = (bytes(key), bytes(value), session.to_owned());
-    Command::KvLockEnter(v1::KvLockEnter {
+    Command::KvLockEnqueue(v1::KvLockEnqueue {
         lock: Some(v1::KvLock {
             key,
             value,
@@ -217,19 +217,19 @@ pub(crate) fn enter(key: &str, value: &str, session: &str, checked_at: u64, requ
             checked_at,
             author: None,
         }),
-        request: Bytes::copy_from_slice(&[request]),
+        request_id: Bytes::copy_from_slice(&[request]),
     })
 }
 
 /// Returns a command that evicts an abandoned waiter from a lock queue.
-pub(crate) fn leave(key: &str, index: u64) -> Command {
-    let gone = v1::QueueDropRef {
+pub(crate) fn evict_waiter(key: &str, index: u64) -> Command {
+    let entry = v1::QueueEntryRef {
         name: bytes(key),
         index,
         lease: None,
-        callers: Some(1),
+        request_count: Some(1),
     };
-    Command::QueueDrop(v1::QueueDrop { entries: vec![gone] })
+    Command::EvictQueueEntries(v1::EvictQueueEntries { entries: vec![entry] })
 }
 
 pub(crate) fn unlock(key: &str, value: &str, session: &str) -> Command {
@@ -247,8 +247,8 @@ pub(crate) fn reap(index: u64) -> Command {
     Command::ReapTombstones(v1::ReapTombstones { index })
 }
 
-pub(crate) fn delay_over(key: &str, set_index: u64) -> Command {
-    Command::LockDelayOver(v1::LockDelayOver {
+pub(crate) fn expire_lock_delay(key: &str, set_index: u64) -> Command {
+    Command::LockDelayExpire(v1::LockDelayExpire {
         delays: vec![v1::LockDelayRef {
             key: bytes(key),
             set_index,
@@ -343,14 +343,14 @@ pub(crate) fn kv_op(verb: v1::KvVerb, key: &str, value: &str, index: u64, sessio
 }
 
 /// Extracts the queue outcome from an [`Outcome`].
-pub(crate) trait OfQueue {
-    fn queue(&self) -> Option<QueueAnswer>;
+pub(crate) trait OutcomeExt {
+    fn queue_outcome(&self) -> Option<QueueOutcome>;
 }
 
-impl OfQueue for Outcome {
-    fn queue(&self) -> Option<QueueAnswer> {
+impl OutcomeExt for Outcome {
+    fn queue_outcome(&self) -> Option<QueueOutcome> {
         match self {
-            Outcome::Queue(answer) => Some(*answer),
+            Outcome::Queue(outcome) => Some(*outcome),
             _ => None,
         }
     }
@@ -365,31 +365,31 @@ pub(crate) fn rows(state: &State) -> Vec<(&'static str, Bytes, Vec<u8>)> {
 }
 
 /// Returns the key or prefix that a write affects.
-pub(crate) fn key_of(write: &Write) -> Bytes {
+pub(crate) fn key_of(write: &RowWrite) -> Bytes {
     match write {
-        Write::Put(row) => row.key_bytes(),
-        Write::Gone(_, key) | Write::TreeGone(_, key) => key.clone(),
+        RowWrite::Put(row) => row.key_bytes(),
+        RowWrite::Delete(_, key) | RowWrite::DeletePrefix(_, key) => key.clone(),
     }
 }
 
 /// A simulated checkpoint, built by applying the row writes of every command.
 #[derive(Default)]
-pub(crate) struct Mirror(BTreeMap<(Table, Bytes), Vec<u8>>);
+pub(crate) struct SimCheckpoint(BTreeMap<(Table, Bytes), Vec<u8>>);
 
-impl Mirror {
-    pub(crate) fn take(&mut self, out: &Effects) {
-        for write in &out.writes {
+impl SimCheckpoint {
+    pub(crate) fn apply_writes(&mut self, effects: &Effects) {
+        for write in &effects.writes {
             match write {
-                Write::Put(row) => {
+                RowWrite::Put(row) => {
                     self.0.insert((row.table(), row.key_bytes()), row.value_bytes());
                 }
-                Write::Gone(table, key) => {
+                RowWrite::Delete(table, key) => {
                     assert!(
                         self.0.remove(&(*table, key.clone())).is_some(),
                         "write deletes a row that does not exist: {write:?}"
                     );
                 }
-                Write::TreeGone(table, prefix) => self
+                RowWrite::DeletePrefix(table, prefix) => self
                     .0
                     .retain(|(of, found), _| of != table || !found.starts_with(prefix)),
             }

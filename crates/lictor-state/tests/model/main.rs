@@ -7,22 +7,22 @@
 )]
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
-mod commands;
 #[path = "../common/mod.rs"]
 mod common;
-mod line;
-mod many;
+mod large_state;
+mod lock_queue;
+mod strategies;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use commands::{QUERY_NAMES, command, key};
 use common::*;
 use lictor_proto::v1::{self, KvVerb, SessionBehavior};
 use lictor_proto::{Command, ConsulIndex, SessionId};
-use lictor_state::snapshot::{self, Receiver};
-use lictor_state::{Area, Author, Change, Dirty, Loader, Outcome, QueueAnswer, Span, State};
+use lictor_state::snapshot::{self, SnapshotLoader};
+use lictor_state::{Author, Dirty, KeySelector, KvChange, Loader, Outcome, QueueOutcome, State, WatchScope};
 use proptest::prelude::*;
+use strategies::{QUERY_NAMES, command, key};
 
 // ---------------------------------------------------------------- reference model
 
@@ -44,7 +44,7 @@ struct Model {
     author: Option<Author>,
     kv: BTreeMap<Vec<u8>, Row>,
     tombstones: BTreeMap<Vec<u8>, u64>,
-    tree_marks: BTreeMap<Vec<u8>, u64>,
+    prefix_tombstones: BTreeMap<Vec<u8>, u64>,
     sessions: BTreeMap<[u8; 16], v1::SessionRow>,
     /// Maps each key with a lock-delay to (index at which it was set, duration in milliseconds).
     delays: BTreeMap<Vec<u8>, (u64, u64)>,
@@ -56,7 +56,7 @@ struct Model {
     checks: BTreeMap<(String, String), (String, String)>,
     queries: BTreeMap<Vec<u8>, v1::PreparedQueryRow>,
     /// Maps each key to its lock waiters, in queue order.
-    lines: BTreeMap<Vec<u8>, Vec<v1::LockWaitRow>>,
+    lock_queues: BTreeMap<Vec<u8>, Vec<v1::LockWaiterRow>>,
     table: u64,
     horizon: u64,
     session_ttl_min_ms: u64,
@@ -70,7 +70,7 @@ fn author(of: &v1::Author) -> Author {
 }
 
 /// The boolean outcome of a command, or `None` if the command failed.
-type Answer = Option<bool>;
+type ModelOutcome = Option<bool>;
 
 impl Model {
     fn put(&mut self, key: &[u8], new: Row) {
@@ -99,7 +99,7 @@ impl Model {
         self.table = self.index;
     }
 
-    fn set(&mut self, set: &v1::KvSet) -> Answer {
+    fn set(&mut self, set: &v1::KvSet) -> ModelOutcome {
         let old = self.kv.get(&set.key[..]).cloned().unwrap_or_default();
         if set.cas.is_some_and(|cas| cas != old.modify) {
             return Some(false);
@@ -121,7 +121,7 @@ impl Model {
         Some(true)
     }
 
-    fn delete(&mut self, key: &[u8], cas: Option<u64>) -> Answer {
+    fn delete(&mut self, key: &[u8], cas: Option<u64>) -> ModelOutcome {
         let Some(row) = self.kv.get(key) else {
             return Some(true);
         };
@@ -135,24 +135,24 @@ impl Model {
         Some(true)
     }
 
-    fn delete_tree(&mut self, prefix: &[u8]) -> Answer {
+    fn delete_tree(&mut self, prefix: &[u8]) -> ModelOutcome {
         let count = self.kv.len();
         self.kv.retain(|key, _| !key.starts_with(prefix));
         self.ttls.retain(|key, _| !key.starts_with(prefix));
         if self.kv.len() < count {
             self.tombstones.retain(|key, _| !key.starts_with(prefix));
-            self.tree_marks.retain(|key, _| !key.starts_with(prefix));
+            self.prefix_tombstones.retain(|key, _| !key.starts_with(prefix));
             if prefix.is_empty() {
                 self.horizon = self.index;
             } else {
-                self.tree_marks.insert(prefix.to_vec(), self.index);
+                self.prefix_tombstones.insert(prefix.to_vec(), self.index);
             }
             self.table = self.index;
         }
         Some(true)
     }
 
-    fn lock(&mut self, lock: &v1::KvLock) -> Answer {
+    fn lock(&mut self, lock: &v1::KvLock) -> ModelOutcome {
         if self
             .delays
             .get(&lock.key[..])
@@ -165,14 +165,14 @@ impl Model {
         if !old.session.is_empty() && old.session != lock.session {
             return Some(false);
         }
-        if old.session.is_empty() && self.lines.contains_key(&lock.key[..]) {
+        if old.session.is_empty() && self.lock_queues.contains_key(&lock.key[..]) {
             return Some(false);
         }
-        self.take(lock);
+        self.acquire(lock);
         Some(true)
     }
 
-    fn take(&mut self, lock: &v1::KvLock) {
+    fn acquire(&mut self, lock: &v1::KvLock) {
         let old = self.kv.get(&lock.key[..]).cloned().unwrap_or_default();
         self.delays.remove(&lock.key[..]);
         self.ttls.remove(&lock.key[..]);
@@ -192,7 +192,7 @@ impl Model {
         );
     }
 
-    fn unlock(&mut self, unlock: &v1::KvUnlock) -> Answer {
+    fn unlock(&mut self, unlock: &v1::KvUnlock) -> ModelOutcome {
         if unlock.session.is_empty() {
             return None;
         }
@@ -218,7 +218,7 @@ impl Model {
         Some(true)
     }
 
-    fn create(&mut self, row: &v1::SessionRow) -> Answer {
+    fn create(&mut self, row: &v1::SessionRow) -> ModelOutcome {
         let id: [u8; 16] = row.id[..].try_into().ok()?;
         let fit = |check: &String| {
             self.checks
@@ -233,16 +233,16 @@ impl Model {
         Some(true)
     }
 
-    fn end(&mut self, ends: impl Fn(&[u8; 16], &v1::SessionRow) -> bool) {
-        let ended: Vec<_> = self
+    fn invalidate_sessions(&mut self, should_invalidate: impl Fn(&[u8; 16], &v1::SessionRow) -> bool) {
+        let expired: Vec<_> = self
             .sessions
             .iter()
-            .filter(|(id, row)| ends(id, row))
+            .filter(|(id, row)| should_invalidate(id, row))
             .map(|(id, _)| *id)
             .collect();
-        for id in ended {
+        for id in expired {
             let session = self.sessions.remove(&id).unwrap();
-            self.leave(|wait| SessionId::parse(&wait.session) == Some(SessionId(id)));
+            self.remove_waiters(|waiter| SessionId::parse(&waiter.session) == Some(SessionId(id)));
             self.queries
                 .retain(|_, query| SessionId::parse(&query.session) != Some(SessionId(id)));
             let held = |row: &Row| SessionId::parse(&row.session) == Some(SessionId(id));
@@ -272,8 +272,8 @@ impl Model {
         }
     }
 
-    fn end_of_check(&mut self, node: &str, check: &str) {
-        self.end(|_, row| {
+    fn invalidate_check_sessions(&mut self, node: &str, check: &str) {
+        self.invalidate_sessions(|_, row| {
             row.node.to_lowercase() == node
                 && row
                     .checks
@@ -283,7 +283,7 @@ impl Model {
         });
     }
 
-    fn register(&mut self, register: &v1::Register) -> Answer {
+    fn register(&mut self, register: &v1::Register) -> ModelOutcome {
         let node = register.node.as_ref()?.node.to_lowercase();
         for check in &register.checks {
             let here = register
@@ -306,17 +306,17 @@ impl Model {
             let row = (check.service_id.clone(), check.status.clone());
             self.checks.insert((node.clone(), check.check_id.clone()), row);
             if check.status == "critical" {
-                self.end_of_check(&node, &check.check_id);
+                self.invalidate_check_sessions(&node, &check.check_id);
             }
         }
         Some(true)
     }
 
-    fn deregister(&mut self, gone: &v1::Deregister) -> Answer {
-        let node = gone.node.to_lowercase();
-        let whole = gone.check_id.is_empty() && gone.service_id.is_empty();
-        let service = if gone.check_id.is_empty() {
-            gone.service_id.clone()
+    fn deregister(&mut self, target: &v1::Deregister) -> ModelOutcome {
+        let node = target.node.to_lowercase();
+        let whole = target.check_id.is_empty() && target.service_id.is_empty();
+        let service = if target.check_id.is_empty() {
+            target.service_id.clone()
         } else {
             String::new()
         };
@@ -324,24 +324,24 @@ impl Model {
             .checks
             .iter()
             .filter(|((on, id), (of, _))| {
-                *on == node && (whole || *id == gone.check_id || (!service.is_empty() && *of == service))
+                *on == node && (whole || *id == target.check_id || (!service.is_empty() && *of == service))
             })
             .map(|(key, _)| key.clone())
             .collect();
         for key in removed {
             self.checks.remove(&key);
-            self.end_of_check(&key.0, &key.1);
+            self.invalidate_check_sessions(&key.0, &key.1);
         }
         self.services
             .retain(|(on, id), _| *on != node || !(whole || *id == service));
         if whole {
             self.nodes.remove(&node);
-            self.end(|_, row| row.node.to_lowercase() == node);
+            self.invalidate_sessions(|_, row| row.node.to_lowercase() == node);
         }
         Some(true)
     }
 
-    fn query(&mut self, query: &v1::PreparedQueryRow) -> Answer {
+    fn query(&mut self, query: &v1::PreparedQueryRow) -> ModelOutcome {
         let name = |row: &v1::PreparedQueryRow| {
             (row.is_template || !row.name.is_empty()).then(|| row.name.to_lowercase())
         };
@@ -352,8 +352,8 @@ impl Model {
         let as_id = SessionId::parse(&query.name);
         let is_id = as_id.is_some_and(|id| self.queries.contains_key(&id.0[..]));
         let session = SessionId::parse(&query.session);
-        let lives = session.is_some_and(|id| self.sessions.contains_key(&id.0));
-        if is_taken || is_id || (!query.session.is_empty() && !lives) {
+        let session_exists = session.is_some_and(|id| self.sessions.contains_key(&id.0));
+        if is_taken || is_id || (!query.session.is_empty() && !session_exists) {
             return None;
         }
         let id = query.id.to_vec();
@@ -384,8 +384,8 @@ impl Model {
         })
     }
 
-    fn reap(&mut self, up_to: u64) -> Answer {
-        for marks in [&mut self.tombstones, &mut self.tree_marks] {
+    fn reap(&mut self, up_to: u64) -> ModelOutcome {
+        for marks in [&mut self.tombstones, &mut self.prefix_tombstones] {
             marks.retain(|_, index| {
                 if *index <= up_to {
                     self.horizon = self.horizon.max(*index);
@@ -396,9 +396,9 @@ impl Model {
         Some(true)
     }
 
-    fn txn(&mut self, txn: &v1::Txn) -> Answer {
+    fn txn(&mut self, txn: &v1::Txn) -> ModelOutcome {
         let before = self.clone();
-        let mut good = true;
+        let mut succeeded = true;
         for op in &txn.ops {
             let Some(v1::txn_op::Op::Kv(op)) = &op.op else {
                 continue;
@@ -406,7 +406,7 @@ impl Model {
             let (key, value, flags, session) =
                 (op.key.clone(), op.value.clone(), op.flags, op.session.clone());
             let row = self.kv.get(&key[..]);
-            good &= match op.verb() {
+            succeeded &= match op.verb() {
                 KvVerb::Set => self.set(&v1::KvSet {
                     key,
                     value,
@@ -447,21 +447,21 @@ impl Model {
             }
             .unwrap_or(false);
         }
-        if !good {
+        if !succeeded {
             *self = before;
         }
-        Some(good)
+        Some(succeeded)
     }
 
-    fn apply(&mut self, command: &Command) -> Answer {
+    fn apply(&mut self, command: &Command) -> ModelOutcome {
         self.index += 1;
         self.author = command.author().map(author);
-        let answer = self.carry_out(command);
+        let result = self.execute(command);
         self.grant();
-        answer
+        result
     }
 
-    fn carry_out(&mut self, command: &Command) -> Answer {
+    fn execute(&mut self, command: &Command) -> ModelOutcome {
         match command {
             Command::KvSet(set) => self.set(set),
             Command::KvDelete(delete) => self.delete(&delete.key, delete.cas),
@@ -471,19 +471,19 @@ impl Model {
             Command::Txn(txn) => self.txn(txn),
             Command::SessionCreate(create) => self.create(create.session.as_ref()?),
             Command::SessionDestroy(destroy) => {
-                self.end(|id, _| id[..] == destroy.id[..]);
+                self.invalidate_sessions(|id, _| id[..] == destroy.id[..]);
                 Some(true)
             }
             Command::ReapTombstones(reap) => self.reap(reap.index),
-            Command::LockDelayOver(over) => {
-                for ended in &over.delays {
+            Command::LockDelayExpire(expire) => {
+                for expired in &expire.delays {
                     self.delays
-                        .retain(|key, delay| key[..] != ended.key[..] || delay.0 != ended.set_index);
+                        .retain(|key, delay| key[..] != expired.key[..] || delay.0 != expired.set_index);
                 }
                 Some(true)
             }
             Command::Register(register) => self.register(register),
-            Command::Deregister(gone) => self.deregister(gone),
+            Command::Deregister(target) => self.deregister(target),
             Command::KvSetTtl(with) => {
                 let set = with.set.as_ref()?;
                 let done = self.set(set);
@@ -492,11 +492,11 @@ impl Model {
                 }
                 done
             }
-            Command::KvTtlOver(over) => {
-                for ended in &over.ttls {
-                    let ttl = self.ttls.get(&ended.key[..]);
-                    if ttl.is_some_and(|ttl| ttl.0 == ended.set_index) {
-                        self.delete(&ended.key, None);
+            Command::KvExpire(expire) => {
+                for expired in &expire.ttls {
+                    let ttl = self.ttls.get(&expired.key[..]);
+                    if ttl.is_some_and(|ttl| ttl.0 == expired.set_index) {
+                        self.delete(&expired.key, None);
                     }
                 }
                 Some(true)
@@ -505,16 +505,16 @@ impl Model {
                 self.session_ttl_min_ms = set.ms;
                 Some(true)
             }
-            Command::CompareStates(_) => Some(true),
+            Command::ComputeStateHash(_) => Some(true),
             Command::PreparedQuerySet(set) => self.query(set.query.as_ref()?),
-            Command::PreparedQueryDelete(gone) => {
-                self.queries.remove(&gone.id[..]);
+            Command::PreparedQueryDelete(target) => {
+                self.queries.remove(&target.id[..]);
                 Some(true)
             }
-            Command::KvLockEnter(enter) => self.enter(enter),
-            Command::QueueDrop(drop) => {
-                for gone in &drop.entries {
-                    self.leave(|wait| wait.key == gone.name && wait.index == gone.index);
+            Command::KvLockEnqueue(enter) => self.enqueue(enter),
+            Command::EvictQueueEntries(drop) => {
+                for target in &drop.entries {
+                    self.remove_waiters(|waiter| waiter.key == target.name && waiter.index == target.index);
                 }
                 Some(true)
             }
@@ -525,10 +525,10 @@ impl Model {
             | Command::AclBootstrap(_)
             | Command::Adopt(_)
             | Command::Restore(_)
-            | Command::QueueEnter(_)
-            | Command::QueueRenew(_)
-            | Command::QueueRelease(_)
-            | Command::QueueForget(_) => None,
+            | Command::FairLockAcquire(_)
+            | Command::FairLockRenew(_)
+            | Command::FairLockRelease(_)
+            | Command::ReapFairLocks(_) => None,
         }
     }
 
@@ -545,7 +545,7 @@ impl Model {
             .filter(|(key, _)| below(key))
             .map(|(_, index)| *index);
         let marks = self
-            .tree_marks
+            .prefix_tombstones
             .iter()
             .filter(|(key, _)| below(key) || prefix.starts_with(key));
         let found = rows.chain(tombstones).chain(marks.map(|(_, index)| *index)).max();
@@ -558,19 +558,19 @@ impl Model {
 
 // ---------------------------------------------------------------- comparing the state with the model
 
-fn same_queries(state: &State, model: &Model) -> Result<(), TestCaseError> {
+fn assert_same_queries(state: &State, model: &Model) -> Result<(), TestCaseError> {
     let queries: Vec<_> = state.prepared_queries().map(|row| (**row).clone()).collect();
     prop_assert!(queries.iter().eq(model.queries.values()));
     for name in QUERY_NAMES.into_iter().chain(["qaX", "qabc", "zz"]) {
         prop_assert_eq!(
-            state.prepared_query_for(name).map(|row| &**row),
+            state.resolve_prepared_query(name).map(|row| &**row),
             model.query_for(name)
         );
     }
     Ok(())
 }
 
-fn same_rows(state: &State, model: &Model) -> Result<(), TestCaseError> {
+fn assert_same_rows(state: &State, model: &Model) -> Result<(), TestCaseError> {
     let rows: BTreeMap<_, _> = state
         .kv_list(b"")
         .map(|row| {
@@ -612,14 +612,14 @@ fn same_rows(state: &State, model: &Model) -> Result<(), TestCaseError> {
         .map(|delay| (delay.key.to_vec(), (delay.set_index, delay.delay_ms)))
         .collect();
     prop_assert_eq!(&delays, &model.delays);
-    same_queries(state, model)?;
+    assert_same_queries(state, model)?;
     let ttls: BTreeMap<_, _> = state
         .kv_ttls()
         .map(|row| (row.key.to_vec(), (row.set_index, row.ttl_ms)))
         .collect();
     prop_assert_eq!(&ttls, &model.ttls);
-    let waits = state.lock_waits().map(|row| &**row);
-    prop_assert!(waits.eq(model.lines.values().flatten()));
+    let waiters = state.lock_waiters().map(|row| &**row);
+    prop_assert!(waiters.eq(model.lock_queues.values().flatten()));
     prop_assert_eq!(state.meta().session_ttl_min_ms, model.session_ttl_min_ms);
     let services: Vec<_> = state
         .services()
@@ -635,7 +635,7 @@ fn same_rows(state: &State, model: &Model) -> Result<(), TestCaseError> {
         })
         .collect();
     prop_assert_eq!(&checks, &model.checks);
-    let marks = model.tombstones.values().chain(model.tree_marks.values());
+    let marks = model.tombstones.values().chain(model.prefix_tombstones.values());
     prop_assert_eq!(
         state.newest_tombstone().map(|index| index.0),
         marks.max().copied()
@@ -660,11 +660,11 @@ fn changed(table: &str, before: &Rows, after: &Rows) -> BTreeSet<Bytes> {
 }
 
 /// Checks that every change is reported as dirty and, except in transactions, that no unchanged key is.
-fn dirty_is_exact(command: &Command, before: &Rows, log: &Log) -> Result<(), TestCaseError> {
-    let after = rows(&log.state);
+fn assert_dirty_is_exact(command: &Command, before: &Rows, harness: &Harness) -> Result<(), TestCaseError> {
+    let after = rows(&harness.state);
     let keys = changed("kv", before, &after);
     let covered = |key: &Bytes| {
-        log.out.dirty.iter().any(|dirty| match dirty {
+        harness.effects.dirty.iter().any(|dirty| match dirty {
             Dirty::Key(changed) => changed == key,
             Dirty::Tree(prefix) => key.starts_with(prefix),
             _ => false,
@@ -673,39 +673,47 @@ fn dirty_is_exact(command: &Command, before: &Rows, log: &Log) -> Result<(), Tes
     prop_assert!(
         keys.iter().all(covered),
         "dirty list {:?} does not cover all changed keys {:?}",
-        log.out.dirty,
+        harness.effects.dirty,
         keys
     );
     if !matches!(command, Command::Txn(_)) {
-        prop_assert!(log.dirty_keys().iter().all(|key| keys.contains(*key)));
+        prop_assert!(harness.dirty_keys().iter().all(|key| keys.contains(*key)));
     }
     let rows_of = |wanted| {
         let key = |dirty: &Dirty| match dirty {
             Dirty::Row(area, key) if *area == wanted => Some(key.clone()),
             _ => None,
         };
-        log.out.dirty.iter().filter_map(key).collect::<BTreeSet<_>>()
+        harness
+            .effects
+            .dirty
+            .iter()
+            .filter_map(key)
+            .collect::<BTreeSet<_>>()
     };
-    let waits = changed("lock_wait", before, &after);
+    let waiters = changed("lock_wait", before, &after);
     let delays = changed("lock_delay", before, &after);
     prop_assert_eq!(
-        rows_of(Area::LockWaits).is_empty(),
-        waits.is_empty() && delays.is_empty()
+        rows_of(WatchScope::LockQueues).is_empty(),
+        waiters.is_empty() && delays.is_empty()
     );
     let sessions = changed("session", before, &after);
-    prop_assert_eq!(rows_of(Area::Sessions).is_empty(), sessions.is_empty());
-    prop_assert_eq!(rows_of(Area::SessionsOfNode).is_empty(), sessions.is_empty());
-    prop_assert_eq!(rows_of(Area::Session), sessions);
+    prop_assert_eq!(rows_of(WatchScope::Sessions).is_empty(), sessions.is_empty());
     prop_assert_eq!(
-        rows_of(Area::Nodes).is_empty(),
+        rows_of(WatchScope::SessionsOfNode).is_empty(),
+        sessions.is_empty()
+    );
+    prop_assert_eq!(rows_of(WatchScope::Session), sessions);
+    prop_assert_eq!(
+        rows_of(WatchScope::Nodes).is_empty(),
         changed("node", before, &after).is_empty()
     );
     prop_assert_eq!(
-        rows_of(Area::Services).is_empty(),
+        rows_of(WatchScope::Services).is_empty(),
         changed("service", before, &after).is_empty()
     );
     prop_assert_eq!(
-        rows_of(Area::Checks).is_empty(),
+        rows_of(WatchScope::Checks).is_empty(),
         changed("check", before, &after).is_empty()
     );
     Ok(())
@@ -717,16 +725,16 @@ fn indexes(state: &State, prefix: &str) -> BTreeMap<Vec<u8>, u64> {
     rows.map(|row| (row.key().to_vec(), row.modify_index())).collect()
 }
 
-fn replayed(mut keys: BTreeMap<Vec<u8>, u64>, changes: &[Change]) -> BTreeMap<Vec<u8>, u64> {
+fn replayed(mut keys: BTreeMap<Vec<u8>, u64>, changes: &[KvChange]) -> BTreeMap<Vec<u8>, u64> {
     for change in changes {
         match change {
-            Change::Written(row) => {
+            KvChange::Written(row) => {
                 keys.insert(row.key().to_vec(), row.modify_index());
             }
-            Change::Deleted { key, .. } => {
+            KvChange::Deleted { key, .. } => {
                 keys.remove(&key[..]);
             }
-            Change::TreeDeleted { prefix, .. } => keys.retain(|key, _| !key.starts_with(prefix)),
+            KvChange::TreeDeleted { prefix, .. } => keys.retain(|key, _| !key.starts_with(prefix)),
         }
     }
     keys
@@ -736,148 +744,148 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
 
     #[test]
-    fn behaves_like_the_naive_model(
+    fn state_matches_the_reference_model(
         commands in proptest::collection::vec(command(), 1..120),
         prefixes in proptest::collection::vec(key(), 6),
     ) {
-        let (mut log, mut model) = (Log::default(), Model::default());
-        let mut copy = Mirror::default();
+        let (mut harness, mut model) = (Harness::default(), Model::default());
+        let mut checkpoint = SimCheckpoint::default();
         let mut seen = BTreeMap::new();
         for command in &commands {
-            let before = rows(&log.state);
-            let answer = match log.apply(command) {
-                Outcome::Bool(answer) => Some(answer),
+            let before = rows(&harness.state);
+            let result = match harness.apply(command) {
+                Outcome::Bool(result) => Some(result),
                 Outcome::Txn(outcome) => Some(outcome.errors.is_empty()),
-                Outcome::Queue(QueueAnswer::Waits { .. } | QueueAnswer::Done) => Some(true),
+                Outcome::Queue(QueueOutcome::Waiting { .. } | QueueOutcome::Done) => Some(true),
                 Outcome::Failed(_) | Outcome::Queue(_) => None,
                 Outcome::Explained(explained) => {
-                    prop_assert!(matches!(command, Command::KvLockEnter(_)), "only KvLockEnqueue should return write details by default");
+                    prop_assert!(matches!(command, Command::KvLockEnqueue(_)), "only KvLockEnqueue should return write details by default");
                     Some(explained.done)
                 }
             };
-            prop_assert_eq!(answer, model.apply(command), "{:?}", command);
-            same_rows(&log.state, &model)?;
+            prop_assert_eq!(result, model.apply(command), "{:?}", command);
+            assert_same_rows(&harness.state, &model)?;
             for prefix in &prefixes {
-                let index = log.list_index(prefix);
+                let index = harness.list_index(prefix);
                 prop_assert_eq!(index, model.list_index(prefix.as_bytes()), "list index of prefix {:?} differs after {:?}", prefix, command);
                 let last = seen.insert(prefix, index).unwrap_or(0);
                 prop_assert!(index >= last, "list index of prefix {:?} decreased from {} to {} after {:?}", prefix, last, index, command);
             }
-            copy.take(&log.out);
-            prop_assert_eq!(copy.rows(), rows(&log.state), "the row writes do not reproduce the state");
-            if answer != Some(true) {
-                prop_assert!(log.silent());
+            checkpoint.apply_writes(&harness.effects);
+            prop_assert_eq!(checkpoint.rows(), rows(&harness.state), "the row writes do not reproduce the state");
+            if result != Some(true) {
+                prop_assert!(harness.had_no_effects());
             }
-            prop_assert_eq!(log.state.verify(), Ok(()), "derived indexes are inconsistent after {:?}", command);
-            dirty_is_exact(command, &before, &log)?;
+            prop_assert_eq!(harness.state.verify(), Ok(()), "derived indexes are inconsistent after {:?}", command);
+            assert_dirty_is_exact(command, &before, &harness)?;
         }
     }
 
     #[test]
-    fn one_log_gives_one_state_and_a_load_gives_it_again(
+    fn apply_is_deterministic_across_clones_and_reloads(
         commands in proptest::collection::vec(command(), 1..120),
-        cut in 0usize..120,
+        split_point in 0usize..120,
     ) {
-        let (mut one, mut other) = (Log::default(), Log::default());
+        let (mut one, mut other) = (Harness::default(), Harness::default());
         for (at, command) in commands.iter().enumerate() {
             one.apply(command);
             // The second state is cloned before every command, and is dumped and reloaded midway.
             let shared = other.state.clone();
             other.apply(command);
             drop(shared);
-            if at == cut {
+            if at == split_point {
                 let mut loader = Loader::new(&other.state.meta());
                 for row in other.state.dump() {
                     loader.push_bytes(row.table(), &row.key_bytes(), &row.value_bytes()).unwrap();
                 }
                 other.state = loader.finish();
             }
-            prop_assert_eq!(&one.out.dirty, &other.out.dirty);
-            prop_assert_eq!(&one.out.events, &other.out.events);
+            prop_assert_eq!(&one.effects.dirty, &other.effects.dirty);
+            prop_assert_eq!(&one.effects.events, &other.effects.events);
         }
         prop_assert_eq!(rows(&one.state), rows(&other.state));
         prop_assert_eq!(one.state.meta(), other.state.meta());
     }
 
     #[test]
-    fn a_snapshot_stream_gives_the_state_again(
+    fn snapshot_round_trips_the_state(
         commands in proptest::collection::vec(command(), 1..100),
-        piece_bytes in 1usize..400,
+        chunk_bytes in 1usize..400,
     ) {
-        let mut log = Log::default();
+        let mut harness = Harness::default();
         for command in &commands {
-            log.apply(command);
+            harness.apply(command);
         }
-        let meta = v1::MetaRow { cluster_id: bytes("c"), ..log.state.meta() };
+        let meta = v1::MetaRow { cluster_id: bytes("c"), ..harness.state.meta() };
         let mut stream = Vec::new();
-        let written = snapshot::write(&log.state, &meta, &mut stream).unwrap();
+        let written = snapshot::write(&harness.state, &meta, &mut stream).unwrap();
 
-        let mut receiver = Receiver::new(u64::MAX);
-        for piece in stream.chunks(piece_bytes) {
-            receiver.push(piece).unwrap();
+        let mut receiver = SnapshotLoader::new(u64::MAX);
+        for chunk in stream.chunks(chunk_bytes) {
+            receiver.push(chunk).unwrap();
         }
         let received = receiver.finish().unwrap();
 
-        prop_assert_eq!(rows(&received.state), rows(&log.state));
-        prop_assert_eq!(received.state.meta(), log.state.meta());
+        prop_assert_eq!(rows(&received.state), rows(&harness.state));
+        prop_assert_eq!(received.state.meta(), harness.state.meta());
         prop_assert_eq!(received.state.verify(), Ok(()));
         prop_assert_eq!((received.meta, received.summary), (meta, written));
     }
 
     #[test]
-    fn changes_lead_from_any_index_to_now(
+    fn replaying_changes_reproduces_the_current_keys(
         commands in proptest::collection::vec(command(), 1..120),
-        cut in 0usize..120,
+        split_point in 0usize..120,
         prefix in key(),
     ) {
-        let mut log = Log::default();
-        let (first, rest) = commands.split_at(cut.min(commands.len()));
+        let mut harness = Harness::default();
+        let (first, rest) = commands.split_at(split_point.min(commands.len()));
         for command in first {
-            log.apply(command);
+            harness.apply(command);
         }
-        let (then, since) = (indexes(&log.state, &prefix), ConsulIndex(log.at));
+        let (earlier, since) = (indexes(&harness.state, &prefix), ConsulIndex(harness.last_index));
         for command in rest {
-            log.apply(command);
+            harness.apply(command);
         }
-        let now = indexes(&log.state, &prefix);
-        let keys = then.keys().chain(now.keys()).map(|key| Span::Key(key));
+        let now = indexes(&harness.state, &prefix);
+        let keys = earlier.keys().chain(now.keys()).map(|key| KeySelector::Key(key));
         let spans: Vec<_> = keys.collect::<BTreeSet<_>>().into_iter().collect();
 
-        for spans in [&[Span::Prefix(prefix.as_bytes())][..], &spans] {
-            let changed = spans.iter().any(|span| log.state.kv_changed(*span) > since);
-            match log.state.kv_changes(spans, since) {
-                None => prop_assert!(since.0 == 0 || log.state.tombstone_horizon() > since),
+        for spans in [&[KeySelector::Prefix(prefix.as_bytes())][..], &spans] {
+            let changed = spans.iter().any(|span| harness.state.kv_change_index(*span) > since);
+            match harness.state.kv_changes(spans, since) {
+                None => prop_assert!(since.0 == 0 || harness.state.tombstone_horizon() > since),
                 Some(changes) => {
                     prop_assert!(changed || changes.is_empty(), "the change index did not advance for {:?}", changes);
-                    prop_assert_eq!(replayed(then.clone(), &changes), now.clone(), "{:?}", changes);
+                    prop_assert_eq!(replayed(earlier.clone(), &changes), now.clone(), "{:?}", changes);
                 }
             }
         }
     }
 
     #[test]
-    fn a_snapshot_stays_as_it_was(commands in proptest::collection::vec(command(), 2..100)) {
-        let mut log = Log::default();
+    fn clone_is_unaffected_by_later_commands(commands in proptest::collection::vec(command(), 2..100)) {
+        let mut harness = Harness::default();
         let (first, rest) = commands.split_at(commands.len() / 2);
         for command in first {
-            log.apply(command);
+            harness.apply(command);
         }
-        let (snapshot, then) = (log.state.clone(), rows(&log.state));
+        let (snapshot, earlier) = (harness.state.clone(), rows(&harness.state));
         for command in rest {
-            log.apply(command);
+            harness.apply(command);
         }
-        prop_assert_eq!(rows(&snapshot), then);
+        prop_assert_eq!(rows(&snapshot), earlier);
     }
 
     #[test]
-    fn folding_keys_equals_folding_all_of_them(
+    fn key_listing_with_separator_matches_a_full_scan(
         keys in proptest::collection::btree_set(key(), 0..60),
         prefix in key(),
         separator in prop_oneof![Just(""), Just("/"), Just("a"), Just("/a"), Just("zz")],
     ) {
-        let mut log = Log::default();
+        let mut harness = Harness::default();
         for key in &keys {
-            log.set(key, "v");
+            harness.set(key, "v");
         }
         let mut expected: Vec<String> = Vec::new();
         for key in keys.iter().filter(|key| key.starts_with(&prefix)) {
@@ -887,6 +895,6 @@ proptest! {
                 expected.push(name.to_owned());
             }
         }
-        prop_assert_eq!(log.keys(&prefix, separator), expected);
+        prop_assert_eq!(harness.keys(&prefix, separator), expected);
     }
 }

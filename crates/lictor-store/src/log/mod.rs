@@ -44,27 +44,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 use lictor_proto::{LogIndex, Term};
 use lictor_raft::{
-    DecodeError, EntryKind, LogEntry, LogError, LogPosition, LogReader, LogStore, LogTask, LogWriter, Mark,
-    Recovered,
+    DecodeError, EntryKind, LogEntry, LogError, LogPosition, LogReader, LogStore, LogTask, LogWriter,
+    RecoveredLog, SyncMark,
 };
 use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, ErrorKind, LogLevel, Options,
     ReadOptions, WriteBatch, WriteOptions,
 };
 
-use crate::MANIFEST_PIECE_BYTES;
+use crate::MANIFEST_PREALLOCATION_BYTES;
 
 const GROUP: u32 = 0;
 /// The number of retired WAL files to keep for recycling.
 const WAL_FILES_RECYCLED: usize = 4;
 /// The number of WAL files to preallocate: the active file, and the one that takes over while the memtable is
 /// flushed.
-const WAL_FILES_AHEAD: usize = 2;
+const WAL_FILES_PREALLOCATED: usize = 2;
 /// The length of an entry's key in bytes.
-const ENTRY_KEY: usize = 12;
+const ENTRY_KEY_BYTES: usize = 12;
 /// The first byte after the group in metadata keys. No index starts with this byte, so metadata sorts after
 /// all entries.
-const META: u8 = 0xff;
+const META_PREFIX: u8 = 0xff;
 
 /// Memory and preallocation settings for the log's database.
 #[derive(Debug, Clone, Copy)]
@@ -78,7 +78,7 @@ pub struct LogOptions {
     /// The size to which the first WAL files are preallocated; later files are recycled. Syncing a growing
     /// file also commits its new length, which doubles the cost for the device. Preallocation is skipped
     /// unless twice the required space is free.
-    pub written_ahead_bytes: usize,
+    pub preallocated_bytes: usize,
 }
 
 impl Default for LogOptions {
@@ -87,7 +87,7 @@ impl Default for LogOptions {
             write_buffer_bytes: 8 << 20,
             block_cache_bytes: 1 << 20,
             // Slightly larger than the memtable, because a WAL file is used until the memtable is full.
-            written_ahead_bytes: 9 << 20,
+            preallocated_bytes: 9 << 20,
         }
     }
 }
@@ -95,7 +95,7 @@ impl Default for LogOptions {
 /// An open Raft log in RocksDB.
 pub struct RocksLog {
     db: Arc<DB>,
-    recovered: Recovered,
+    recovered: RecoveredLog,
 }
 
 /// The read half of a [`RocksLog`].
@@ -107,7 +107,7 @@ pub struct RocksReader {
 /// The write half of a [`RocksLog`].
 pub struct RocksWriter {
     db: Arc<DB>,
-    mark: Mark,
+    mark: SyncMark,
     truncated: LogPosition,
     last: LogIndex,
     /// The index of the last entry known to be durable.
@@ -126,18 +126,18 @@ impl RocksLog {
     ///
     /// Returns [`LogError::Io`] if the directory cannot be used, and [`LogError::Corrupt`] if the log is
     /// invalid or has lost synced entries. A corrupt log is left unmodified.
-    pub fn open(path: &Path, options: LogOptions, proven: LogIndex) -> Result<Self, LogError> {
-        let marks = marks(path)?;
+    pub fn open(path: &Path, options: LogOptions, known_index: LogIndex) -> Result<Self, LogError> {
+        let sync_markers = read_sync_markers(path)?;
         if path.join("CURRENT").exists() {
             // Opening for writing truncates unreadable data and deletes the replayed WAL files. Check for
             // corruption in read-only mode first, so that the evidence is preserved.
-            look(path, &marks, proven)?;
+            open_verified(path, &sync_markers, known_index)?;
         }
         let db = DB::open(&database_options(options), path)
-            .map_err(|error| failed("failed to open the database", error))?;
-        let recovered = recovered(&db, &marks)?;
-        if has_room(path, 2 * WAL_FILES_AHEAD * options.written_ahead_bytes)? {
-            write_ahead(&db, options.written_ahead_bytes)?;
+            .map_err(|error| log_error("failed to open the database", error))?;
+        let recovered = recover_with_markers(&db, &sync_markers)?;
+        if has_free_space(path, 2 * WAL_FILES_PREALLOCATED * options.preallocated_bytes)? {
+            preallocate_wal_files(&db, options.preallocated_bytes)?;
         } else {
             tracing::warn!("not enough free disk space to preallocate Raft log files; writes will be slower");
         }
@@ -151,8 +151,8 @@ impl RocksLog {
 impl RocksLog {
     /// Opens the log in the directory `path` read-only. Fails if synced entries were lost. See [`Self::open`]
     /// for `known_index`.
-    pub(crate) fn look(path: &Path, proven: LogIndex) -> Result<Self, LogError> {
-        look(path, &marks(path)?, proven)
+    pub(crate) fn open_read_only(path: &Path, known_index: LogIndex) -> Result<Self, LogError> {
+        open_verified(path, &read_sync_markers(path)?, known_index)
     }
 
     /// Returns the position of the last entry at the time the log was opened.
@@ -161,9 +161,9 @@ impl RocksLog {
     }
 
     /// Returns all membership change entries after index `after`.
-    pub(crate) fn member_changes(&self, after: LogIndex) -> Result<Vec<LogEntry>, LogError> {
+    pub(crate) fn membership_changes(&self, after: LogIndex) -> Result<Vec<LogEntry>, LogError> {
         /// The maximum number of bytes to read per batch.
-        const BYTES: u64 = 8 << 20;
+        const BATCH_BYTES: u64 = 8 << 20;
         let db = Arc::clone(&self.db);
         let reader = RocksReader { db };
         let (mut next, end) = (
@@ -172,7 +172,7 @@ impl RocksLog {
         );
         let mut changes = Vec::new();
         while next < end {
-            for entry in reader.entries(LogIndex(next), LogIndex(end), BYTES)? {
+            for entry in reader.entries(LogIndex(next), LogIndex(end), BATCH_BYTES)? {
                 next = entry.index.0 + 1;
                 changes.extend((entry.kind != EntryKind::Normal).then_some(entry));
             }
@@ -181,37 +181,41 @@ impl RocksLog {
     }
 
     /// Durably replaces all membership changes after index `after` with no-op entries.
-    pub(crate) fn forget_member_changes(&self, after: LogIndex) -> Result<(), LogError> {
+    pub(crate) fn discard_membership_changes(&self, after: LogIndex) -> Result<(), LogError> {
         let mut batch = WriteBatch::default();
-        for entry in self.member_changes(after)? {
+        for entry in self.membership_changes(after)? {
             let mut value = Vec::new();
-            let nothing = LogEntry {
+            let noop = LogEntry {
                 kind: EntryKind::Normal,
                 data: Bytes::new(),
                 ..entry
             };
-            nothing.encode(&mut value);
+            noop.encode(&mut value);
             batch.put(entry_key(entry.index), value);
         }
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         let written = self.db.write_opt(batch, &synced);
-        written.map_err(|error| failed("failed to overwrite membership change entries", error))
+        written.map_err(|error| log_error("failed to overwrite membership change entries", error))
     }
 }
 
-fn marks(path: &Path) -> Result<Vec<wal::Found>, LogError> {
-    wal::marks(path, &meta_key(b'm')).map_err(|source| LogError::Io {
-        what: "failed to read the WAL files",
+fn read_sync_markers(path: &Path) -> Result<Vec<wal::WalMarker>, LogError> {
+    wal::sync_markers(path, &meta_key(b'm')).map_err(|source| LogError::Io {
+        operation: "failed to read the WAL files",
         source: Box::new(source),
     })
 }
 
 /// Opens the log read-only, and fails if synced entries were lost.
-fn look(path: &Path, marks: &[wal::Found], proven: LogIndex) -> Result<RocksLog, LogError> {
+fn open_verified(
+    path: &Path,
+    sync_markers: &[wal::WalMarker],
+    known_index: LogIndex,
+) -> Result<RocksLog, LogError> {
     let options = database_options(LogOptions::default());
     let db = DB::open_for_read_only(&options, path, false)
-        .map_err(|error| failed("failed to open the database read-only", error))?;
+        .map_err(|error| log_error("failed to open the database read-only", error))?;
     // RocksDB creates the next WAL file before it deletes the previous one, so one must exist. RocksDB itself
     // does not detect that all are missing.
     if db.latest_sequence_number() > 0 && wal::files(path).is_ok_and(|files| files.is_empty()) {
@@ -221,15 +225,15 @@ fn look(path: &Path, marks: &[wal::Found], proven: LogIndex) -> Result<RocksLog,
             path.display()
         )));
     }
-    let recovered = recovered(&db, marks)?;
-    refuse_loss(path, &recovered, proven)?;
+    let recovered = recover_with_markers(&db, sync_markers)?;
+    ensure_no_lost_entries(path, &recovered, known_index)?;
     let db = Arc::new(db);
     Ok(RocksLog { db, recovered })
 }
 
-fn has_room(path: &Path, bytes: usize) -> Result<bool, LogError> {
+fn has_free_space(path: &Path, bytes: usize) -> Result<bool, LogError> {
     let found = rustix::fs::statvfs(path).map_err(|error| LogError::Io {
-        what: "failed to determine the free disk space",
+        operation: "failed to determine the free disk space",
         source: Box::new(error),
     })?;
     Ok(found.f_bavail.saturating_mul(found.f_frsize) >= bytes as u64)
@@ -237,44 +241,44 @@ fn has_room(path: &Path, bytes: usize) -> Result<bool, LogError> {
 
 /// Preallocates WAL files of `bytes` bytes each for RocksDB to recycle. Each flush retires one file, and the
 /// second flush reuses the first file. The filler is log-only data, which replay skips.
-fn write_ahead(db: &DB, bytes: usize) -> Result<(), LogError> {
+fn preallocate_wal_files(db: &DB, bytes: usize) -> Result<(), LogError> {
     /// The write size determines the folio size in the page cache, and a sync writes back a whole folio even
     /// if only a few bytes changed. Writing one page at a time keeps the folios small.
-    const PIECE: usize = 4 << 10;
+    const CHUNK_BYTES: usize = 4 << 10;
     if bytes == 0 {
         return Ok(());
     }
-    let failed = |error| failed("failed to preallocate WAL files", error);
+    let log_error = |error| log_error("failed to preallocate WAL files", error);
     let key = meta_key(b'f');
-    let filling = vec![0x5a; PIECE];
+    let filler = vec![0x5a; CHUNK_BYTES];
     let mut synced = WriteOptions::default();
     synced.set_sync(true);
-    for _ in 0..WAL_FILES_AHEAD {
-        for _ in 0..bytes.div_ceil(PIECE) {
+    for _ in 0..WAL_FILES_PREALLOCATED {
+        for _ in 0..bytes.div_ceil(CHUNK_BYTES) {
             let mut batch = WriteBatch::default();
-            batch.put_log_data(&filling);
-            db.write(batch).map_err(failed)?;
+            batch.put_log_data(&filler);
+            db.write(batch).map_err(log_error)?;
         }
         // Write one key first, because flushing an empty memtable does not retire the WAL file.
-        db.delete_opt(key, &synced).map_err(failed)?;
-        db.flush().map_err(failed)?;
+        db.delete_opt(key, &synced).map_err(log_error)?;
+        db.flush().map_err(log_error)?;
     }
     Ok(())
 }
 
 /// Reads the recovered log state. Raises its synced index to the highest one in the sync markers past the
 /// point where replay stopped.
-fn recovered(db: &DB, marks: &[wal::Found]) -> Result<Recovered, LogError> {
+fn recover_with_markers(db: &DB, sync_markers: &[wal::WalMarker]) -> Result<RecoveredLog, LogError> {
     let mut recovered = recover(db)?;
     let replayed = db.latest_sequence_number();
-    let behind = marks.iter().filter(|mark| mark.sequence > replayed);
-    let proven = behind.map(|mark| mark.mark.synced_through).max();
-    recovered.synced_through = recovered.synced_through.max(proven.unwrap_or_default());
+    let unreplayed = sync_markers.iter().filter(|mark| mark.sequence > replayed);
+    let marked_index = unreplayed.map(|mark| mark.mark.synced_through).max();
+    recovered.synced_through = recovered.synced_through.max(marked_index.unwrap_or_default());
     Ok(recovered)
 }
 
-fn refuse_loss(path: &Path, found: &Recovered, proven: LogIndex) -> Result<(), LogError> {
-    let (last, reached) = (found.last.index, found.synced_through.max(proven));
+fn ensure_no_lost_entries(path: &Path, found: &RecoveredLog, known_index: LogIndex) -> Result<(), LogError> {
+    let (last, reached) = (found.last.index, found.synced_through.max(known_index));
     if last >= reached {
         return Ok(());
     }
@@ -290,8 +294,8 @@ impl LogStore for RocksLog {
     type Reader = RocksReader;
     type Writer = RocksWriter;
 
-    fn split(self) -> (Recovered, RocksReader, RocksWriter) {
-        let Recovered {
+    fn split(self) -> (RecoveredLog, RocksReader, RocksWriter) {
+        let RecoveredLog {
             hard_state,
             truncated,
             last,
@@ -301,7 +305,7 @@ impl LogStore for RocksLog {
         synced_write.set_sync(true);
         let writer = RocksWriter {
             db: Arc::clone(&self.db),
-            mark: Mark {
+            mark: SyncMark {
                 hard_state,
                 synced_through,
             },
@@ -323,22 +327,22 @@ impl LogReader for RocksReader {
         options.set_iterate_upper_bound(entry_key(high));
         let mut rows = self.db.raw_iterator_opt(options);
         rows.seek(entry_key(low));
-        let mut left = max_bytes;
+        let mut remaining_bytes = max_bytes;
         let mut found = Vec::new();
         for index in low.0..high.0 {
             let index = LogIndex(index);
             let row = rows.item().filter(|(key, _)| *key == entry_key(index));
             let Some((_, value)) = row else {
                 rows.status()
-                    .map_err(|error| failed("failed to read entries", error))?;
-                return Err(missing(index));
+                    .map_err(|error| log_error("failed to read entries", error))?;
+                return Err(missing_entry(index));
             };
-            let entry = LogEntry::decode(index, value).map_err(|error| senseless(index, error))?;
+            let entry = LogEntry::decode(index, value).map_err(|error| undecodable_entry(index, error))?;
             let size = entry.data.len() as u64;
-            if !found.is_empty() && size > left {
+            if !found.is_empty() && size > remaining_bytes {
                 break;
             }
-            left = left.saturating_sub(size);
+            remaining_bytes = remaining_bytes.saturating_sub(size);
             found.push(entry);
             rows.next();
         }
@@ -349,9 +353,9 @@ impl LogReader for RocksReader {
         let value = self
             .db
             .get_pinned(entry_key(index))
-            .map_err(|error| failed("failed to read the term of an entry", error))?;
-        let value = value.ok_or_else(|| missing(index))?;
-        LogEntry::decode_term(&value).map_err(|error| senseless(index, error))
+            .map_err(|error| log_error("failed to read the term of an entry", error))?;
+        let value = value.ok_or_else(|| missing_entry(index))?;
+        LogEntry::decode_term(&value).map_err(|error| undecodable_entry(index, error))
     }
 }
 
@@ -370,7 +374,7 @@ impl LogWriter for RocksWriter {
         let mut batch = WriteBatch::default();
         if sync || hard_state.is_some() {
             let hard_state = hard_state.unwrap_or(self.mark.hard_state);
-            self.mark = Mark {
+            self.mark = SyncMark {
                 hard_state,
                 synced_through: self.synced,
             };
@@ -423,7 +427,7 @@ impl LogWriter for RocksWriter {
 }
 
 impl RocksWriter {
-    fn write(&self, batch: WriteBatch, sync: bool, what: &'static str) -> Result<(), LogError> {
+    fn write(&self, batch: WriteBatch, sync: bool, operation: &'static str) -> Result<(), LogError> {
         let options = if sync {
             &self.synced_write
         } else {
@@ -431,7 +435,7 @@ impl RocksWriter {
         };
         self.db
             .write_opt(batch, options)
-            .map_err(|error| failed(what, error))
+            .map_err(|error| log_error(operation, error))
     }
 }
 
@@ -456,7 +460,7 @@ fn database_options(log: LogOptions) -> Options {
     options.set_keep_log_file_num(2);
     // The default preallocation of 4 MiB would use up the remaining space of a nearly full disk on every
     // start.
-    options.set_manifest_preallocation_size(MANIFEST_PIECE_BYTES);
+    options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
     options.set_log_level(LogLevel::Warn);
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&Cache::new_lru_cache(log.block_cache_bytes));
@@ -465,13 +469,13 @@ fn database_options(log: LogOptions) -> Options {
     options
 }
 
-fn recover(db: &DB) -> Result<Recovered, LogError> {
+fn recover(db: &DB) -> Result<RecoveredLog, LogError> {
     let read = |key| {
         db.get(key)
-            .map_err(|error| failed("failed to read the log metadata", error))
+            .map_err(|error| log_error("failed to read the log metadata", error))
     };
     let mark = read(meta_key(b'm'))?;
-    let mark = mark.map_or(Ok(Mark::default()), |bytes| Mark::decode(&bytes));
+    let mark = mark.map_or(Ok(SyncMark::default()), |bytes| SyncMark::decode(&bytes));
     let mark = mark.map_err(|error| LogError::Corrupt(format!("invalid sync marker: {error}")))?;
     let truncated = read(meta_key(b't'))?.map_or(Ok(LogPosition::ZERO), |bytes| decode_position(&bytes))?;
 
@@ -485,17 +489,17 @@ fn recover(db: &DB) -> Result<Recovered, LogError> {
     let last = match rows.item() {
         Some((key, value)) => {
             let index = decode_index(key)?;
-            let term = LogEntry::decode_term(value).map_err(|error| senseless(index, error))?;
+            let term = LogEntry::decode_term(value).map_err(|error| undecodable_entry(index, error))?;
             LogPosition { index, term }
         }
         None => truncated,
     };
     rows.status()
-        .map_err(|error| failed("failed to read the first and last entries", error))?;
+        .map_err(|error| log_error("failed to read the first and last entries", error))?;
     if first.is_some_and(|first| first.0 != truncated.index.0 + 1) {
-        return Err(missing(LogIndex(truncated.index.0 + 1)));
+        return Err(missing_entry(LogIndex(truncated.index.0 + 1)));
     }
-    Ok(Recovered {
+    Ok(RecoveredLog {
         hard_state: mark.hard_state,
         truncated,
         last,
@@ -503,8 +507,8 @@ fn recover(db: &DB) -> Result<Recovered, LogError> {
     })
 }
 
-fn entry_key(index: LogIndex) -> [u8; ENTRY_KEY] {
-    let mut key = [0; ENTRY_KEY];
+fn entry_key(index: LogIndex) -> [u8; ENTRY_KEY_BYTES] {
+    let mut key = [0; ENTRY_KEY_BYTES];
     key[..4].copy_from_slice(&GROUP.to_be_bytes());
     key[4..].copy_from_slice(&index.0.to_be_bytes());
     key
@@ -512,7 +516,7 @@ fn entry_key(index: LogIndex) -> [u8; ENTRY_KEY] {
 
 fn meta_key(kind: u8) -> [u8; 6] {
     let [a, b, c, d] = GROUP.to_be_bytes();
-    [a, b, c, d, META, kind]
+    [a, b, c, d, META_PREFIX, kind]
 }
 
 fn decode_index(key: &[u8]) -> Result<LogIndex, LogError> {
@@ -548,20 +552,20 @@ fn decode_position(bytes: &[u8]) -> Result<LogPosition, LogError> {
     }
 }
 
-fn failed(what: &'static str, error: rocksdb::Error) -> LogError {
+fn log_error(operation: &'static str, error: rocksdb::Error) -> LogError {
     if error.kind() == ErrorKind::Corruption {
-        return LogError::Corrupt(format!("{what}: {error}"));
+        return LogError::Corrupt(format!("{operation}: {error}"));
     }
     LogError::Io {
-        what,
+        operation,
         source: Box::new(error),
     }
 }
 
-fn missing(index: LogIndex) -> LogError {
+fn missing_entry(index: LogIndex) -> LogError {
     LogError::Corrupt(format!("entry {index} is missing"))
 }
 
-fn senseless(index: LogIndex, error: DecodeError) -> LogError {
+fn undecodable_entry(index: LogIndex, error: DecodeError) -> LogError {
     LogError::Corrupt(format!("failed to decode entry {index}: {error}"))
 }

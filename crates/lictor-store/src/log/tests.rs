@@ -2,17 +2,19 @@ use std::fs;
 
 use bytes::Bytes;
 use lictor_proto::{RaftId, ReadyNo};
-use lictor_raft::{Config, EntryKind, HardState, MemLog, Membership, OpenError, SimDisk, StateMark, open};
+use lictor_raft::{
+    Config, EntryKind, HardState, MemLog, Membership, OpenError, SimDisk, StateMetadata, open,
+};
 use proptest::prelude::*;
 use rocksdb::WaitForCompactOptions;
 
 use super::*;
 
-fn small() -> LogOptions {
+fn small_options() -> LogOptions {
     LogOptions {
         write_buffer_bytes: 64 << 10,
         block_cache_bytes: 64 << 10,
-        written_ahead_bytes: 0,
+        preallocated_bytes: 0,
     }
 }
 
@@ -45,8 +47,10 @@ fn task(range: std::ops::Range<u64>, term: u64, must_sync: bool) -> LogTask {
     }
 }
 
-fn opened(path: &Path) -> (Recovered, RocksReader, RocksWriter) {
-    RocksLog::open(path, small(), LogIndex(0)).unwrap().split()
+fn open_log(path: &Path) -> (RecoveredLog, RocksReader, RocksWriter) {
+    RocksLog::open(path, small_options(), LogIndex(0))
+        .unwrap()
+        .split()
 }
 
 /// Copies the files of a log, simulating a power failure that loses no data.
@@ -76,14 +80,14 @@ fn wal_file(directory: &Path) -> std::path::PathBuf {
 }
 
 fn check(path: &Path) -> Result<(), OpenError> {
-    let members = Membership::of_voters([RaftId(1)]);
-    let state = StateMark {
+    let members = Membership::from_voters([RaftId(1)]);
+    let state = StateMetadata {
         applied: LogPosition::ZERO,
         installed: true,
         members,
     };
     open(
-        RocksLog::open(path, small(), LogIndex(0))?,
+        RocksLog::open(path, small_options(), LogIndex(0))?,
         Config::new(RaftId(1), 1),
         &state,
     )
@@ -91,17 +95,17 @@ fn check(path: &Path) -> Result<(), OpenError> {
 }
 
 #[test]
-fn a_log_is_found_again() {
+fn log_survives_reopening() {
     let directory = tempfile::tempdir().unwrap();
-    let (empty, _, mut writer) = opened(directory.path());
-    assert_eq!(empty, Recovered::default());
+    let (empty, _, mut writer) = open_log(directory.path());
+    assert_eq!(empty, RecoveredLog::default());
     writer
         .append(&[task(1..6, 2, true), task(6..9, 3, true)])
         .unwrap();
     writer.compact(LogPosition::new(4, 2)).unwrap();
     drop(writer);
 
-    let (recovered, reader, _writer) = opened(directory.path());
+    let (recovered, reader, _writer) = open_log(directory.path());
 
     assert_eq!(
         (recovered.truncated, recovered.last),
@@ -124,9 +128,9 @@ fn a_log_is_found_again() {
 }
 
 #[test]
-fn a_batch_of_tasks_may_replace_its_own_entries() {
+fn later_task_in_a_batch_can_overwrite_earlier_entries() {
     let directory = tempfile::tempdir().unwrap();
-    let (_, reader, mut writer) = opened(directory.path());
+    let (_, reader, mut writer) = open_log(directory.path());
     writer.append(&[task(1..9, 1, true)]).unwrap();
 
     writer
@@ -144,9 +148,9 @@ fn a_batch_of_tasks_may_replace_its_own_entries() {
 }
 
 #[test]
-fn a_log_that_was_reset_is_not_cut_below() {
+fn compacting_below_a_reset_point_has_no_effect() {
     let directory = tempfile::tempdir().unwrap();
-    let (_, _, mut writer) = opened(directory.path());
+    let (_, _, mut writer) = open_log(directory.path());
     writer.append(&[task(1..200, 1, true)]).unwrap();
     writer.reset(LogPosition::new(500, 1)).unwrap();
 
@@ -154,7 +158,7 @@ fn a_log_that_was_reset_is_not_cut_below() {
 
     writer.append(&[task(501..510, 1, true)]).unwrap();
     drop(writer);
-    let (recovered, ..) = opened(directory.path());
+    let (recovered, ..) = open_log(directory.path());
     assert_eq!(
         (recovered.truncated, recovered.last),
         (LogPosition::new(500, 1), LogPosition::new(509, 1))
@@ -162,9 +166,9 @@ fn a_log_that_was_reset_is_not_cut_below() {
 }
 
 #[test]
-fn a_torn_tail_is_cut() {
+fn torn_write_is_truncated() {
     let directory = tempfile::tempdir().unwrap();
-    let (_, _, mut writer) = opened(directory.path());
+    let (_, _, mut writer) = open_log(directory.path());
     for first in (1..200).step_by(4) {
         writer.append(&[task(first..first + 4, 1, true)]).unwrap();
     }
@@ -177,7 +181,7 @@ fn a_torn_tail_is_cut() {
 
     check(crashed.path()).unwrap();
 
-    let (recovered, reader, _writer) = opened(crashed.path());
+    let (recovered, reader, _writer) = open_log(crashed.path());
     assert_eq!(
         recovered.last.index,
         LogIndex(197 - 1),
@@ -193,46 +197,46 @@ fn a_torn_tail_is_cut() {
 }
 
 #[test]
-fn r7_damage_before_a_synced_mark_is_corruption_and_behind_it_a_tear() {
+fn bad_data_is_corruption_before_a_sync_marker_and_a_torn_write_after_it() {
     let directory = tempfile::tempdir().unwrap();
-    let (_, _, mut writer) = opened(directory.path());
+    let (_, _, mut writer) = open_log(directory.path());
     for first in (1..200).step_by(4) {
         writer.append(&[task(first..first + 4, 1, true)]).unwrap();
     }
     drop(writer);
-    let whole = fs::read(wal_file(directory.path())).unwrap();
-    let end = whole.iter().rposition(|&byte| byte != 0).unwrap() + 1;
-    let (mut refused, mut cut) = (0, 0);
+    let original = fs::read(wal_file(directory.path())).unwrap();
+    let end = original.iter().rposition(|&byte| byte != 0).unwrap() + 1;
+    let (mut rejected, mut truncated_count) = (0, 0);
     for at in (0..end).step_by(end / 60) {
         let crashed = copy(directory.path());
-        let mut bytes = whole.clone();
+        let mut bytes = original.clone();
         bytes[at] ^= 0x55;
         fs::write(wal_file(crashed.path()), &bytes).unwrap();
 
         match check(crashed.path()) {
             Ok(()) => {
-                let (recovered, ..) = opened(crashed.path());
+                let (recovered, ..) = open_log(crashed.path());
                 assert!(
                     recovered.last.index >= LogIndex(192),
                     "corrupting byte {at} silently lost the entries after {}",
                     recovered.last
                 );
-                cut += 1;
+                truncated_count += 1;
             }
-            Err(OpenError::LogLost { .. } | OpenError::Log(LogError::Corrupt(_))) => refused += 1,
+            Err(OpenError::LogLost { .. } | OpenError::Log(LogError::Corrupt(_))) => rejected += 1,
             Err(other) => panic!("corrupting byte {at} caused an unexpected error: {other}"),
         }
     }
     assert!(
-        refused > 50 && cut < 8,
-        "{refused} cases were reported as corrupt and {cut} were truncated"
+        rejected > 50 && truncated_count < 8,
+        "{rejected} cases were reported as corrupt and {truncated_count} were truncated"
     );
 }
 
 #[test]
-fn unsynced_batches_lost_in_any_order_are_a_tear() {
+fn losing_any_unsynced_batch_is_a_torn_write() {
     let directory = tempfile::tempdir().unwrap();
-    let (_, _, mut writer) = opened(directory.path());
+    let (_, _, mut writer) = open_log(directory.path());
     writer.append(&[task(1..50, 1, true)]).unwrap();
     let synced = fs::read(wal_file(directory.path())).unwrap();
     let from = synced.iter().rposition(|&byte| byte != 0).unwrap() + 1;
@@ -240,11 +244,11 @@ fn unsynced_batches_lost_in_any_order_are_a_tear() {
         writer.append(&[task(first..first + 4, 1, false)]).unwrap();
     }
     drop(writer);
-    let whole = fs::read(wal_file(directory.path())).unwrap();
-    let end = whole.iter().rposition(|&byte| byte != 0).unwrap() + 1;
+    let original = fs::read(wal_file(directory.path())).unwrap();
+    let end = original.iter().rposition(|&byte| byte != 0).unwrap() + 1;
     for at in (from..end).step_by(97) {
         let crashed = copy(directory.path());
-        let mut bytes = whole.clone();
+        let mut bytes = original.clone();
         bytes[at] ^= 0x55;
         fs::write(wal_file(crashed.path()), &bytes).unwrap();
 
@@ -253,17 +257,17 @@ fn unsynced_batches_lost_in_any_order_are_a_tear() {
         });
 
         assert!(
-            opened(crashed.path()).0.last.index >= LogIndex(49),
+            open_log(crashed.path()).0.last.index >= LogIndex(49),
             "corrupting unsynced byte {at} lost synced entries"
         );
     }
 }
 
 #[test]
-fn damage_is_found_behind_the_first_block_and_in_recycled_files() {
+fn corruption_is_detected_past_the_first_block_of_a_recycled_file() {
     let directory = tempfile::tempdir().unwrap();
     let options = LogOptions {
-        written_ahead_bytes: 0,
+        preallocated_bytes: 0,
         ..LogOptions::default()
     };
     let (_, reader, mut writer) = RocksLog::open(directory.path(), options, LogIndex(0))
@@ -298,14 +302,14 @@ fn damage_is_found_behind_the_first_block_and_in_recycled_files() {
         "expected a recycled WAL file, but it has only {written} bytes"
     );
     let open_at = |path: &Path| {
-        let members = Membership::of_voters([RaftId(1)]);
-        let state = StateMark {
+        let members = Membership::from_voters([RaftId(1)]);
+        let state = StateMetadata {
             applied: LogPosition::new(8, 1),
             installed: false,
             members,
         };
         open(
-            RocksLog::open(path, small(), LogIndex(0))?,
+            RocksLog::open(path, small_options(), LogIndex(0))?,
             Config::new(RaftId(1), 1),
             &state,
         )
@@ -326,28 +330,28 @@ fn damage_is_found_behind_the_first_block_and_in_recycled_files() {
 }
 
 #[test]
-fn a_second_opener_is_refused() {
+fn log_cannot_be_opened_twice() {
     let directory = tempfile::tempdir().unwrap();
-    let _held = opened(directory.path());
+    let _held = open_log(directory.path());
 
     assert!(matches!(
-        RocksLog::open(directory.path(), small(), LogIndex(0)),
+        RocksLog::open(directory.path(), small_options(), LogIndex(0)),
         Err(LogError::Io { .. })
     ));
 }
 
 #[test]
-fn entries_are_written_to_files_that_do_not_grow() {
+fn entries_are_written_to_preallocated_files() {
     let directory = tempfile::tempdir().unwrap();
     let options = LogOptions {
         write_buffer_bytes: 256 << 10,
-        written_ahead_bytes: 320 << 10,
+        preallocated_bytes: 320 << 10,
         ..LogOptions::default()
     };
     let (found, _, mut writer) = RocksLog::open(directory.path(), options, LogIndex(0))
         .unwrap()
         .split();
-    assert_eq!(found, Recovered::default());
+    assert_eq!(found, RecoveredLog::default());
     let length = |path: &Path| fs::metadata(path).unwrap().len();
     let first = wal_file(directory.path());
     let ahead = length(&first);
@@ -383,9 +387,9 @@ fn entries_are_written_to_files_that_do_not_grow() {
 }
 
 #[test]
-fn entries_that_are_compacted_in_time_never_reach_a_table_file() {
+fn promptly_compacted_entries_never_reach_an_sst_file() {
     let directory = tempfile::tempdir().unwrap();
-    let (_, _, mut writer) = opened(directory.path());
+    let (_, _, mut writer) = open_log(directory.path());
     for first in (1..20_000).step_by(10) {
         writer.append(&[task(first..first + 10, 1, true)]).unwrap();
         writer.compact(LogPosition::new(first + 9, 1)).unwrap();
@@ -419,7 +423,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-fn same(found: &Recovered, expected: &Recovered) -> bool {
+fn same(found: &RecoveredLog, expected: &RecoveredLog) -> bool {
     (found.hard_state, found.truncated, found.last)
         == (expected.hard_state, expected.truncated, expected.last)
 }
@@ -428,10 +432,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn it_agrees_with_the_log_in_memory(steps in steps()) {
+    fn rocksdb_log_matches_the_in_memory_log(steps in steps()) {
         let directory = tempfile::tempdir().unwrap();
         let disk = SimDisk::default();
-        let mut rocks = opened(directory.path());
+        let mut rocks = open_log(directory.path());
         let mut memory = MemLog::open(&disk).unwrap().split();
         let (mut truncated, mut last) = (LogPosition::ZERO, LogPosition::ZERO);
         for (number, step) in (1..).zip(steps) {
@@ -459,7 +463,7 @@ proptest! {
                 }
                 Step::Reopen => {
                     drop(rocks);
-                    rocks = opened(directory.path());
+                    rocks = open_log(directory.path());
                     memory = MemLog::open(&disk).unwrap().split();
                     prop_assert!(same(&rocks.0, &memory.0), "{:?} {:?}", rocks.0, memory.0);
                     prop_assert!(rocks.0.synced_through <= rocks.0.last.index);

@@ -13,14 +13,14 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use lictor_raft::Mark;
+use lictor_raft::SyncMark;
 
-const BLOCK: usize = 32 << 10;
-const HEADER: usize = 11;
-const BATCH_HEADER: usize = 12;
+const BLOCK_BYTES: usize = 32 << 10;
+const FRAGMENT_HEADER_BYTES: usize = 11;
+const BATCH_HEADER_BYTES: usize = 12;
 const PUT: u8 = 1;
 /// The number of bytes at the start of a batch that is enough to contain the sync marker.
-const HEAD: usize = 128;
+const BATCH_PREFIX_BYTES: usize = 128;
 
 /// Fragment types: 5 is a complete batch, 6 is the first fragment of a batch, 7 is a middle fragment and 8 is
 /// the last.
@@ -30,15 +30,15 @@ const LAST: u8 = 8;
 
 /// A sync marker found at the start of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct WalMarker {
     /// The first sequence number of the batch.
     pub(super) sequence: u64,
-    pub(super) mark: Mark,
+    pub(super) mark: SyncMark,
 }
 
 /// Returns all readable sync markers in the WAL files of `directory`. The result is empty if the directory
 /// does not exist.
-pub(super) fn marks(directory: &Path, key: &[u8]) -> io::Result<Vec<Found>> {
+pub(super) fn sync_markers(directory: &Path, key: &[u8]) -> io::Result<Vec<WalMarker>> {
     let mut found = Vec::new();
     for (number, path) in files(directory)? {
         scan(&fs::read(&path)?, number, key, &mut found);
@@ -65,43 +65,43 @@ pub(super) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(found)
 }
 
-fn scan(bytes: &[u8], file_number: u64, key: &[u8], found: &mut Vec<Found>) {
+fn scan(bytes: &[u8], file_number: u64, key: &[u8], found: &mut Vec<WalMarker>) {
     // The fragment header stores only the low 32 bits of the log number.
     let number = (file_number & u64::from(u32::MAX)).to_le_bytes();
-    let mut head: Vec<u8> = Vec::with_capacity(HEAD);
-    for block in bytes.chunks(BLOCK) {
+    let mut batch_prefix: Vec<u8> = Vec::with_capacity(BATCH_PREFIX_BYTES);
+    for block in bytes.chunks(BLOCK_BYTES) {
         let mut at = 0;
-        while at + HEADER <= block.len() {
-            let Some((kind, payload)) = fragment(&block[at..], &number[..4]) else {
+        while at + FRAGMENT_HEADER_BYTES <= block.len() {
+            let Some((kind, payload)) = parse_fragment(&block[at..], &number[..4]) else {
                 // The data is invalid here. Search for the next valid fragment byte by byte.
-                head.clear();
+                batch_prefix.clear();
                 at += 1;
                 continue;
             };
-            at += HEADER + payload.len();
+            at += FRAGMENT_HEADER_BYTES + payload.len();
             if matches!(kind, FULL | FIRST) {
-                head.clear();
-            } else if head.is_empty() || head.len() >= HEAD {
+                batch_prefix.clear();
+            } else if batch_prefix.is_empty() || batch_prefix.len() >= BATCH_PREFIX_BYTES {
                 continue;
             }
-            head.extend_from_slice(&payload[..payload.len().min(HEAD)]);
-            if let Some(mark) = mark_of(&head, key) {
+            batch_prefix.extend_from_slice(&payload[..payload.len().min(BATCH_PREFIX_BYTES)]);
+            if let Some(mark) = parse_marker(&batch_prefix, key) {
                 found.push(mark);
-                head.clear();
+                batch_prefix.clear();
             }
         }
     }
 }
 
 /// Parses the fragment at the start of `bytes`. Returns its type and payload if it is complete and valid.
-fn fragment<'a>(bytes: &'a [u8], number: &[u8]) -> Option<(u8, &'a [u8])> {
-    let (header, rest) = bytes.split_first_chunk::<HEADER>()?;
+fn parse_fragment<'a>(bytes: &'a [u8], number: &[u8]) -> Option<(u8, &'a [u8])> {
+    let (header, rest) = bytes.split_first_chunk::<FRAGMENT_HEADER_BYTES>()?;
     let [c0, c1, c2, c3, l0, l1, kind, ..] = *header;
     if !(FULL..=LAST).contains(&kind) || &header[7..] != number {
         return None;
     }
     let payload = rest.get(..usize::from(u16::from_le_bytes([l0, l1])))?;
-    let checksum = crc32c::crc32c(&bytes[6..HEADER + payload.len()]);
+    let checksum = crc32c::crc32c(&bytes[6..FRAGMENT_HEADER_BYTES + payload.len()]);
     (mask(checksum) == u32::from_le_bytes([c0, c1, c2, c3])).then_some((kind, payload))
 }
 
@@ -111,8 +111,8 @@ fn mask(checksum: u32) -> u32 {
     checksum.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-fn mark_of(batch: &[u8], key: &[u8]) -> Option<Found> {
-    let (header, rest) = batch.split_first_chunk::<BATCH_HEADER>()?;
+fn parse_marker(batch: &[u8], key: &[u8]) -> Option<WalMarker> {
+    let (header, rest) = batch.split_first_chunk::<BATCH_HEADER_BYTES>()?;
     let sequence = u64::from_le_bytes(*header.first_chunk()?);
     let rest = rest.strip_prefix(&[PUT])?;
     // Both lengths are below 128, so each varint is one byte.
@@ -121,8 +121,8 @@ fn mark_of(batch: &[u8], key: &[u8]) -> Option<Found> {
         .strip_prefix(key)
         .filter(|_| usize::from(key_len) == key.len())?;
     let (&len, rest) = rest.split_first()?;
-    let mark = Mark::decode(rest.get(..usize::from(len))?).ok()?;
-    Some(Found { sequence, mark })
+    let mark = SyncMark::decode(rest.get(..usize::from(len))?).ok()?;
+    Some(WalMarker { sequence, mark })
 }
 
 #[cfg(test)]
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checksums_are_masked_as_rocksdb_does() {
+    fn checksum_mask_matches_rocksdb() {
         // As in RocksDB's own unit test, the mask must be reversible and must change the checksum.
         let checksum = crc32c::crc32c(b"foo");
 
@@ -139,13 +139,13 @@ mod tests {
     }
 
     #[test]
-    fn rubbish_has_no_marks() {
+    fn garbage_contains_no_sync_markers() {
         let mut found = Vec::new();
-        let rubbish: Vec<u8> = (0..100_000u32)
+        let garbage: Vec<u8> = (0..100_000u32)
             .map(|word| word.wrapping_mul(2_654_435_761).to_le_bytes()[3])
             .collect();
 
-        scan(&rubbish, 4, b"key", &mut found);
+        scan(&garbage, 4, b"key", &mut found);
         scan(&[], 4, b"key", &mut found);
 
         assert_eq!(found, []);

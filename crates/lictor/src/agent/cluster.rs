@@ -8,19 +8,19 @@ use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use lictor_cli::config::{RetryJoin, RuntimeConfig, read_pem};
-use lictor_node::{Autopilot, Forming, Identity, JoinPace, Node, Options};
+use lictor_node::{AutopilotConfig, Bootstrapper, Identity, JoinRetry, Node, NodeOptions};
 use lictor_peer::{ClusterId, Peers, Security};
-use lictor_proto::go;
+use lictor_proto::go_compat;
 use lictor_proto::v1::NodeRow;
 use lictor_store::DataDir;
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
-use super::demo;
-use super::place::Place;
+use super::backend::Backend;
+use super::raft_kv_demo;
 
 /// Maximum number of concurrent blocking queries.
-const WATCHES_MAX: usize = 250_000;
+const BLOCKING_QUERIES_MAX: usize = 250_000;
 
 /// Default port of `retry_join` addresses: Consul's LAN gossip port.
 const JOIN_PORT: u16 = 8301;
@@ -28,80 +28,91 @@ const JOIN_PORT: u16 = 8301;
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A server whose storage and peer transport are open, but whose Raft pipeline has not started yet.
-pub(super) struct Member {
+pub(super) struct PendingServer {
     pub(super) node: Node,
-    forming: Arc<Forming>,
+    bootstrap: Arc<Bootstrapper>,
     /// `None` in development mode if the ports are in use. The server then runs standalone.
     peers: Option<Peers>,
     /// The configured addresses of other servers.
-    contacts: Vec<String>,
-    pace: JoinPace,
+    join_addresses: Vec<String>,
+    join_policy: JoinRetry,
     raft: lictor_raft::Config,
-    place: Place,
+    backend: Backend,
 }
 
-impl Member {
+impl PendingServer {
     /// Opens the storage backend and starts listening for peer connections.
     pub(super) async fn open(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Self> {
         let me = dir.identity().raft_id;
-        let place = Place::open(config, dir)?;
-        let node = Node::new(Options {
+        let backend = Backend::open(config, dir)?;
+        let node = Node::new(NodeOptions {
             identity: identity(config, dir),
             raft_id: me,
-            limit_watches: WATCHES_MAX,
-            staging: dir.path().join("restore"),
+            limit_watches: BLOCKING_QUERIES_MAX,
+            staging_dir: dir.path().join("restore"),
         })?;
         node.configure_autopilot(autopilot(config));
         node.set_session_ttl_min(config.limits.session_ttl_min);
-        demo::check(config, &node, place.members())?;
-        let forming = Forming::new(node.identity().server(me), config.bootstrap_expect, dir.vow())
-            .with_context(|| {
-                format!(
-                    "failed to read bootstrap record {}; restore the file from a backup, or empty \
+        raft_kv_demo::check(config, &node, backend.members())?;
+        let bootstrap = Bootstrapper::new(
+            node.identity().to_member(me),
+            config.bootstrap_expect,
+            dir.bootstrap_file(),
+        )
+        .with_context(|| {
+            format!(
+                "failed to read bootstrap record {}; restore the file from a backup, or empty \
                      the data directory so that the server rejoins as a new member",
-                    dir.path().join("CLUSTER").display()
-                )
-            })?;
-        let forming = Arc::new(forming);
+                dir.path().join("CLUSTER").display()
+            )
+        })?;
+        let bootstrap = Arc::new(bootstrap);
         // If join addresses are configured, contact them before bootstrapping alone: the cluster may already
         // exist, and this server's data directory may have been wiped.
-        let is_alone = config.bootstrap && (config.dev || contacts(config).is_empty());
-        if is_alone && place.members().is_none() && forming.formed().is_none() {
-            forming
-                .note_alone(&dir.identity().cluster_id)
+        let is_alone = config.bootstrap && (config.dev || configured_join_addresses(config).is_empty());
+        if is_alone && backend.members().is_none() && bootstrap.outcome().is_none() {
+            bootstrap
+                .record_sole_member(&dir.identity().cluster_id)
                 .context("failed to write the bootstrap record (CLUSTER) in the data directory")?;
         }
-        let peers = match connect(config, dir, &node, &forming).await {
+        let peers = match connect(config, dir, &node, &bootstrap).await {
             Ok(peers) => Some(peers),
             Err(error) if config.dev => {
-                tracing::warn!("other servers cannot reach this one: {error:#}");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to start the peer transport; running as a standalone development server"
+                );
                 None
             }
             Err(error) => return Err(error),
         };
-        let raft = lictor_raft::Config::new(me, incarnation()).stretched(config.raft_multiplier);
+        let raft = lictor_raft::Config::new(me, incarnation()).with_tick_multiplier(config.raft_multiplier);
         Ok(Self {
             node,
-            forming,
+            bootstrap,
             peers,
-            contacts: contacts(config),
-            pace: pace(&config.retry_join),
+            join_addresses: configured_join_addresses(config),
+            join_policy: join_policy(&config.retry_join),
             raft,
-            place,
+            backend,
         })
     }
 
     /// Returns whether the server can start without waiting for peers, because it has stored state or its
     /// cluster is already determined.
-    pub(super) fn can_begin(&self) -> bool {
-        self.place.members().is_some() || self.forming.formed().is_some()
+    pub(super) fn can_start(&self) -> bool {
+        self.backend.members().is_some() || self.bootstrap.outcome().is_some()
     }
 
     /// Waits until this server has bootstrapped or joined a cluster, then starts its Raft pipeline.
-    pub(super) async fn begin(self) -> anyhow::Result<()> {
-        let formed = match (self.forming.formed(), &self.peers) {
+    pub(super) async fn start(self) -> anyhow::Result<()> {
+        let formed = match (self.bootstrap.outcome(), &self.peers) {
             (Some(formed), _) => formed,
-            (None, Some(peers)) => self.forming.form(peers, &self.contacts, self.pace).await?,
+            (None, Some(peers)) => {
+                self.bootstrap
+                    .run(peers, &self.join_addresses, self.join_policy)
+                    .await?
+            }
             (None, None) => {
                 bail!("cannot bootstrap or join a cluster because the server RPC port is not open")
             }
@@ -109,11 +120,11 @@ impl Member {
         if let Some(peers) = &self.peers {
             let cluster = Uuid::parse_str(formed.cluster_id()).context("cluster ID is not a valid UUID")?;
             peers.set_cluster(ClusterId(cluster));
-            let (node, forming, contacts) = (self.node.clone(), self.forming, self.contacts);
-            tokio::spawn(async move { node.keep_in_touch(&forming, &contacts).await });
+            let (node, bootstrap, join_addresses) = (self.node.clone(), self.bootstrap, self.join_addresses);
+            tokio::spawn(async move { node.run_rejoin_loop(&bootstrap, &join_addresses).await });
         }
-        let (node, raft, place) = (self.node, self.raft, self.place);
-        tokio::task::spawn_blocking(move || place.start(&node, raft, formed))
+        let (node, raft, backend) = (self.node, self.raft, self.backend);
+        tokio::task::spawn_blocking(move || backend.start(&node, raft, formed))
             .await
             .context("failed to start the Raft pipeline")?
     }
@@ -121,15 +132,21 @@ impl Member {
 
 /// Creates the node of a client agent, which has no Raft state and registers `me` through the configured
 /// servers.
-pub(super) fn client(config: &RuntimeConfig, dir: &DataDir, me: NodeRow) -> anyhow::Result<(Node, Peers)> {
-    let node = Node::new(Options {
+pub(super) fn start_client(
+    config: &RuntimeConfig,
+    dir: &DataDir,
+    me: NodeRow,
+) -> anyhow::Result<(Node, Peers)> {
+    let node = Node::new(NodeOptions {
         identity: identity(config, dir),
         raft_id: dir.identity().raft_id,
-        limit_watches: WATCHES_MAX,
-        staging: dir.path().join("restore"),
+        limit_watches: BLOCKING_QUERIES_MAX,
+        staging_dir: dir.path().join("restore"),
     })?;
     let peers_config = peers_config(config, dir, &node)?;
-    let peers = node.attach(me, contacts(config), |handler| Peers::new(peers_config, handler));
+    let peers = node.start_client_agent(me, configured_join_addresses(config), |handler| {
+        Peers::new(peers_config, handler)
+    });
     Ok((node, peers))
 }
 
@@ -137,16 +154,16 @@ async fn connect(
     config: &RuntimeConfig,
     dir: &DataDir,
     node: &Node,
-    forming: &Arc<Forming>,
+    bootstrap: &Arc<Bootstrapper>,
 ) -> anyhow::Result<Peers> {
     let mut listeners = Vec::new();
     let [lan, wan] = config.join_addrs;
-    let places = [
+    let addresses = [
         (config.bind_addr, Some(config.ports.server)),
         (lan, config.ports.serf_lan),
         (wan, config.ports.serf_wan),
     ];
-    for (address, port) in places {
+    for (address, port) in addresses {
         let Some(port) = port else { continue };
         let address = std::net::SocketAddr::new(address, port);
         let bound = TcpListener::bind(address).await;
@@ -158,7 +175,7 @@ async fn connect(
         })?);
     }
     let peers_config = peers_config(config, dir, node)?;
-    let peers = node.connect(Arc::clone(forming), |handler| Peers::new(peers_config, handler));
+    let peers = node.connect(Arc::clone(bootstrap), |handler| Peers::new(peers_config, handler));
     for listener in listeners {
         peers.serve(listener);
     }
@@ -168,7 +185,7 @@ async fn connect(
 /// Builds the peer transport's configuration: this agent's identity and its authentication settings.
 fn peers_config(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::Result<lictor_peer::Config> {
     let identity = node.identity();
-    let server = identity.server(node.raft_id());
+    let server = identity.to_member(node.raft_id());
     let host = if server.address.contains(':') {
         format!("[{}]", server.address)
     } else {
@@ -201,28 +218,31 @@ fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
         return Ok(certificates);
     }
     let Some(key) = &config.encrypt else {
-        return Ok(Security::open());
+        return Ok(Security::plaintext());
     };
-    let first = go::decode_base64(key, |text| BASE64_STANDARD.decode(text))
+    let configured_key = go_compat::decode_base64(key, |text| BASE64_STANDARD.decode(text))
         .context("encrypt: the encryption key is not valid base64")?;
-    if !config.keeps_cluster_keys {
-        return Security::keyring(&[first], |_| Ok(())).context("encrypt: invalid encryption key");
+    if !config.persist_keyring {
+        return Security::keyring(&[configured_key], |_| Ok(())).context("encrypt: invalid encryption key");
     }
     let file = dir.keyring();
-    let kept = file.load().with_context(|| {
+    let stored = file.load().with_context(|| {
         format!(
             "failed to read keyring file {}; remove it to start over with the configured encryption \
              key (encrypt)",
             dir.path().join("KEYRING").display()
         )
     })?;
-    if kept.as_ref().is_some_and(|keys| !keys.contains(&first)) {
+    if stored
+        .as_ref()
+        .is_some_and(|keys| !keys.contains(&configured_key))
+    {
         tracing::warn!(
             "ignoring the configured encryption key (encrypt) because the keyring in the data \
              directory does not contain it and takes precedence"
         );
     }
-    let keys = kept.unwrap_or_else(|| vec![first]);
+    let keys = stored.unwrap_or_else(|| vec![configured_key]);
     Security::keyring(&keys, move |keys| file.save(keys))
         .context("encrypt: invalid encryption key in the configuration or the keyring file")
 }
@@ -239,15 +259,15 @@ pub(super) fn certificates(config: &RuntimeConfig) -> anyhow::Result<Option<Secu
     let read = |key: &str, file: &Path| {
         read_pem(file).with_context(|| format!("{key}: failed to read {}", file.display()))
     };
-    let authorities = read("ca_file", &tls.ca_file)?;
+    let ca_certs = read("ca_file", &tls.ca_file)?;
     let certificate = read("cert_file", &tls.cert_file)?;
     let key = read("key_file", &tls.key_file)?;
-    let of_role = if config.server {
+    let constructor = if config.server {
         Security::certificates
     } else {
         Security::agent_certificates
     };
-    let security = of_role(&authorities, &certificate, &key, &config.datacenter, &tls.domain);
+    let security = constructor(&ca_certs, &certificate, &key, &config.datacenter, &tls.domain);
     let security = security.with_context(|| {
         format!(
             "invalid TLS configuration for peer connections (CA {}, certificate {}, key {})",
@@ -260,31 +280,33 @@ pub(super) fn certificates(config: &RuntimeConfig) -> anyhow::Result<Option<Secu
 }
 
 pub(super) fn identity(config: &RuntimeConfig, dir: &DataDir) -> Identity {
-    let kept = || dir.identity().node_id.clone();
-    let demo = config.demo.as_ref();
+    let stored = || dir.identity().node_id.clone();
+    let raft_kv_demo = config.raft_kv_demo.as_ref();
     let advertised = || config.advertise_addr.to_string();
     Identity {
         node: config.node_name.clone(),
-        node_id: config.node_id.clone().unwrap_or_else(kept),
+        node_id: config.node_id.clone().unwrap_or_else(stored),
         datacenter: config.datacenter.clone(),
-        address: demo.map_or_else(advertised, |demo| demo.raddr.host.clone()),
+        address: raft_kv_demo.map_or_else(advertised, |raft_kv_demo| raft_kv_demo.raddr.host.clone()),
         server_port: config.ports.server,
-        http_address: demo.map(|demo| demo.haddr.to_string()).unwrap_or_default(),
+        http_address: raft_kv_demo
+            .map(|raft_kv_demo| raft_kv_demo.haddr.to_string())
+            .unwrap_or_default(),
     }
 }
 
-fn autopilot(config: &RuntimeConfig) -> Autopilot {
-    let wanted = &config.autopilot;
-    Autopilot {
-        cleanup_dead_servers: wanted.cleanup_dead_servers,
-        last_contact_threshold: wanted.last_contact_threshold,
-        max_trailing_logs: wanted.max_trailing_logs,
-        min_quorum: wanted.min_quorum,
-        server_stabilization_time: wanted.server_stabilization_time,
+fn autopilot(config: &RuntimeConfig) -> AutopilotConfig {
+    let settings = &config.autopilot;
+    AutopilotConfig {
+        cleanup_dead_servers: settings.cleanup_dead_servers,
+        last_contact_threshold: settings.last_contact_threshold,
+        max_trailing_logs: settings.max_trailing_logs,
+        min_quorum: settings.min_quorum,
+        server_stabilization_time: settings.server_stabilization_time,
     }
 }
 
-pub(super) fn contacts(config: &RuntimeConfig) -> Vec<String> {
+pub(super) fn configured_join_addresses(config: &RuntimeConfig) -> Vec<String> {
     let port = config.ports.serf_lan.unwrap_or(JOIN_PORT);
     let addresses = config.retry_join.addresses.iter();
     addresses.map(|address| with_port(address, port)).collect()
@@ -293,10 +315,10 @@ pub(super) fn contacts(config: &RuntimeConfig) -> Vec<String> {
 /// Returns the retry policy for joining. By default, a server retries several times per second. If only
 /// `retry_max` is set, Consul's default interval is used, so that the attempts cover the same time as in
 /// Consul.
-fn pace(wanted: &RetryJoin) -> JoinPace {
-    let max = (wanted.max > 0).then_some(wanted.max);
-    JoinPace {
-        pause: wanted.interval.or(max.map(|_| RETRY_INTERVAL)),
+fn join_policy(settings: &RetryJoin) -> JoinRetry {
+    let max = (settings.max > 0).then_some(settings.max);
+    JoinRetry {
+        interval: settings.interval.or(max.map(|_| RETRY_INTERVAL)),
         attempts_max: max,
     }
 }
@@ -327,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_without_a_port_gets_one() {
+    fn default_port_is_added_only_if_missing() {
         assert_eq!(with_port("10.0.0.1", 8301), "10.0.0.1:8301");
         assert_eq!(with_port("10.0.0.1:99", 8301), "10.0.0.1:99");
         assert_eq!(with_port("::1", 8301), "[::1]:8301");

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use lictor_agent::umask;
-use lictor_cli::config::{Listen, RuntimeConfig, TlsFiles, read_pem};
-use lictor_http::{Hosts, Listener};
+use lictor_cli::config::{ListenAddr, RuntimeConfig, TlsFiles, read_pem};
+use lictor_http::{AllowedHosts, Listener};
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -20,54 +20,57 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
 /// Publishes a new TLS configuration to the HTTPS listeners, for example after a reload.
-pub(super) type Certificate = watch::Sender<Arc<rustls::ServerConfig>>;
+pub(super) type TlsConfigSender = watch::Sender<Arc<rustls::ServerConfig>>;
 
 /// Binds all configured HTTP and HTTPS listeners.
 ///
 /// # Errors
 ///
 /// Returns a one-line error if an address cannot be bound or a certificate cannot be loaded.
-pub(super) async fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener>, Option<Certificate>)> {
+pub(super) async fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener>, Option<TlsConfigSender>)> {
     let mut listeners = Vec::new();
     for listen in &config.http {
         listeners.push(match listen {
-            Listen::Tcp(address) => Listener::Plain(bind_tcp(address).await?),
-            Listen::Unix(path) => Listener::Unix(bind_unix(path, config)?),
+            ListenAddr::Tcp(address) => Listener::Plain(bind_tcp(address).await?),
+            ListenAddr::Unix(path) => Listener::Unix(bind_unix(path, config)?),
         });
     }
     let Some(tls) = tls(config)? else {
         return Ok((listeners, None));
     };
-    let certificate = Certificate::new(tls);
+    let tls_sender = TlsConfigSender::new(tls);
     for listen in &config.https {
         match listen {
-            Listen::Tcp(address) => {
-                listeners.push(Listener::Tls(bind_tcp(address).await?, certificate.subscribe()));
+            ListenAddr::Tcp(address) => {
+                listeners.push(Listener::Tls(bind_tcp(address).await?, tls_sender.subscribe()));
             }
-            Listen::Unix(path) => bail!(
+            ListenAddr::Unix(path) => bail!(
                 "addresses.https: {} is a Unix socket, but HTTPS requires a TCP address",
                 path.display()
             ),
         }
     }
-    Ok((listeners, Some(certificate)))
+    Ok((listeners, Some(tls_sender)))
 }
 
 /// Returns the `Host` names that loopback clients may use: the node name, `allowed_hosts`, and the names that
 /// `/etc/hosts` maps to loopback addresses, which on Debian include the host's fully qualified name.
-pub(super) fn hosts(config: &RuntimeConfig) -> Hosts {
+pub(super) fn hosts(config: &RuntimeConfig) -> AllowedHosts {
     let table = fs::read_to_string("/etc/hosts").unwrap_or_default();
     let lines = table
         .lines()
         .map(|line| line.split('#').next().unwrap_or_default());
-    let of_loopback = lines.flat_map(|line| {
-        let mut words = line.split_whitespace();
-        let address = words.next().and_then(|word| word.parse::<IpAddr>().ok());
+    let loopback_names = lines.flat_map(|line| {
+        let mut fields = line.split_whitespace();
+        let address = fields.next().and_then(|field| field.parse::<IpAddr>().ok());
         let is_loopback = address.is_some_and(|address| address.is_loopback());
-        words.filter(move |_| is_loopback).map(str::to_owned)
+        fields.filter(move |_| is_loopback).map(str::to_owned)
     });
     let own = [config.node_name.clone()].into_iter();
-    Hosts::new(own.chain(config.allowed_hosts.iter().cloned()).chain(of_loopback))
+    AllowedHosts::new(
+        own.chain(config.allowed_hosts.iter().cloned())
+            .chain(loopback_names),
+    )
 }
 
 async fn bind_tcp(address: &std::net::SocketAddr) -> anyhow::Result<TcpListener> {
@@ -78,38 +81,38 @@ async fn bind_tcp(address: &std::net::SocketAddr) -> anyhow::Result<TcpListener>
 /// Binds a Unix socket. A stale socket left by a dead process is replaced, but any other existing file is an
 /// error.
 fn bind_unix(path: &Path, config: &RuntimeConfig) -> anyhow::Result<UnixListener> {
-    let what = || format!("failed to listen on {}", path.display());
+    let error_context = || format!("failed to listen on {}", path.display());
     match fs::symlink_metadata(path) {
-        Ok(found) if found.file_type().is_socket() => {
+        Ok(metadata) if metadata.file_type().is_socket() => {
             if UnixStream::connect(path).is_ok() {
                 bail!(
                     "failed to listen on {}: the socket is in use by another process",
                     path.display()
                 );
             }
-            fs::remove_file(path).with_context(what)?;
+            fs::remove_file(path).with_context(error_context)?;
         }
         Ok(_) => bail!(
             "failed to listen on {}: the path exists and is not a socket",
             path.display()
         ),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error).with_context(what),
+        Err(error) => return Err(error).with_context(error_context),
     }
     // Set the mode through the umask. Changing it after binding would leave a window in which any user could
     // connect.
     let mode = config.unix_socket_mode;
     let [user, group] = config.unix_socket_owner;
     if user.or(group).is_none() {
-        return umask::with_mode(mode, || UnixListener::bind(path)).with_context(what);
+        return umask::with_mode(mode, || UnixListener::bind(path)).with_context(error_context);
     }
     // Keep the socket private until its owner and group are set.
-    let bound = umask::with_mode(Some(0o600), || UnixListener::bind(path)).with_context(what)?;
-    let given = chown(path, user, group).and_then(|()| {
+    let bound = umask::with_mode(Some(0o600), || UnixListener::bind(path)).with_context(error_context)?;
+    let result = chown(path, user, group).and_then(|()| {
         let mode = fs::Permissions::from_mode(mode.unwrap_or(0o755));
         fs::set_permissions(path, mode)
     });
-    given.with_context(|| {
+    result.with_context(|| {
         format!(
             "unix_sockets: failed to set the owner, group or mode of {}",
             path.display()
@@ -142,7 +145,7 @@ fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
         .cipher_suites
         .retain(|suite| allowed.contains(&suite.suite()));
     let provider = Arc::new(provider);
-    let versions = if files.needs_tls13 {
+    let versions = if files.require_tls13 {
         &[&rustls::version::TLS13]
     } else {
         rustls::DEFAULT_VERSIONS
@@ -185,12 +188,12 @@ fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
 }
 
 fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let what = || format!("failed to read certificates from {}", path.display());
-    let pem = read_pem(path).with_context(what)?;
-    let found = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
-    let found = found.with_context(what)?;
-    if found.is_empty() {
+    let error_context = || format!("failed to read certificates from {}", path.display());
+    let pem = read_pem(path).with_context(error_context)?;
+    let certs = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
+    let certs = certs.with_context(error_context)?;
+    if certs.is_empty() {
         bail!("no PEM certificate found in {}", path.display());
     }
-    Ok(found)
+    Ok(certs)
 }

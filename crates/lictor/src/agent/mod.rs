@@ -1,12 +1,12 @@
 //! The agent that `lictor agent` runs.
 
+mod backend;
 mod cluster;
-mod demo;
 mod listeners;
-mod place;
+mod raft_kv_demo;
 mod reload;
 mod run;
 
 #[cfg(not(feature = "durable"))]
-pub(crate) use place::keeps_nothing;
-pub(crate) use run::{DEFINITIONS, run};
+pub(crate) use backend::reject_non_durable_build;
+pub(crate) use run::{DEFINITION_VALIDATORS, run};

@@ -2,39 +2,39 @@
 
 use anyhow::Context as _;
 use lictor_agent::Agent;
-use lictor_cli::Start;
+use lictor_cli::StartContext;
 use lictor_cli::config::RuntimeConfig;
 use lictor_node::Node;
 use lictor_peer::Peers;
 
-use super::listeners::{self, Certificate};
+use super::listeners::{self, TlsConfigSender};
 use super::{cluster, run};
 
 /// The components that a reload updates, and the configuration with which they were started.
-pub(super) struct Reloaded<'a> {
-    start: &'a Start,
+pub(super) struct Reloader<'a> {
+    context: &'a StartContext,
     node: &'a Node,
     agent: &'a Agent,
     http: &'a lictor_http::Handle,
-    certificate: Option<Certificate>,
+    tls_sender: Option<TlsConfigSender>,
     peers: Option<Peers>,
 }
 
-impl<'a> Reloaded<'a> {
+impl<'a> Reloader<'a> {
     pub(super) fn new(
-        start: &'a Start,
+        context: &'a StartContext,
         node: &'a Node,
         agent: &'a Agent,
         http: &'a lictor_http::Handle,
-        certificate: Option<Certificate>,
+        tls_sender: Option<TlsConfigSender>,
         peers: Option<Peers>,
     ) -> Self {
         Self {
-            start,
+            context,
             node,
             agent,
             http,
-            certificate,
+            tls_sender,
             peers,
         }
     }
@@ -45,34 +45,34 @@ impl<'a> Reloaded<'a> {
     ///
     /// Returns a one-line error if a definition or certificate is invalid. In that case no setting is
     /// changed.
-    pub(super) async fn take_over(&self, mut config: RuntimeConfig) -> anyhow::Result<()> {
+    pub(super) async fn apply(&self, mut config: RuntimeConfig) -> anyhow::Result<()> {
         // The Raft-KV-Demo settings come from flags and not from the configuration sources, so keep them.
-        config.demo.clone_from(&self.start.config.demo);
+        config.raft_kv_demo.clone_from(&self.context.config.raft_kv_demo);
         let definitions = run::definitions(&config).map_err(anyhow::Error::msg)?;
         let tls = listeners::tls(&config)?;
-        let between_servers = cluster::certificates(&config)?;
+        let peer_security = cluster::certificates(&config)?;
         self.agent
             .reload(definitions, config.node_meta.clone(), run::tokens(&config))
             .await
             .context("failed to reload service and check definitions")?;
         // No step after this point can fail.
-        self.start.log_level.set(config.log.level);
-        self.node.set_slow_after(config.log.slow_after);
+        self.context.log_level.set(config.log.level);
+        self.node.set_slow_threshold(config.log.slow_threshold);
         self.http
-            .set_options(run::http_options(&config, &self.start.monitors));
+            .set_options(run::http_options(&config, &self.context.monitors));
         self.http
             .set_connections_per_client(run::connections_per_client(&config));
-        self.start.watches.follow(&config, &self.start.control);
-        let running = &self.start.config;
-        let mut keys = running.needs_restart(&config);
-        match (&self.certificate, tls) {
-            (Some(certificate), Some(tls)) => drop(certificate.send_replace(tls)),
+        self.context.watches.apply(&config, &self.context.control);
+        let running = &self.context.config;
+        let mut keys = running.keys_requiring_restart(&config);
+        match (&self.tls_sender, tls) {
+            (Some(tls_sender), Some(tls)) => drop(tls_sender.send_replace(tls)),
             (None, None) => {}
             // HTTPS can be enabled or disabled only at startup.
             _ => keys.push("tls.https.cert_file".to_owned()),
         }
-        let renewed = match (&self.peers, between_servers) {
-            (Some(peers), Some(newer)) => peers.renew_certificates(&newer),
+        let renewed = match (&self.peers, peer_security) {
+            (Some(peers), Some(newer)) => peers.reload_certificates(&newer),
             _ => running.peer_tls == config.peer_tls,
         };
         if !renewed {

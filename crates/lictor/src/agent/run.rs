@@ -5,54 +5,54 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use lictor_agent::{Agent, CheckDefinition, Definitions, Held, Purpose, Secret, ServiceDefinition};
+use lictor_agent::{Agent, CheckDefinition, Definitions, Secret, ServiceDefinition, TokenKind, TokenMap};
 use lictor_cli::config::{self, RuntimeConfig};
-use lictor_cli::{CONSUL_VERSION, Leave, LogFile, Monitors, Start};
-use lictor_http::{AccessControl, Api, Audit, AuditSettings, Cors, Limits, Listener, Monitor, WhenDown};
+use lictor_cli::{CONSUL_VERSION, Leave, LogFile, Monitors, StartContext};
+use lictor_http::{AclSettings, Api, Audit, AuditSettings, Cors, DownPolicy, Limits, Listener, Monitor};
 use lictor_node::{Consistency, Node};
 use lictor_proto::RaftId;
 use lictor_store::{DataDir, DirIdentity};
 use tokio::task::JoinHandle;
 
-use super::cluster::{self, Member};
-use super::listeners::Certificate;
-use super::reload::Reloaded;
-use super::{demo, listeners, place};
+use super::cluster::{self, PendingServer};
+use super::listeners::TlsConfigSender;
+use super::reload::Reloader;
+use super::{backend, listeners, raft_kv_demo};
 
 /// Free space that is required before writes to the audit log resume after a failure.
-const AUDIT_ROOM_BYTES: usize = 64 << 10;
+const AUDIT_RESUME_FREE_BYTES: usize = 64 << 10;
 /// Interval between a server's attempts to register itself in the catalog.
-const REGISTER_AGAIN: Duration = Duration::from_secs(1);
+const REGISTER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs a server or a client agent until a shutdown is requested.
-pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
-    let config = &start.config;
-    place::check(config)?;
+pub(crate) async fn run(context: StartContext) -> anyhow::Result<()> {
+    let config = &context.config;
+    backend::check(config)?;
     let audit = audit(config)?;
-    lictor_agent::umask::close_new_files();
-    let fresh = || draw_identity(config);
-    let dir = DataDir::open(&start.data_dir, fresh)?;
-    let (listeners, certificate) = listeners::bind(config).await?;
+    lictor_agent::umask::restrict_to_owner();
+    let new_identity = || generate_identity(config);
+    let dir = DataDir::open(&context.data_dir, new_identity)?;
+    let (listeners, tls_sender) = listeners::bind(config).await?;
     if !config.server {
-        return run_client(&start, &dir, listeners, certificate, audit).await;
+        return run_client(&context, &dir, listeners, tls_sender, audit).await;
     }
-    let member = Member::open(config, &dir).await?;
-    let node = member.node.clone();
-    node.set_slow_after(config.log.slow_after);
-    let agent = Agent::start(node.clone(), agent_config(&start, &dir)?)?;
-    let joining = demo::join(config.demo.clone(), node.clone());
-    let forming = if member.can_begin() {
-        member.begin().await?;
+    let server = PendingServer::open(config, &dir).await?;
+    let node = server.node.clone();
+    node.set_slow_threshold(config.log.slow_threshold);
+    let agent = Agent::start(node.clone(), agent_config(&context, &dir)?)?;
+    let joining = raft_kv_demo::join(config.raft_kv_demo.clone(), node.clone());
+    let bootstrap_task = if server.can_start() {
+        server.start().await?;
         tokio::spawn(joining)
     } else {
-        let begun = member.begin();
-        tokio::spawn(async move { tokio::try_join!(begun, joining).map(|_| ()) })
+        let startup = server.start();
+        tokio::spawn(async move { tokio::try_join!(startup, joining).map(|_| ()) })
     };
-    if config.demo.is_some() {
+    if config.raft_kv_demo.is_some() {
         let node = node.clone();
-        tokio::spawn(async move { node.make_http_address_known().await });
+        tokio::spawn(async move { node.advertise_http_address().await });
     }
-    if leads_alone(&node, config).await? {
+    if is_sole_leader(&node, config).await? {
         agent.register_self().await?;
     } else {
         tokio::spawn(register(node.clone(), agent.clone()));
@@ -61,23 +61,23 @@ pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
     let api = Api {
         node: node.clone(),
         agent: agent.clone(),
-        options: http_options(config, &start.monitors),
+        options: http_options(config, &context.monitors),
         audit,
     };
     let http =
         lictor_http::serve(listeners, api, limits(config)).context("failed to start the HTTP server")?;
-    start.ready();
+    context.announce_ready();
     let peers = node.peers().cloned();
-    let reloaded = Reloaded::new(&start, &node, &agent, &http, certificate, peers.clone());
-    let stopped = serve_until_stop(&start, reloaded, Some(forming)).await;
+    let reloader = Reloader::new(&context, &node, &agent, &http, tls_sender, peers.clone());
+    let result = serve_until_stop(&context, reloader, Some(bootstrap_task)).await;
 
     http.shutdown().await;
     agent.stop().await;
-    if let Ok(Leave::Yes) = stopped
-        && !node.roster().members().is_sole_voter(node.raft_id())
+    if let Ok(Leave::Yes) = result
+        && !node.membership().members().is_sole_voter(node.raft_id())
         && let Err(error) = node.remove_member(node.raft_id()).await
     {
-        tracing::warn!("this server stops without having left its cluster: {error}");
+        tracing::warn!(%error, "failed to leave the cluster before shutdown; remove this server with `lictor force-leave`");
     }
     tokio::task::spawn_blocking(move || node.stop())
         .await
@@ -85,12 +85,12 @@ pub(crate) async fn run(start: Start) -> anyhow::Result<()> {
     if let Some(peers) = peers {
         peers.stop().await;
     }
-    stopped.map(drop)
+    result.map(drop)
 }
 
 /// Returns whether this server is the only voter, is the leader and has applied its whole log.
-async fn leads_alone(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool> {
-    let is_alone = || node.roster().members().is_sole_voter(node.raft_id());
+async fn is_sole_leader(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool> {
+    let is_alone = || node.membership().members().is_sole_voter(node.raft_id());
     if !is_alone() {
         return Ok(false);
     }
@@ -100,7 +100,9 @@ async fn leads_alone(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool
         return Ok(false);
     }
     anyhow::ensure!(
-        !node.is_led_elsewhere(&cluster::contacts(config)).await,
+        !node
+            .has_other_leader(&cluster::configured_join_addresses(config))
+            .await,
         "stale data directory: it dates from when this server was the only member, but another \
          server now leads the cluster; move the directory away and restart this server"
     );
@@ -110,17 +112,17 @@ async fn leads_alone(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool
 /// Runs a client agent, which manages this host's services and checks and forwards all other requests to a
 /// server.
 async fn run_client(
-    start: &Start,
+    context: &StartContext,
     dir: &DataDir,
     listeners: Vec<Listener>,
-    certificate: Option<Certificate>,
+    tls_sender: Option<TlsConfigSender>,
     audit: Option<Audit>,
 ) -> anyhow::Result<()> {
-    let config = &start.config;
-    let agent_config = agent_config(start, dir)?;
+    let config = &context.config;
+    let agent_config = agent_config(context, dir)?;
     let me = lictor_agent::node_row(&cluster::identity(config, dir), &agent_config);
-    let (node, peers) = cluster::client(config, dir, me)?;
-    node.set_slow_after(config.log.slow_after);
+    let (node, peers) = cluster::start_client(config, dir, me)?;
+    node.set_slow_threshold(config.log.slow_threshold);
     let agent = Agent::start(node.clone(), agent_config)?;
     let registering = agent.clone();
     tokio::spawn(async move { registering.register_self().await });
@@ -128,25 +130,25 @@ async fn run_client(
     let api = Api {
         node: node.clone(),
         agent: agent.clone(),
-        options: http_options(config, &start.monitors),
+        options: http_options(config, &context.monitors),
         audit,
     };
     let http =
         lictor_http::serve(listeners, api, limits(config)).context("failed to start the HTTP server")?;
-    start.ready();
-    let reloaded = Reloaded::new(start, &node, &agent, &http, certificate, Some(peers.clone()));
-    let stopped = serve_until_stop(start, reloaded, None).await;
+    context.announce_ready();
+    let reloader = Reloader::new(context, &node, &agent, &http, tls_sender, Some(peers.clone()));
+    let result = serve_until_stop(context, reloader, None).await;
 
     http.shutdown().await;
     agent.stop().await;
-    if let Ok(Leave::Yes) = stopped
-        && let Err(error) = node.depart().await
+    if let Ok(Leave::Yes) = result
+        && let Err(error) = node.leave_as_client_agent().await
     {
-        tracing::warn!("this agent stops without having left the cluster: {error}");
+        tracing::warn!(%error, "failed to leave the cluster before shutdown");
     }
     node.stop();
     peers.stop().await;
-    stopped.map(drop)
+    result.map(drop)
 }
 
 /// Registers this server in the catalog once a leader is available, retrying until it succeeds.
@@ -160,37 +162,37 @@ async fn register(node: Node, agent: Agent) {
                 }
             }
         }
-        tokio::time::sleep(REGISTER_AGAIN).await;
+        tokio::time::sleep(REGISTER_RETRY_INTERVAL).await;
     }
 }
 
 /// Handles reload requests until a shutdown is requested or bootstrapping or joining the cluster fails.
 async fn serve_until_stop(
-    start: &Start,
-    reloaded: Reloaded<'_>,
-    mut forming: Option<JoinHandle<anyhow::Result<()>>>,
+    context: &StartContext,
+    reloader: Reloader<'_>,
+    mut bootstrap_task: Option<JoinHandle<anyhow::Result<()>>>,
 ) -> anyhow::Result<Leave> {
-    let control = &start.control;
+    let control = &context.control;
     loop {
         let formed = async {
-            match &mut forming {
+            match &mut bootstrap_task {
                 Some(task) => task.await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             leave = control.stop_requested() => {
-                if let Some(task) = forming {
+                if let Some(task) = bootstrap_task {
                     task.abort();
                 }
                 return Ok(leave);
             }
             formed = formed => {
                 formed.context("failed to bootstrap or join the cluster")??;
-                forming = None;
+                bootstrap_task = None;
             }
             reload = control.reload_requested() => {
-                let outcome = reloaded.take_over(reload.config).await;
+                let outcome = reloader.apply(reload.config).await;
                 let outcome = outcome.map_err(|error| format!("{error:#}"));
                 // The requester may have disconnected.
                 let _ = reload.done.send(outcome);
@@ -199,20 +201,20 @@ async fn serve_until_stop(
     }
 }
 
-fn draw_identity(config: &RuntimeConfig) -> DirIdentity {
-    let draw = || uuid::Uuid::new_v4().to_string();
+fn generate_identity(config: &RuntimeConfig) -> DirIdentity {
+    let new_uuid = || uuid::Uuid::new_v4().to_string();
     // Raft ID 0 is invalid. `max` maps that one value in 2^64 to 1.
     let raft_id = RaftId(uuid::Uuid::new_v4().as_u64_pair().1.max(1));
     DirIdentity {
-        node_id: config.node_id.clone().unwrap_or_else(draw),
+        node_id: config.node_id.clone().unwrap_or_else(new_uuid),
         raft_id,
-        cluster_id: draw(),
+        cluster_id: new_uuid(),
     }
 }
 
-fn agent_config(start: &Start, dir: &DataDir) -> anyhow::Result<lictor_agent::Config> {
-    let config = &start.config;
-    let (reload, leave) = (start.control.handle(), start.control.handle());
+fn agent_config(context: &StartContext, dir: &DataDir) -> anyhow::Result<lictor_agent::Config> {
+    let config = &context.config;
+    let (reload, leave) = (context.control.handle(), context.control.handle());
     let request_reload = move || {
         let reload = reload.clone();
         Box::pin(async move { reload.reload().await.map_err(|error| error.to_string()) }) as _
@@ -226,14 +228,14 @@ fn agent_config(start: &Start, dir: &DataDir) -> anyhow::Result<lictor_agent::Co
         serf_lan_port: config.ports.serf_lan.unwrap_or_default(),
         output_max_bytes: config.limits.check_output_max_size,
         output_delay: Some(config.limits.check_update_interval),
-        discards_output: config.discard_check_output,
-        scripts: lictor_agent::Scripts {
-            from_clients: config.enable_script_checks,
-            from_files: config.enable_local_script_checks,
+        discard_output: config.discard_check_output,
+        scripts: lictor_agent::ScriptPolicy {
+            allow_remote: config.enable_script_checks,
+            allow_local: config.enable_local_script_checks,
         },
         tokens: tokens(config),
-        tokens_file: (config.access.as_ref())
-            .is_some_and(|access| access.keeps_tokens)
+        tokens_file: (config.acl.as_ref())
+            .is_some_and(|acl| acl.persist_tokens)
             .then(|| dir.path().join("acl-tokens.json")),
         request_reload: Some(Arc::new(request_reload)),
         leave: Some(Arc::new(move || leave.stop(Leave::Yes))),
@@ -241,23 +243,25 @@ fn agent_config(start: &Start, dir: &DataDir) -> anyhow::Result<lictor_agent::Co
 }
 
 /// Returns the agent's own ACL tokens from the configuration.
-pub(super) fn tokens(config: &RuntimeConfig) -> Held {
-    let tokens = config.access.iter().flat_map(|access| &access.tokens);
-    let tokens = tokens.filter_map(|(name, secret)| Some((Purpose::named(name)?, Secret(secret.clone()))));
+pub(super) fn tokens(config: &RuntimeConfig) -> TokenMap {
+    let tokens = config.acl.iter().flat_map(|acl| &acl.tokens);
+    let tokens =
+        tokens.filter_map(|(name, secret)| Some((TokenKind::from_name(name)?, Secret(secret.clone()))));
     tokens.collect()
 }
 
 /// The validators with which the CLI checks service and check definitions before the agent starts.
-pub(crate) const DEFINITIONS: lictor_cli::config::Definitions = lictor_cli::config::Definitions {
-    service: |value| {
-        let read = ServiceDefinition::from_file(value.clone());
-        read.map(drop).map_err(|error| error.in_file())
-    },
-    check: |value| {
-        let read = CheckDefinition::from_file(value.clone());
-        read.map(drop).map_err(|error| error.in_file())
-    },
-};
+pub(crate) const DEFINITION_VALIDATORS: lictor_cli::config::DefinitionValidators =
+    lictor_cli::config::DefinitionValidators {
+        service: |value| {
+            let read = ServiceDefinition::from_file(value.clone());
+            read.map(drop).map_err(|error| error.config_file_message())
+        },
+        check: |value| {
+            let read = CheckDefinition::from_file(value.clone());
+            read.map(drop).map_err(|error| error.config_file_message())
+        },
+    };
 
 pub(super) fn definitions(config: &RuntimeConfig) -> Result<Definitions, String> {
     Definitions::from_json(config.services.clone(), config.checks.clone())
@@ -276,20 +280,20 @@ fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
             }),
             Some(settings) => {
                 let opened = LogFile::open(settings.clone());
-                let file = opened.and_then(|file| file.may_rotate().map(|()| file));
-                let what = || {
+                let file = opened.and_then(|file| file.check_rotatable().map(|()| file));
+                let error_context = || {
                     format!(
                         "audit.sink.path: failed to open {} for writing and rotation",
                         settings.path.display()
                     )
                 };
-                let file = file.with_context(what)?;
+                let file = file.with_context(error_context)?;
                 let mut was_full = false;
                 Box::new(move |text| {
                     // After a failed write, keep failing until there is enough free space. Otherwise short
                     // records could fit while longer ones still fail.
                     if was_full {
-                        file.has_room(AUDIT_ROOM_BYTES)?;
+                        file.check_free_space(AUDIT_RESUME_FREE_BYTES)?;
                     }
                     let written = file.write(text);
                     was_full = written.is_err();
@@ -298,7 +302,7 @@ fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
             }
         },
         is_enforced: audit.is_enforced,
-        has_reads: audit.has_reads,
+        log_reads: audit.include_reads,
     };
     Audit::start(settings)
         .map(Some)
@@ -312,30 +316,30 @@ pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> licto
         indent_json: config.dev,
         response_headers: Arc::new(config.response_headers.clone()),
         blocked_prefixes: config.block_endpoints.clone(),
-        writers: config.allow_write_http_from.clone(),
+        allow_write_from: config.allow_write_http_from.clone(),
         cors: Cors::new(config.cors.iter().cloned()),
-        hosts: listeners::hosts(config),
-        notes_authors: config.notes_authors,
-        page: config.ui,
-        page_home: config.ui_path.clone(),
-        takes_unprintable_paths: config.unprintable_paths,
-        access: config.access.as_ref().map(|access| AccessControl {
-            allows_by_default: access.allows_by_default,
-            guards_lists: access.guards_lists,
-            initial_management: access.initial_management.clone(),
+        allowed_hosts: listeners::hosts(config),
+        record_authors: config.record_modified_by,
+        ui_enabled: config.ui,
+        ui_content_path: config.ui_path.clone(),
+        allow_unprintable_paths: config.allow_unprintable_paths,
+        acl: config.acl.as_ref().map(|acl| AclSettings {
+            default_allow: acl.default_allow,
+            enable_key_list_policy: acl.enable_key_list_policy,
+            initial_management: acl.initial_management.clone(),
             bootstrap_reset: match &config.data_dir {
-                config::DataDir::Kept(path) => Some(path.join("acl-bootstrap-reset")),
+                config::DataDir::Persistent(path) => Some(path.join("acl-bootstrap-reset")),
                 config::DataDir::Temporary => None,
             },
-            known_for: access.known_for,
-            when_down: match access.when_down {
-                config::DownPolicy::Allow => WhenDown::Allow,
-                config::DownPolicy::Deny => WhenDown::Deny,
-                config::DownPolicy::ExtendCache => WhenDown::ExtendCache,
-                config::DownPolicy::AsyncCache => WhenDown::AsyncCache,
+            token_ttl: acl.cache_ttl,
+            down_policy: match acl.down_policy {
+                config::DownPolicy::Allow => DownPolicy::Allow,
+                config::DownPolicy::Deny => DownPolicy::Deny,
+                config::DownPolicy::ExtendCache => DownPolicy::ExtendCache,
+                config::DownPolicy::AsyncCache => DownPolicy::AsyncCache,
             },
         }),
-        raft_kv_demo: config.demo.is_some(),
+        raft_kv_demo: config.raft_kv_demo.is_some(),
         monitor: Some(Monitor::new(move |level, is_json| monitors.watch(level, is_json))),
     }
 }
@@ -360,18 +364,18 @@ fn limits(config: &RuntimeConfig) -> Limits {
         wait_max: config.limits.max_query_time,
         handshake_timeout: config.limits.https_handshake_timeout,
         drain_timeout: config.limits.leave_drain_time,
-        requests: requests(config.limits.request_limits),
+        requests: request_limits(config.limits.request_limits),
         ..defaults
     }
 }
 
 /// Converts the request rate limits, which apply to all clients combined.
-fn requests(limits: config::RequestLimits) -> lictor_http::RequestLimits {
+fn request_limits(limits: config::RequestLimits) -> lictor_http::RequestLimits {
     lictor_http::RequestLimits {
         mode: match limits.mode {
-            config::RequestMode::Disabled => lictor_http::RequestMode::Disabled,
-            config::RequestMode::Permissive => lictor_http::RequestMode::Permissive,
-            config::RequestMode::Enforcing => lictor_http::RequestMode::Enforcing,
+            config::RateLimitMode::Disabled => lictor_http::RequestMode::Disabled,
+            config::RateLimitMode::Permissive => lictor_http::RequestMode::Permissive,
+            config::RateLimitMode::Enforcing => lictor_http::RequestMode::Enforcing,
         },
         read_rate: limits.read_rate,
         write_rate: limits.write_rate,

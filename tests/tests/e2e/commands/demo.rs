@@ -3,22 +3,22 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Options, Server, until};
+use lictor_tests::{Server, ServerOptions, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{Program, SOON};
+use super::{Cli, TIMEOUT};
 
-fn fresh() -> Result<Option<Server>> {
+fn start_dev_server() -> Result<Option<Server>> {
     if lictor_tests::is_consul()? {
         crate::skip("Consul has no demo command")?;
         return Ok(None);
     }
-    let options = Options {
+    let options = ServerOptions {
         dev: true,
-        ..Options::default()
+        ..ServerOptions::default()
     };
-    Server::with(options).map(Some)
+    Server::start_with(options).map(Some)
 }
 
 fn holder(server: &Server) -> Result<Option<Value>> {
@@ -31,25 +31,27 @@ fn holder(server: &Server) -> Result<Option<Value>> {
 }
 
 #[test]
-fn the_demo_moves_a_lock_fails_a_service_and_leaves_what_is_not_its_own() -> Result<()> {
-    let Some(server) = fresh()? else { return Ok(()) };
-    let program = Program::own(&server)?;
+fn demo_moves_lock_fails_service_and_cleans_up_only_its_own_data() -> Result<()> {
+    let Some(server) = start_dev_server()? else {
+        return Ok(());
+    };
+    let program = Cli::lictor(&server)?;
     let demo = program.start(&["demo"])?;
     server.put("/v1/kv/demo/mine", "1")?;
 
-    let first = until("a demo worker to acquire the lock", SOON, || holder(&server))?;
-    until("the other demo worker to acquire the lock", SOON, || {
+    let first = wait_until("a demo worker to acquire the lock", TIMEOUT, || holder(&server))?;
+    wait_until("the other demo worker to acquire the lock", TIMEOUT, || {
         Ok(holder(&server)?.filter(|now| *now != first))
     })?;
-    until("a demo service to become critical", SOON, || {
+    wait_until("a demo service to become critical", TIMEOUT, || {
         let failing = server.get("/v1/health/state/critical")?.json()?;
         Ok((failing[0]["ServiceName"] == json!("demo-payments")).then_some(()))
     })?;
     demo.signal(Signal::INT)?;
-    let (code, said, _) = demo.end()?;
+    let (code, stdout, _) = demo.wait()?;
 
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("/ui/"), "{said}");
+    assert_eq!(code, Some(0), "{stdout}");
+    assert!(stdout.contains("/ui/"), "{stdout}");
     assert_eq!(server.get("/v1/kv/?keys")?.json()?, json!(["demo/mine"]));
     assert_eq!(server.get("/v1/agent/services")?.json()?, json!({}));
     assert_eq!(server.get("/v1/session/list")?.json()?, json!([]));
@@ -57,36 +59,40 @@ fn the_demo_moves_a_lock_fails_a_service_and_leaves_what_is_not_its_own() -> Res
 }
 
 #[test]
-fn a_demo_that_was_killed_is_followed_by_another() -> Result<()> {
-    let Some(server) = fresh()? else { return Ok(()) };
-    let program = Program::own(&server)?;
+fn demo_can_run_again_after_being_killed() -> Result<()> {
+    let Some(server) = start_dev_server()? else {
+        return Ok(());
+    };
+    let program = Cli::lictor(&server)?;
     let demo = program.start(&["demo"])?;
-    until("a demo worker to acquire the lock", SOON, || holder(&server))?;
+    wait_until("a demo worker to acquire the lock", TIMEOUT, || holder(&server))?;
     let sessions = server.get("/v1/session/list")?.json()?;
     let killed = sessions[0]["ID"].as_str().context("the session ID is missing")?;
     drop(demo);
 
     let demo = program.start(&["demo"])?;
-    until("a worker of the second demo to acquire the lock", SOON, || {
+    wait_until("a worker of the second demo to acquire the lock", TIMEOUT, || {
         let held_by = server.get("/v1/kv/demo/shop/leader")?.text();
         Ok((held_by.contains("Session") && !held_by.contains(killed)).then_some(()))
     })?;
     demo.signal(Signal::TERM)?;
 
-    assert_eq!(demo.end()?.0, Some(0));
+    assert_eq!(demo.wait()?.0, Some(0));
     assert_eq!(server.get("/v1/kv/?keys")?.json()?, json!([]));
     Ok(())
 }
 
 #[test]
-fn the_lines_to_try_of_a_fresh_server_work_as_they_are_printed() -> Result<()> {
-    let Some(server) = fresh()? else { return Ok(()) };
-    let log = until("the server to print its startup banner", SOON, || {
+fn commands_in_dev_mode_banner_work_as_printed() -> Result<()> {
+    let Some(server) = start_dev_server()? else {
+        return Ok(());
+    };
+    let log = wait_until("the server to print its startup banner", TIMEOUT, || {
         let log = server.log();
         Ok(log.contains(" demo -http-addr").then_some(log))
     })?;
-    let page = log.lines().find_map(|line| line.trim().strip_prefix("Its page:"));
-    let page = page
+    let ui_url = log.lines().find_map(|line| line.trim().strip_prefix("Its page:"));
+    let ui_url = ui_url
         .context("the startup banner has no web UI address")?
         .trim()
         .to_owned();
@@ -100,19 +106,19 @@ fn the_lines_to_try_of_a_fresh_server_work_as_they_are_printed() -> Result<()> {
         .map(|line| line.replace(" demo ", " demo -duration=1s "))
         .collect();
 
-    let mut said = Vec::new();
-    for line in lines.iter().chain([&format!("curl -sL {page}")]) {
-        let done = Command::new("sh").args(["-c", line]).output()?;
+    let mut outputs = Vec::new();
+    for line in lines.iter().chain([&format!("curl -sL {ui_url}")]) {
+        let output = Command::new("sh").args(["-c", line]).output()?;
         ensure!(
-            done.status.success(),
+            output.status.success(),
             "{line}: {}",
-            String::from_utf8_lossy(&done.stderr)
+            String::from_utf8_lossy(&output.stderr)
         );
-        said.push(String::from_utf8(done.stdout)?);
+        outputs.push(String::from_utf8(output.stdout)?);
     }
 
-    assert_eq!(said[..2], ["true", "world"].map(str::to_owned));
-    assert!(said[2].contains("The demo is over"), "{}", said[2]);
-    assert!(said[3].contains("<title>"), "{}", said[3]);
+    assert_eq!(outputs[..2], ["true", "world"].map(str::to_owned));
+    assert!(outputs[2].contains("The demo is over"), "{}", outputs[2]);
+    assert!(outputs[3].contains("<title>"), "{}", outputs[3]);
     Ok(())
 }

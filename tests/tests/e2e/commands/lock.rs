@@ -3,16 +3,16 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, anyhow};
-use lictor_tests::{Server, until};
+use lictor_tests::{Server, wait_until};
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{Program, SOON, await_file, with_each};
+use super::{Cli, TIMEOUT, await_file, with_each_cli};
 
 /// Returns a shell script that appends `held` to the file `name`, then waits until the file `release` exists.
-fn until_released(folder: &std::path::Path, name: &str) -> String {
-    let folder = folder.display();
-    format!("echo held >>{folder}/{name}; while [ ! -e {folder}/release ]; do sleep 0.1; done")
+fn hold_script(dir: &std::path::Path, name: &str) -> String {
+    let dir = dir.display();
+    format!("echo held >>{dir}/{name}; while [ ! -e {dir}/release ]; do sleep 0.1; done")
 }
 
 fn holder(server: &Server, key: &str) -> Result<Option<String>> {
@@ -24,26 +24,26 @@ fn holder(server: &Server, key: &str) -> Result<Option<String>> {
 }
 
 #[test]
-fn a_command_runs_alone_and_leaves_nothing_behind() -> Result<()> {
-    with_each(|server, program| {
-        let folder = tempfile::tempdir()?;
-        let first = program.start(&["lock", "job", &until_released(folder.path(), "a")])?;
-        await_file(&folder.path().join("a"), "held")?;
+fn lock_runs_child_exclusively_and_cleans_up() -> Result<()> {
+    with_each_cli(|server, program| {
+        let dir = tempfile::tempdir()?;
+        let first = program.start(&["lock", "job", &hold_script(dir.path(), "a")])?;
+        await_file(&dir.path().join("a"), "held")?;
         assert!(holder(server, "job/.lock")?.is_some());
 
-        let (code, said) = program.failure(&["lock", "-timeout=1s", "job", "true"])?;
+        let (code, output) = program.failure(&["lock", "-timeout=1s", "job", "true"])?;
         assert_eq!(
-            (code, said.as_str()),
+            (code, output.as_str()),
             (1, "Shutdown triggered or timeout during lock acquisition\n")
         );
         let second = program.start(&["lock", "-verbose", "job", "echo $CONSUL_LOCK_HELD"])?;
-        std::fs::write(folder.path().join("release"), "")?;
+        std::fs::write(dir.path().join("release"), "")?;
 
-        assert_eq!(first.end()?.0, Some(0));
-        let (code, said, errors) = second.end()?;
+        assert_eq!(first.wait()?.0, Some(0));
+        let (code, output, errors) = second.wait()?;
         let expected = "Setting up lock at path: job/.lock\nAttempting lock acquisition\nStarting handler\ntrue\n\
                         Child terminated, releasing lock\nCleanup succeeded\n";
-        assert_eq!((code, said.as_str(), errors.as_str()), (Some(0), expected, ""));
+        assert_eq!((code, output.as_str(), errors.as_str()), (Some(0), expected, ""));
         assert_eq!(server.get("/v1/kv/job/?recurse")?.status, 404);
         // Consul's CLI may leak its session after a timeout.
         if program.path == lictor_tests::binary()? {
@@ -54,10 +54,10 @@ fn a_command_runs_alone_and_leaves_nothing_behind() -> Result<()> {
 }
 
 #[test]
-fn the_end_of_the_session_ends_the_command() -> Result<()> {
-    with_each(|server, program| {
-        let folder = tempfile::tempdir()?;
-        let file = folder.path().join("said");
+fn session_invalidation_terminates_child() -> Result<()> {
+    with_each_cli(|server, program| {
+        let dir = tempfile::tempdir()?;
+        let file = dir.path().join("said");
         let script = format!(
             "trap 'echo term >>{0}; exit 0' TERM; echo held >>{0}; while :; do sleep 0.1; done",
             file.display()
@@ -68,24 +68,27 @@ fn the_end_of_the_session_ends_the_command() -> Result<()> {
 
         server.put(&format!("/v1/session/destroy/{session}"), "")?;
 
-        let (code, said, _) = lock.end()?;
+        let (code, output, _) = lock.wait()?;
         assert_eq!(code, Some(0));
         assert!(
-            said.contains("Lock lost, killing child\nTerminating child pid "),
-            "{said}"
+            output.contains("Lock lost, killing child\nTerminating child pid "),
+            "{output}"
         );
-        assert!(said.ends_with("Child terminated\nCleanup succeeded\n"), "{said}");
+        assert!(
+            output.ends_with("Child terminated\nCleanup succeeded\n"),
+            "{output}"
+        );
         await_file(&file, "term")
     })
 }
 
 #[test]
-fn a_signal_reaches_the_command_and_the_lock_is_free_at_once() -> Result<()> {
-    with_each(|server, program| {
+fn signal_is_forwarded_to_child_and_lock_is_released() -> Result<()> {
+    with_each_cli(|server, program| {
         for (signal, name) in [(Signal::TERM, "TERM"), (Signal::INT, "INT")] {
-            let got = format!("got {name}");
-            let folder = tempfile::tempdir()?;
-            let file = folder.path().join("said");
+            let expected_line = format!("got {name}");
+            let dir = tempfile::tempdir()?;
+            let file = dir.path().join("said");
             let script = format!(
                 "for s in TERM INT; do trap \"echo got $s >>{0}; exit 0\" $s; done; echo held >>{0}; while :; do sleep 0.1; done",
                 file.display()
@@ -96,12 +99,12 @@ fn a_signal_reaches_the_command_and_the_lock_is_free_at_once() -> Result<()> {
 
             lock.signal(signal)?;
 
-            let (code, said, _) = lock.end()?;
+            let (code, output, _) = lock.wait()?;
             assert_eq!(code, Some(0));
-            assert!(said.contains("Shutdown triggered, killing child\n"), "{said}");
+            assert!(output.contains("Shutdown triggered, killing child\n"), "{output}");
             // Consul's CLI also sends `SIGTERM`, and the child handles whichever signal arrives first.
-            let own = program.path == lictor_tests::binary()?;
-            await_file(&file, if own { &got } else { "got " })?;
+            let is_lictor = program.path == lictor_tests::binary()?;
+            await_file(&file, if is_lictor { &expected_line } else { "got " })?;
             assert_eq!(holder(server, &format!("told/{name}/.lock"))?, None);
             assert_eq!(server.get("/v1/session/list")?.json()?, json!([]));
         }
@@ -110,10 +113,10 @@ fn a_signal_reaches_the_command_and_the_lock_is_free_at_once() -> Result<()> {
 }
 
 #[test]
-fn a_command_that_does_not_listen_is_killed() -> Result<()> {
-    with_each(|_, program| {
-        let folder = tempfile::tempdir()?;
-        let file = folder.path().join("said");
+fn child_that_ignores_sigterm_is_killed() -> Result<()> {
+    with_each_cli(|_, program| {
+        let dir = tempfile::tempdir()?;
+        let file = dir.path().join("said");
         let script = format!(
             "trap '' TERM; echo held >>{}; while :; do sleep 0.1; done",
             file.display()
@@ -123,27 +126,27 @@ fn a_command_that_does_not_listen_is_killed() -> Result<()> {
 
         lock.signal(Signal::TERM)?;
 
-        let (code, said, errors) = lock.end()?;
+        let (code, output, errors) = lock.wait()?;
         assert_eq!(
             (code, errors.as_str()),
             (Some(0), "Error running handler: signal: killed\n")
         );
         assert!(
-            said.contains("Child did not exit after grace period of 5s\nKilling child pid "),
-            "{said}"
+            output.contains("Child did not exit after grace period of 5s\nKilling child pid "),
+            "{output}"
         );
         Ok(())
     })
 }
 
 #[test]
-fn waiting_ends_with_a_signal() -> Result<()> {
-    with_each(|server, program| {
-        let session = server.session(r#"{"LockDelay":"0s"}"#)?;
+fn signal_interrupts_lock_acquisition() -> Result<()> {
+    with_each_cli(|server, program| {
+        let session = server.create_session(r#"{"LockDelay":"0s"}"#)?;
         let flags = 0x2ddc_cbc0_58a5_0c18_u64;
         server.put(&format!("/v1/kv/busy/.lock?acquire={session}&flags={flags}"), "")?;
         let lock = program.start(&["lock", "busy", "true"])?;
-        until("the waiting command to create its session", SOON, || {
+        wait_until("the waiting command to create its session", TIMEOUT, || {
             let sessions = server.get("/v1/session/list")?.json()?;
             Ok((sessions.as_array().map_or(0, Vec::len) == 2).then_some(()))
         })?;
@@ -151,7 +154,7 @@ fn waiting_ends_with_a_signal() -> Result<()> {
         lock.signal(Signal::INT)?;
 
         // Consul's CLI prints one of two messages here, depending on timing.
-        let (_, _, errors) = lock.end()?;
+        let (_, _, errors) = lock.wait()?;
         assert!(errors.starts_with("Shutdown triggered "), "{errors}");
         assert_eq!(holder(server, "busy/.lock")?, Some(session));
         Ok(())
@@ -159,75 +162,82 @@ fn waiting_ends_with_a_signal() -> Result<()> {
 }
 
 #[test]
-fn how_the_command_ends_is_told() -> Result<()> {
-    with_each(|_, program| {
-        let ended = |args: &[&str]| -> Result<(Option<i32>, String)> {
+fn child_exit_status_is_reported() -> Result<()> {
+    with_each_cli(|_, program| {
+        let exit_of = |args: &[&str]| -> Result<(Option<i32>, String)> {
             let output = program.run(args)?;
             Ok((output.status.code(), String::from_utf8(output.stderr)?))
         };
-        let three = "Error running handler: exit status 3\n".to_owned();
-        assert_eq!(ended(&["lock", "e", "exit 3"])?, (Some(0), three.clone()));
+        let exit_3_message = "Error running handler: exit status 3\n".to_owned();
         assert_eq!(
-            ended(&["lock", "-child-exit-code", "e", "exit 3"])?,
-            (Some(2), three)
+            exit_of(&["lock", "e", "exit 3"])?,
+            (Some(0), exit_3_message.clone())
+        );
+        assert_eq!(
+            exit_of(&["lock", "-child-exit-code", "e", "exit 3"])?,
+            (Some(2), exit_3_message)
         );
         let missing =
             "Error starting handler: exec: \"no-such-program\": executable file not found in $PATH\n";
         assert_eq!(
-            ended(&["lock", "-shell=false", "e", "no-such-program"])?,
+            exit_of(&["lock", "-shell=false", "e", "no-such-program"])?,
             (Some(0), missing.to_owned())
         );
         assert_eq!(
             program.output(&["lock", "-shell=false", "e", "echo", "-n", "a  b"])?,
             "a  b"
         );
-        let piped = program.run_with(&["lock", "-pass-stdin", "e", "cat"], "from a pipe")?;
+        let piped = program.run_with_stdin(&["lock", "-pass-stdin", "e", "cat"], "from a pipe")?;
         assert_eq!(piped.stdout, b"from a pipe");
-        let closed = program.run_with(&["lock", "e", "cat"], "from a pipe")?;
+        let closed = program.run_with_stdin(&["lock", "e", "cat"], "from a pipe")?;
         assert_eq!(closed.stdout, b"");
         Ok(())
     })
 }
 
 #[test]
-fn keys_of_another_use_are_left_alone() -> Result<()> {
-    with_each(|server, program| {
+fn conflicting_lock_keys_are_not_modified() -> Result<()> {
+    with_each_cli(|server, program| {
         server.put("/v1/kv/plain/.lock", "x")?;
-        let refused = "Lock acquisition failed: Existing key does not match lock use\n".to_owned();
-        assert_eq!(program.failure(&["lock", "plain", "true"])?, (1, refused));
+        let rejected = "Lock acquisition failed: Existing key does not match lock use\n".to_owned();
+        assert_eq!(program.failure(&["lock", "plain", "true"])?, (1, rejected));
         let flags = 0xe0f6_9a2b_aa41_4de0_u64;
         server.put(
             &format!("/v1/kv/other/.lock?flags={flags}"),
             r#"{"Limit":3,"Holders":{}}"#,
         )?;
-        let refused = "Lock acquisition failed: semaphore limit conflict (lock: 3, local: 2)\n".to_owned();
-        assert_eq!(program.failure(&["lock", "-n=2", "other", "true"])?, (1, refused));
+        let rejected = "Lock acquisition failed: semaphore limit conflict (lock: 3, local: 2)\n".to_owned();
+        assert_eq!(
+            program.failure(&["lock", "-n=2", "other", "true"])?,
+            (1, rejected)
+        );
         assert_eq!(server.get("/v1/kv/plain/.lock?raw")?.text(), "x");
         Ok(())
     })
 }
 
 #[test]
-fn a_semaphore_has_as_many_holders_as_it_says() -> Result<()> {
-    with_each(|server, program| {
-        let folder = tempfile::tempdir()?;
-        let script = until_released(folder.path(), "held");
+fn semaphore_enforces_its_limit() -> Result<()> {
+    with_each_cli(|server, program| {
+        let dir = tempfile::tempdir()?;
+        let script = hold_script(dir.path(), "held");
         let args = ["lock", "-n=2", "sem", &script];
         let (one, two) = (program.start(&args)?, program.start(&args)?);
-        await_file(&folder.path().join("held"), "held\nheld\n")?;
+        await_file(&dir.path().join("held"), "held\nheld\n")?;
 
         let (code, _) = program.failure(&["lock", "-n=2", "-timeout=1s", "sem", "true"])?;
         assert_eq!(code, 1);
         let third = program.start(&["lock", "-n=2", "-verbose", "sem", "echo third"])?;
-        std::fs::write(folder.path().join("release"), "")?;
+        std::fs::write(dir.path().join("release"), "")?;
 
-        let (code, said, _) = third.end()?;
+        let (code, output, _) = third.wait()?;
         assert_eq!(code, Some(0));
         assert!(
-            said.starts_with("Setting up semaphore (limit 2) at prefix: sem\n") && said.contains("third\n"),
-            "{said}"
+            output.starts_with("Setting up semaphore (limit 2) at prefix: sem\n")
+                && output.contains("third\n"),
+            "{output}"
         );
-        assert_eq!((one.end()?.0, two.end()?.0), (Some(0), Some(0)));
+        assert_eq!((one.wait()?.0, two.wait()?.0), (Some(0), Some(0)));
         // Consul's CLI leaks its session after a timeout. Holders that exit at the same time may also each
         // leave the cleanup of the key to another.
         if program.path == lictor_tests::binary()? {
@@ -239,63 +249,63 @@ fn a_semaphore_has_as_many_holders_as_it_says() -> Result<()> {
 }
 
 #[test]
-fn holders_of_both_programs_exclude_each_other() -> Result<()> {
+fn lictor_and_consul_lock_commands_exclude_each_other() -> Result<()> {
     let server = Server::start()?;
-    let own = Program::own(&server)?;
-    let Some(consul) = Program::consul(&server)? else {
+    let lictor = Cli::lictor(&server)?;
+    let Some(consul) = Cli::consul(&server)? else {
         return crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH");
     };
     for n in ["-n=1", "-n=2"] {
-        for (first, second) in [(&own, &consul), (&consul, &own)] {
-            let folder = tempfile::tempdir()?;
-            let script = until_released(folder.path(), "held");
+        for (first, second) in [(&lictor, &consul), (&consul, &lictor)] {
+            let dir = tempfile::tempdir()?;
+            let script = hold_script(dir.path(), "held");
             let one = first.start(&["lock", n, "both", &script])?;
-            await_file(&folder.path().join("held"), "held\n")?;
+            await_file(&dir.path().join("held"), "held\n")?;
             if n == "-n=2" {
-                let ran = second.output(&["lock", n, "both", "echo ran"])?;
-                assert_eq!(ran, "ran\n");
+                let output = second.output(&["lock", n, "both", "echo ran"])?;
+                assert_eq!(output, "ran\n");
                 let two = second.start(&["lock", n, "both", &script])?;
-                await_file(&folder.path().join("held"), "held\nheld\n")?;
+                await_file(&dir.path().join("held"), "held\nheld\n")?;
                 assert_eq!(first.failure(&["lock", n, "-timeout=1s", "both", "true"])?.0, 1);
-                std::fs::write(folder.path().join("release"), "")?;
-                assert_eq!(two.end()?.0, Some(0));
+                std::fs::write(dir.path().join("release"), "")?;
+                assert_eq!(two.wait()?.0, Some(0));
             } else {
                 assert_eq!(second.failure(&["lock", n, "-timeout=1s", "both", "true"])?.0, 1);
-                std::fs::write(folder.path().join("release"), "")?;
+                std::fs::write(dir.path().join("release"), "")?;
             }
-            assert_eq!(one.end()?.0, Some(0));
+            assert_eq!(one.wait()?.0, Some(0));
         }
     }
     Ok(())
 }
 
 #[test]
-fn the_session_is_renewed_while_the_command_runs() -> Result<()> {
+fn session_is_renewed_while_child_runs() -> Result<()> {
     let server = Server::start()?;
-    let (address, seen) = relay(server.http())?;
-    let folder = tempfile::tempdir()?;
-    let program = Program {
+    let (address, recorded) = recording_proxy(server.http_addr())?;
+    let dir = tempfile::tempdir()?;
+    let program = Cli {
         address: address.to_string(),
-        ..Program::own(&server)?
+        ..Cli::lictor(&server)?
     };
-    let lock = program.start(&["lock", "renewed", &until_released(folder.path(), "held")])?;
+    let lock = program.start(&["lock", "renewed", &hold_script(dir.path(), "held")])?;
 
-    until("the lock command to renew its session", SOON, || {
-        let seen = seen.lock().map_err(|_| anyhow!("a proxy thread panicked"))?;
-        Ok(seen.contains("PUT /v1/session/renew/").then_some(()))
+    wait_until("the lock command to renew its session", TIMEOUT, || {
+        let recorded = recorded.lock().map_err(|_| anyhow!("a proxy thread panicked"))?;
+        Ok(recorded.contains("PUT /v1/session/renew/").then_some(()))
     })?;
 
-    std::fs::write(folder.path().join("release"), "")?;
-    assert_eq!(lock.end()?.0, Some(0));
+    std::fs::write(dir.path().join("release"), "")?;
+    assert_eq!(lock.wait()?.0, Some(0));
     Ok(())
 }
 
 /// Starts a TCP proxy to `server` that records the bytes sent by clients.
-fn relay(server: SocketAddr) -> Result<(SocketAddr, Arc<Mutex<String>>)> {
+fn recording_proxy(server: SocketAddr) -> Result<(SocketAddr, Arc<Mutex<String>>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
-    let seen = Arc::new(Mutex::new(String::new()));
-    let keep = Arc::clone(&seen);
+    let recorded = Arc::new(Mutex::new(String::new()));
+    let recording = Arc::clone(&recorded);
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let Ok(upstream) = TcpStream::connect(server) else {
@@ -304,21 +314,21 @@ fn relay(server: SocketAddr) -> Result<(SocketAddr, Arc<Mutex<String>>)> {
             let (Ok(from), Ok(to)) = (client.try_clone(), upstream.try_clone()) else {
                 return;
             };
-            let keep = Arc::clone(&keep);
-            std::thread::spawn(move || pass(from, to, Some(&keep)));
-            std::thread::spawn(move || pass(upstream, client, None));
+            let recording = Arc::clone(&recording);
+            std::thread::spawn(move || copy_stream(from, to, Some(&recording)));
+            std::thread::spawn(move || copy_stream(upstream, client, None));
         }
     });
-    Ok((address, seen))
+    Ok((address, recorded))
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, keep: Option<&Mutex<String>>) {
+fn copy_stream(mut from: TcpStream, mut to: TcpStream, recording: Option<&Mutex<String>>) {
     let mut buffer = [0; 4096];
     while let Ok(count @ 1..) = from.read(&mut buffer) {
-        if let Some(keep) = keep {
+        if let Some(recording) = recording {
             let text = String::from_utf8_lossy(&buffer[..count]);
-            match keep.lock() {
-                Ok(mut keep) => keep.push_str(&text),
+            match recording.lock() {
+                Ok(mut recording) => recording.push_str(&text),
                 Err(_) => return,
             }
         }

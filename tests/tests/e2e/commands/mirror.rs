@@ -1,28 +1,28 @@
 //! Live migration with `lictor mirror`, from another Lictor server and, if available, from a real Consul.
 
-mod moving;
+mod cutover;
 
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Options, Server, until};
+use lictor_tests::{Server, ServerOptions, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{Program, Running, SOON};
+use super::{Cli, RunningCommand, TIMEOUT};
 
 /// A source server, an empty target server, and the CLI configured for the target.
-struct Pair {
+struct MirrorFixture {
     source: Server,
     target: Server,
-    program: Program,
+    program: Cli,
 }
 
-impl Pair {
+impl MirrorFixture {
     fn new(source: Server) -> Result<Self> {
         let target = Server::start()?;
-        let program = Program::own(&target)?;
+        let program = Cli::lictor(&target)?;
         Ok(Self {
             source,
             target,
@@ -30,31 +30,33 @@ impl Pair {
         })
     }
 
-    fn args<'a>(from: &'a str, more: &[&'a str]) -> Vec<&'a str> {
-        [&["mirror", from], more].concat()
+    fn args<'a>(from: &'a str, extra_args: &[&'a str]) -> Vec<&'a str> {
+        [&["mirror", from], extra_args].concat()
     }
 
-    fn from(&self) -> String {
-        format!("-from=http://{}", self.source.http())
+    fn source_flag(&self) -> String {
+        format!("-from=http://{}", self.source.http_addr())
     }
 
-    fn start(&self, more: &[&str]) -> Result<Running> {
-        self.program.start(&Self::args(&self.from(), more))
+    fn start(&self, extra_args: &[&str]) -> Result<RunningCommand> {
+        self.program.start(&Self::args(&self.source_flag(), extra_args))
     }
 
-    fn output(&self, more: &[&str]) -> Result<String> {
-        self.program.output(&Self::args(&self.from(), more))
+    fn output(&self, extra_args: &[&str]) -> Result<String> {
+        self.program.output(&Self::args(&self.source_flag(), extra_args))
     }
 
-    fn failure(&self, more: &[&str]) -> Result<String> {
-        let (code, said) = self.program.failure(&Self::args(&self.from(), more))?;
-        ensure!(code == 1, "{code}: {said}");
-        Ok(said)
+    fn failure(&self, extra_args: &[&str]) -> Result<String> {
+        let (code, output) = self
+            .program
+            .failure(&Self::args(&self.source_flag(), extra_args))?;
+        ensure!(code == 1, "{code}: {output}");
+        Ok(output)
     }
 
     /// Waits until the target has the same keys as the source.
-    fn await_alike(&self) -> Result<()> {
-        until("the target to have the same keys as the source", SOON, || {
+    fn await_in_sync(&self) -> Result<()> {
+        wait_until("the target to have the same keys as the source", TIMEOUT, || {
             Ok((keys(&self.source)? == keys(&self.target)?).then_some(()))
         })
     }
@@ -62,11 +64,11 @@ impl Pair {
 
 /// Returns the name, value and flags of every key, excluding the mirror's own state.
 fn keys(server: &Server) -> Result<Vec<Value>> {
-    let answer = server.get("/v1/kv/?recurse")?;
-    if answer.status == 404 {
+    let response = server.get("/v1/kv/?recurse")?;
+    if response.status == 404 {
         return Ok(Vec::new());
     }
-    let rows = answer.json()?;
+    let rows = response.json()?;
     let rows = rows.as_array().context("the response is not a JSON array")?;
     let rows = rows
         .iter()
@@ -81,36 +83,36 @@ fn keys(server: &Server) -> Result<Vec<Value>> {
 }
 
 /// Runs a scenario with Lictor as the source, and then with Consul.
-fn from_each(scenario: impl Fn(Pair) -> Result<()>) -> Result<()> {
-    scenario(Pair::new(Server::start()?)?).context("failed with Lictor as the source")?;
-    match lictor_tests::consul()? {
+fn with_each_source(scenario: impl Fn(MirrorFixture) -> Result<()>) -> Result<()> {
+    scenario(MirrorFixture::new(Server::start()?)?).context("failed with Lictor as the source")?;
+    match lictor_tests::consul_binary()? {
         Some(consul) => {
-            let source = Server::with(Options {
+            let source = Server::start_with(ServerOptions {
                 program: Some(consul),
-                ..Options::default()
+                ..ServerOptions::default()
             })?;
-            scenario(Pair::new(source)?).context("failed with Consul as the source")
+            scenario(MirrorFixture::new(source)?).context("failed with Consul as the source")
         }
         None => crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH"),
     }
 }
 
 /// Writes `count` keys under `prefix`, in transactions.
-fn fill(server: &Server, folder: &str, count: usize) -> Result<()> {
+fn fill(server: &Server, prefix: &str, count: usize) -> Result<()> {
     for first in (0..count).step_by(64) {
         let numbers = first..count.min(first + 64);
         let ops = numbers
-            .map(|n| json!({"KV": {"Verb": "set", "Key": format!("{folder}{n:05}"), "Value": "eA=="}}));
-        let answer = server.put("/v1/txn", Value::Array(ops.collect()).to_string())?;
-        ensure!(answer.status == 200, "{}", answer.text());
+            .map(|n| json!({"KV": {"Verb": "set", "Key": format!("{prefix}{n:05}"), "Value": "eA=="}}));
+        let response = server.put("/v1/txn", Value::Array(ops.collect()).to_string())?;
+        ensure!(response.status == 200, "{}", response.text());
     }
     Ok(())
 }
 
 #[test]
-fn a_mirror_copies_follows_resumes_and_is_switched() -> Result<()> {
-    from_each(|pair| {
-        let source = &pair.source;
+fn mirror_copies_follows_resumes_and_cuts_over() -> Result<()> {
+    with_each_source(|fixture| {
+        let source = &fixture.source;
         fill(source, "app/", 300)?;
         source.put("/v1/kv/flagged?flags=18446744073709551615", "\u{fc}\"\\")?;
         source.put("/v1/kv/empty", "")?;
@@ -120,170 +122,181 @@ fn a_mirror_copies_follows_resumes_and_is_switched() -> Result<()> {
         let session = session["ID"].as_str().context("the session ID is missing")?;
         source.put(&format!("/v1/kv/held?acquire={session}"), "mine")?;
 
-        let planned = pair.output(&["-dry-run"])?;
+        let planned = fixture.output(&["-dry-run"])?;
         assert!(planned.contains("Of 307 keys: 307 to be written, 0"), "{planned}");
-        assert_eq!(keys(&pair.target)?.len(), 0);
+        assert_eq!(keys(&fixture.target)?.len(), 0);
 
-        let mirror = pair.start(&[])?;
-        pair.await_alike()?;
+        let mirror = fixture.start(&[])?;
+        fixture.await_in_sync()?;
         source.put("/v1/kv/app/00007", "other")?;
         source.delete("/v1/kv/app/00008")?;
         source.put("/v1/kv/new/a", "1")?;
-        pair.await_alike()?;
+        fixture.await_in_sync()?;
         mirror.signal(Signal::INT)?;
-        let (code, out, err) = mirror.end()?;
+        let (code, out, err) = mirror.wait()?;
         assert_eq!((code, err.as_str()), (Some(0), ""), "{out}");
         assert!(out.contains("1 of them are locked"), "{out}");
 
         // Changes made while the mirror is stopped are detected too.
         source.delete("/v1/kv/new?recurse")?;
         source.put("/v1/kv/empty", "no more")?;
-        let from = pair.from();
-        let verified = pair.program.run(&Pair::args(&from, &["-verify"]))?;
-        let said = String::from_utf8(verified.stdout)?;
-        assert_eq!(verified.status.code(), Some(1), "{said}");
+        let from = fixture.source_flag();
+        let verified = fixture.program.run(&MirrorFixture::args(&from, &["-verify"]))?;
+        let output = String::from_utf8(verified.stdout)?;
+        assert_eq!(verified.status.code(), Some(1), "{output}");
         assert!(
-            said.starts_with("different: empty\nonly in the target: new/a\n"),
-            "{said}"
+            output.starts_with("different: empty\nonly in the target: new/a\n"),
+            "{output}"
         );
-        let mirror = pair.start(&[])?;
-        pair.await_alike()?;
-        assert!(pair.output(&["-verify"])?.starts_with("Both sides are alike: "));
+        let mirror = fixture.start(&[])?;
+        fixture.await_in_sync()?;
+        assert!(
+            fixture
+                .output(&["-verify"])?
+                .starts_with("Both sides are alike: ")
+        );
 
         source.put("/v1/kv/last", "1")?;
-        let said = pair.output(&["-switch"])?;
-        assert!(said.contains("Switched over"), "{said}");
+        let output = fixture.output(&["-switch"])?;
+        assert!(output.contains("Switched over"), "{output}");
         source.put("/v1/kv/too-late", "1")?;
-        let (code, _, said) = mirror.end()?;
+        let (code, _, output) = mirror.wait()?;
         assert_eq!(code, Some(1));
-        assert!(said.contains("this one ends"), "{said}");
-        assert!(pair.failure(&[])?.contains("on its own since"));
-        assert_eq!(pair.target.get("/v1/kv/last?raw")?.text(), "1");
-        assert_eq!(pair.target.get("/v1/kv/too-late")?.status, 404);
+        assert!(output.contains("this one ends"), "{output}");
+        assert!(fixture.failure(&[])?.contains("on its own since"));
+        assert_eq!(fixture.target.get("/v1/kv/last?raw")?.text(), "1");
+        assert_eq!(fixture.target.get("/v1/kv/too-late")?.status, 404);
         Ok(())
     })
 }
 
 #[test]
-fn with_many_keys_what_changed_is_found_by_folder() -> Result<()> {
-    from_each(|pair| {
-        let source = &pair.source;
-        for folder in ["a/b/", "a/c/", "d/", "e"] {
-            fill(source, folder, 700)?;
+fn changes_in_large_keyspace_are_found_by_prefix() -> Result<()> {
+    with_each_source(|fixture| {
+        let source = &fixture.source;
+        for prefix in ["a/b/", "a/c/", "d/", "e"] {
+            fill(source, prefix, 700)?;
         }
         source.put("/v1/kv/a/mixed", "1")?;
-        for odd in ["d/sub/", "d/tab\t", "d/\u{fffd}"] {
-            fill(source, odd, 1)?;
+        for unusual_prefix in ["d/sub/", "d/tab\t", "d/\u{fffd}"] {
+            fill(source, unusual_prefix, 1)?;
         }
         // Together these values exceed the size limit of one transaction.
         source.put("/v1/kv/0", vec![b'x'; 196_500])?;
         source.put("/v1/kv/1", vec![b'x'; 196_608])?;
-        let mirror = pair.start(&[])?;
-        pair.await_alike()?;
+        let mirror = fixture.start(&[])?;
+        fixture.await_in_sync()?;
 
         for round in 0..3 {
             source.put("/v1/kv/a/b/00100", round.to_string())?;
             source.put("/v1/kv/a/mixed", round.to_string())?;
             source.put(&format!("/v1/kv/a/c/new/er/{round}"), "1")?;
             source.delete(&format!("/v1/kv/d/{round:05}"))?;
-            pair.await_alike()?;
+            fixture.await_in_sync()?;
         }
         source.delete("/v1/kv/a/c/?recurse")?;
         source.delete("/v1/kv/a/mixed")?;
         source.delete("/v1/kv/e00001")?;
-        pair.await_alike()?;
+        fixture.await_in_sync()?;
         source.delete("/v1/kv/d/?recurse")?;
-        pair.await_alike()?;
+        fixture.await_in_sync()?;
 
         mirror.signal(Signal::TERM)?;
-        assert_eq!(mirror.end()?.0, Some(0));
+        assert_eq!(mirror.wait()?.0, Some(0));
         Ok(())
     })
 }
 
 #[test]
-fn nothing_is_deleted_for_a_source_that_lost_its_keys() -> Result<()> {
-    let pair = Pair::new(Server::start()?)?;
-    fill(&pair.source, "app/", 200)?;
-    let copied = keys(&pair.source)?;
-    let mirror = pair.start(&[])?;
-    pair.await_alike()?;
+fn target_keys_are_kept_when_source_loses_its_keys() -> Result<()> {
+    let fixture = MirrorFixture::new(Server::start()?)?;
+    fill(&fixture.source, "app/", 200)?;
+    let copied = keys(&fixture.source)?;
+    let mirror = fixture.start(&[])?;
+    fixture.await_in_sync()?;
 
-    pair.source.delete("/v1/kv/?recurse")?;
+    fixture.source.delete("/v1/kv/?recurse")?;
     mirror.signal(Signal::INT)?;
-    let (_, said, _) = mirror.end()?;
-    assert_eq!(keys(&pair.target)?, copied, "{said}");
+    let (_, output, _) = mirror.wait()?;
+    assert_eq!(keys(&fixture.target)?, copied, "{output}");
     // Advance the source to an index that the first mirror cannot have seen.
-    pair.source.put("/v1/kv/brief", "")?;
-    pair.source.delete("/v1/kv/brief")?;
-    let index = pair.source.get("/v1/kv/?recurse")?.index()?;
-    let mirror = pair.start(&[])?;
-    until("the mirror to reach the source's index", SOON, || {
-        let position = pair.target.get("/v1/kv/lictor-mirror/?raw")?.json()?;
+    fixture.source.put("/v1/kv/brief", "")?;
+    fixture.source.delete("/v1/kv/brief")?;
+    let index = fixture.source.get("/v1/kv/?recurse")?.index()?;
+    let mirror = fixture.start(&[])?;
+    wait_until("the mirror to reach the source's index", TIMEOUT, || {
+        let position = fixture.target.get("/v1/kv/lictor-mirror/?raw")?.json()?;
         Ok((position["Index"].as_u64() >= Some(index)).then_some(()))
     })?;
     mirror.signal(Signal::INT)?;
-    assert!(mirror.end()?.1.contains("has no keys there. Nothing is deleted"));
-    assert_eq!(keys(&pair.target)?, copied);
+    assert!(mirror.wait()?.1.contains("has no keys there. Nothing is deleted"));
+    assert_eq!(keys(&fixture.target)?, copied);
 
     // Replace the source with a different cluster at the same address.
-    let Pair {
+    let MirrorFixture {
         source,
         target,
         program,
-    } = pair;
-    let seat = source.seat().clone();
+    } = fixture;
+    let node_config = source.node_config().clone();
     drop(source);
-    let source = Server::with(Options {
-        seat: Some(seat),
-        ..Options::default()
+    let source = Server::start_with(ServerOptions {
+        node_config: Some(node_config),
+        ..ServerOptions::default()
     })?;
     source.put("/v1/kv/only", "1")?;
-    let pair = Pair {
+    let fixture = MirrorFixture {
         source,
         target,
         program,
     };
-    let said = pair.failure(&[])?;
-    assert!(said.contains("it was restored, or is another store"), "{said}");
-    assert_eq!(keys(&pair.target)?, copied);
+    let output = fixture.failure(&[])?;
+    assert!(
+        output.contains("it was restored, or is another store"),
+        "{output}"
+    );
+    assert_eq!(keys(&fixture.target)?, copied);
     // The replacement is still detected after its index has passed the old one.
     for number in 0..index {
-        pair.source.put("/v1/kv/only", number.to_string())?;
+        fixture.source.put("/v1/kv/only", number.to_string())?;
     }
-    assert!(pair.failure(&["-switch"])?.contains("is another store"));
-    pair.output(&["-force", "-switch"])?;
-    pair.await_alike()
+    assert!(fixture.failure(&["-switch"])?.contains("is another store"));
+    fixture.output(&["-force", "-switch"])?;
+    fixture.await_in_sync()
 }
 
 #[test]
-fn what_would_harm_the_target_is_refused() -> Result<()> {
-    let pair = Pair::new(Server::start()?)?;
-    fill(&pair.source, "app/", 3)?;
-    fill(&pair.source, "app/secret/", 3)?;
-    fill(&pair.source, "other/", 3)?;
-    pair.target.put("/v1/kv/mine", "1")?;
-    let said = pair.failure(&[])?;
-    assert!(said.contains("keys of its own there, such as \"mine\""), "{said}");
+fn mirror_rejects_configurations_that_would_harm_the_target() -> Result<()> {
+    let fixture = MirrorFixture::new(Server::start()?)?;
+    fill(&fixture.source, "app/", 3)?;
+    fill(&fixture.source, "app/secret/", 3)?;
+    fill(&fixture.source, "other/", 3)?;
+    fixture.target.put("/v1/kv/mine", "1")?;
+    let output = fixture.failure(&[])?;
+    assert!(
+        output.contains("keys of its own there, such as \"mine\""),
+        "{output}"
+    );
 
-    let own = Program::own(&pair.source)?;
+    let source_program = Cli::lictor(&fixture.source)?;
     for host in ["127.0.0.1", "localhost"] {
-        let from = format!("-from=http://{host}:{}", pair.source.http().port());
-        let (_, said) = own.failure(&Pair::args(&from, &["-force", "-to-prefix=copy/"]))?;
-        assert_eq!(said, "Error! The source and the target are the same store\n");
+        let from = format!("-from=http://{host}:{}", fixture.source.http_addr().port());
+        let (_, output) =
+            source_program.failure(&MirrorFixture::args(&from, &["-force", "-to-prefix=copy/"]))?;
+        assert_eq!(output, "Error! The source and the target are the same store\n");
     }
-    assert_eq!(pair.source.get("/v1/kv/lictor-mirror/?recurse")?.status, 404);
+    assert_eq!(fixture.source.get("/v1/kv/lictor-mirror/?recurse")?.status, 404);
 
     // Mirror one prefix to another next to the target's own keys, excluding a sub-prefix.
-    let more = [
+    let extra_args = [
         "-from-prefix=app/",
         "-to-prefix=copy/",
         "-exclude=app/secret/",
         "-switch",
     ];
-    pair.target.put("/v1/kv/copy/secret/own", "1")?;
-    pair.output(&more)?;
-    let found = pair.target.get("/v1/kv/?keys")?.json()?;
+    fixture.target.put("/v1/kv/copy/secret/own", "1")?;
+    fixture.output(&extra_args)?;
+    let found = fixture.target.get("/v1/kv/?keys")?.json()?;
     let expected = [
         "copy/00000",
         "copy/00001",
@@ -297,17 +310,21 @@ fn what_would_harm_the_target_is_refused() -> Result<()> {
 }
 
 #[test]
-fn a_token_that_sees_only_a_part_is_refused() -> Result<()> {
+fn token_with_partial_read_access_is_rejected() -> Result<()> {
     let management = "c0ffee00-1111-4222-8333-444444444444";
-    let source = Server::with(Options {
+    let source = Server::start_with(ServerOptions {
         hcl: format!(
             r#"acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{management}" }} }}"#
         ),
         token: management.to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?;
-    let pair = Pair::new(source)?;
-    let put = |path: &str, body: &str| pair.source.put(&format!("/v1/{path}?token={management}"), body);
+    let fixture = MirrorFixture::new(source)?;
+    let put = |path: &str, body: &str| {
+        fixture
+            .source
+            .put(&format!("/v1/{path}?token={management}"), body)
+    };
     put("kv/app/a", "1")?;
     put("kv/hidden", "1")?;
     put(
@@ -322,122 +339,124 @@ fn a_token_that_sees_only_a_part_is_refused() -> Result<()> {
             .context("the response has no SecretID field")?
     );
 
-    for more in [&[&token, "-verify"], &[token.as_str(), "-switch"]] {
-        let said = pair.failure(more)?;
-        assert!(said.contains("may read only some of the keys"), "{said}");
+    for extra_args in [&[&token, "-verify"], &[token.as_str(), "-switch"]] {
+        let output = fixture.failure(extra_args)?;
+        assert!(output.contains("may read only some of the keys"), "{output}");
     }
     // Responses to anonymous requests do not report that results were filtered by ACLs.
     put(
         "acl/token/00000000-0000-0000-0000-000000000002",
         r#"{"Policies": [{"Name": "app"}]}"#,
     )?;
-    assert!(pair.failure(&["-switch"])?.contains("controls access"));
-    pair.output(&[&token, "-from-prefix=app/", "-switch"])?;
-    assert_eq!(pair.target.get("/v1/kv/a?raw")?.text(), "1");
+    assert!(fixture.failure(&["-switch"])?.contains("controls access"));
+    fixture.output(&[&token, "-from-prefix=app/", "-switch"])?;
+    assert_eq!(fixture.target.get("/v1/kv/a?raw")?.text(), "1");
     Ok(())
 }
 
 #[test]
-fn what_a_mirror_leaves_out_stays_left_out_and_is_the_only_place_for_another() -> Result<()> {
-    let pair = Pair::new(Server::start()?)?;
-    fill(&pair.source, "app/", 1)?;
-    let mirror = pair.start(&["-exclude=own/"])?;
-    pair.await_alike()?;
+fn exclusions_persist_and_second_mirror_must_target_excluded_prefix() -> Result<()> {
+    let fixture = MirrorFixture::new(Server::start()?)?;
+    fill(&fixture.source, "app/", 1)?;
+    let mirror = fixture.start(&["-exclude=own/"])?;
+    fixture.await_in_sync()?;
     drop(mirror);
 
     assert!(
-        pair.failure(&["-to-prefix=b/", "-switch"])?
+        fixture
+            .failure(&["-to-prefix=b/", "-switch"])?
             .contains("-exclude=b/")
     );
-    pair.output(&["-to-prefix=own/", "-switch"])?;
-    pair.output(&["-switch"])?;
+    fixture.output(&["-to-prefix=own/", "-switch"])?;
+    fixture.output(&["-switch"])?;
 
-    assert_eq!(pair.target.get("/v1/kv/own/app/00000")?.status, 200);
+    assert_eq!(fixture.target.get("/v1/kv/own/app/00000")?.status, 200);
     Ok(())
 }
 
 #[test]
-fn more_clients_are_served_than_a_store_takes_from_one_address() -> Result<()> {
-    let pair = Pair::new(Server::with(Options {
+fn proxy_serves_more_clients_than_source_connection_limit() -> Result<()> {
+    let fixture = MirrorFixture::new(Server::start_with(ServerOptions {
         hcl: "limits { http_max_conns_per_client = 50 }".to_owned(),
-        ..Options::default()
+        ..ServerOptions::default()
     })?)?;
-    fill(&pair.source, "", 1)?;
-    let at = SocketAddr::from(([127, 0, 0, 1], lictor_tests::free_port()?));
-    let _mirror = pair.start(&[&format!("-listen={at}")])?;
-    pair.await_alike()?;
+    fill(&fixture.source, "", 1)?;
+    let addr = SocketAddr::from(([127, 0, 0, 1], lictor_tests::free_port()?));
+    let _mirror = fixture.start(&[&format!("-listen={addr}")])?;
+    fixture.await_in_sync()?;
 
-    let mut clients: Vec<_> = (0..100).map(|_| lictor_tests::Client::new(at)).collect();
+    let mut clients: Vec<_> = (0..100).map(|_| lictor_tests::Client::new(addr)).collect();
     for client in &mut clients {
         assert_eq!(client.get("/v1/kv/00000")?.status, 200);
     }
     // Even a forced cutover moves the proxy's clients to the target.
-    assert!(pair.output(&["-force", "-switch"])?.contains("Clients waited"));
+    assert!(fixture.output(&["-force", "-switch"])?.contains("Clients waited"));
     Ok(())
 }
 
 #[test]
-fn either_side_may_restart_and_metrics_tell_of_it() -> Result<()> {
-    let mut pair = Pair::new(Server::start()?)?;
-    fill(&pair.source, "app/", 200)?;
-    let at = SocketAddr::from(([127, 0, 0, 1], lictor_tests::free_port()?));
-    let mirror = pair.start(&[&format!("-metrics-addr={at}")])?;
-    let shows = |line: &str| {
-        until(line, SOON, || {
-            let page = lictor_tests::Client::new(at).get("/metrics")?;
+fn mirror_survives_restarts_and_reports_them_in_metrics() -> Result<()> {
+    let mut fixture = MirrorFixture::new(Server::start()?)?;
+    fill(&fixture.source, "app/", 200)?;
+    let addr = SocketAddr::from(([127, 0, 0, 1], lictor_tests::free_port()?));
+    let mirror = fixture.start(&[&format!("-metrics-addr={addr}")])?;
+    let await_metric = |line: &str| {
+        wait_until(line, TIMEOUT, || {
+            let page = lictor_tests::Client::new(addr).get("/metrics")?;
             Ok(page
                 .text()
                 .contains(&format!("\nlictor_mirror_{line}\n"))
                 .then_some(()))
         })
     };
-    shows("following 1")?;
-    shows("keys_written_total 200")?;
+    await_metric("following 1")?;
+    await_metric("keys_written_total 200")?;
 
-    pair.target.crash_and_restart()?;
-    pair.source.put("/v1/kv/app/00001", "1")?;
-    pair.await_alike()?;
-    pair.source.kill()?;
-    shows("following 0")?;
-    pair.source.relaunch()?;
-    pair.source.await_ready()?;
-    pair.source.put("/v1/kv/app/00002", "1")?;
-    pair.source.delete("/v1/kv/app/00003")?;
-    pair.await_alike()?;
-    shows("following 1")?;
+    fixture.target.crash_and_restart()?;
+    fixture.source.put("/v1/kv/app/00001", "1")?;
+    fixture.await_in_sync()?;
+    fixture.source.kill()?;
+    await_metric("following 0")?;
+    fixture.source.relaunch()?;
+    fixture.source.await_ready()?;
+    fixture.source.put("/v1/kv/app/00002", "1")?;
+    fixture.source.delete("/v1/kv/app/00003")?;
+    fixture.await_in_sync()?;
+    await_metric("following 1")?;
 
     mirror.signal(Signal::INT)?;
-    let (code, said, _) = mirror.end()?;
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains(": trying again\nGoing on\n"), "{said}");
+    let (code, output, _) = mirror.wait()?;
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.contains(": trying again\nGoing on\n"), "{output}");
     Ok(())
 }
 
 #[test]
-fn a_proxy_that_cuts_long_queries_is_survived() -> Result<()> {
-    let pair = Pair::new(Server::start()?)?;
-    fill(&pair.source, "app/", 3)?;
-    let (proxy, cuts) = cutting_proxy(pair.source.http())?;
+fn mirror_survives_proxy_that_closes_long_connections() -> Result<()> {
+    let fixture = MirrorFixture::new(Server::start()?)?;
+    fill(&fixture.source, "app/", 3)?;
+    let (proxy, disconnects) = disconnecting_proxy(fixture.source.http_addr())?;
     let from = format!("-from=http://{proxy}");
-    let mirror = pair.program.start(&Pair::args(&from, &[]))?;
-    pair.await_alike()?;
+    let mirror = fixture.program.start(&MirrorFixture::args(&from, &[]))?;
+    fixture.await_in_sync()?;
 
     for _ in 0..2 {
-        cuts.recv_timeout(SOON)?;
-        pair.source
+        disconnects.recv_timeout(TIMEOUT)?;
+        fixture
+            .source
             .put("/v1/kv/app/new", format!("{:?}", std::time::Instant::now()))?;
-        pair.await_alike()?;
+        fixture.await_in_sync()?;
     }
     mirror.signal(Signal::INT)?;
-    assert_eq!(mirror.end()?.0, Some(0));
+    assert_eq!(mirror.wait()?.0, Some(0));
     Ok(())
 }
 
 /// Starts a TCP proxy that closes every connection after 3 s, and reports each close on the returned channel.
-fn cutting_proxy(to: SocketAddr) -> Result<(SocketAddr, std::sync::mpsc::Receiver<()>)> {
+fn disconnecting_proxy(to: SocketAddr) -> Result<(SocketAddr, std::sync::mpsc::Receiver<()>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
-    let (tell, cuts) = std::sync::mpsc::channel();
+    let (sender, disconnects) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let Ok(server) = TcpStream::connect(to) else {
@@ -448,16 +467,16 @@ fn cutting_proxy(to: SocketAddr) -> Result<(SocketAddr, std::sync::mpsc::Receive
                     std::thread::spawn(move || std::io::copy(&mut from, &mut to));
                 }
             }
-            let tell = tell.clone();
+            let sender = sender.clone();
             std::thread::spawn(move || {
                 std::thread::sleep(Duration::from_secs(3));
                 for stream in [client, server] {
                     // Ignore errors, because the connection may be closed already.
                     let _ = stream.shutdown(Shutdown::Both);
                 }
-                tell.send(())
+                sender.send(())
             });
         }
     });
-    Ok((address, cuts))
+    Ok((address, disconnects))
 }

@@ -1,7 +1,7 @@
 //! CLI commands against a running server. Scenarios run with Lictor's CLI and, if available, with Consul's.
 //! Both must produce the same output and exit codes.
 
-mod cluster;
+mod basic;
 mod demo;
 mod lock;
 mod mirror;
@@ -13,32 +13,32 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, binary, until};
+use lictor_tests::{Server, binary, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout for a condition that takes a few round trips.
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A CLI executable, and the address of the server that it connects to.
 #[derive(Debug, Clone)]
-struct Program {
+struct Cli {
     path: PathBuf,
     address: String,
 }
 
-impl Program {
+impl Cli {
     /// Returns the CLI of the binary under test.
-    fn own(server: &Server) -> Result<Self> {
+    fn lictor(server: &Server) -> Result<Self> {
         Ok(Self {
             path: binary()?,
-            address: server.http().to_string(),
+            address: server.http_addr().to_string(),
         })
     }
 
     /// Returns Consul's CLI, if a Consul binary is available.
     fn consul(server: &Server) -> Result<Option<Self>> {
-        let address = server.http().to_string();
-        Ok(lictor_tests::consul()?.map(|path| Self { path, address }))
+        let address = server.http_addr().to_string();
+        Ok(lictor_tests::consul_binary()?.map(|path| Self { path, address }))
     }
 
     fn command(&self, args: &[&str]) -> Command {
@@ -54,7 +54,7 @@ impl Program {
         Ok(self.command(args).stdin(Stdio::null()).output()?)
     }
 
-    fn run_with(&self, args: &[&str], input: &str) -> Result<Output> {
+    fn run_with_stdin(&self, args: &[&str], input: &str) -> Result<Output> {
         let mut child = self
             .command(args)
             .stdin(Stdio::piped())
@@ -88,28 +88,28 @@ impl Program {
         Ok((code, String::from_utf8(output.stderr)?))
     }
 
-    fn start(&self, args: &[&str]) -> Result<Running> {
+    fn start(&self, args: &[&str]) -> Result<RunningCommand> {
         let child = self
             .command(args)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        Ok(Running(Some(child)))
+        Ok(RunningCommand(Some(child)))
     }
 }
 
 /// A command running in the background, killed on drop.
-struct Running(Option<Child>);
+struct RunningCommand(Option<Child>);
 
-impl Running {
+impl RunningCommand {
     fn signal(&self, signal: Signal) -> Result<()> {
         let child = self.0.as_ref().context("the command has already been reaped")?;
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
     /// Waits for the command to exit. Returns its exit code, stdout and stderr.
-    fn end(mut self) -> Result<(Option<i32>, String, String)> {
+    fn wait(mut self) -> Result<(Option<i32>, String, String)> {
         let output = self
             .0
             .take()
@@ -123,7 +123,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
             // Ignore errors, because the process may have exited already.
@@ -134,20 +134,20 @@ impl Drop for Running {
 }
 
 /// Runs a scenario with Lictor's CLI and then with Consul's, each against a new server.
-fn with_each(scenario: impl Fn(&Server, &Program) -> Result<()>) -> Result<()> {
+fn with_each_cli(scenario: impl Fn(&Server, &Cli) -> Result<()>) -> Result<()> {
     let server = Server::start()?;
-    scenario(&server, &Program::own(&server)?).context("failed with Lictor's CLI")?;
+    scenario(&server, &Cli::lictor(&server)?).context("failed with Lictor's CLI")?;
     let server = Server::start()?;
-    match Program::consul(&server)? {
+    match Cli::consul(&server)? {
         Some(consul) => scenario(&server, &consul).context("failed with Consul's CLI"),
         None => crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH"),
     }
 }
 
-fn await_file(path: &Path, wanted: &str) -> Result<()> {
-    until("the file to contain the expected text", SOON, || {
+fn await_file(path: &Path, expected: &str) -> Result<()> {
+    wait_until("the file to contain the expected text", TIMEOUT, || {
         let text = std::fs::read_to_string(path).unwrap_or_default();
-        Ok(text.contains(wanted).then_some(()))
+        Ok(text.contains(expected).then_some(()))
     })
     .with_context(|| path.display().to_string())
 }

@@ -2,57 +2,57 @@
 
 use serde_json::Value;
 
-use super::{Failure, Outcome, Ui, token};
-use crate::args::Output;
+use super::{CommandError, CommandResult, Ui, token};
+use crate::args::OutputFormat;
 use crate::args::acl::ExplainArgs;
-use crate::client::Call;
-use crate::commands::json;
+use crate::client::ApiRequest;
+use crate::commands::print_json;
 
-pub(super) async fn run(args: ExplainArgs, ui: &mut Ui<'_>) -> Outcome {
+pub(super) async fn run(args: ExplainArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let accessor = match args.accessor_id {
-        Some(id) => Some(token::whole_id(&id, &mut client).await?),
+        Some(id) => Some(token::resolve_id(&id, &mut client).await?),
         None => None,
     };
-    let about = args.about.given().map(|(kind, name)| match name {
+    let resource = args.resource.into_resource().map(|(kind, name)| match name {
         Some(name) if args.prefix == Some(true) => (format!("{kind}_prefix"), name),
         name => (kind.to_owned(), name.unwrap_or_default()),
     });
-    let mut call = Call::get("acl/explain");
-    if let Some((kind, name)) = &about {
-        call = call.with(kind, name);
+    let mut request = ApiRequest::get("acl/explain");
+    if let Some((kind, name)) = &resource {
+        request = request.with(kind, name);
     }
-    let call = call
-        .with_some("access", args.access)
-        .with_some("accessor", accessor);
-    let answer: Value = client
-        .fetch(call)
+    let request = request
+        .with_optional("access", args.access)
+        .with_optional("accessor", accessor);
+    let response: Value = client
+        .fetch(request)
         .await
-        .map_err(|error| Failure(format!("Error fetching token permissions: {error}")))?;
-    if args.format == Output::Json {
-        return json(ui, &answer);
+        .map_err(|error| CommandError(format!("Error fetching token permissions: {error}")))?;
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &response);
     }
-    let text = |field: &str| answer[field].as_str().unwrap_or_default();
-    let Some(rules) = answer["Rules"].as_array() else {
-        let allowed = if answer["Allow"] == true {
+    let text = |field: &str| response[field].as_str().unwrap_or_default();
+    let Some(rules) = response["Rules"].as_array() else {
+        let allowed = if response["Allow"] == true {
             "allowed"
         } else {
             "denied"
         };
-        let on = match answer["Segment"].as_str() {
+        let segment = match response["Segment"].as_str() {
             Some(name) => format!(" on {name:?}"),
             None => String::new(),
         };
         ui.line(format_args!(
-            "{allowed}: {}:{}{on}",
+            "{allowed}: {}:{}{segment}",
             text("Resource"),
             text("Access")
         ))?;
-        ui.line(by(&answer))?;
+        ui.line(format_reason(&response))?;
         return Ok(());
     };
     for rule in rules {
-        ui.line(by(rule))?;
+        ui.line(format_reason(rule))?;
     }
     ui.line(format_args!(
         "otherwise by the default policy {:?}",
@@ -62,7 +62,7 @@ pub(super) async fn run(args: ExplainArgs, ui: &mut Ui<'_>) -> Outcome {
 }
 
 /// Formats the deciding rule and its source, such as a policy or the default policy.
-fn by(row: &Value) -> String {
+fn format_reason(row: &Value) -> String {
     let source = row["Source"].as_str().unwrap_or_default();
     match row["Rule"].as_str() {
         Some(rule) => format!("by {rule} of {source}"),

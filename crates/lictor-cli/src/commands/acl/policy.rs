@@ -2,17 +2,17 @@
 
 use serde_json::{Map, Value};
 
-use super::{Failure, Kind, Outcome, Ui, clear, fields, show, text};
+use super::{AclObjectKind, CommandError, CommandResult, Ui, clear_fields, fields, output, read_text_arg};
 use crate::args::acl::{PolicyArgs, PolicyCommand, PolicyCreateArgs, PolicyUpdateArgs};
 
-pub(super) const KIND: Kind = Kind {
+pub(super) const KIND: AclObjectKind = AclObjectKind {
     name: "policy",
-    all: "acl/policies",
-    id: "ID",
+    list_path: "acl/policies",
+    id_field: "ID",
     labels: &["ID", "Name", "Description", "Datacenters"],
 };
 
-pub(super) async fn run(command: PolicyCommand, ui: &mut Ui<'_>) -> Outcome {
+pub(super) async fn run(command: PolicyCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
         PolicyCommand::Create(args) => create(args, ui).await,
         PolicyCommand::Delete(args) => KIND.delete(&args, ui).await,
@@ -22,31 +22,31 @@ pub(super) async fn run(command: PolicyCommand, ui: &mut Ui<'_>) -> Outcome {
     }
 }
 
-async fn create(args: PolicyCreateArgs, ui: &mut Ui<'_>) -> Outcome {
+async fn create(args: PolicyCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut row = fields([("Name", Some(args.name))]);
-    row.extend(given(args.policy, ui)?);
-    let written = KIND.create(row, &mut ui.client(&args.show.client)?).await?;
-    show::one(&KIND, &written, &args.show, ui)
+    row.extend(fields_from_args(args.policy, ui)?);
+    let written = KIND.create(row, &mut ui.client(&args.output.client)?).await?;
+    output::print_object(&KIND, &written, &args.output, ui)
 }
 
-async fn update(args: PolicyUpdateArgs, ui: &mut Ui<'_>) -> Outcome {
-    let given = given(args.policy, ui)?;
-    let mut client = ui.client(&args.show.client)?;
-    let mut row = KIND.find(&args.which, &mut client).await?;
+async fn update(args: PolicyUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let changes = fields_from_args(args.policy, ui)?;
+    let mut client = ui.client(&args.output.client)?;
+    let mut row = KIND.find(&args.target, &mut client).await?;
     if args.no_merge == Some(true) {
-        clear(&mut row);
+        clear_fields(&mut row);
     }
     row.extend(fields([(
         "Name",
-        Some(args.which.name).filter(|name| !name.is_empty()),
+        Some(args.target.name).filter(|name| !name.is_empty()),
     )]));
-    row.extend(given);
+    row.extend(changes);
     let written = KIND.update(row, &mut client).await?;
-    show::one(&KIND, &written, &args.show, ui)
+    output::print_object(&KIND, &written, &args.output, ui)
 }
 
-fn given(args: PolicyArgs, ui: &mut Ui<'_>) -> Result<Map<String, Value>, Failure> {
-    let rules = args.rules.map(|rules| text(&rules, ui)).transpose()?;
+fn fields_from_args(args: PolicyArgs, ui: &mut Ui<'_>) -> Result<Map<String, Value>, CommandError> {
+    let rules = args.rules.map(|rules| read_text_arg(&rules, ui)).transpose()?;
     let mut row = fields([("Description", args.description), ("Rules", rules)]);
     if !args.valid_datacenter.is_empty() {
         row.insert("Datacenters".to_owned(), args.valid_datacenter.into());

@@ -1,16 +1,16 @@
 //! Implements the `acl role` subcommands.
 
-use super::{Kind, Outcome, Ui, clear, fields, given, show};
+use super::{AclObjectKind, CommandResult, Ui, clear_fields, fields, grants, output};
 use crate::args::acl::{RoleCommand, RoleCreateArgs, RoleUpdateArgs, RolesArgs};
 
-pub(super) const KIND: Kind = Kind {
+pub(super) const KIND: AclObjectKind = AclObjectKind {
     name: "role",
-    all: "acl/roles",
-    id: "ID",
+    list_path: "acl/roles",
+    id_field: "ID",
     labels: &["ID", "Name", "Description"],
 };
 
-pub(super) async fn run(command: RoleCommand, ui: &mut Ui<'_>) -> Outcome {
+pub(super) async fn run(command: RoleCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
         RoleCommand::Create(args) => create(args, ui).await,
         RoleCommand::Delete(args) => KIND.delete(&args, ui).await,
@@ -20,30 +20,30 @@ pub(super) async fn run(command: RoleCommand, ui: &mut Ui<'_>) -> Outcome {
     }
 }
 
-async fn create(args: RoleCreateArgs, ui: &mut Ui<'_>) -> Outcome {
-    let mut client = ui.client(&args.show.client)?;
+async fn create(args: RoleCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let mut client = ui.client(&args.output.client)?;
     let mut row = fields([("Name", Some(args.name)), ("Description", args.description)]);
-    let given = given::read(&args.given, &RolesArgs::default(), &mut client).await?;
-    given::some(&KIND, &given)?;
-    for (field, new) in given {
-        given::add(&mut row, field, new);
+    let grants = grants::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
+    grants::require_any(&KIND, &grants)?;
+    for (field, new) in grants {
+        grants::add(&mut row, field, new);
     }
     let written = KIND.create(row, &mut client).await?;
-    show::one(&KIND, &written, &args.show, ui)
+    output::print_object(&KIND, &written, &args.output, ui)
 }
 
-async fn update(args: RoleUpdateArgs, ui: &mut Ui<'_>) -> Outcome {
-    let mut client = ui.client(&args.show.client)?;
-    let given = given::read(&args.given, &RolesArgs::default(), &mut client).await?;
-    let mut row = KIND.find(&args.which, &mut client).await?;
+async fn update(args: RoleUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let mut client = ui.client(&args.output.client)?;
+    let grants = grants::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
+    let mut row = KIND.find(&args.target, &mut client).await?;
     if args.no_merge == Some(true) {
-        clear(&mut row);
+        clear_fields(&mut row);
     }
-    let name = Some(args.which.name).filter(|name| !name.is_empty());
+    let name = Some(args.target.name).filter(|name| !name.is_empty());
     row.extend(fields([("Name", name), ("Description", args.description)]));
-    for (field, new) in given {
-        given::add(&mut row, field, new);
+    for (field, new) in grants {
+        grants::add(&mut row, field, new);
     }
     let written = KIND.update(row, &mut client).await?;
-    show::one(&KIND, &written, &args.show, ui)
+    output::print_object(&KIND, &written, &args.output, ui)
 }

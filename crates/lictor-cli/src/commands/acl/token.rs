@@ -2,16 +2,16 @@
 
 use serde_json::{Map, Value};
 
-use super::{Failure, Kind, Outcome, Ui, fields, given, show};
+use super::{AclObjectKind, CommandError, CommandResult, Ui, fields, grants, output};
 use crate::args::acl::{
     TokenCloneArgs, TokenCommand, TokenCreateArgs, TokenIdArgs, TokenReadArgs, TokenUpdateArgs,
 };
-use crate::client::{Call, Client};
+use crate::client::{ApiRequest, Client};
 
-pub(super) const KIND: Kind = Kind {
+pub(super) const KIND: AclObjectKind = AclObjectKind {
     name: "token",
-    all: "acl/tokens",
-    id: "AccessorID",
+    list_path: "acl/tokens",
+    id_field: "AccessorID",
     labels: &[
         "AccessorID",
         "SecretID",
@@ -26,13 +26,13 @@ pub(super) const KIND: Kind = Kind {
 /// The CLI alias and the accessor ID of the anonymous token.
 const ANONYMOUS: (&str, &str) = ("anonymous", "00000000-0000-0000-0000-000000000002");
 
-pub(super) async fn run(command: TokenCommand, ui: &mut Ui<'_>) -> Outcome {
+pub(super) async fn run(command: TokenCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
         TokenCommand::Clone(args) => clone(args, ui).await,
         TokenCommand::Create(args) => create(*args, ui).await,
         TokenCommand::Delete(args) => {
             let mut client = ui.client(&args.client)?;
-            let id = id(&args.which, &mut client).await?;
+            let id = required_id(&args.target, &mut client).await?;
             KIND.delete_id(&id, &mut client, ui).await
         }
         TokenCommand::List(args) => KIND.list(&args, ui).await,
@@ -41,35 +41,35 @@ pub(super) async fn run(command: TokenCommand, ui: &mut Ui<'_>) -> Outcome {
     }
 }
 
-async fn id(which: &TokenIdArgs, client: &mut Client) -> Result<String, Failure> {
-    match which.id.as_str() {
-        "" => Err(Failure("Must specify the -id parameter".to_owned())),
-        id => whole_id(id, client).await,
+async fn required_id(selector: &TokenIdArgs, client: &mut Client) -> Result<String, CommandError> {
+    match selector.id.as_str() {
+        "" => Err(CommandError("Must specify the -id parameter".to_owned())),
+        id => resolve_id(id, client).await,
     }
 }
 
 /// Resolves an ID prefix, or the alias `anonymous`, to a full accessor ID.
-pub(super) async fn whole_id(id: &str, client: &mut Client) -> Result<String, Failure> {
+pub(super) async fn resolve_id(id: &str, client: &mut Client) -> Result<String, CommandError> {
     match id {
         id if id == ANONYMOUS.0 => Ok(ANONYMOUS.1.to_owned()),
-        id => KIND.whole_id(id, client).await,
+        id => KIND.resolve_id(id, client).await,
     }
 }
 
 /// Fetches a token as a JSON object.
-async fn fetch(id: &str, expanded: bool, client: &mut Client) -> Result<Map<String, Value>, Failure> {
+async fn fetch(id: &str, expanded: bool, client: &mut Client) -> Result<Map<String, Value>, CommandError> {
     let path = format!("acl/token/{id}");
     let row = client
-        .fetch(Call::get(&path).with_some("expanded", expanded.then_some("true")))
+        .fetch(ApiRequest::get(&path).with_optional("expanded", expanded.then_some("true")))
         .await;
-    row.map_err(|error| Failure(format!("Error reading token {id:?}: {error}")))
+    row.map_err(|error| CommandError(format!("Error reading token {id:?}: {error}")))
 }
 
-async fn read(args: &TokenReadArgs, ui: &mut Ui<'_>) -> Outcome {
-    let mut client = ui.client(&args.show.client)?;
+async fn read(args: &TokenReadArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let mut client = ui.client(&args.output.client)?;
     let mut id = match args.own {
         Some(true) => "self".to_owned(),
-        _ => id(&args.which, &mut client).await?,
+        _ => required_id(&args.target, &mut client).await?,
     };
     let expanded = args.expanded == Some(true);
     if expanded && id == "self" {
@@ -78,24 +78,27 @@ async fn read(args: &TokenReadArgs, ui: &mut Ui<'_>) -> Outcome {
     }
     let row = Value::Object(fetch(&id, expanded, &mut client).await?);
     if expanded {
-        show::expanded(&KIND, &row, &args.show, ui)
+        output::print_expanded_token(&KIND, &row, &args.output, ui)
     } else {
-        show::one(&KIND, &row, &args.show, ui)
+        output::print_object(&KIND, &row, &args.output, ui)
     }
 }
 
-async fn clone(args: TokenCloneArgs, ui: &mut Ui<'_>) -> Outcome {
-    let mut client = ui.client(&args.show.client)?;
-    let path = format!("acl/token/{}/clone", id(&args.which, &mut client).await?);
+async fn clone(args: TokenCloneArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let mut client = ui.client(&args.output.client)?;
+    let path = format!(
+        "acl/token/{}/clone",
+        required_id(&args.target, &mut client).await?
+    );
     let body = Value::Object(fields([("Description", args.description)]));
-    let answer = client.send(Call::put(&path, body.to_string())).await;
-    let row = answer.and_then(|answer| answer.json());
-    let row = row.map_err(|error| Failure(format!("Error cloning token: {error}")))?;
-    show::one(&KIND, &row, &args.show, ui)
+    let response = client.send(ApiRequest::put(&path, body.to_string())).await;
+    let row = response.and_then(|response| response.json());
+    let row = row.map_err(|error| CommandError(format!("Error cloning token: {error}")))?;
+    output::print_object(&KIND, &row, &args.output, ui)
 }
 
-async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> Outcome {
-    let mut client = ui.client(&args.show.client)?;
+async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let mut client = ui.client(&args.output.client)?;
     let mut row = fields([
         ("AccessorID", args.accessor),
         ("SecretID", args.secret),
@@ -105,21 +108,21 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> Outcome {
     if args.local == Some(true) {
         row.insert("Local".to_owned(), true.into());
     }
-    let given = given::read(&args.given, &args.roles, &mut client).await?;
-    given::some(&KIND, &given)?;
-    for (field, new) in given {
-        given::add(&mut row, field, new);
+    let grants = grants::from_args(&args.grants, &args.roles, &mut client).await?;
+    grants::require_any(&KIND, &grants)?;
+    for (field, new) in grants {
+        grants::add(&mut row, field, new);
     }
     let written = KIND.create(row, &mut client).await?;
-    show::one(&KIND, &written, &args.show, ui)
+    output::print_object(&KIND, &written, &args.output, ui)
 }
 
-async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> Outcome {
-    let mut client = ui.client(&args.show.client)?;
-    let id = id(&args.which, &mut client).await?;
-    let given = given::read(&args.given, &args.roles, &mut client).await?;
-    let (more, more_roles) = args.append.given();
-    let more = given::read(&more, &more_roles, &mut client).await?;
+async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let mut client = ui.client(&args.output.client)?;
+    let id = required_id(&args.target, &mut client).await?;
+    let grants = grants::from_args(&args.grants, &args.roles, &mut client).await?;
+    let (appended, appended_roles) = args.append.into_parts();
+    let appended = grants::from_args(&appended, &appended_roles, &mut client).await?;
     let mut row = fetch(&id, false, &mut client).await?;
     row.extend(fields([("Description", args.description)]));
     let merge = [
@@ -128,13 +131,13 @@ async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> Outcome {
         args.merge_service_identities,
         args.merge_node_identities,
     ];
-    for (((field, new), (_, more)), merge) in given.into_iter().zip(more).zip(merge) {
+    for (((field, new), (_, appended)), merge) in grants.into_iter().zip(appended).zip(merge) {
         if !new.is_empty() && merge != Some(true) {
             row.remove(field);
         }
-        given::add(&mut row, field, new);
-        given::add(&mut row, field, more);
+        grants::add(&mut row, field, new);
+        grants::add(&mut row, field, appended);
     }
     let written = KIND.update(row, &mut client).await?;
-    show::one(&KIND, &written, &args.show, ui)
+    output::print_object(&KIND, &written, &args.output, ui)
 }

@@ -20,7 +20,7 @@ pub(super) enum BundleError {
 
 #[derive(Debug)]
 pub(super) struct Bundle {
-    folder: PathBuf,
+    dir: PathBuf,
     archive: bool,
     missing: Map<String, Value>,
 }
@@ -32,52 +32,54 @@ impl Bundle {
     ///
     /// Returns an error if the directory or the archive already exists, or if the directory cannot be
     /// created.
-    pub(super) fn create(folder: PathBuf, archive: bool) -> Result<Self, BundleError> {
+    pub(super) fn create(dir: PathBuf, archive: bool) -> Result<Self, BundleError> {
         let bundle = Self {
-            folder,
+            dir,
             archive,
             missing: Map::new(),
         };
-        let taken = [&bundle.folder, &bundle.result()]
+        let existing = [&bundle.dir, &bundle.output_path()]
             .into_iter()
             .find(|path| path.exists())
             .cloned();
-        if let Some(path) = taken {
+        if let Some(path) = existing {
             return Err(BundleError::Exists(path));
         }
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&bundle.folder)
-            .map_err(at(&bundle.folder))?;
+            .create(&bundle.dir)
+            .map_err(write_error(&bundle.dir))?;
         Ok(bundle)
     }
 
     /// Returns the path of the finished bundle: the archive, or the directory if archiving is disabled.
-    pub(super) fn result(&self) -> PathBuf {
+    pub(super) fn output_path(&self) -> PathBuf {
         if !self.archive {
-            return self.folder.clone();
+            return self.dir.clone();
         }
-        let mut name = self.folder.clone().into_os_string();
+        let mut name = self.dir.clone().into_os_string();
         name.push(".tar.gz");
         PathBuf::from(name)
     }
 
     pub(super) fn write(&self, name: &str, bytes: &[u8]) -> Result<(), BundleError> {
-        let path = self.folder.join(name);
-        let file = private().create(true).truncate(true).write(true).open(&path);
-        file.and_then(|mut file| file.write_all(bytes)).map_err(at(&path))
+        let path = self.dir.join(name);
+        let file = owner_only().create(true).truncate(true).write(true).open(&path);
+        file.and_then(|mut file| file.write_all(bytes))
+            .map_err(write_error(&path))
     }
 
     pub(super) fn append(&self, name: &str, bytes: &[u8]) -> Result<(), BundleError> {
-        let path = self.folder.join(name);
-        let file = private().create(true).append(true).open(&path);
-        file.and_then(|mut file| file.write_all(bytes)).map_err(at(&path))
+        let path = self.dir.join(name);
+        let file = owner_only().create(true).append(true).open(&path);
+        file.and_then(|mut file| file.write_all(bytes))
+            .map_err(write_error(&path))
     }
 
     /// Records that a target could not be captured, and the reason.
-    pub(super) fn miss(&mut self, name: &str, why: String) {
-        self.missing.insert(name.to_owned(), Value::String(why));
+    pub(super) fn record_missing(&mut self, name: &str, reason: String) {
+        self.missing.insert(name.to_owned(), Value::String(reason));
     }
 
     pub(super) fn missing(&self) -> Value {
@@ -87,31 +89,31 @@ impl Bundle {
     /// Replaces the directory with an archive if archiving is enabled. Returns the path of the finished
     /// bundle.
     pub(super) fn finish(self) -> Result<PathBuf, BundleError> {
-        let result = self.result();
+        let output = self.output_path();
         if self.archive {
-            pack(&self.folder, &result).map_err(at(&result))?;
-            fs::remove_dir_all(&self.folder).map_err(at(&self.folder))?;
+            create_archive(&self.dir, &output).map_err(write_error(&output))?;
+            fs::remove_dir_all(&self.dir).map_err(write_error(&self.dir))?;
         }
-        Ok(result)
+        Ok(output)
     }
 }
 
 /// Returns options that create a file with mode 0600, because a bundle contains sensitive server details.
-fn private() -> OpenOptions {
+fn owner_only() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600);
     options
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> BundleError {
+fn write_error(path: &Path) -> impl FnOnce(io::Error) -> BundleError {
     let path = path.to_owned();
     move |source| BundleError::Write { path, source }
 }
 
-fn pack(folder: &Path, archive: &Path) -> io::Result<()> {
-    let file = private().create_new(true).write(true).open(archive)?;
+fn create_archive(dir: &Path, archive: &Path) -> io::Result<()> {
+    let file = owner_only().create_new(true).write(true).open(archive)?;
     let mut tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-    let name = folder.file_name().map_or_else(|| Path::new("debug"), Path::new);
-    tar.append_dir_all(name, folder)?;
+    let name = dir.file_name().map_or_else(|| Path::new("debug"), Path::new);
+    tar.append_dir_all(name, dir)?;
     tar.into_inner()?.finish()?.sync_all()
 }

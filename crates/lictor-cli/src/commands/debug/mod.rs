@@ -13,17 +13,17 @@ mod bundle;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use lictor_proto::go;
+use lictor_proto::go_compat;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::process::Stops;
-use super::{Failure, Outcome, Ui, query_failed};
+use super::process::ShutdownSignals;
+use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::node::DebugArgs;
-use crate::client::{Call, Client, ClientError};
+use crate::client::{ApiRequest, Client, ClientError};
 use bundle::Bundle;
 
 const DURATION_MIN: Duration = Duration::from_secs(10);
@@ -43,51 +43,52 @@ const PPROF: &str = "pprof";
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct About {
-    config: AboutConfig,
+struct AgentSelf {
+    config: AgentSelfConfig,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct AboutConfig {
+struct AgentSelfConfig {
     version: String,
 }
 
-pub(crate) async fn run(args: DebugArgs, ui: &mut Ui<'_>) -> Outcome {
-    let targets = check(&args).map_err(|why| Failure(format!("==> {why}")))?;
+pub(crate) async fn run(args: DebugArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let targets = validate_args(&args).map_err(|reason| CommandError(format!("==> {reason}")))?;
     let mut client = ui.client(&args.client)?;
-    let about: About = client
-        .fetch(Call::get("agent/self"))
+    let agent_info: AgentSelf = client
+        .fetch(ApiRequest::get("agent/self"))
         .await
         .map_err(query_failed)?;
     let archive = args.archive.unwrap_or(true);
-    let folder = args.output.unwrap_or_else(default_folder);
-    let mut stops = Stops::new()?;
-    let mut bundle = Bundle::create(folder, archive).map_err(cannot_write)?;
-    let show = |duration: Duration| go::format_duration(duration.as_nanos().try_into().unwrap_or(i64::MAX));
-    let (interval, duration) = (show(args.interval), show(args.duration));
-    ui.tell(format_args!(
+    let dir = args.output.unwrap_or_else(default_output_dir);
+    let mut signals = ShutdownSignals::new()?;
+    let mut bundle = Bundle::create(dir, archive).map_err(bundle_failure)?;
+    let format_duration =
+        |duration: Duration| go_compat::format_duration(duration.as_nanos().try_into().unwrap_or(i64::MAX));
+    let (interval, duration) = (format_duration(args.interval), format_duration(args.duration));
+    ui.flush_line(format_args!(
         "==> Starting debugger and capturing static information...\n     \
          Agent Version: '{}'\n          Interval: '{interval}'\n          Duration: '{duration}'\n            \
          Output: '{}'\n           Capture: '{}'",
-        about.config.version,
-        bundle.result().display(),
+        agent_info.config.version,
+        bundle.output_path().display(),
         targets.join(", ")
     ))?;
-    gather_once(&mut client, &targets, &mut bundle, ui).await?;
-    let changing = targets.contains(&"metrics") || targets.contains(&"logs");
-    if changing {
-        let gathering = Gathering {
+    capture_static(&mut client, &targets, &mut bundle, ui).await?;
+    let has_dynamic_targets = targets.contains(&"metrics") || targets.contains(&"logs");
+    if has_dynamic_targets {
+        let capture = DynamicCapture {
             metrics: targets.contains(&"metrics"),
             logs: targets.contains(&"logs"),
             interval: args.interval,
             duration: args.duration,
         };
-        gathering.run(&mut client, &mut bundle, &mut stops, ui).await?;
+        capture.run(&mut client, &mut bundle, &mut signals, ui).await?;
     }
     let index = json!({
         "Version": 1,
-        "AgentVersion": about.config.version,
+        "AgentVersion": agent_info.config.version,
         "Interval": interval,
         "Duration": duration,
         "Targets": targets,
@@ -95,18 +96,18 @@ pub(crate) async fn run(args: DebugArgs, ui: &mut Ui<'_>) -> Outcome {
     });
     bundle
         .write("index.json", &pretty(&index))
-        .map_err(cannot_write)?;
-    let saved = bundle.finish().map_err(cannot_write)?;
+        .map_err(bundle_failure)?;
+    let saved = bundle.finish().map_err(bundle_failure)?;
     ui.line(format_args!("    Saved debug archive: {}", saved.display()))?;
     Ok(())
 }
 
 /// Validates the flags and returns the selected targets.
-fn check(args: &DebugArgs) -> Result<Vec<&'static str>, String> {
+fn validate_args(args: &DebugArgs) -> Result<Vec<&'static str>, String> {
     if !args.rest.is_empty() {
         return Err("debug: Too many arguments provided, expected 0".to_owned());
     }
-    let invalid = |why: String| Err(format!("Capture validation failed: {why}"));
+    let invalid = |reason: String| Err(format!("Capture validation failed: {reason}"));
     if args.duration < DURATION_MIN {
         return invalid(format!(
             "duration must be longer than {}s",
@@ -126,15 +127,16 @@ fn check(args: &DebugArgs) -> Result<Vec<&'static str>, String> {
     if let Some(unknown) = args
         .capture
         .iter()
-        .find(|wanted| *wanted != PPROF && !all.clone().any(|name| name == **wanted))
+        .find(|requested| *requested != PPROF && !all.clone().any(|name| name == **requested))
     {
         return invalid(format!("target not found: {unknown}"));
     }
-    let wanted = |name: &&str| args.capture.is_empty() || args.capture.iter().any(|wanted| wanted == name);
-    Ok(all.filter(wanted).collect())
+    let is_selected =
+        |name: &&str| args.capture.is_empty() || args.capture.iter().any(|wanted| wanted == name);
+    Ok(all.filter(is_selected).collect())
 }
 
-fn default_folder() -> PathBuf {
+fn default_output_dir() -> PathBuf {
     let now = OffsetDateTime::from(SystemTime::now()).truncate_to_second();
     // Some file systems and tools do not accept colons in file names.
     let now = now.format(&Rfc3339).unwrap_or_default().replace(':', "-");
@@ -145,92 +147,102 @@ fn default_folder() -> PathBuf {
     clippy::needless_pass_by_value,
     reason = "passed to `map_err`, which provides the error by value"
 )]
-fn cannot_write(error: bundle::BundleError) -> Failure {
-    Failure(format!("==> {error}"))
+fn bundle_failure(error: bundle::BundleError) -> CommandError {
+    CommandError(format!("==> {error}"))
 }
 
 fn pretty(value: &Value) -> Vec<u8> {
     format!("{value:#}\n").into_bytes()
 }
 
-async fn gather_once(client: &mut Client, targets: &[&str], bundle: &mut Bundle, ui: &mut Ui<'_>) -> Outcome {
+async fn capture_static(
+    client: &mut Client,
+    targets: &[&str],
+    bundle: &mut Bundle,
+    ui: &mut Ui<'_>,
+) -> CommandResult {
     for (name, path) in TARGETS {
         let Some(path) = path.filter(|_| targets.contains(&name)) else {
             continue;
         };
-        match client.fetch::<Value>(Call::get(path)).await {
+        match client.fetch::<Value>(ApiRequest::get(path)).await {
             Ok(value) => bundle
                 .write(&format!("{name}.json"), &pretty(&value))
-                .map_err(cannot_write)?,
-            Err(error) => missed(name, &error, bundle, ui)?,
+                .map_err(bundle_failure)?,
+            Err(error) => report_capture_failure(name, &error, bundle, ui)?,
         }
     }
     Ok(())
 }
 
 /// Prints a warning and records a failed target in the bundle, so that the rest of the capture can continue.
-fn missed(name: &str, error: &ClientError, bundle: &mut Bundle, ui: &mut Ui<'_>) -> Outcome {
+fn report_capture_failure(
+    name: &str,
+    error: &ClientError,
+    bundle: &mut Bundle,
+    ui: &mut Ui<'_>,
+) -> CommandResult {
     ui.warn(format_args!("==> Failed to capture {name}: {error}"))?;
-    bundle.miss(name, error.to_string());
+    bundle.record_missing(name, error.to_string());
     Ok(())
 }
 
 /// Settings for capturing the targets that change over time: metrics and logs.
-struct Gathering {
+struct DynamicCapture {
     metrics: bool,
     logs: bool,
     interval: Duration,
     duration: Duration,
 }
 
-impl Gathering {
+impl DynamicCapture {
     /// Captures until the duration elapses or the process receives a shutdown signal.
     async fn run(
         &self,
         client: &mut Client,
         bundle: &mut Bundle,
-        stops: &mut Stops,
+        signals: &mut ShutdownSignals,
         ui: &mut Ui<'_>,
-    ) -> Outcome {
-        let begun = Instant::now();
-        let mut ticks = interval_at(begun, self.interval);
+    ) -> CommandResult {
+        let started = Instant::now();
+        let mut ticks = interval_at(started, self.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let end = tokio::time::sleep_until(begun + self.duration);
+        let end = tokio::time::sleep_until(started + self.duration);
         tokio::pin!(end);
         let mut log = None;
         if self.logs {
-            let call = Call::get("agent/monitor").with("loglevel", "TRACE");
-            match client.another().stream(call).await {
+            let request = ApiRequest::get("agent/monitor").with("loglevel", "TRACE");
+            match client.with_new_connection().stream(request).await {
                 Ok(stream) => log = Some(stream),
-                Err(error) => missed("logs", &error, bundle, ui)?,
+                Err(error) => report_capture_failure("logs", &error, bundle, ui)?,
             }
         }
-        let mut round = 0;
+        let mut sample = 0;
         loop {
-            let piece = async {
+            let chunk = async {
                 match &mut log {
                     Some(log) => log.next().await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                piece = piece => match piece {
-                    Ok(Some(piece)) => bundle.append("consul.log", &piece).map_err(cannot_write)?,
+                chunk = chunk => match chunk {
+                    Ok(Some(chunk)) => bundle.append("consul.log", &chunk).map_err(bundle_failure)?,
                     Ok(None) => log = None,
                     Err(error) => {
-                        missed("logs", &error, bundle, ui)?;
+                        report_capture_failure("logs", &error, bundle, ui)?;
                         log = None;
                     }
                 },
                 _ = ticks.tick() => {
                     if self.metrics {
-                        read_metrics(client, bundle, round, ui).await?;
+                        capture_metrics(client, bundle, sample, ui).await?;
                     }
-                    round += 1;
+                    sample += 1;
                 }
                 () = &mut end => return Ok(()),
-                _ = stops.next() => {
-                    ui.tell("==> Capture interrupted; saving the data collected so far")?;
+                _ = signals.next() => {
+                    ui.flush_line("==> Capture interrupted; saving the data collected so far")?;
                     return Ok(());
                 }
             }
@@ -238,35 +250,45 @@ impl Gathering {
     }
 }
 
-async fn read_metrics(client: &mut Client, bundle: &mut Bundle, round: u64, ui: &mut Ui<'_>) -> Outcome {
-    match client.fetch::<Value>(Call::get("agent/metrics")).await {
+async fn capture_metrics(
+    client: &mut Client,
+    bundle: &mut Bundle,
+    sample: u64,
+    ui: &mut Ui<'_>,
+) -> CommandResult {
+    match client.fetch::<Value>(ApiRequest::get("agent/metrics")).await {
         Ok(metrics) => {
             let line = format!("{metrics}\n");
             bundle
                 .append("metrics.json", line.as_bytes())
-                .map_err(cannot_write)?;
-            read_prometheus(client, bundle, round, ui).await?;
+                .map_err(bundle_failure)?;
+            capture_prometheus_metrics(client, bundle, sample, ui).await?;
             let now = OffsetDateTime::from(SystemTime::now());
             let now = now.format(&Rfc3339).unwrap_or_default();
-            ui.tell(format_args!("==> Capture successful {now} ({round})"))?;
+            ui.flush_line(format_args!("==> Capture successful {now} ({sample})"))?;
             Ok(())
         }
-        Err(error) => missed("metrics", &error, bundle, ui),
+        Err(error) => report_capture_failure("metrics", &error, bundle, ui),
     }
 }
 
 /// Captures the metrics in Prometheus text format, which has more histogram detail than the JSON format.
-async fn read_prometheus(client: &mut Client, bundle: &mut Bundle, round: u64, ui: &mut Ui<'_>) -> Outcome {
-    let call = Call::get("agent/metrics").with("format", "prometheus");
-    let answer = match client.send(call).await {
-        Ok(answer) => answer.found(),
+async fn capture_prometheus_metrics(
+    client: &mut Client,
+    bundle: &mut Bundle,
+    sample: u64,
+    ui: &mut Ui<'_>,
+) -> CommandResult {
+    let request = ApiRequest::get("agent/metrics").with("format", "prometheus");
+    let response = match client.send(request).await {
+        Ok(response) => response.require_found(),
         Err(error) => Err(error),
     };
-    match answer {
-        Ok(answer) => bundle
-            .write(&format!("metrics-{round}.prom"), &answer.body)
-            .map_err(cannot_write),
-        Err(error) => missed("Prometheus metrics", &error, bundle, ui),
+    match response {
+        Ok(response) => bundle
+            .write(&format!("metrics-{sample}.prom"), &response.body)
+            .map_err(bundle_failure),
+        Err(error) => report_capture_failure("Prometheus metrics", &error, bundle, ui),
     }
 }
 
@@ -276,16 +298,17 @@ mod tests {
     use crate::testing::run;
 
     #[test]
-    fn what_does_not_change_is_gathered_at_once() {
-        let folder = tempfile::tempdir().expect("failed to create temporary directory");
-        let output = folder.path().join("d");
-        let shown = output.display();
-        let line = format!("lictor debug -capture=members -capture=raft -archive=false -output={shown}");
-        let about = r#"{"Config":{"Version":"1.20.6"}}"#;
-        let ran = run(&line, "", &[(200, about), (200, "[]"), (501, "not here")]);
+    fn static_targets_are_captured_immediately() {
+        let dir = tempfile::tempdir().expect("failed to create temporary directory");
+        let output = dir.path().join("d");
+        let output_path = output.display();
+        let line =
+            format!("lictor debug -capture=members -capture=raft -archive=false -output={output_path}");
+        let agent_info = r#"{"Config":{"Version":"1.20.6"}}"#;
+        let result = run(&line, "", &[(200, agent_info), (200, "[]"), (501, "not here")]);
 
         assert_eq!(
-            ran.asked,
+            result.requests,
             [
                 "GET /v1/agent/self",
                 "GET /v1/agent/members",
@@ -293,12 +316,13 @@ mod tests {
             ]
         );
         assert!(
-            ran.out
+            result
+                .out
                 .contains("    Interval: '30s'\n          Duration: '5m0s'\n"),
             "{}",
-            ran.out
+            result.out
         );
-        assert!(ran.err.contains("Failed to capture raft"), "{}", ran.err);
+        assert!(result.err.contains("Failed to capture raft"), "{}", result.err);
         let read = |name: &str| std::fs::read_to_string(output.join(name)).expect(name);
         assert_eq!(read("members.json"), "[]\n");
         let index: Value =
@@ -307,20 +331,20 @@ mod tests {
         assert!(
             index["Missing"]["raft"]
                 .as_str()
-                .is_some_and(|why| why.contains("not here"))
+                .is_some_and(|reason| reason.contains("not here"))
         );
     }
 
     #[test]
-    fn the_archive_holds_the_folder_which_is_gone_then() {
-        let folder = tempfile::tempdir().expect("failed to create temporary directory");
-        let output = folder.path().join("d");
+    fn archive_replaces_the_bundle_directory() {
+        let dir = tempfile::tempdir().expect("failed to create temporary directory");
+        let output = dir.path().join("d");
         let line = format!("lictor debug -capture=members -output={}", output.display());
-        let about = r#"{"Config":{"Version":"1.20.6"}}"#;
-        let ran = run(&line, "", &[(200, about), (200, "[]")]);
+        let agent_info = r#"{"Config":{"Version":"1.20.6"}}"#;
+        let result = run(&line, "", &[(200, agent_info), (200, "[]")]);
 
-        assert_eq!(ran.failed, None);
-        let file = std::fs::File::open(folder.path().join("d.tar.gz")).expect("the archive should exist");
+        assert_eq!(result.failure, None);
+        let file = std::fs::File::open(dir.path().join("d.tar.gz")).expect("the archive should exist");
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(file));
         let names: Vec<_> = archive
             .entries()
@@ -340,34 +364,36 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_make_no_sense_are_refused() {
+    fn invalid_flags_are_rejected() {
         for (flags, expected) in [
             ("-duration=1s", "duration must be longer than 10s"),
             ("-duration=10s -interval=1s", "interval must be longer than 5s"),
             ("-capture=zz", "target not found: zz"),
         ] {
-            let ran = run(&format!("lictor debug {flags}"), "", &[]);
+            let result = run(&format!("lictor debug {flags}"), "", &[]);
             assert_eq!(
-                ran.failed,
+                result.failure,
                 Some(format!("==> Capture validation failed: {expected}"))
             );
         }
-        let ran = run("lictor debug x", "", &[]);
+        let result = run("lictor debug x", "", &[]);
         assert_eq!(
-            ran.failed.as_deref(),
+            result.failure.as_deref(),
             Some("==> debug: Too many arguments provided, expected 0")
         );
     }
 
     #[test]
-    fn nothing_is_overwritten() {
-        let folder = tempfile::tempdir().expect("failed to create temporary directory");
-        let line = format!(
-            "lictor debug -capture=members -output={}",
-            folder.path().display()
-        );
-        let ran = run(&line, "", &[(200, r#"{"Config":{"Version":"1.20.6"}}"#)]);
+    fn existing_output_is_not_overwritten() {
+        let dir = tempfile::tempdir().expect("failed to create temporary directory");
+        let line = format!("lictor debug -capture=members -output={}", dir.path().display());
+        let result = run(&line, "", &[(200, r#"{"Config":{"Version":"1.20.6"}}"#)]);
 
-        assert!(ran.failed.expect("the command should fail").contains("exists"));
+        assert!(
+            result
+                .failure
+                .expect("the command should fail")
+                .contains("exists")
+        );
     }
 }

@@ -3,12 +3,12 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::client::{Call, Client, ClientError};
-use crate::commands::kv::Entry;
-use crate::commands::{Failure, query_failed};
+use crate::client::{ApiRequest, Client, ClientError};
+use crate::commands::kv::KvEntry;
+use crate::commands::{CommandError, query_failed};
 
 /// Prefix of all demo keys.
-const FOLDER: &str = "demo/";
+const KEY_PREFIX: &str = "demo/";
 /// Key of the order counter, which is incremented at every step.
 pub(super) const ORDERS: &str = "demo/shop/orders";
 /// Key of the lock that the two workers hold in turn.
@@ -26,7 +26,7 @@ const CONFIGURATION: [(&str, &str); 5] = [
 ];
 /// KV flags value that marks a key as owned by the demo, so that a new run can reuse the keys of a killed
 /// run.
-const FLAGS: u64 = 0xde_30;
+const DEMO_FLAGS: u64 = 0xde_30;
 const WORKERS: [&str; 2] = ["worker-a", "worker-b"];
 /// ID, name and port of each service instance. The last instance fails periodically.
 const SERVICES: [(&str, &str, u16); 3] = [
@@ -35,10 +35,10 @@ const SERVICES: [(&str, &str, u16); 3] = [
     ("demo-payments-1", "demo-payments", 8090),
 ];
 /// Number of steps between lock handoffs and between health check updates.
-const BEAT: u64 = 4;
+const HANDOFF_STEPS: u64 = 4;
 
 #[derive(Debug, Deserialize)]
-struct Created {
+struct CreateSessionResponse {
     #[serde(rename = "ID")]
     id: String,
 }
@@ -61,37 +61,37 @@ impl Shop {
 
     /// Returns an error if the server has keys outside the demo prefix, or if the demo would overwrite a key
     /// that it does not own. `force` skips the first check.
-    pub(super) async fn refuse_others(&mut self, force: bool) -> Result<(), Failure> {
+    pub(super) async fn check_server_unused(&mut self, force: bool) -> Result<(), CommandError> {
         if !force {
-            let call = Call::get("kv/")
+            let request = ApiRequest::get("kv/")
                 .with("keys", "")
                 .with("separator", "/")
                 .with("limit", "2");
-            let answer = self.client.send(call).await.map_err(query_failed)?;
-            let names: Vec<String> = if answer.status.is_success() {
-                answer.json().map_err(query_failed)?
+            let response = self.client.send(request).await.map_err(query_failed)?;
+            let names: Vec<String> = if response.status.is_success() {
+                response.json().map_err(query_failed)?
             } else {
                 Vec::new()
             };
-            if let Some(other) = names.iter().find(|name| *name != FOLDER) {
-                return Err(Failure(format!(
+            if let Some(other) = names.iter().find(|name| *name != KEY_PREFIX) {
+                return Err(CommandError(format!(
                     "The server already has data ({other:?}). Run the demo against an empty server, \
                      such as one started with `lictor agent -dev`, or pass -force to run it under \
-                     {FOLDER:?} without changing other keys."
+                     {KEY_PREFIX:?} without changing other keys."
                 )));
             }
         }
-        let call = Call::get("kv/demo/").with("recurse", "");
-        let answer = self.client.send(call).await.map_err(query_failed)?;
-        let entries: Vec<Entry> = if answer.status.is_success() {
-            answer.json().map_err(query_failed)?
+        let request = ApiRequest::get("kv/demo/").with("recurse", "");
+        let response = self.client.send(request).await.map_err(query_failed)?;
+        let entries: Vec<KvEntry> = if response.status.is_success() {
+            response.json().map_err(query_failed)?
         } else {
             Vec::new()
         };
-        let taken = |entry: &&Entry| entry.flags != FLAGS && keys().any(|key| key == entry.key);
-        match entries.iter().find(taken) {
+        let conflicts = |entry: &&KvEntry| entry.flags != DEMO_FLAGS && keys().any(|key| key == entry.key);
+        match entries.iter().find(conflicts) {
             None => Ok(()),
-            Some(entry) => Err(Failure(format!(
+            Some(entry) => Err(CommandError(format!(
                 "The demo would overwrite the existing key {0:?}. If you do not need the key, delete \
                  it with: lictor kv delete {0}",
                 entry.key
@@ -100,9 +100,11 @@ impl Shop {
     }
 
     /// Writes the configuration keys and registers the services.
-    pub(super) async fn open(&mut self) -> Result<(), ClientError> {
+    pub(super) async fn set_up(&mut self) -> Result<(), ClientError> {
         // The session of a killed demo run may still hold the lock until its TTL expires.
-        self.client.send(Call::delete(&format!("kv/{LOCK}"))).await?;
+        self.client
+            .send(ApiRequest::delete(&format!("kv/{LOCK}")))
+            .await?;
         for (key, value) in CONFIGURATION {
             self.write(key, value).await?;
         }
@@ -121,20 +123,24 @@ impl Shop {
     /// health checks.
     pub(super) async fn step(&mut self, number: u64) -> Result<(), ClientError> {
         self.write(ORDERS, &(1000 + number).to_string()).await?;
-        if !number.is_multiple_of(BEAT) {
+        if !number.is_multiple_of(HANDOFF_STEPS) {
             return Ok(());
         }
-        let beat = number / BEAT;
-        self.hand_over(WORKERS[usize::from(!beat.is_multiple_of(2))])
+        let cycle = number / HANDOFF_STEPS;
+        self.hand_off_lock(WORKERS[usize::from(!cycle.is_multiple_of(2))])
             .await?;
-        let payments = if beat % 4 == 2 {
+        let payments = if cycle % 4 == 2 {
             json!({ "Status": "critical", "Output": "payment provider returned 503" })
         } else {
             json!({ "Status": "passing", "Output": "paid in 80 ms" })
         };
-        let well = json!({ "Status": "passing", "Output": "200 OK" });
+        let passing = json!({ "Status": "passing", "Output": "200 OK" });
         for (id, name, _) in SERVICES {
-            let report = if name == "demo-payments" { &payments } else { &well };
+            let report = if name == "demo-payments" {
+                &payments
+            } else {
+                &passing
+            };
             self.put(&format!("agent/check/update/service:{id}"), report)
                 .await?;
         }
@@ -142,26 +148,26 @@ impl Shop {
     }
 
     /// Releases the lock by destroying the current session, then acquires it for the worker `next`.
-    async fn hand_over(&mut self, next: &str) -> Result<(), ClientError> {
-        self.end_session().await?;
+    async fn hand_off_lock(&mut self, next: &str) -> Result<(), ClientError> {
+        self.destroy_session().await?;
         let session = json!({ "Name": next, "TTL": "15s", "LockDelay": "0s", "Behavior": "delete" });
-        let created: Created = self
+        let created: CreateSessionResponse = self
             .client
-            .fetch(Call::put("session/create", session.to_string()))
+            .fetch(ApiRequest::put("session/create", session.to_string()))
             .await?;
         let path = format!("kv/{LOCK}");
-        let call = Call::put(&path, next.to_owned())
-            .with("flags", FLAGS.to_string())
+        let request = ApiRequest::put(&path, next.to_owned())
+            .with("flags", DEMO_FLAGS.to_string())
             .with("acquire", &created.id);
         self.session = Some(created.id);
-        self.client.send(call).await?;
+        self.client.send(request).await?;
         Ok(())
     }
 
-    async fn end_session(&mut self) -> Result<(), ClientError> {
+    async fn destroy_session(&mut self) -> Result<(), ClientError> {
         if let Some(session) = &self.session {
             let path = format!("session/destroy/{session}");
-            self.client.send(Call::put(&path, "")).await?;
+            self.client.send(ApiRequest::put(&path, "")).await?;
             self.session = None;
         }
         Ok(())
@@ -169,16 +175,16 @@ impl Shop {
 
     /// Removes the demo's session, keys and services. Keys that the user added under the demo prefix are
     /// kept.
-    pub(super) async fn close(&mut self) -> Result<(), ClientError> {
-        self.end_session().await?;
+    pub(super) async fn clean_up(&mut self) -> Result<(), ClientError> {
+        self.destroy_session().await?;
         for key in keys() {
-            self.client.send(Call::delete(&format!("kv/{key}"))).await?;
+            self.client.send(ApiRequest::delete(&format!("kv/{key}"))).await?;
         }
         for (id, ..) in SERVICES {
             let path = format!("agent/service/deregister/{id}");
-            match self.client.send(Call::put(&path, "")).await {
+            match self.client.send(ApiRequest::put(&path, "")).await {
                 // The service was never registered or is already deregistered.
-                Ok(_) | Err(ClientError::Refused { .. }) => {}
+                Ok(_) | Err(ClientError::Status { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -187,13 +193,13 @@ impl Shop {
 
     async fn write(&mut self, key: &str, value: &str) -> Result<(), ClientError> {
         let path = format!("kv/{key}");
-        let call = Call::put(&path, value.to_owned()).with("flags", FLAGS.to_string());
-        self.client.send(call).await.map(drop)
+        let request = ApiRequest::put(&path, value.to_owned()).with("flags", DEMO_FLAGS.to_string());
+        self.client.send(request).await.map(drop)
     }
 
     async fn put(&mut self, path: &str, body: &Value) -> Result<(), ClientError> {
         self.client
-            .send(Call::put(path, body.to_string()))
+            .send(ApiRequest::put(path, body.to_string()))
             .await
             .map(drop)
     }

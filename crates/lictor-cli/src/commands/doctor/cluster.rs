@@ -10,16 +10,16 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::Severity::{Critical, Note, Warning};
-use super::{Findings, SOON_DAYS};
+use super::{EXPIRY_WARNING_DAYS, Findings};
 use crate::client::endpoint::Address;
-use crate::client::{Call, Client, ClientError};
-use crate::commands::{Failure, query_failed};
+use crate::client::{ApiRequest, Client, ClientError};
+use crate::commands::{CommandError, query_failed};
 
 /// ID of the built-in `global-management` policy.
-const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
+const GLOBAL_MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001";
 
 /// Permissions to test without a token: the resource, the access level, and the consequence if it is allowed.
-const STRANGERS: [(&str, &str, &str); 5] = [
+const ANONYMOUS_PROBES: [(&str, &str, &str); 5] = [
     ("acl", "write", "create a management token"),
     ("operator", "write", "change the cluster configuration"),
     ("key", "write", "write any key"),
@@ -27,53 +27,53 @@ const STRANGERS: [(&str, &str, &str); 5] = [
     ("key", "read", "read any key"),
 ];
 
-pub(super) async fn look(client: Client, now: i64) -> Result<Findings, Failure> {
-    let mut doctor = Doctor {
+pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, CommandError> {
+    let mut checker = ClusterChecker {
         client,
         findings: Findings::default(),
-        unseen: Vec::new(),
+        skipped: Vec::new(),
     };
     // This endpoint requires no token, so an error means that the server is unreachable.
-    let leader: String = doctor
+    let leader: String = checker
         .client
-        .fetch(Call::get("status/leader"))
+        .fetch(ApiRequest::get("status/leader"))
         .await
         .map_err(query_failed)?;
-    doctor.way(now).await;
+    checker.check_connection(now).await;
     if leader.is_empty() {
         let text = "The cluster has no leader, so writes fail and the remaining checks were skipped. Start \
              the offline servers to restore quorum.";
-        doctor.findings.add(Critical, text);
-        return Ok(doctor.findings);
+        checker.findings.add(Critical, text);
+        return Ok(checker.findings);
     }
-    if doctor.strangers().await? {
-        doctor.tokens(now).await?;
+    if checker.check_anonymous_access().await? {
+        checker.check_tokens(now).await?;
     }
-    doctor.servers().await?;
-    doctor.releases().await?;
-    doctor.ports().await?;
-    doctor.sessions().await?;
-    if !doctor.unseen.is_empty() {
-        let what = doctor.unseen.join(", ");
+    checker.check_server_health().await?;
+    checker.check_versions().await?;
+    checker.check_rpc_authentication().await?;
+    checker.check_sessions().await?;
+    if !checker.skipped.is_empty() {
+        let skipped = checker.skipped.join(", ");
         let text = format!(
-            "Skipped checks because the ACL token lacks permissions: {what}. Pass a token with these \
+            "Skipped checks because the ACL token lacks permissions: {skipped}. Pass a token with these \
          permissions (-token or CONSUL_HTTP_TOKEN)."
         );
-        doctor.findings.add(Note, text);
+        checker.findings.add(Note, text);
     }
-    Ok(doctor.findings)
+    Ok(checker.findings)
 }
 
-struct Doctor {
+struct ClusterChecker {
     client: Client,
     findings: Findings,
     /// Checks that were skipped because the token lacks a permission.
-    unseen: Vec<&'static str>,
+    skipped: Vec<&'static str>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Allowed {
+struct AuthorizationResult {
     allow: bool,
 }
 
@@ -85,27 +85,27 @@ struct Token {
     #[serde(default)]
     description: String,
     #[serde(default)]
-    policies: Option<Vec<Link>>,
+    policies: Option<Vec<PolicyLink>>,
     expiration_time: Option<String>,
 }
 
 #[derive(Deserialize)]
-struct Link {
+struct PolicyLink {
     #[serde(rename = "ID")]
     id: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Health {
+struct AutopilotState {
     failure_tolerance: i64,
     #[serde(default)]
-    servers: BTreeMap<String, Server>,
+    servers: BTreeMap<String, AutopilotServer>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Server {
+struct AutopilotServer {
     name: String,
     node_status: String,
     healthy: bool,
@@ -113,13 +113,13 @@ struct Server {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Releases {
-    servers: Vec<Release>,
+struct VersionReport {
+    servers: Vec<ServerVersion>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Release {
+struct ServerVersion {
     node: String,
     version: String,
     level: u32,
@@ -138,17 +138,17 @@ struct Session {
     service_checks: Option<Vec<Value>>,
 }
 
-impl Doctor {
+impl ClusterChecker {
     /// Fetches `path`. If the token lacks permission, records `check_name` as skipped and returns `None`.
-    async fn see<T: DeserializeOwned>(
+    async fn fetch_if_permitted<T: DeserializeOwned>(
         &mut self,
-        what: &'static str,
+        check_name: &'static str,
         path: &str,
-    ) -> Result<Option<T>, Failure> {
-        match self.client.fetch(Call::get(path)).await {
-            Ok(found) => Ok(Some(found)),
-            Err(ClientError::Refused { status, .. }) if status == StatusCode::FORBIDDEN => {
-                self.unseen.push(what);
+    ) -> Result<Option<T>, CommandError> {
+        match self.client.fetch(ApiRequest::get(path)).await {
+            Ok(value) => Ok(Some(value)),
+            Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
+                self.skipped.push(check_name);
                 Ok(None)
             }
             Err(error) => Err(query_failed(error)),
@@ -156,7 +156,7 @@ impl Doctor {
     }
 
     /// Checks this command's own connection for plaintext HTTP and for an expiring certificate.
-    async fn way(&mut self, now: i64) {
+    async fn check_connection(&mut self, now: i64) {
         let address = self.client.address().clone();
         if let Address::Tcp { host, tls: false, .. } = &address
             && !is_loopback(host)
@@ -167,18 +167,22 @@ impl Doctor {
         }
         if let Some(certificate) = self.client.certificate().await {
             let name = format!("The certificate of {address}");
-            self.findings.certificate(&name, &certificate, now);
+            self.findings.check_certificate(&name, &certificate, now);
         }
     }
 
     /// Checks which permissions requests without a token have. Returns whether ACLs are enabled.
-    async fn strangers(&mut self) -> Result<bool, Failure> {
-        let questions =
-            STRANGERS.map(|(resource, access, _)| json!({"Resource": resource, "Access": access}));
-        let call = Call::post("internal/acl/authorize").with_body(json!(questions).to_string());
-        let answers = match self.client.fetch::<Vec<Allowed>>(call.anonymous()).await {
-            Ok(answers) => answers,
-            Err(ClientError::Refused { status, .. }) if status == StatusCode::UNAUTHORIZED => {
+    async fn check_anonymous_access(&mut self) -> Result<bool, CommandError> {
+        let probes =
+            ANONYMOUS_PROBES.map(|(resource, access, _)| json!({"Resource": resource, "Access": access}));
+        let request = ApiRequest::post("internal/acl/authorize").with_body(json!(probes).to_string());
+        let results = match self
+            .client
+            .fetch::<Vec<AuthorizationResult>>(request.anonymous())
+            .await
+        {
+            Ok(results) => results,
+            Err(ClientError::Status { status, .. }) if status == StatusCode::UNAUTHORIZED => {
                 let text = "ACLs are disabled: anyone who can reach a server can read and modify all data. Set \
                  acl.enabled = true and acl.default_policy = \"deny\" on all servers.";
                 self.findings.add(Critical, text);
@@ -186,8 +190,11 @@ impl Doctor {
             }
             Err(error) => return Err(query_failed(error)),
         };
-        let allowed = STRANGERS.iter().zip(answers).filter(|(_, answer)| answer.allow);
-        let allowed: Vec<_> = allowed.map(|((_, _, meaning), _)| *meaning).collect();
+        let allowed = ANONYMOUS_PROBES
+            .iter()
+            .zip(results)
+            .filter(|(_, result)| result.allow);
+        let allowed: Vec<_> = allowed.map(|((_, _, consequence), _)| *consequence).collect();
         if !allowed.is_empty() {
             let text = format!(
                 "Requests without a token can {}. Set acl.default_policy = \"deny\" and remove the \
@@ -199,19 +206,27 @@ impl Doctor {
         Ok(true)
     }
 
-    async fn tokens(&mut self, now: i64) -> Result<(), Failure> {
-        let Some(tokens) = self.see::<Vec<Token>>("tokens (acl:read)", "acl/tokens").await? else {
+    async fn check_tokens(&mut self, now: i64) -> Result<(), CommandError> {
+        let Some(tokens) = self
+            .fetch_if_permitted::<Vec<Token>>("tokens (acl:read)", "acl/tokens")
+            .await?
+        else {
             return Ok(());
         };
-        let mut managers = 0;
+        let mut management_tokens = 0;
         for token in tokens {
             let policies = token.policies.unwrap_or_default();
-            managers += usize::from(policies.iter().any(|policy| policy.id == MANAGEMENT));
-            let ends = token.expiration_time.as_deref();
-            let ends = ends.and_then(|ends| OffsetDateTime::parse(ends, &Rfc3339).ok());
-            let days = ends.map(|ends| (ends.unix_timestamp() - now) / (24 * 60 * 60));
+            management_tokens += usize::from(
+                policies
+                    .iter()
+                    .any(|policy| policy.id == GLOBAL_MANAGEMENT_POLICY_ID),
+            );
+            let expiration = token.expiration_time.as_deref();
+            let expiration =
+                expiration.and_then(|expiration| OffsetDateTime::parse(expiration, &Rfc3339).ok());
+            let days = expiration.map(|expiration| (expiration.unix_timestamp() - now) / (24 * 60 * 60));
             // Skip tokens that expire within a day: short-lived tokens are normally rotated automatically.
-            if let Some(days @ 1..SOON_DAYS) = days {
+            if let Some(days @ 1..EXPIRY_WARNING_DAYS) = days {
                 let text = format!(
                     "Token {} ({}) expires in {days} days. Issue a replacement to its clients.",
                     token.accessor, token.description
@@ -219,7 +234,7 @@ impl Doctor {
                 self.findings.add(Note, text);
             }
         }
-        if managers == 0 {
+        if management_tokens == 0 {
             let text = "No token has the global-management policy. Create one using a token with acl:write, or \
              reset the ACL bootstrap with the acl-bootstrap-reset file.";
             self.findings.add(Warning, text);
@@ -227,13 +242,16 @@ impl Doctor {
         Ok(())
     }
 
-    async fn servers(&mut self) -> Result<(), Failure> {
+    async fn check_server_health(&mut self) -> Result<(), CommandError> {
         let path = "operator/autopilot/state";
-        let Some(health) = self.see::<Health>("server health (operator:read)", path).await? else {
+        let Some(health) = self
+            .fetch_if_permitted::<AutopilotState>("server health (operator:read)", path)
+            .await?
+        else {
             return Ok(());
         };
         for server in health.servers.values().filter(|server| !server.healthy) {
-            let Server {
+            let AutopilotServer {
                 name, node_status, ..
             } = server;
             let text = if node_status == "alive" {
@@ -258,13 +276,16 @@ impl Doctor {
         Ok(())
     }
 
-    async fn releases(&mut self) -> Result<(), Failure> {
+    async fn check_versions(&mut self) -> Result<(), CommandError> {
         let path = "operator/version";
-        let Some(Releases { servers }) = self.see("server versions (operator:read)", path).await? else {
+        let Some(VersionReport { servers }) = self
+            .fetch_if_permitted("server versions (operator:read)", path)
+            .await?
+        else {
             return Ok(());
         };
         let highest = servers.iter().map(|server| server.level).max();
-        for Release { node, version, level } in servers {
+        for ServerVersion { node, version, level } in servers {
             if Some(level) < highest {
                 let text = format!(
                     "Server {node} runs version {version}, which keeps the cluster from enabling \
@@ -277,15 +298,15 @@ impl Doctor {
     }
 
     /// Checks whether the server RPC port accepts unauthenticated servers.
-    async fn ports(&mut self) -> Result<(), Failure> {
-        let Some(about) = self
-            .see::<Value>("agent configuration (agent:read)", "agent/self")
+    async fn check_rpc_authentication(&mut self) -> Result<(), CommandError> {
+        let Some(agent_info) = self
+            .fetch_if_permitted::<Value>("agent configuration (agent:read)", "agent/self")
             .await?
         else {
             return Ok(());
         };
-        let bound = about["DebugConfig"]["BindAddr"].as_str().unwrap_or_default();
-        if about["Stats"]["serf_lan"]["encrypted"] == "false" && !is_loopback(bound) {
+        let bind_addr = agent_info["DebugConfig"]["BindAddr"].as_str().unwrap_or_default();
+        if agent_info["Stats"]["serf_lan"]["encrypted"] == "false" && !is_loopback(bind_addr) {
             let text = "The server RPC port is unauthenticated: anyone who can reach it can join as a server \
              and modify all data. Generate a key with `lictor keygen` and set it as `encrypt` on all \
              servers.";
@@ -294,19 +315,19 @@ impl Doctor {
         Ok(())
     }
 
-    async fn sessions(&mut self) -> Result<(), Failure> {
+    async fn check_sessions(&mut self) -> Result<(), CommandError> {
         let Some(sessions) = self
-            .see::<Vec<Session>>("sessions (session:read)", "session/list")
+            .fetch_if_permitted::<Vec<Session>>("sessions (session:read)", "session/list")
             .await?
         else {
             return Ok(());
         };
         let is_none = |checks: &Option<Vec<Value>>| checks.as_ref().is_none_or(Vec::is_empty);
-        let mut endless = sessions.iter().filter(|session| {
+        let mut non_expiring = sessions.iter().filter(|session| {
             session.ttl.is_empty() && is_none(&session.node_checks) && is_none(&session.service_checks)
         });
-        if let Some(first) = endless.next() {
-            let more = match endless.count() {
+        if let Some(first) = non_expiring.next() {
+            let more = match non_expiring.count() {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };

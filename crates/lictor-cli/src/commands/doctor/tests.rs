@@ -2,33 +2,33 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use crate::testing::{Ran, run};
+use crate::testing::{CommandRun, run};
 
 /// Writes a configuration file into `dir`, makes the directory accessible to all users, and runs `doctor` on
 /// the file.
-fn doctor(folder: &Path, configuration: &str) -> Ran {
-    let file = folder.join("a.hcl");
-    let whole = format!("server = true\nbootstrap = true\ndata_dir = {folder:?}\n{configuration}\n");
-    fs::write(&file, whole).expect("failed to write configuration file");
-    for (path, mode) in [(folder, 0o755), (&file, 0o600)] {
+fn doctor(dir: &Path, configuration: &str) -> CommandRun {
+    let file = dir.join("a.hcl");
+    let contents = format!("server = true\nbootstrap = true\ndata_dir = {dir:?}\n{configuration}\n");
+    fs::write(&file, contents).expect("failed to write configuration file");
+    for (path, mode) in [(dir, 0o755), (&file, 0o600)] {
         fs::set_permissions(path, Permissions::from_mode(mode)).expect("failed to set permissions");
     }
     run(&format!("lictor doctor {}", file.display()), "", &[])
 }
 
-const CLOSED: &str = "acl {\n enabled = true\n default_policy = \"deny\"\n}";
+const ACL_DENY_CONFIG: &str = "acl {\n enabled = true\n default_policy = \"deny\"\n}";
 
 #[test]
-fn the_worst_comes_first_and_each_line_says_what_to_do() {
-    let folder = tempfile::tempdir().expect("failed to create temporary directory");
+fn findings_are_sorted_by_severity_and_name_a_remedy() {
+    let dir = tempfile::tempdir().expect("failed to create temporary directory");
 
-    let ran = doctor(
-        folder.path(),
+    let result = doctor(
+        dir.path(),
         "bind_addr = \"0.0.0.0\"\nadvertise_addr = \"10.0.0.1\"\nclient_addr = \"0.0.0.0\"\nenable_script_checks = true",
     );
 
-    let lines: Vec<_> = ran.out.lines().collect();
-    let begins = [
+    let lines: Vec<_> = result.out.lines().collect();
+    let expected_prefixes = [
         "CRITICAL  ACLs are disabled: anyone who can reach 0.0.0.0:8500 can read and modify all \
          data. Set acl.enabled",
         "CRITICAL  enable_script_checks lets anyone who can reach 0.0.0.0:8500 run arbitrary commands",
@@ -36,157 +36,163 @@ fn the_worst_comes_first_and_each_line_says_what_to_do() {
          join as a server",
         "WARNING   Tokens and values are sent to http://0.0.0.0:8500 unencrypted. Enable ports.https",
     ];
-    assert_eq!(lines.len(), begins.len(), "{}", ran.out);
-    for (line, begin) in lines.iter().zip(begins) {
-        assert!(line.starts_with(begin), "{line}");
+    assert_eq!(lines.len(), expected_prefixes.len(), "{}", result.out);
+    for (line, prefix) in lines.iter().zip(expected_prefixes) {
+        assert!(line.starts_with(prefix), "{line}");
     }
-    assert_eq!((ran.code, ran.failed), (1, None));
+    assert_eq!((result.code, result.failure), (1, None));
 }
 
 #[test]
-fn a_closed_server_has_nothing_found_until_others_can_read_its_secrets() {
-    let folder = tempfile::tempdir().expect("failed to create temporary directory");
-    let configuration = format!("bind_addr = \"127.0.0.1\"\n{CLOSED}");
+fn secure_config_passes_unless_it_is_world_readable() {
+    let dir = tempfile::tempdir().expect("failed to create temporary directory");
+    let configuration = format!("bind_addr = \"127.0.0.1\"\n{ACL_DENY_CONFIG}");
 
-    let ran = doctor(folder.path(), &configuration);
-    assert_eq!((ran.out.as_str(), ran.code), ("No problems found.\n", 0));
+    let result = doctor(dir.path(), &configuration);
+    assert_eq!((result.out.as_str(), result.code), ("No problems found.\n", 0));
 
-    let file = folder.path().join("a.hcl");
+    let file = dir.path().join("a.hcl");
     fs::set_permissions(&file, Permissions::from_mode(0o644)).expect("failed to set permissions");
-    let ran = run(&format!("lictor doctor -format=json {}", file.display()), "", &[]);
-    let found: serde_json::Value = serde_json::from_str(&ran.out).expect("the output should be valid JSON");
-    assert_eq!(found[0]["Severity"], "critical");
-    let text = found[0]["Text"].as_str().expect("`Text` should be a string");
+    let result = run(&format!("lictor doctor -format=json {}", file.display()), "", &[]);
+    let findings: serde_json::Value =
+        serde_json::from_str(&result.out).expect("the output should be valid JSON");
+    assert_eq!(findings[0]["Severity"], "critical");
+    let text = findings[0]["Text"].as_str().expect("`Text` should be a string");
     assert!(text.starts_with("Any user on this host can read "), "{text}");
-    assert_eq!(ran.code, 1);
+    assert_eq!(result.code, 1);
 }
 
 #[test]
-fn certificates_that_end_or_do_not_fit_are_told_of() {
-    use lictor_peer::certs::{Authority, Request, Use, create_authority, issue};
-    let folder = tempfile::tempdir().expect("failed to create temporary directory");
-    let authority = Authority {
+fn expiring_and_mismatched_certificates_are_reported() {
+    use lictor_peer::certs::{CaParams, CertRequest, CertUsage, create_ca, issue};
+    let dir = tempfile::tempdir().expect("failed to create temporary directory");
+    let ca = CaParams {
         common_name: "a",
         days: 3650,
         permitted_domains: &[],
     };
-    let authority = create_authority(&authority).expect("failed to create CA");
+    let ca = create_ca(&ca).expect("failed to create CA");
     let issue = |name: &str, days| {
         let names = [name.to_owned()];
-        let request = Request {
-            purpose: Use::Server,
+        let request = CertRequest {
+            usage: CertUsage::Server,
             names: &names,
             addresses: &[],
             days,
         };
-        issue(&authority, &request).expect("failed to issue certificate")
+        issue(&ca, &request).expect("failed to issue certificate")
     };
-    let files = |pair: &lictor_peer::certs::Pair, key: &str| {
+    let files = |pair: &lictor_peer::certs::CertKeyPair, key: &str| {
         for (name, text) in [
-            ("ca", &authority.certificate[..]),
+            ("ca", &ca.certificate[..]),
             ("own", &pair.certificate),
             ("key", key),
         ] {
-            let file = folder.path().join(name);
+            let file = dir.path().join(name);
             fs::write(&file, text).expect("failed to write PEM file");
             fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("failed to set permissions");
         }
     };
-    let at = |name: &str| folder.path().join(name).display().to_string();
+    let path_of = |name: &str| dir.path().join(name).display().to_string();
     let configuration = format!(
         "bind_addr = \"127.0.0.1\"\nports {{\n https = 8501\n}}\nca_file = {:?}\ncert_file = {:?}\nkey_file = {:?}\n\
-         verify_server_hostname = true\n{CLOSED}",
-        at("ca"),
-        at("own"),
-        at("key")
+         verify_server_hostname = true\n{ACL_DENY_CONFIG}",
+        path_of("ca"),
+        path_of("own"),
+        path_of("key")
     );
-    let own = at("own");
+    let cert_path = path_of("own");
     let good = issue("server.dc1.lictor", 365);
 
     for (pair, expected) in [
         (&good, "No problems found.".to_owned()),
         (
             &issue("server.dc1.lictor", 10),
-            format!("WARNING   {own} expires in "),
+            format!("WARNING   {cert_path} expires in "),
         ),
         (
             &issue("server.dc1.lictor", 0),
-            format!("CRITICAL  {own} has expired. Renew it"),
+            format!("CRITICAL  {cert_path} has expired. Renew it"),
         ),
         (
             &issue("server.dc2.lictor", 365),
-            format!("CRITICAL  Servers will reject the certificate {own}: "),
+            format!("CRITICAL  Servers will reject the certificate {cert_path}: "),
         ),
     ] {
         files(pair, &pair.key);
-        let ran = doctor(folder.path(), &configuration);
+        let result = doctor(dir.path(), &configuration);
         assert!(
-            ran.out.starts_with(&expected) && ran.out.lines().count() == 1,
+            result.out.starts_with(&expected) && result.out.lines().count() == 1,
             "{}",
-            ran.out
+            result.out
         );
     }
     files(&good, &issue("server.dc1.lictor", 365).key);
-    let ran = doctor(folder.path(), &configuration);
-    assert!(ran.out.contains("does not match private key"), "{}", ran.out);
+    let result = doctor(dir.path(), &configuration);
+    assert!(
+        result.out.contains("does not match private key"),
+        "{}",
+        result.out
+    );
 }
 
-const ALIVE: &str = r#"{"Healthy":true,"FailureTolerance":1,"Leader":"i","Servers":{
+const HEALTHY_STATE: &str = r#"{"Healthy":true,"FailureTolerance":1,"Leader":"i","Servers":{
     "i":{"Name":"n1","NodeStatus":"alive","Healthy":true},"j":{"Name":"n2","NodeStatus":"alive","Healthy":true},
     "k":{"Name":"n3","NodeStatus":"alive","Healthy":true}}}"#;
-const RELEASES: &str = r#"{"Level":2,"Servers":[{"Node":"n1","Version":"1","Level":2}]}"#;
-const SELF: &str = r#"{"DebugConfig":{"BindAddr":"10.0.0.1"},"Stats":{"serf_lan":{"encrypted":"true"}}}"#;
+const VERSIONS: &str = r#"{"Level":2,"Servers":[{"Node":"n1","Version":"1","Level":2}]}"#;
+const AGENT_SELF: &str =
+    r#"{"DebugConfig":{"BindAddr":"10.0.0.1"},"Stats":{"serf_lan":{"encrypted":"true"}}}"#;
 
-fn allowed(answers: [bool; 5]) -> String {
-    let answers =
-        answers.map(|allow| serde_json::json!({"Resource": "key", "Access": "read", "Allow": allow}));
-    serde_json::json!(answers).to_string()
+fn authorize_response(responses: [bool; 5]) -> String {
+    let responses =
+        responses.map(|allow| serde_json::json!({"Resource": "key", "Access": "read", "Allow": allow}));
+    serde_json::json!(responses).to_string()
 }
 
 #[test]
-fn a_cluster_in_order_has_nothing_found() {
+fn healthy_cluster_has_no_findings() {
     let tokens =
         r#"[{"AccessorID":"a","Policies":[{"ID":"00000000-0000-0000-0000-000000000001","Name":"g"}]}]"#;
-    let answers = [
+    let responses = [
         (200, "\"10.0.0.1:8300\""),
-        (200, &allowed([false; 5])),
+        (200, &authorize_response([false; 5])),
         (200, tokens),
-        (200, ALIVE),
-        (200, RELEASES),
-        (200, SELF),
+        (200, HEALTHY_STATE),
+        (200, VERSIONS),
+        (200, AGENT_SELF),
         (200, "[]"),
     ];
 
-    let ran = run("lictor doctor", "", &answers);
+    let result = run("lictor doctor", "", &responses);
 
     assert_eq!(
-        (ran.out.as_str(), ran.code, ran.failed),
+        (result.out.as_str(), result.code, result.failure),
         ("No problems found.\n", 0, None)
     );
-    assert_eq!(ran.asked.len(), answers.len());
+    assert_eq!(result.requests.len(), responses.len());
 }
 
 #[test]
-fn what_is_wrong_with_a_cluster_is_told_worst_first() {
-    let health = ALIVE.replace(
+fn cluster_findings_are_sorted_by_severity() {
+    let health = HEALTHY_STATE.replace(
         r#""n3","NodeStatus":"alive","Healthy":true"#,
         r#""n3","NodeStatus":"failed","Healthy":false"#,
     );
     let health = health.replace("\"FailureTolerance\":1", "\"FailureTolerance\":0");
-    let releases = r#"{"Level":1,"Servers":[{"Node":"n1","Version":"1","Level":2},{"Node":"n2","Version":"0","Level":1}]}"#;
+    let versions = r#"{"Level":1,"Servers":[{"Node":"n1","Version":"1","Level":2},{"Node":"n2","Version":"0","Level":1}]}"#;
     let sessions = r#"[{"ID":"s-1","TTL":"","NodeChecks":[],"ServiceChecks":null},{"ID":"s-2","TTL":"10s"}]"#;
-    let answers = [
+    let responses = [
         (200, "\"10.0.0.1:8300\""),
         (401, "ACL support disabled"),
         (200, &health),
-        (200, releases),
-        (200, &SELF.replace("true", "false")),
+        (200, versions),
+        (200, &AGENT_SELF.replace("true", "false")),
         (200, sessions),
     ];
 
-    let ran = run("lictor doctor", "", &answers);
+    let result = run("lictor doctor", "", &responses);
 
-    let begins = [
+    let expected_prefixes = [
         "CRITICAL  ACLs are disabled: ",
         "CRITICAL  Server n3 is offline (status: failed). ",
         "CRITICAL  The server RPC port is unauthenticated: ",
@@ -194,18 +200,23 @@ fn what_is_wrong_with_a_cluster_is_told_worst_first() {
         "WARNING   Server n2 runs version 0, which keeps the cluster from enabling newer features.",
         "NOTE      Session s-1: no TTL or health check",
     ];
-    assert_eq!(ran.out.lines().count(), begins.len(), "{}", ran.out);
-    for (line, begin) in ran.out.lines().zip(begins) {
-        assert!(line.starts_with(begin), "{line}");
+    assert_eq!(
+        result.out.lines().count(),
+        expected_prefixes.len(),
+        "{}",
+        result.out
+    );
+    for (line, prefix) in result.out.lines().zip(expected_prefixes) {
+        assert!(line.starts_with(prefix), "{line}");
     }
-    assert_eq!(ran.code, 1);
+    assert_eq!(result.code, 1);
 }
 
 #[test]
-fn strangers_with_rights_and_a_token_without_them_are_told_of() {
-    let answers = [
+fn anonymous_access_and_skipped_checks_are_reported() {
+    let responses = [
         (200, "\"10.0.0.1:8300\""),
-        (200, &allowed([false, false, true, false, true])),
+        (200, &authorize_response([false, false, true, false, true])),
         (403, "Permission denied"),
         (403, "Permission denied"),
         (403, "Permission denied"),
@@ -213,16 +224,16 @@ fn strangers_with_rights_and_a_token_without_them_are_told_of() {
         (200, "[]"),
     ];
 
-    let ran = run("lictor doctor", "", &answers);
+    let result = run("lictor doctor", "", &responses);
 
     let text = "CRITICAL  Requests without a token can write any key, read any key. ";
-    assert!(ran.out.starts_with(text), "{}", ran.out);
+    assert!(result.out.starts_with(text), "{}", result.out);
     assert!(
-        ran.out.contains(
+        result.out.contains(
             "NOTE      Skipped checks because the ACL token lacks permissions: tokens (acl:read), \
              server health (operator:read)"
         ),
         "{}",
-        ran.out
+        result.out
     );
 }

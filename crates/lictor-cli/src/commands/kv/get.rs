@@ -1,35 +1,38 @@
 //! Implements `kv get`.
 use std::io::{self, Write as _};
 
-use super::{Entry, Failure, Outcome, Ui, entries, missing_key, one, without_slash};
+use super::{
+    CommandError, CommandResult, KvEntry, Ui, missing_key, optional_argument, parse_entries,
+    strip_leading_slash,
+};
 use crate::args::kv::GetArgs;
-use crate::client::Call;
+use crate::client::ApiRequest;
 use crate::commands::query_failed;
 
-pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> Outcome {
-    let key = without_slash(one(&args.key)?.unwrap_or_default());
-    let (names, tree) = (args.keys.unwrap_or(false), args.recurse.unwrap_or(false));
-    if key.is_empty() && !names && !tree {
+pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let key = strip_leading_slash(optional_argument(&args.key)?.unwrap_or_default());
+    let (keys_only, recursive) = (args.keys.unwrap_or(false), args.recurse.unwrap_or(false));
+    if key.is_empty() && !keys_only && !recursive {
         return Err(missing_key());
     }
     let mut client = ui.client(&args.client)?;
     let path = format!("kv/{key}");
-    let call = Call::get(&path);
+    let request = ApiRequest::get(&path);
     let detailed = args.detailed.unwrap_or(false);
     // `-keys -detailed` needs `-recurse`. Without it, the listing includes prefixes, which have no metadata.
-    let lists_details = names && tree && detailed;
-    let call = match (names && !lists_details, tree) {
-        (true, recurse) if recurse || args.separator.is_empty() => call.with("keys", ""),
-        (true, _) => call.with("keys", "").with("separator", &args.separator),
-        (false, true) => call.with("recurse", ""),
-        (false, false) => call,
+    let lists_details = keys_only && recursive && detailed;
+    let request = match (keys_only && !lists_details, recursive) {
+        (true, recurse) if recurse || args.separator.is_empty() => request.with("keys", ""),
+        (true, _) => request.with("keys", "").with("separator", &args.separator),
+        (false, true) => request.with("recurse", ""),
+        (false, false) => request,
     };
-    let answer = client.send(call).await.map_err(query_failed)?;
-    let found = answer.status.is_success();
-    if names && !lists_details {
+    let response = client.send(request).await.map_err(query_failed)?;
+    let found = response.status.is_success();
+    if keys_only && !lists_details {
         let keys: Vec<String> = if found {
-            serde_json::from_slice(&answer.body)
-                .map_err(|error| Failure(format!("Error querying Consul agent: {error}")))?
+            serde_json::from_slice(&response.body)
+                .map_err(|error| CommandError(format!("Error querying Consul agent: {error}")))?
         } else {
             Vec::new()
         };
@@ -38,29 +41,33 @@ pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> Outcome {
         }
         return Ok(());
     }
-    let entries = if found { entries(&answer.body)? } else { Vec::new() };
-    let show = Show {
+    let entries = if found {
+        parse_entries(&response.body)?
+    } else {
+        Vec::new()
+    };
+    let printer = EntryPrinter {
         detailed,
-        has_values: !names,
+        has_values: !keys_only,
         base64: args.base64.unwrap_or(false),
     };
-    if tree {
-        return show.tree(&entries, ui);
+    if recursive {
+        return printer.print_entries(&entries, ui);
     }
     match entries.first() {
-        Some(entry) => show.one(entry, ui),
-        None => Err(Failure::error(format_args!("No key exists at: {key}"))),
+        Some(entry) => printer.print_entry(entry, ui),
+        None => Err(CommandError::error(format_args!("No key exists at: {key}"))),
     }
 }
 
-struct Show {
+struct EntryPrinter {
     detailed: bool,
     has_values: bool,
     base64: bool,
 }
 
-impl Show {
-    fn value(&self, entry: &Entry) -> Result<Vec<u8>, Failure> {
+impl EntryPrinter {
+    fn value(&self, entry: &KvEntry) -> Result<Vec<u8>, CommandError> {
         if self.base64 {
             Ok(entry.base64().as_bytes().to_vec())
         } else {
@@ -68,10 +75,10 @@ impl Show {
         }
     }
 
-    fn one(&self, entry: &Entry, ui: &mut Ui<'_>) -> Outcome {
+    fn print_entry(&self, entry: &KvEntry, ui: &mut Ui<'_>) -> CommandResult {
         let value = self.value(entry)?;
         if self.detailed {
-            details(entry, Some(&value), ui)?;
+            print_details(entry, Some(&value), ui)?;
         } else {
             ui.out.write_all(&value)?;
             ui.line("")?;
@@ -79,14 +86,14 @@ impl Show {
         Ok(())
     }
 
-    fn tree(&self, entries: &[Entry], ui: &mut Ui<'_>) -> Outcome {
-        for (at, entry) in entries.iter().enumerate() {
+    fn print_entries(&self, entries: &[KvEntry], ui: &mut Ui<'_>) -> CommandResult {
+        for (position, entry) in entries.iter().enumerate() {
             let value = self.value(entry)?;
             if self.detailed {
-                if at > 0 {
+                if position > 0 {
                     ui.line("")?;
                 }
-                details(entry, self.has_values.then_some(&value), ui)?;
+                print_details(entry, self.has_values.then_some(&value), ui)?;
             } else {
                 write!(ui.out, "{}:", entry.key)?;
                 ui.out.write_all(&value)?;
@@ -98,9 +105,9 @@ impl Show {
 }
 
 /// Width of the label column in `-detailed` output.
-const NAMES: usize = 17;
+const LABEL_WIDTH: usize = 17;
 
-fn details(entry: &Entry, value: Option<&Vec<u8>>, ui: &mut Ui<'_>) -> io::Result<()> {
+fn print_details(entry: &KvEntry, value: Option<&Vec<u8>>, ui: &mut Ui<'_>) -> io::Result<()> {
     let session = if entry.session.is_empty() {
         "-"
     } else {
@@ -113,15 +120,15 @@ fn details(entry: &Entry, value: Option<&Vec<u8>>, ui: &mut Ui<'_>) -> io::Resul
         ("LockIndex", &entry.lock_index.to_string()),
         ("ModifyIndex", &entry.modify_index.to_string()),
     ] {
-        ui.line(format_args!("{name:NAMES$}{field}"))?;
+        ui.line(format_args!("{name:LABEL_WIDTH$}{field}"))?;
     }
-    ui.line(format_args!("{:NAMES$}{session}", "Session"))?;
+    ui.line(format_args!("{:LABEL_WIDTH$}{session}", "Session"))?;
     // Like Consul, print an empty line in place of an omitted value.
     let Some(value) = value else { return ui.line("") };
     if value.is_empty() {
         return ui.line("Value");
     }
-    write!(ui.out, "{:NAMES$}", "Value")?;
+    write!(ui.out, "{:LABEL_WIDTH$}", "Value")?;
     ui.out.write_all(value)?;
     ui.line("")
 }

@@ -8,25 +8,25 @@ const TREE: &str = r#"[{"LockIndex":0,"Key":"a/b","Flags":0,"Value":"MQ==","Crea
 
 /// Runs `line` against a mock `response`, and asserts the request that it sends and the output that it
 /// prints.
-fn succeeds(line: &str, answer: (u16, &str), asked: &str, out: &str) {
-    let ran = run(line, "", &[answer]);
+fn succeeds(line: &str, response: (u16, &str), expected_request: &str, out: &str) {
+    let result = run(line, "", &[response]);
 
-    assert_eq!(ran.failed, None, "{line}");
-    assert_eq!(ran.asked, [asked], "{line}");
-    assert_eq!(ran.out, out, "{line}");
+    assert_eq!(result.failure, None, "{line}");
+    assert_eq!(result.requests, [expected_request], "{line}");
+    assert_eq!(result.out, out, "{line}");
 }
 
 /// Runs `line` against mock `responses`, and asserts that it fails with the `expected` message and prints
 /// nothing.
-fn fails(line: &str, answers: &[(u16, &str)], expected: &str) {
-    let ran = run(line, "", answers);
+fn fails(line: &str, responses: &[(u16, &str)], expected: &str) {
+    let result = run(line, "", responses);
 
-    assert_eq!(ran.failed.as_deref(), Some(expected), "{line}");
-    assert_eq!(ran.out, "", "{line}");
+    assert_eq!(result.failure.as_deref(), Some(expected), "{line}");
+    assert_eq!(result.out, "", "{line}");
 }
 
 #[test]
-fn get_prints_the_value_and_a_line_break() {
+fn get_prints_the_value_and_a_newline() {
     succeeds("lictor kv get foo", (200, FOO), "GET /v1/kv/foo", "bar\n");
     succeeds("lictor kv get /foo", (200, FOO), "GET /v1/kv/foo", "bar\n");
     succeeds(
@@ -66,7 +66,7 @@ fn get_recurse_prints_pairs_and_tables() {
 }
 
 #[test]
-fn get_keys_with_details_leaves_out_the_values() {
+fn get_keys_detailed_omits_values() {
     let tables = "CreateIndex      3\nFlags            0\nKey              a/b\nLockIndex        0\n\
                   ModifyIndex      5\nSession          -\n\n\n\
                   CreateIndex      4\nFlags            7\nKey              a/c\nLockIndex        0\n\
@@ -80,7 +80,7 @@ fn get_keys_with_details_leaves_out_the_values() {
 }
 
 #[test]
-fn get_keys_folds_at_slashes_unless_told_otherwise() {
+fn get_keys_uses_slash_as_default_separator() {
     let keys = r#"["a/b","a/c/"]"#;
     succeeds(
         "lictor kv get -keys a/",
@@ -109,7 +109,7 @@ fn get_keys_folds_at_slashes_unless_told_otherwise() {
 }
 
 #[test]
-fn nothing_found_is_an_error_for_a_key_and_silence_for_a_prefix() {
+fn missing_key_is_an_error_but_empty_prefix_is_not() {
     fails(
         "lictor kv get nope",
         &[(404, "")],
@@ -130,7 +130,7 @@ fn nothing_found_is_an_error_for_a_key_and_silence_for_a_prefix() {
 }
 
 #[test]
-fn mistakes_are_refused_before_anything_is_sent() {
+fn invalid_arguments_are_rejected_before_any_request() {
     for (line, expected) in [
         ("lictor kv get", "Error! Missing KEY argument"),
         ("lictor kv get /", "Error! Missing KEY argument"),
@@ -163,9 +163,10 @@ fn mistakes_are_refused_before_anything_is_sent() {
     ] {
         fails(line, &[], expected);
     }
-    let ran = run("lictor kv put -base64 a %%", "", &[]);
+    let result = run("lictor kv put -base64 a %%", "", &[]);
     assert!(
-        ran.failed
+        result
+            .failure
             .expect("invalid Base64 should be rejected")
             .starts_with("Error! Cannot base 64 decode data: ")
     );
@@ -215,49 +216,50 @@ fn put_sends_value_flags_and_condition() {
 }
 
 #[test]
-fn a_condition_that_does_not_hold_is_an_error() {
-    let no = &[(200, "false")];
+fn failed_condition_is_an_error() {
+    let rejected = &[(200, "false")];
     let exists = "Error! Did not write to a: CAS performed with index=0 and key already exists.";
-    fails("lictor kv put -cas a b", no, exists);
+    fails("lictor kv put -cas a b", rejected, exists);
     fails(
         "lictor kv put -cas -modify-index=9 a b",
-        no,
+        rejected,
         "Error! Did not write to a: CAS failed",
     );
     fails(
         "lictor kv put -acquire -session s a b",
-        no,
+        rejected,
         "Error! Did not acquire lock",
     );
     fails(
         "lictor kv put -release -session s a b",
-        no,
+        rejected,
         "Error! Did not release lock",
     );
     fails(
         "lictor kv delete -cas -modify-index=9 a",
-        no,
+        rejected,
         "Error! Did not delete key a: CAS failed",
     );
 }
 
 #[test]
 fn values_come_from_standard_input_and_files() {
-    let ran = run("lictor kv put a -", "from a pipe", &[(200, "true")]);
-    assert_eq!(ran.asked, ["PUT /v1/kv/a from a pipe"]);
+    let result = run("lictor kv put a -", "from a pipe", &[(200, "true")]);
+    assert_eq!(result.requests, ["PUT /v1/kv/a from a pipe"]);
 
     let file = tempfile::NamedTempFile::new().expect("failed to create temporary file");
     std::fs::write(file.path(), "from a file").expect("failed to write temporary file");
-    let ran = run(
+    let result = run(
         &format!("lictor kv put a @{}", file.path().display()),
         "",
         &[(200, "true")],
     );
-    assert_eq!(ran.asked, ["PUT /v1/kv/a from a file"]);
+    assert_eq!(result.requests, ["PUT /v1/kv/a from a file"]);
 
-    let ran = run("lictor kv put a @/nowhere/f", "", &[]);
+    let result = run("lictor kv put a @/nowhere/f", "", &[]);
     assert!(
-        ran.failed
+        result
+            .failure
             .expect("a missing file should be an error")
             .starts_with("Error! Failed to read file: open /nowhere/f: ")
     );
@@ -287,113 +289,118 @@ fn delete_takes_a_key_or_a_prefix() {
 }
 
 #[test]
-fn export_prints_what_import_reads() {
+fn export_output_can_be_imported() {
     let json = "[\n\t{\n\t\t\"key\": \"a/b\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"MQ==\"\n\t},\n\t{\n\t\t\"key\": \"a/c\",\n\
                 \t\t\"flags\": 7,\n\t\t\"value\": \"\"\n\t}\n]\n";
     succeeds("lictor kv export a", (200, TREE), "GET /v1/kv/a?recurse", json);
     succeeds("lictor kv export", (404, ""), "GET /v1/kv/?recurse", "[]\n");
 
-    let ran = run(
+    let result = run(
         "lictor kv import -prefix=p/ -",
         json,
         &[(200, "true"), (200, "true")],
     );
 
-    assert_eq!(ran.failed, None);
-    assert_eq!(ran.asked, ["PUT /v1/kv/p/a/b 1", "PUT /v1/kv/p/a/c?flags=7"]);
-    assert_eq!(ran.out, "Imported: p/a/b\nImported: p/a/c\n");
+    assert_eq!(result.failure, None);
+    assert_eq!(
+        result.requests,
+        ["PUT /v1/kv/p/a/b 1", "PUT /v1/kv/p/a/c?flags=7"]
+    );
+    assert_eq!(result.out, "Imported: p/a/b\nImported: p/a/c\n");
 }
 
 #[test]
 fn import_reads_values_with_line_breaks() {
-    let ran = run(
+    let result = run(
         "lictor kv import -",
         r#"[{"key":"a","value":"MT\r\nIz\n"}]"#,
         &[(200, "true")],
     );
 
     assert_eq!(
-        (ran.asked, ran.failed),
+        (result.requests, result.failure),
         (vec!["PUT /v1/kv/a 123".to_owned()], None)
     );
 }
 
 #[test]
-fn import_reads_what_the_api_lists_into_a_folder() {
-    let ran = run(
+fn import_accepts_http_api_format_and_applies_prefix() {
+    let result = run(
         "lictor kv import -prefix=backup -",
         r#"[{"LockIndex":0,"Key":"a/b","Flags":7,"Value":"MR==","Session":"s"},{"Key":"/c/","Value":null}]"#,
         &[(200, "true"), (200, "true")],
     );
 
-    assert_eq!(ran.failed, None);
+    assert_eq!(result.failure, None);
     assert_eq!(
-        ran.asked,
+        result.requests,
         ["PUT /v1/kv/backup/a/b?flags=7 1", "PUT /v1/kv/backup/c/"]
     );
-    assert_eq!(run("lictor kv import null", "", &[]).failed, None);
+    assert_eq!(run("lictor kv import null", "", &[]).failure, None);
 }
 
 #[test]
-fn import_stops_at_the_first_entry_that_is_wrong() {
-    let ran = run("lictor kv import -", "{", &[]);
+fn import_stops_at_the_first_failing_entry() {
+    let result = run("lictor kv import -", "{", &[]);
     assert!(
-        ran.failed
+        result
+            .failure
             .expect("invalid JSON should be rejected")
             .starts_with("Cannot unmarshal data: ")
     );
 
-    let ran = run(
+    let result = run(
         "lictor kv import -",
         r#"[{"key":"a","value":"%%"},{"key":"b"}]"#,
         &[],
     );
     assert!(
-        ran.failed
+        result
+            .failure
             .expect("invalid Base64 should be rejected")
             .starts_with("Error base 64 decoding value for key a: ")
     );
 
-    let ran = run(
+    let result = run(
         "lictor kv import -",
         r#"[{"key":"a"},{"key":"b"}]"#,
         &[(500, "No cluster leader")],
     );
     let expected = "Error! Failed writing data for key a: Unexpected response code: 500 (No cluster leader)";
-    assert_eq!(ran.failed.as_deref(), Some(expected));
+    assert_eq!(result.failure.as_deref(), Some(expected));
 }
 
 #[test]
-fn refusals_of_the_server_are_passed_on_in_its_words() {
-    let refused = &[(403, "Permission denied")];
+fn server_errors_are_printed() {
+    let forbidden = &[(403, "Permission denied")];
     let response = "Unexpected response code: 403 (Permission denied)";
     fails(
         "lictor kv get a",
-        refused,
+        forbidden,
         &format!("Error querying Consul agent: {response}"),
     );
     fails(
         "lictor kv put a b",
-        refused,
+        forbidden,
         &format!("Error! Failed writing data: {response}"),
     );
     fails(
         "lictor kv delete a",
-        refused,
+        forbidden,
         &format!("Error! Did not delete key a: {response}"),
     );
 }
 
 #[test]
-fn a_redirect_to_the_clean_path_is_followed_with_method_and_body() {
-    let ran = run("lictor kv put a//b c", "", &[(307, "/v1/kv/a/b"), (200, "true")]);
+fn redirect_to_normalized_path_keeps_method_and_body() {
+    let result = run("lictor kv put a//b c", "", &[(307, "/v1/kv/a/b"), (200, "true")]);
 
-    assert_eq!(ran.asked, ["PUT /v1/kv/a/%2Fb c", "PUT /v1/kv/a/b c"]);
-    assert_eq!(ran.out, "Success! Data written to: a//b\n");
+    assert_eq!(result.requests, ["PUT /v1/kv/a/%2Fb c", "PUT /v1/kv/a/b c"]);
+    assert_eq!(result.out, "Success! Data written to: a//b\n");
 }
 
 #[test]
-fn a_write_to_a_path_that_is_no_key_is_refused() {
+fn put_to_a_path_outside_kv_fails() {
     let no_endpoint = &[(404, "Invalid URL path")];
     let expected = "Error! Failed writing data: Unexpected response code: 404 (Invalid URL path)";
 
@@ -401,21 +408,22 @@ fn a_write_to_a_path_that_is_no_key_is_refused() {
 }
 
 #[test]
-fn a_redirect_elsewhere_is_not_followed() {
-    let ran = run("lictor kv get a", "", &[(307, "http://127.0.0.1:1/v1/kv/a")]);
+fn redirect_to_another_host_is_not_followed() {
+    let result = run("lictor kv get a", "", &[(307, "http://127.0.0.1:1/v1/kv/a")]);
 
     assert!(
-        ran.failed
+        result
+            .failure
             .expect("the command should fail")
             .contains("Unexpected response code: 307")
     );
 }
 
 #[test]
-fn a_server_that_is_not_there_is_an_error_with_its_address() {
-    let ran = run("lictor kv get -http-addr=127.0.0.1:1 a", "", &[]);
+fn connection_error_includes_the_address() {
+    let result = run("lictor kv get -http-addr=127.0.0.1:1 a", "", &[]);
 
-    let failed = ran.failed.expect("connecting to a closed port should fail");
+    let failed = result.failure.expect("connecting to a closed port should fail");
     assert!(failed.starts_with(
         "Error querying Consul agent: Get \"http://127.0.0.1:1/v1/kv/a\": dial tcp 127.0.0.1:1: connect: "
     ));

@@ -8,7 +8,7 @@
 //! The key layout matches Consul's client library, so Lictor and Consul clients exclude each other on the
 //! same lock.
 
-mod holder;
+mod contender;
 mod mutex;
 mod semaphore;
 mod session;
@@ -21,11 +21,11 @@ use rustix::process::Signal;
 use tokio::process::Child;
 use tokio::sync::watch;
 
-use super::process::{self, GRACE, Stops};
-use super::{Exit, Failure, Ui, query_failed};
+use super::process::{self, GRACE_PERIOD, ShutdownSignals};
+use super::{CommandError, ExitCodeResult, Ui, query_failed};
 use crate::args::lock::LockArgs;
-use crate::client::{Call, Client, ClientError};
-use holder::{Cleanup, Holder};
+use crate::client::{ApiRequest, Client, ClientError};
+use contender::{Cleanup, Contender};
 use mutex::Mutex;
 use session::Session;
 
@@ -37,32 +37,32 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A failure to acquire or release the lock.
 #[derive(Debug, thiserror::Error)]
 enum LockError {
-    #[error("failed to {doing}: {source}")]
+    #[error("failed to {operation}: {source}")]
     Client {
-        doing: &'static str,
+        operation: &'static str,
         source: ClientError,
     },
     #[error("Existing key does not match lock use")]
-    OtherUse,
+    KeyConflict,
     #[error("semaphore limit conflict (lock: {theirs}, local: {ours})")]
-    OtherLimit { theirs: u64, ours: u64 },
+    LimitConflict { theirs: u64, ours: u64 },
     #[error("failed to make contender entry")]
-    NoContender,
+    ContenderEntryFailed,
     #[error("failed to decode lock value: {0}")]
-    Unreadable(String),
+    InvalidValue(String),
     #[error("timed out after {}s", RELEASE_TIMEOUT.as_secs())]
     TimedOut,
 }
 
 impl LockError {
     /// Returns a `map_err` closure that adds the name of the operation to a client error.
-    fn when(doing: &'static str) -> impl FnOnce(ClientError) -> Self {
-        move |source| Self::Client { doing, source }
+    fn context(operation: &'static str) -> impl FnOnce(ClientError) -> Self {
+        move |source| Self::Client { operation, source }
     }
 }
 
 /// Validated options of the `lock` command.
-struct Plan {
+struct LockOptions {
     prefix: String,
     child: Vec<String>,
     limit: u64,
@@ -71,35 +71,41 @@ struct Plan {
     args: LockArgs,
 }
 
-pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> Exit {
-    let plan = Plan::new(args)?;
-    let mut client = ui.client(&plan.args.client)?;
-    client.send(Call::get("agent/self")).await.map_err(query_failed)?;
-    let mut stops = Stops::new()?;
-    let place = if plan.limit == 1 {
-        format!("lock at path: {}", plan.key())
+pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
+    let options = LockOptions::new(args)?;
+    let mut client = ui.client(&options.args.client)?;
+    client
+        .send(ApiRequest::get("agent/self"))
+        .await
+        .map_err(query_failed)?;
+    let mut signals = ShutdownSignals::new()?;
+    let description = if options.limit == 1 {
+        format!("lock at path: {}", options.key())
     } else {
-        format!("semaphore (limit {}) at prefix: {}", plan.limit, plan.prefix)
+        format!(
+            "semaphore (limit {}) at prefix: {}",
+            options.limit, options.prefix
+        )
     };
-    plan.tell(ui, format_args!("Setting up {place}"))?;
-    plan.tell(ui, "Attempting lock acquisition")?;
-    let session = Session::create(&mut client, &plan.session_name(), plan.limit > 1)
+    options.print_verbose(ui, format_args!("Setting up {description}"))?;
+    options.print_verbose(ui, "Attempting lock acquisition")?;
+    let session = Session::create(&mut client, &options.session_name(), options.limit > 1)
         .await
         .map_err(acquisition_failed)?;
-    let mut holder = Holder::new(&plan, client.another(), session.id());
+    let mut contender = Contender::new(&options, client.with_new_connection(), session.id());
 
     let acquired = tokio::select! {
-        acquired = holder.acquire() => acquired.map(|()| true),
+        acquired = contender.acquire() => acquired.map(|()| true),
         () = session.lost() => Ok(false),
-        _ = stops.next() => Ok(false),
-        () = pause(plan.timeout) => Ok(false),
+        _ = signals.next() => Ok(false),
+        () = sleep_or_pending(options.timeout) => Ok(false),
     };
     match acquired {
         Ok(true) => {}
         Ok(false) => {
             // The cancelled request may already have acquired the lock.
-            give_back(&plan, &mut holder, &session, &mut client, ui).await?;
-            return Err(Failure(
+            release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await?;
+            return Err(CommandError(
                 "Shutdown triggered or timeout during lock acquisition".to_owned(),
             ));
         }
@@ -110,63 +116,63 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> Exit {
         }
     }
 
-    let ended = hold(&plan, &holder, &session, &mut stops, &client, ui).await?;
-    give_back(&plan, &mut holder, &session, &mut client, ui).await?;
-    let told = ended == Ended::Badly && plan.args.child_exit_code == Some(true);
-    Ok(if told { CHILD_FAILED } else { 0 })
+    let child_outcome = run_child(&options, &contender, &session, &mut signals, &client, ui).await?;
+    release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await?;
+    let report_failure = child_outcome == ChildOutcome::Failed && options.args.child_exit_code == Some(true);
+    Ok(if report_failure { CHILD_FAILED } else { 0 })
 }
 
 #[expect(
     clippy::needless_pass_by_value,
     reason = "passed to `map_err`, which provides the error by value"
 )]
-fn acquisition_failed(error: LockError) -> Failure {
-    Failure(format!("Lock acquisition failed: {error}"))
+fn acquisition_failed(error: LockError) -> CommandError {
+    CommandError(format!("Lock acquisition failed: {error}"))
 }
 
-async fn pause(length: Option<Duration>) {
-    match length {
-        Some(length) => tokio::time::sleep(length).await,
+async fn sleep_or_pending(duration: Option<Duration>) {
+    match duration {
+        Some(duration) => tokio::time::sleep(duration).await,
         None => std::future::pending().await,
     }
 }
 
-impl Plan {
-    fn new(mut args: LockArgs) -> Result<Self, Failure> {
-        let refuse = |text: &str| Failure(text.to_owned());
-        let mut words = std::mem::take(&mut args.prefix_and_child).into_iter();
-        let (prefix, child): (_, Vec<_>) = (words.next(), words.collect());
+impl LockOptions {
+    fn new(mut args: LockArgs) -> Result<Self, CommandError> {
+        let usage_error = |text: &str| CommandError(text.to_owned());
+        let mut positional = std::mem::take(&mut args.prefix_and_child).into_iter();
+        let (prefix, child): (_, Vec<_>) = (positional.next(), positional.collect());
         let prefix = prefix.filter(|_| !child.is_empty());
-        let prefix = prefix.ok_or_else(|| refuse("Key prefix and child command must be specified"))?;
+        let prefix = prefix.ok_or_else(|| usage_error("Key prefix and child command must be specified"))?;
         let limit = u64::try_from(args.n).ok().filter(|limit| *limit > 0);
         let retries = u32::try_from(args.monitor_retry).ok();
         let timeout = match args.timeout.or(args.r#try) {
             None => None,
-            Some(given) => Some(
-                given
-                    .positive()
-                    .ok_or_else(|| refuse("Timeout must be positive"))?,
+            Some(requested) => Some(
+                requested
+                    .non_negative()
+                    .ok_or_else(|| usage_error("Timeout must be positive"))?,
             ),
         };
         Ok(Self {
             // Keys cannot start with a slash, but users often write them like absolute paths.
             prefix: prefix.strip_prefix('/').unwrap_or(&prefix).to_owned(),
             child,
-            limit: limit.ok_or_else(|| refuse("Lock holder limit must be positive"))?,
-            retries: retries.ok_or_else(|| refuse("Number for 'monitor-retry' must be >= 0"))?,
-            timeout: timeout.filter(|length| !length.is_zero()),
+            limit: limit.ok_or_else(|| usage_error("Lock holder limit must be positive"))?,
+            retries: retries.ok_or_else(|| usage_error("Number for 'monitor-retry' must be >= 0"))?,
+            timeout: timeout.filter(|duration| !duration.is_zero()),
             args,
         })
     }
 
     /// Returns the prefix normalized as Consul's CLI does, so that both programs use the same lock key.
-    fn folder(&self) -> String {
-        super::kv::clean_folder(&self.prefix)
+    fn normalized_prefix(&self) -> String {
+        super::kv::normalize_prefix(&self.prefix)
     }
 
     /// Returns the lock key, `PREFIX/.lock`.
     fn key(&self) -> String {
-        format!("{}.lock", self.folder())
+        format!("{}.lock", self.normalized_prefix())
     }
 
     fn session_name(&self) -> String {
@@ -177,9 +183,9 @@ impl Plan {
         }
     }
 
-    fn tell(&self, ui: &mut Ui<'_>, text: impl fmt::Display) -> std::io::Result<()> {
+    fn print_verbose(&self, ui: &mut Ui<'_>, text: impl fmt::Display) -> std::io::Result<()> {
         if self.args.verbose == Some(true) {
-            ui.tell(text)
+            ui.flush_line(text)
         } else {
             Ok(())
         }
@@ -188,83 +194,87 @@ impl Plan {
 
 /// How the child process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ended {
-    Well,
-    Badly,
+enum ChildOutcome {
+    Succeeded,
+    Failed,
     /// This process terminated the child, so the exit status does not indicate a failure of the child.
-    Ordered,
+    Terminated,
 }
 
 /// Runs the child process until it exits, the lock is lost, or a shutdown signal arrives.
-async fn hold(
-    plan: &Plan,
-    holder: &Holder,
+async fn run_child(
+    options: &LockOptions,
+    contender: &Contender,
     session: &Session,
-    stops: &mut Stops,
+    signals: &mut ShutdownSignals,
     client: &Client,
     ui: &mut Ui<'_>,
-) -> Result<Ended, Failure> {
-    let mut watcher = holder.watch(client.another(), plan.retries);
-    plan.tell(ui, "Starting handler")?;
-    let mut command = process::command(&plan.child, plan.args.shell.unwrap_or(true), ui.env);
+) -> Result<ChildOutcome, CommandError> {
+    let mut monitor = contender.watch(client.with_new_connection(), options.retries);
+    options.print_verbose(ui, "Starting handler")?;
+    let mut command = process::command(&options.child, options.args.shell.unwrap_or(true), ui.env);
     command.env("CONSUL_LOCK_HELD", "true");
-    if plan.args.pass_stdin != Some(true) {
+    if options.args.pass_stdin != Some(true) {
         command.stdin(Stdio::null());
     }
     let mut child = match command.spawn() {
         Ok(child) => child,
         Err(error) => {
             let program = command.as_std().get_program().to_string_lossy().into_owned();
-            let why = process::start_error(&program, &error);
-            ui.warn(format_args!("Error starting handler: {why}"))?;
-            return Ok(Ended::Badly);
+            let reason = process::start_error(&program, &error);
+            ui.warn(format_args!("Error starting handler: {reason}"))?;
+            return Ok(ChildOutcome::Failed);
         }
     };
-    let (status, badly) = tokio::select! {
+    let (status, outcome_on_error) = tokio::select! {
         status = child.wait() => {
-            plan.tell(ui, "Child terminated, releasing lock")?;
-            (status, Ended::Badly)
+            options.print_verbose(ui, "Child terminated, releasing lock")?;
+            (status, ChildOutcome::Failed)
         }
-        () = lost(&mut watcher, session) => {
-            plan.tell(ui, "Lock lost, killing child")?;
-            (end(plan, &mut child, Signal::TERM, ui).await?, Ended::Ordered)
+        () = wait_for_loss(&mut monitor, session) => {
+            options.print_verbose(ui, "Lock lost, killing child")?;
+            (terminate_child(options, &mut child, Signal::TERM, ui).await?, ChildOutcome::Terminated)
         }
-        signal = stops.next() => {
-            plan.tell(ui, "Shutdown triggered, killing child")?;
-            (end(plan, &mut child, signal, ui).await?, Ended::Ordered)
+        signal = signals.next() => {
+            options.print_verbose(ui, "Shutdown triggered, killing child")?;
+            (terminate_child(options, &mut child, signal, ui).await?, ChildOutcome::Terminated)
         }
     };
-    match process::failure(status?) {
-        None => Ok(Ended::Well),
-        Some(why) => {
-            ui.warn(format_args!("Error running handler: {why}"))?;
-            Ok(badly)
+    match process::exit_error(status?) {
+        None => Ok(ChildOutcome::Succeeded),
+        Some(reason) => {
+            ui.warn(format_args!("Error running handler: {reason}"))?;
+            Ok(outcome_on_error)
         }
     }
 }
 
 /// A mutex held by this process, for use by other commands.
 #[derive(Debug)]
-pub(in crate::commands) struct Held {
+pub(in crate::commands) struct HeldLock {
     client: Client,
     session: Session,
     mutex: Mutex,
-    watcher: Watcher,
+    monitor: LossMonitor,
 }
 
-impl Held {
+impl HeldLock {
     /// Creates a session called `name` and waits until it has acquired the lock on `key`.
-    pub(in crate::commands) async fn take(client: &Client, key: &str, name: &str) -> Result<Self, Failure> {
+    pub(in crate::commands) async fn acquire(
+        client: &Client,
+        key: &str,
+        name: &str,
+    ) -> Result<Self, CommandError> {
         /// Same as the default of `lock -monitor-retry`.
         const RETRIES: u32 = 3;
-        let mut client = client.another();
+        let mut client = client.with_new_connection();
         let session = Session::create(&mut client, name, false)
             .await
             .map_err(acquisition_failed)?;
-        let mut mutex = Mutex::new(client.another(), key, session.id());
+        let mut mutex = Mutex::new(client.with_new_connection(), key, session.id());
         mutex.acquire().await.map_err(acquisition_failed)?;
         Ok(Self {
-            watcher: Watcher::new(mutex.clone_for(client.another()).watch(RETRIES)),
+            monitor: LossMonitor::new(mutex.with_client(client.with_new_connection()).watch(RETRIES)),
             client,
             session,
             mutex,
@@ -273,49 +283,49 @@ impl Held {
 
     /// Waits until the lock is lost.
     pub(in crate::commands) async fn lost(&mut self) {
-        lost(&mut self.watcher, &self.session).await;
+        wait_for_loss(&mut self.monitor, &self.session).await;
     }
 
     /// Waits until a server that has a leader responds.
-    pub(in crate::commands) async fn await_server(&mut self) {
-        self.session.await_server(&mut self.client).await;
+    pub(in crate::commands) async fn wait_for_server(&mut self) {
+        self.session.wait_for_server(&mut self.client).await;
     }
 
     /// Releases the lock and destroys the session. If that fails, the session's TTL frees the lock.
-    pub(in crate::commands) async fn give_back(mut self) {
-        let given_back = async {
+    pub(in crate::commands) async fn release(mut self) {
+        let release = async {
             let released = self.mutex.release().await;
             self.session.destroy(&mut self.client).await;
             released
         };
         // Ignore errors, because the session expires anyway.
-        let _ = tokio::time::timeout(RELEASE_TIMEOUT, given_back).await;
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT, release).await;
     }
 }
 
 /// Waits until the lock or its session is lost.
-async fn lost(watcher: &mut Watcher, session: &Session) {
+async fn wait_for_loss(monitor: &mut LossMonitor, session: &Session) {
     tokio::select! {
         // The sender is dropped when the monitor task ends for any reason.
-        _ = watcher.alive.changed() => {}
+        _ = monitor.alive.changed() => {}
         () = session.lost() => {}
     }
 }
 
 /// A background task that runs until a lock or session is lost. Dropping this handle aborts the task.
 #[derive(Debug)]
-struct Watcher {
+struct LossMonitor {
     alive: watch::Receiver<()>,
     _task: tokio_util::task::AbortOnDropHandle<()>,
 }
 
-impl Watcher {
+impl LossMonitor {
     /// Spawns `lost`, a future that completes when the lock or session is lost.
     fn new(lost: impl Future<Output = ()> + Send + 'static) -> Self {
-        let (holds, alive) = watch::channel(());
+        let (alive_tx, alive) = watch::channel(());
         let task = tokio::spawn(async move {
             lost.await;
-            drop(holds);
+            drop(alive_tx);
         });
         Self {
             alive,
@@ -325,50 +335,50 @@ impl Watcher {
 }
 
 /// Sends `signal` to the child, and kills the child if it does not exit within the grace period.
-async fn end(
-    plan: &Plan,
+async fn terminate_child(
+    options: &LockOptions,
     child: &mut Child,
     signal: Signal,
     ui: &mut Ui<'_>,
 ) -> std::io::Result<std::io::Result<std::process::ExitStatus>> {
     let pid = child.id().unwrap_or_default();
-    plan.tell(ui, format_args!("Terminating child pid {pid}"))?;
-    process::send(child, signal);
-    if let Ok(status) = tokio::time::timeout(GRACE, child.wait()).await {
-        plan.tell(ui, "Child terminated")?;
+    options.print_verbose(ui, format_args!("Terminating child pid {pid}"))?;
+    process::send_signal(child, signal);
+    if let Ok(status) = tokio::time::timeout(GRACE_PERIOD, child.wait()).await {
+        options.print_verbose(ui, "Child terminated")?;
         return Ok(status);
     }
-    let grace = GRACE.as_secs();
-    plan.tell(
+    let grace = GRACE_PERIOD.as_secs();
+    options.print_verbose(
         ui,
         format_args!("Child did not exit after grace period of {grace}s"),
     )?;
-    plan.tell(ui, format_args!("Killing child pid {pid}"))?;
-    process::send(child, Signal::KILL);
+    options.print_verbose(ui, format_args!("Killing child pid {pid}"))?;
+    process::send_signal(child, Signal::KILL);
     Ok(child.wait().await)
 }
 
 /// Releases the lock, destroys the session, and deletes the lock key unless another client is using it.
-async fn give_back(
-    plan: &Plan,
-    holder: &mut Holder,
+async fn release_and_clean_up(
+    options: &LockOptions,
+    contender: &mut Contender,
     session: &Session,
     client: &mut Client,
     ui: &mut Ui<'_>,
-) -> Result<(), Failure> {
-    let given_back = async {
-        let released = holder.release().await;
+) -> Result<(), CommandError> {
+    let release = async {
+        let released = contender.release().await;
         session.destroy(client).await;
         released?;
-        holder.clean_up().await
+        contender.clean_up().await
     };
-    let cleaned = tokio::time::timeout(RELEASE_TIMEOUT, given_back)
+    let cleaned = tokio::time::timeout(RELEASE_TIMEOUT, release)
         .await
         .unwrap_or(Err(LockError::TimedOut));
     match cleaned {
-        Ok(Cleanup::Done) => plan.tell(ui, "Cleanup succeeded")?,
-        Ok(Cleanup::InUse) => plan.tell(ui, "Cleanup aborted, lock in use")?,
-        Err(error) => return Err(Failure(format!("Lock release failed: {error}"))),
+        Ok(Cleanup::Done) => options.print_verbose(ui, "Cleanup succeeded")?,
+        Ok(Cleanup::InUse) => options.print_verbose(ui, "Cleanup aborted, lock in use")?,
+        Err(error) => return Err(CommandError(format!("Lock release failed: {error}"))),
     }
     Ok(())
 }

@@ -7,18 +7,18 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{LockError, Watcher};
-use crate::client::{Call, Client, ClientError};
+use super::{LockError, LossMonitor};
+use crate::client::{ApiRequest, Client, ClientError};
 
 /// Session TTL. Long enough to survive a leader election, and short enough that a crashed holder is replaced
 /// quickly.
 const TTL: Duration = Duration::from_secs(15);
-const RENEW_PAUSE: Duration = TTL.checked_div(2).expect("the divisor is not zero");
+const RENEW_INTERVAL: Duration = TTL.checked_div(2).expect("the divisor is not zero");
 /// Delay before retrying a failed request.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Deserialize)]
-struct Created {
+struct CreateSessionResponse {
     #[serde(rename = "ID")]
     id: String,
 }
@@ -27,7 +27,7 @@ struct Created {
 #[derive(Debug)]
 pub(super) struct Session {
     id: String,
-    renewal: Watcher,
+    renewal: LossMonitor,
 }
 
 impl Session {
@@ -42,13 +42,13 @@ impl Session {
         if delete {
             body["Behavior"] = json!("delete");
         }
-        let call = Call::put("session/create", body.to_string());
-        let begun = Instant::now();
-        let created: Created = client
-            .fetch(call)
+        let request = ApiRequest::put("session/create", body.to_string());
+        let sent_at = Instant::now();
+        let created: CreateSessionResponse = client
+            .fetch(request)
             .await
-            .map_err(LockError::when("create session"))?;
-        let renewal = Watcher::new(renew(client.another(), created.id.clone(), begun));
+            .map_err(LockError::context("create session"))?;
+        let renewal = LossMonitor::new(renew(client.with_new_connection(), created.id.clone(), sent_at));
         Ok(Self {
             id: created.id,
             renewal,
@@ -66,13 +66,13 @@ impl Session {
     }
 
     /// Polls the session until a server responds with success or a 4xx status.
-    pub(super) async fn await_server(&self, client: &mut Client) {
+    pub(super) async fn wait_for_server(&self, client: &mut Client) {
         let path = format!("session/info/{}", self.id);
         loop {
-            match timeout(TTL, client.send(Call::get(&path))).await {
+            match timeout(TTL, client.send(ApiRequest::get(&path))).await {
                 Ok(Ok(_)) => return,
-                Ok(Err(ClientError::Refused { status, .. })) if status.is_client_error() => return,
-                _ => sleep(RETRY_PAUSE).await,
+                Ok(Err(ClientError::Status { status, .. })) if status.is_client_error() => return,
+                _ => sleep(RETRY_INTERVAL).await,
             }
         }
     }
@@ -80,30 +80,30 @@ impl Session {
     /// Destroys the session. Errors are ignored, because the session expires through its TTL anyway.
     pub(super) async fn destroy(&self, client: &mut Client) {
         let path = format!("session/destroy/{}", self.id);
-        let _ = client.send(Call::put(&path, "")).await;
+        let _ = client.send(ApiRequest::put(&path, "")).await;
     }
 }
 
 /// Renews the session until the server reports it as not found, or until one TTL passes without a successful
 /// renewal. The TTL is measured from before the request was sent, because the server may restart its timer as
 /// early as that.
-async fn renew(mut client: Client, id: String, mut last: Instant) {
+async fn renew(mut client: Client, id: String, mut last_renewed: Instant) {
     let path = format!("session/renew/{id}");
-    let mut pause = RENEW_PAUSE;
+    let mut delay = RENEW_INTERVAL;
     loop {
-        sleep(pause).await;
-        let left = TTL.saturating_sub(last.elapsed());
-        if left.is_zero() {
+        sleep(delay).await;
+        let remaining = TTL.saturating_sub(last_renewed.elapsed());
+        if remaining.is_zero() {
             return;
         }
-        let begun = Instant::now();
-        match timeout(left, client.send(Call::put(&path, ""))).await {
-            Ok(Ok(_)) => (last, pause) = (begun, RENEW_PAUSE),
-            Ok(Err(ClientError::Refused {
+        let sent_at = Instant::now();
+        match timeout(remaining, client.send(ApiRequest::put(&path, ""))).await {
+            Ok(Ok(_)) => (last_renewed, delay) = (sent_at, RENEW_INTERVAL),
+            Ok(Err(ClientError::Status {
                 status: StatusCode::NOT_FOUND,
                 ..
             })) => return,
-            Ok(Err(_)) | Err(_) => pause = RETRY_PAUSE,
+            Ok(Err(_)) | Err(_) => delay = RETRY_INTERVAL,
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::testing::run;
 
 #[test]
-fn mistakes_are_refused_before_anything_is_asked() {
+fn invalid_arguments_are_rejected_before_any_request() {
     for (line, expected) in [
         ("", "Key prefix and child command must be specified"),
         (" p", "Key prefix and child command must be specified"),
@@ -16,30 +16,33 @@ fn mistakes_are_refused_before_anything_is_asked() {
             "Number for 'monitor-retry' must be >= 0",
         ),
     ] {
-        let ran = run(&format!("lictor lock{line}"), "", &[]);
-        assert_eq!(ran.failed.as_deref(), Some(expected), "{line}");
+        let result = run(&format!("lictor lock{line}"), "", &[]);
+        assert_eq!(result.failure.as_deref(), Some(expected), "{line}");
     }
 }
 
 #[test]
-fn a_refused_session_is_an_error() {
-    let answers = &[(200, "{}"), (500, "No cluster leader")];
-    let ran = run("lictor lock -name=n p echo -n x", "", answers);
+fn session_creation_failure_is_reported() {
+    let responses = &[(200, "{}"), (500, "No cluster leader")];
+    let result = run("lictor lock -name=n p echo -n x", "", responses);
 
-    assert_eq!(ran.asked[0], "GET /v1/agent/self");
-    assert_eq!(ran.asked[1], r#"PUT /v1/session/create {"Name":"n","TTL":"15s"}"#);
+    assert_eq!(result.requests[0], "GET /v1/agent/self");
+    assert_eq!(
+        result.requests[1],
+        r#"PUT /v1/session/create {"Name":"n","TTL":"15s"}"#
+    );
     let expected = "Lock acquisition failed: failed to create session: Unexpected response code: 500 (No cluster leader)";
-    assert_eq!(ran.failed.as_deref(), Some(expected));
+    assert_eq!(result.failure.as_deref(), Some(expected));
 }
 
 #[test]
-fn a_semaphores_keys_go_with_its_session() {
-    let ran = run(
+fn semaphore_session_uses_delete_behavior() {
+    let result = run(
         "lictor lock -n=2 p echo x",
         "",
         &[(200, "{}"), (500, "No cluster leader")],
     );
 
-    let asked = r#"PUT /v1/session/create {"Name":"Consul lock for 'echo x' at 'p'","TTL":"15s","Behavior":"delete"}"#;
-    assert_eq!(ran.asked[1], asked);
+    let expected_request = r#"PUT /v1/session/create {"Name":"Consul lock for 'echo x' at 'p'","TTL":"15s","Behavior":"delete"}"#;
+    assert_eq!(result.requests[1], expected_request);
 }

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 pub(super) struct Metric(AtomicU64);
 
 impl Metric {
-    pub(super) fn one(&self) {
+    pub(super) fn increment(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -31,7 +31,7 @@ impl Metric {
 
 /// The mirror's metrics. [`Self::encode`] has the description of each.
 #[derive(Debug, Default)]
-pub(super) struct Metrics {
+pub(super) struct MirrorMetrics {
     pub(super) written: Metric,
     pub(super) deleted: Metric,
     pub(super) errors: Metric,
@@ -39,20 +39,20 @@ pub(super) struct Metrics {
     pub(super) following: Metric,
 }
 
-impl Metrics {
+impl MirrorMetrics {
     /// Serves one connection, responding to every request with the metrics in Prometheus text format.
     pub(super) async fn serve(self: Arc<Self>, stream: TcpStream) {
-        let answer = service_fn(|_| {
-            let answer = Response::builder().header(header::CONTENT_TYPE, "text/plain; version=0.0.4");
-            std::future::ready(answer.body(Full::<Bytes>::from(self.page())))
+        let service = service_fn(|_| {
+            let response = Response::builder().header(header::CONTENT_TYPE, "text/plain; version=0.0.4");
+            std::future::ready(response.body(Full::<Bytes>::from(self.encode())))
         });
         let mut server = http1::Builder::new();
         server.timer(TokioTimer::new());
         // A connection error usually means that the client disconnected, and needs no handling.
-        let _ = server.serve_connection(TokioIo::new(stream), answer).await;
+        let _ = server.serve_connection(TokioIo::new(stream), service).await;
     }
 
-    fn page(&self) -> String {
+    fn encode(&self) -> String {
         let lines = |(name, metric, help): (&str, &Metric, &str)| {
             let kind = if name.ends_with("_total") {
                 "counter"

@@ -14,170 +14,174 @@
 //! mirror descends only into prefixes whose index has increased. With `-listen`, the mirror also proxies
 //! client requests (`proxy`), tracks their writes (`write_tracker`), and pauses them during the cutover.
 
-mod adopt;
-mod copy;
-mod differences;
-mod follow;
-mod gate;
+mod cutover;
+mod diff;
+mod key_sync;
 mod metrics;
-mod parts;
-mod side;
-mod switch;
-mod writer;
-mod written;
+mod proxy;
+mod remote_store;
+mod replication;
+mod resources;
+mod session_migration;
+mod txn_writer;
+mod write_tracker;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::sync::Arc;
 
-use differences::{Difference, Differences, Locks};
+use diff::{Difference, KeyDiff, LockStates};
 use indicatif::ProgressBar;
-use metrics::Metrics;
-use parts::Parts;
-use side::{OWN, Side, Trouble};
+use metrics::MirrorMetrics;
+use remote_store::{MirrorError, RemoteStore, STATE_PREFIX};
+use resources::ResourceMirror;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use writer::{Position, Writer};
-use written::Written;
+use txn_writer::{MirrorState, TxnWriter};
+use write_tracker::WriteTracker;
 
-use super::kv::progress;
-use super::process::Stops;
-use super::{Exit, Failure, Outcome, Ui};
+use super::kv::progress_bar;
+use super::process::ShutdownSignals;
+use super::{CommandError, CommandResult, ExitCodeResult, Ui};
 use crate::args::client::ClientArgs;
 use crate::args::mirror::MirrorArgs;
 use crate::client::Client;
 use crate::client::endpoint::Endpoint;
 
 /// Maximum number of differing keys that are listed individually.
-const NAMED_MAX: u64 = 20;
+const LISTED_DIFFERENCES_MAX: u64 = 20;
 /// Labels for missing, changed and extra keys, in `-verify` and `-dry-run` output.
-const SIDES: [&str; 3] = ["only in the source", "different", "only in the target"];
-const PLANS: [&str; 3] = ["to create", "to update", "to delete"];
+const VERIFY_LABELS: [&str; 3] = ["only in the source", "different", "only in the target"];
+const DRY_RUN_LABELS: [&str; 3] = ["to create", "to update", "to delete"];
 
-impl From<Trouble> for Failure {
-    fn from(trouble: Trouble) -> Self {
-        match trouble {
-            Trouble::Passes(why) | Trouble::Stays(why) => Self(why),
+impl From<MirrorError> for CommandError {
+    fn from(error: MirrorError) -> Self {
+        match error {
+            MirrorError::Transient(reason) | MirrorError::Permanent(reason) => Self(reason),
         }
     }
 }
 
 struct Mirror {
-    source: Side,
-    target: Side,
-    writer: Writer,
+    source: RemoteStore,
+    target: RemoteStore,
+    writer: TxnWriter,
     bar: ProgressBar,
-    metrics: Arc<Metrics>,
+    metrics: Arc<MirrorMetrics>,
     /// Values of the written and deleted counters at the last progress report.
-    told: (u64, u64),
+    reported_counts: (u64, u64),
     /// Source index up to which all keys have been copied. 0 forces a full comparison.
-    since: u64,
+    synced_index: u64,
     /// Number of source keys at the last full comparison.
-    size: u64,
+    key_count: u64,
     /// Lock state of the source keys that have ever been locked.
-    locks: Locks,
+    locks: LockStates,
     /// Copies the non-KV resources selected with `-include`.
-    parts: Parts,
+    resources: ResourceMirror,
     /// IDs of the sessions imported into the target.
-    adopted: BTreeSet<String>,
+    imported_sessions: BTreeSet<String>,
     /// Notified when a `mirror -switch` command requests the cutover.
-    asked: Arc<Notify>,
+    cutover_requested: Arc<Notify>,
     /// Tracks the writes that pass through the proxy. `None` without `-listen`.
-    written: Option<Arc<Written>>,
+    write_tracker: Option<Arc<WriteTracker>>,
     /// Idle connections for concurrent reads from the source.
-    readers: Vec<Side>,
+    readers: Vec<RemoteStore>,
     /// Time of the next scan for writes that bypassed the proxy.
-    look_at: Instant,
+    next_scan_at: Instant,
     /// Whether a sync step has started and not finished, so that its transactions may still be in flight.
-    is_unsettled: bool,
+    step_in_progress: bool,
     /// Whether the source had no keys at the last check.
     source_is_empty: bool,
 }
 
-pub(crate) async fn run(mut args: MirrorArgs, ui: &mut Ui<'_>) -> Exit {
-    let given = [args.dry_run, args.verify, args.switch];
-    if given.iter().filter(|given| **given == Some(true)).count() > 1 {
-        return Err(Failure::error(
+pub(crate) async fn run(mut args: MirrorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
+    let modes = [args.dry_run, args.verify, args.switch];
+    if modes.iter().filter(|modes| **modes == Some(true)).count() > 1 {
+        return Err(CommandError::error(
             "-dry-run, -verify and -switch are mutually exclusive",
         ));
     }
-    if args.listen.is_some() && given.contains(&Some(true)) {
-        return Err(Failure::error(
+    if args.listen.is_some() && modes.contains(&Some(true)) {
+        return Err(CommandError::error(
             "-listen cannot be combined with -dry-run, -verify or -switch; run -switch as a separate \
              command, and it finds the listening mirror automatically",
         ));
     }
-    let (mut mirror, found) = Mirror::resumed(&mut args, ui).await?;
+    let (mut mirror, saved_state) = Mirror::resume(&mut args, ui).await?;
     if args.verify == Some(true) {
         mirror.source.check_token().await?;
-        let differ = mirror.look(ui, SIDES).await?;
+        let differ = mirror.print_differences(ui, VERIFY_LABELS).await?;
         return Ok(u8::from(differ));
     }
     if let Some(address) = &args.metrics_addr {
         let metrics = Arc::clone(&mirror.metrics);
-        gate::listen(address, move |stream| Arc::clone(&metrics).serve(stream)).await?;
+        proxy::listen(address, move |stream| Arc::clone(&metrics).serve(stream)).await?;
     }
     let force = args.force == Some(true);
     if let Some(address) = args.listen.as_deref().filter(|_| !force)
-        && found
+        && saved_state
             .as_ref()
-            .is_some_and(|found| found.is_switched && !found.serves.is_empty())
+            .is_some_and(|saved_state| saved_state.is_switched && !saved_state.proxy_addr.is_empty())
     {
         return mirror.serve(address, None, true, ui).await;
     }
     // Before writing anything, check that the source is reachable and that its token can read all keys.
     let is_empty = mirror.is_source_empty().await?;
     mirror.source.check_token().await?;
-    mirror.check_outer().await?;
-    let known = mirror.check_target(force).await?;
+    mirror.check_no_enclosing_mirror().await?;
+    let resume_state = mirror.check_target(force).await?;
     if args.dry_run == Some(true) {
         if is_empty {
             ui.line("The source has no keys under the prefix; nothing to do")?;
         } else {
-            mirror.look(ui, PLANS).await?;
+            mirror.print_differences(ui, DRY_RUN_LABELS).await?;
         }
         return Ok(0);
     }
     if let Some(address) = &args.listen {
-        return mirror.serve(address, known, false, ui).await;
+        return mirror.serve(address, resume_state, false, ui).await;
     }
-    let at_work = found
+    let active_proxy = saved_state
         .as_ref()
-        .filter(|found| !found.is_switched && !found.serves.is_empty());
-    if let Some(at_work) =
-        at_work.filter(|at_work| args.switch == Some(true) && at_work.from == mirror.writer.position.from)
+        .filter(|saved_state| !saved_state.is_switched && !saved_state.proxy_addr.is_empty());
+    if let Some(active_proxy) = active_proxy
+        .filter(|active_proxy| args.switch == Some(true) && active_proxy.from == mirror.writer.state.from)
     {
-        return mirror.ask_for_switch(&at_work.serves, ui).await;
+        return mirror.request_cutover(&active_proxy.proxy_addr, ui).await;
     }
-    if let Some(Position { serves: at_work, .. }) = at_work.filter(|_| !force || args.switch == Some(true)) {
-        return Err(Failure(format!(
-            "Error! Another mirror is proxying clients at {at_work}, and starting this one would \
-             stop its replication. To replace it, start this mirror with -listen, or use -force \
-             without -switch"
+    if let Some(MirrorState {
+        proxy_addr: active_proxy,
+        ..
+    }) = active_proxy.filter(|_| !force || args.switch == Some(true))
+    {
+        return Err(CommandError(format!(
+            "Error! Another mirror is proxying clients at {active_proxy}, and starting this one \
+             would stop its replication. To replace it, start this mirror with -listen, or use \
+             -force without -switch"
         )));
     }
-    let mut stops = Stops::new()?;
-    mirror.begin(known, ui).await?;
+    let mut signals = ShutdownSignals::new()?;
+    mirror.claim_target(resume_state, ui).await?;
     if args.switch == Some(true) {
-        return mirror.switch(ui).await;
+        return mirror.cut_over_without_proxy(ui).await;
     }
     tokio::select! {
-        done = mirror.follow(ui) => done?,
-        _ = stops.next() => mirror.tell_where(ui).await?,
+        result = mirror.follow(ui) => result?,
+        _ = signals.next() => mirror.report_progress(ui).await?,
     }
     Ok(0)
 }
 
-fn itself() -> Failure {
-    Failure::error("The source and the target are the same cluster")
+fn same_cluster_error() -> CommandError {
+    CommandError::error("The source and the target are the same cluster")
 }
 
 /// Resolves the connection settings for the source. The target's token, basic auth and TLS server name from
 /// the environment are not used for the source.
-fn source_endpoint(args: &MirrorArgs, ui: &Ui<'_>) -> Result<Endpoint, Failure> {
-    let of_target = ["_TOKEN", "_TOKEN_FILE", "_AUTH", "_TLS_SERVER_NAME"];
+fn source_endpoint(args: &MirrorArgs, ui: &Ui<'_>) -> Result<Endpoint, CommandError> {
+    let target_only_suffixes = ["_TOKEN", "_TOKEN_FILE", "_AUTH", "_TLS_SERVER_NAME"];
     let env = |name: &str| -> Option<OsString> {
-        let is_shared = !of_target.iter().any(|end| name.ends_with(end));
+        let is_shared = !target_only_suffixes.iter().any(|suffix| name.ends_with(suffix));
         is_shared.then(|| (ui.env)(name)).flatten()
     };
     let client = ClientArgs {
@@ -190,112 +194,120 @@ fn source_endpoint(args: &MirrorArgs, ui: &Ui<'_>) -> Result<Endpoint, Failure> 
         client_key: args.client.client_key.clone(),
         ..ClientArgs::default()
     };
-    Endpoint::resolve(&client, &env).map_err(Failure::error)
+    Endpoint::resolve(&client, &env).map_err(CommandError::error)
 }
 
 impl Mirror {
     /// Creates a mirror that inherits the `-include` and `-exclude` settings of earlier runs into the same
     /// prefix. Also returns the state that those runs saved, if any.
-    async fn resumed(args: &mut MirrorArgs, ui: &mut Ui<'_>) -> Result<(Self, Option<Position>), Failure> {
+    async fn resume(
+        args: &mut MirrorArgs,
+        ui: &mut Ui<'_>,
+    ) -> Result<(Self, Option<MirrorState>), CommandError> {
         let mut mirror = Self::new(args, ui)?;
         if mirror.source.client.address() == mirror.target.client.address() {
-            return Err(itself());
+            return Err(same_cluster_error());
         }
-        let found = mirror.writer.found().await?;
-        if let Some(found) = found
+        let saved_state = mirror.writer.load_state().await?;
+        if let Some(saved_state) = saved_state
             .clone()
-            .filter(|found| found.from_prefix == args.from_prefix)
+            .filter(|saved_state| saved_state.from_prefix == args.from_prefix)
         {
             if args.force != Some(true) {
-                args.include.extend(found.include);
+                args.include.extend(saved_state.include);
             }
             // `-force` can replace the exclusions. An empty list still inherits them, so that omitting
             // `-exclude` never deletes keys.
             if args.force != Some(true) || args.exclude.is_empty() {
-                args.exclude.extend(found.exclude);
+                args.exclude.extend(saved_state.exclude);
             }
             mirror = Self::new(args, ui)?;
         }
-        Ok((mirror, found))
+        Ok((mirror, saved_state))
     }
 
-    fn new(args: &MirrorArgs, ui: &mut Ui<'_>) -> Result<Self, Failure> {
+    fn new(args: &MirrorArgs, ui: &mut Ui<'_>) -> Result<Self, CommandError> {
         if args.from.is_empty() {
-            return Err(Failure::error(
+            return Err(CommandError::error(
                 "Missing -from, the address of the source Consul cluster",
             ));
         }
         let (from, to) = (args.from_prefix.as_str(), args.to_prefix.as_str());
         // Convert the exclusions to prefixes relative to the source or target prefix. The mirror's state keys
         // are always excluded.
-        let excluded = args.exclude.iter().map(String::as_str).chain([OWN]);
-        let excluded = excluded.map(|name| (name, from)).chain([(OWN, to)]);
-        let mut beginnings = Vec::new();
+        let excluded = args.exclude.iter().map(String::as_str).chain([STATE_PREFIX]);
+        let excluded = excluded.map(|name| (name, from)).chain([(STATE_PREFIX, to)]);
+        let mut excluded_prefixes = Vec::new();
         for (name, prefix) in excluded {
             if prefix.starts_with(name) {
-                return Err(Failure(format!(
+                return Err(CommandError(format!(
                     "Error! Nothing to copy: the entire mirrored prefix is under the excluded prefix \
                      {name:?}"
                 )));
             }
-            beginnings.extend(name.strip_prefix(prefix).map(str::to_owned));
+            excluded_prefixes.extend(name.strip_prefix(prefix).map(str::to_owned));
         }
-        let source = Client::new(source_endpoint(args, ui)?).map_err(Failure::error)?;
+        let source = Client::new(source_endpoint(args, ui)?).map_err(CommandError::error)?;
         let target = ui.client(&ClientArgs {
             stale: None,
             ..args.client.clone()
         })?;
-        let position = Position {
+        let state = MirrorState {
             from: source.address().to_string(),
             from_prefix: from.to_owned(),
             exclude: args.exclude.iter().cloned().collect(),
             include: args.include.iter().copied().collect(),
             run: uuid::Uuid::new_v4().to_string(),
-            ..Position::default()
+            ..MirrorState::default()
         };
-        let parts = Parts::new(&args.include, &target, format!("{OWN}{to}?copied"));
+        let resources = ResourceMirror::new(&args.include, &target, format!("{STATE_PREFIX}{to}?copied"));
         Ok(Self {
-            writer: Writer::new(target.another(), format!("{OWN}{to}"), position),
-            source: Side::new(source, from, &beginnings),
-            target: Side::new(target, to, &beginnings),
-            bar: progress(ui, None, "comparing"),
+            writer: TxnWriter::new(target.with_new_connection(), format!("{STATE_PREFIX}{to}"), state),
+            source: RemoteStore::new(source, from, &excluded_prefixes),
+            target: RemoteStore::new(target, to, &excluded_prefixes),
+            bar: progress_bar(ui, None, "comparing"),
             metrics: Arc::default(),
-            told: (0, 0),
-            since: 0,
-            size: 0,
-            locks: Locks::new(),
-            parts,
-            adopted: BTreeSet::new(),
-            asked: Arc::default(),
-            written: None,
+            reported_counts: (0, 0),
+            synced_index: 0,
+            key_count: 0,
+            locks: LockStates::new(),
+            resources,
+            imported_sessions: BTreeSet::new(),
+            cutover_requested: Arc::default(),
+            write_tracker: None,
             readers: Vec::new(),
-            look_at: Instant::now(),
-            is_unsettled: false,
+            next_scan_at: Instant::now(),
+            step_in_progress: false,
             source_is_empty: false,
         })
     }
 
     /// Fails if the target prefix is inside the prefix of another active mirror, which would delete the keys
     /// copied by this one.
-    async fn check_outer(&mut self) -> Outcome {
-        let (to, mut own) = (
-            self.target.full(""),
-            Side::new(self.target.client.another(), OWN, &[]),
+    async fn check_no_enclosing_mirror(&mut self) -> CommandResult {
+        let (to, mut state_keys) = (
+            self.target.full_key(""),
+            RemoteStore::new(self.target.client.with_new_connection(), STATE_PREFIX, &[]),
         );
         for (outer, rest) in to.char_indices().map(|(at, _)| to.split_at(at)) {
-            let entry = match own.entry(outer).await {
+            let entry = match state_keys.entry(outer).await {
                 Ok(Some(entry)) => entry,
                 // The token may be restricted to this mirror's own prefix.
-                Ok(None) | Err(Trouble::Stays(_)) => continue,
-                Err(trouble) => return Err(trouble.into()),
+                Ok(None) | Err(MirrorError::Permanent(_)) => continue,
+                Err(error) => return Err(error.into()),
             };
-            let other: Position = serde_json::from_slice(&entry.bytes()?).unwrap_or_default();
-            let there = format!("{}{rest}", other.from_prefix);
-            if !other.is_switched && !other.exclude.iter().any(|left| there.starts_with(left)) {
-                return Err(Failure(format!(
+            let other: MirrorState = serde_json::from_slice(&entry.bytes()?).unwrap_or_default();
+            let source_prefix = format!("{}{rest}", other.from_prefix);
+            if !other.is_switched
+                && !other
+                    .exclude
+                    .iter()
+                    .any(|excluded| source_prefix.starts_with(excluded))
+            {
+                return Err(CommandError(format!(
                     "Error! A mirror of {} writes to {outer:?} and would delete the keys under \
                      {to:?}. Cut that mirror over with -switch first, or restart it with \
-                     -exclude={there}",
+                     -exclude={source_prefix}",
                     other.from
                 )));
             }
@@ -304,133 +316,141 @@ impl Mirror {
     }
 
     /// Checks that the target prefix is safe to overwrite. Returns the saved state to resume from, if any.
-    async fn check_target(&mut self, force: bool) -> Result<Option<Position>, Failure> {
-        let known = self.writer.found().await?;
+    async fn check_target(&mut self, force: bool) -> Result<Option<MirrorState>, CommandError> {
+        let resume_state = self.writer.load_state().await?;
         if force {
             return Ok(None);
         }
-        let own = &self.writer.position;
-        if let Some(known) = known {
-            if known.is_switched {
-                return Err(Failure(format!(
+        let current = &self.writer.state;
+        if let Some(resume_state) = resume_state {
+            if resume_state.is_switched {
+                return Err(CommandError(format!(
                     "Error! The target was cut over at index {} and is now independent. Use -force \
                      to make it a copy of {} again, which discards all writes since the cutover",
-                    known.index, own.from
+                    resume_state.index, current.from
                 )));
             }
-            if (&known.from, &known.from_prefix) != (&own.from, &own.from_prefix) {
-                return Err(Failure(format!(
+            if (&resume_state.from, &resume_state.from_prefix) != (&current.from, &current.from_prefix) {
+                return Err(CommandError(format!(
                     "Error! The target already mirrors {} (prefix {:?}). Use -force to make it a \
                      copy of {} (prefix {:?}) instead",
-                    known.from, known.from_prefix, own.from, own.from_prefix
+                    resume_state.from, resume_state.from_prefix, current.from, current.from_prefix
                 )));
             }
-            return Ok(Some(known));
+            return Ok(Some(resume_state));
         }
-        match self.target.names("", None).await?.names.first() {
+        match self.target.list_keys("", None).await?.names.first() {
             None => Ok(None),
-            Some(name) => Err(Failure(format!(
+            Some(name) => Err(CommandError(format!(
                 "Error! The target already has keys under the prefix, such as {:?}, and mirroring \
                  would delete those that the source lacks. Use a different -to-prefix, or -force to \
                  proceed (preview with -force -dry-run)",
-                self.target.full(name)
+                self.target.full_key(name)
             ))),
         }
     }
 
     /// Claims the target by writing the mirror's state key, which fences off any earlier mirror. Then rebases
     /// the target's indexes.
-    async fn begin(&mut self, known: Option<Position>, ui: &mut Ui<'_>) -> Outcome {
-        if let Some(known) = known {
-            self.writer.position.index = known.index;
-            self.writer.position.fell_to = known.fell_to;
-            self.writer.position.index_above = known.index_above;
+    async fn claim_target(&mut self, resume_state: Option<MirrorState>, ui: &mut Ui<'_>) -> CommandResult {
+        if let Some(resume_state) = resume_state {
+            self.writer.state.index = resume_state.index;
+            self.writer.state.regressed_to_index = resume_state.regressed_to_index;
+            self.writer.state.index_above = resume_state.index_above;
         }
-        if let Err(trouble) = self.writer.begin().await {
+        if let Err(error) = self.writer.fence().await {
             // The check-and-set may have raced with the previous mirror saving its progress, so retry once.
-            if self.writer.found().await?.is_none_or(|found| found.is_switched) {
-                return Err(trouble.into());
+            if self
+                .writer
+                .load_state()
+                .await?
+                .is_none_or(|saved_state| saved_state.is_switched)
+            {
+                return Err(error.into());
             }
-            self.writer.save().await?;
+            self.writer.save_state().await?;
         }
         // If the source also has the state key that was just written, both addresses lead to the same
         // cluster. Ignore read errors, because the source token may not cover that key.
-        let key = format!("{OWN}{}", self.target.full(""));
-        let mut source = Side::new(self.source.client.another(), "", &[]);
+        let key = format!("{STATE_PREFIX}{}", self.target.full_key(""));
+        let mut source = RemoteStore::new(self.source.client.with_new_connection(), "", &[]);
         if let Ok(Some(entry)) = source.entry(&key).await
             && let Ok(value) = entry.bytes()
-            && String::from_utf8_lossy(&value).contains(&self.writer.position.run)
+            && String::from_utf8_lossy(&value).contains(&self.writer.state.run)
         {
-            self.writer.forget().await?;
-            return Err(itself());
+            self.writer.delete_state().await?;
+            return Err(same_cluster_error());
         }
-        self.rise(ui).await
+        self.rebase_target_indexes(ui).await
     }
 
     /// Compares the source with the target and prints the first differences, using one label per kind of
     /// difference. Returns `true` if there are any.
-    async fn look(&mut self, ui: &mut Ui<'_>, words: [&str; 3]) -> Result<bool, Failure> {
-        let (source, target) = (self.source.rows("").await?, self.target.rows("").await?);
-        let mut differences = Differences::new(source, target).await?;
+    async fn print_differences(&mut self, ui: &mut Ui<'_>, labels: [&str; 3]) -> Result<bool, CommandError> {
+        let (source, target) = (
+            self.source.stream_entries("").await?,
+            self.target.stream_entries("").await?,
+        );
+        let mut diff = KeyDiff::new(source, target).await?;
         let mut counts = [0; 3];
-        while let Some(difference) = differences.next().await? {
+        while let Some(difference) = diff.next().await? {
             let (kind, name) = match &difference {
                 Difference::Missing(entry) => (0, &entry.key),
                 Difference::Changed(entry) => (1, &entry.key),
                 Difference::Extra(name) => (2, name),
             };
             counts[kind] += 1;
-            let side = if kind == 2 { &self.target } else { &self.source };
-            if counts.iter().sum::<u64>() <= NAMED_MAX {
-                let name = side.full(name);
+            let store = if kind == 2 { &self.target } else { &self.source };
+            if counts.iter().sum::<u64>() <= LISTED_DIFFERENCES_MAX {
+                let name = store.full_key(name);
                 self.bar
-                    .suspend(|| ui.line(format_args!("{}: {name}", words[kind])))?;
+                    .suspend(|| ui.line(format_args!("{}: {name}", labels[kind])))?;
             }
         }
         self.bar.finish_and_clear();
         let [missing, changed, extra] = counts;
         let total = missing + changed + extra;
-        if total > NAMED_MAX {
-            ui.line(format_args!("and {} more", total - NAMED_MAX))?;
+        if total > LISTED_DIFFERENCES_MAX {
+            ui.line(format_args!("and {} more", total - LISTED_DIFFERENCES_MAX))?;
         }
         if total == 0 {
             ui.line(format_args!(
                 "Source and target are identical: {} keys",
-                differences.keys
+                diff.keys
             ))?;
         } else {
             ui.line(format_args!(
                 "Compared {} source keys: {missing} {}, {changed} {}, {extra} {}",
-                differences.keys, words[0], words[1], words[2]
+                diff.keys, labels[0], labels[1], labels[2]
             ))?;
         }
         Ok(total > 0)
     }
 
     /// Returns the number of keys written and deleted since the last progress report.
-    fn untold(&self) -> (u64, u64) {
+    fn unreported_counts(&self) -> (u64, u64) {
         (
-            self.metrics.written.get() - self.told.0,
-            self.metrics.deleted.get() - self.told.1,
+            self.metrics.written.get() - self.reported_counts.0,
+            self.metrics.deleted.get() - self.reported_counts.1,
         )
     }
 
     /// Prints a progress report and saves the synced index in the mirror's state key.
-    async fn tell_where(&mut self, ui: &mut Ui<'_>) -> Outcome {
-        let (written, deleted) = self.untold();
-        self.told = (self.told.0 + written, self.told.1 + deleted);
-        let index = self.since;
-        let up_to = match index {
+    async fn report_progress(&mut self, ui: &mut Ui<'_>) -> CommandResult {
+        let (written, deleted) = self.unreported_counts();
+        self.reported_counts = (self.reported_counts.0 + written, self.reported_counts.1 + deleted);
+        let index = self.synced_index;
+        let status = match index {
             0 => "Full comparison not yet complete".to_owned(),
             _ => format!("Synced to index {index}"),
         };
         self.bar
-            .suspend(|| ui.tell(format_args!("{up_to}: {written} written, {deleted} deleted")))?;
-        if index > self.writer.position.index {
-            self.writer.position.index = index;
-            match self.writer.save().await {
+            .suspend(|| ui.flush_line(format_args!("{status}: {written} written, {deleted} deleted")))?;
+        if index > self.writer.state.index {
+            self.writer.state.index = index;
+            match self.writer.save_state().await {
                 // The next sync step saves the state again.
-                Err(Trouble::Passes(_)) => self.is_unsettled = true,
+                Err(MirrorError::Transient(_)) => self.step_in_progress = true,
                 saved => saved?,
             }
         }

@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lictor_proto::go;
+use lictor_proto::go_compat;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{Failure, Outcome, Ui};
-use crate::args::Output;
-use crate::args::node::PlainArgs;
+use super::{CommandError, CommandResult, Ui};
+use crate::args::OutputFormat;
+use crate::args::node::ClientOnlyArgs;
 use crate::args::operator::{AutopilotCommand, SetConfigArgs, StateArgs};
-use crate::client::Call;
+use crate::client::ApiRequest;
 
-const SETTINGS: &str = "operator/autopilot/configuration";
+const CONFIG_PATH: &str = "operator/autopilot/configuration";
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct State {
+struct AutopilotState {
     healthy: bool,
     failure_tolerance: i64,
     #[serde(default)]
@@ -26,12 +26,12 @@ struct State {
     #[serde(default)]
     voters: Vec<String>,
     #[serde(default)]
-    servers: BTreeMap<String, Server>,
+    servers: BTreeMap<String, AutopilotServer>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Server {
+struct AutopilotServer {
     name: String,
     address: String,
     version: String,
@@ -47,7 +47,7 @@ struct Server {
     meta: Option<BTreeMap<String, String>>,
 }
 
-pub(super) async fn run(command: AutopilotCommand, ui: &mut Ui<'_>) -> Outcome {
+pub(super) async fn run(command: AutopilotCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
         AutopilotCommand::GetConfig(args) => get_config(&args, ui).await,
         AutopilotCommand::SetConfig(args) => set_config(args, ui).await,
@@ -55,10 +55,11 @@ pub(super) async fn run(command: AutopilotCommand, ui: &mut Ui<'_>) -> Outcome {
     }
 }
 
-async fn get_config(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
-    let found: Result<Map<String, Value>, _> = ui.client(&args.client)?.fetch(Call::get(SETTINGS)).await;
+async fn get_config(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let found: Result<Map<String, Value>, _> =
+        ui.client(&args.client)?.fetch(ApiRequest::get(CONFIG_PATH)).await;
     let settings =
-        found.map_err(|error| Failure(format!("Error querying Autopilot configuration: {error}")))?;
+        found.map_err(|error| CommandError(format!("Error querying Autopilot configuration: {error}")))?;
     for name in [
         "CleanupDeadServers",
         "LastContactThreshold",
@@ -90,21 +91,21 @@ async fn get_config(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
 }
 
 /// Reads the autopilot configuration, applies the given flags, and writes it back with check-and-set.
-async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> Outcome {
+async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
-    let found: Result<Map<String, Value>, _> = client.fetch(Call::get(SETTINGS)).await;
+    let found: Result<Map<String, Value>, _> = client.fetch(ApiRequest::get(CONFIG_PATH)).await;
     let mut settings =
-        found.map_err(|error| Failure(format!("Error querying Autopilot configuration: {error}")))?;
-    let truth = |text: Option<String>| text.map(|text| json!(text == "true"));
-    let duration = |given: Option<Duration>| {
-        given.map(|given| {
-            json!(go::format_duration(
-                given.as_nanos().try_into().unwrap_or(i64::MAX)
+        found.map_err(|error| CommandError(format!("Error querying Autopilot configuration: {error}")))?;
+    let boolean = |text: Option<String>| text.map(|text| json!(text == "true"));
+    let duration = |flag: Option<Duration>| {
+        flag.map(|flag| {
+            json!(go_compat::format_duration(
+                flag.as_nanos().try_into().unwrap_or(i64::MAX)
             ))
         })
     };
     for (name, value) in [
-        ("CleanupDeadServers", truth(args.cleanup_dead_servers)),
+        ("CleanupDeadServers", boolean(args.cleanup_dead_servers)),
         ("LastContactThreshold", duration(args.last_contact_threshold)),
         ("MaxTrailingLogs", args.max_trailing_logs.map(Value::from)),
         ("MinQuorum", args.min_quorum.map(Value::from)),
@@ -113,7 +114,7 @@ async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> Outcome {
             duration(args.server_stabilization_time),
         ),
         ("RedundancyZoneTag", args.redundancy_zone_tag.map(Value::from)),
-        ("DisableUpgradeMigration", truth(args.disable_upgrade_migration)),
+        ("DisableUpgradeMigration", boolean(args.disable_upgrade_migration)),
         ("UpgradeVersionTag", args.upgrade_version_tag.map(Value::from)),
     ] {
         if let Some(value) = value {
@@ -121,12 +122,13 @@ async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> Outcome {
         }
     }
     let index = settings.get("ModifyIndex").and_then(Value::as_u64).unwrap_or(0);
-    let call = Call::put(SETTINGS, Value::Object(settings).to_string()).with("cas", index.to_string());
-    let written = client.send(call).await;
+    let request =
+        ApiRequest::put(CONFIG_PATH, Value::Object(settings).to_string()).with("cas", index.to_string());
+    let written = client.send(request).await;
     let written =
-        written.map_err(|error| Failure(format!("Error setting Autopilot configuration: {error}")))?;
+        written.map_err(|error| CommandError(format!("Error setting Autopilot configuration: {error}")))?;
     if !written.is_true() {
-        return Err(Failure(
+        return Err(CommandError(
             "Configuration could not be atomically updated, please try again".to_owned(),
         ));
     }
@@ -134,15 +136,17 @@ async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> Outcome {
     Ok(())
 }
 
-async fn state(args: &StateArgs, ui: &mut Ui<'_>) -> Outcome {
+async fn state(args: &StateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
-    let failed = |error| Failure(format!("Error querying Autopilot state: {error}"));
-    let answer = client.send(Call::get("operator/autopilot/state")).await;
-    let answer = answer.and_then(crate::client::Answer::found).map_err(failed)?;
-    if args.format == Output::Json {
-        return crate::commands::json(ui, &answer.json::<Value>().map_err(failed)?);
+    let failed = |error| CommandError(format!("Error querying Autopilot state: {error}"));
+    let response = client.send(ApiRequest::get("operator/autopilot/state")).await;
+    let response = response
+        .and_then(crate::client::ApiResponse::require_found)
+        .map_err(failed)?;
+    if args.format == OutputFormat::Json {
+        return crate::commands::print_json(ui, &response.json::<Value>().map_err(failed)?);
     }
-    let state: State = answer.json().map_err(failed)?;
+    let state: AutopilotState = response.json().map_err(failed)?;
     ui.line(format_args!("Healthy:                      {}", state.healthy))?;
     ui.line(format_args!(
         "Failure Tolerance:            {}",
@@ -159,13 +163,13 @@ async fn state(args: &StateArgs, ui: &mut Ui<'_>) -> Outcome {
     }
     ui.line("Servers:")?;
     for (id, server) in &state.servers {
-        show(id, server, ui)?;
+        print_server(id, server, ui)?;
     }
     ui.line("")?;
     Ok(())
 }
 
-fn show(id: &str, server: &Server, ui: &mut Ui<'_>) -> Outcome {
+fn print_server(id: &str, server: &AutopilotServer, ui: &mut Ui<'_>) -> CommandResult {
     ui.line(format_args!("   {id}"))?;
     for (name, value) in [
         ("Name", server.name.clone()),
@@ -197,28 +201,28 @@ fn show(id: &str, server: &Server, ui: &mut Ui<'_>) -> Outcome {
 mod tests {
     use crate::testing::run;
 
-    const SETTINGS: &str = r#"{"CleanupDeadServers":true,"LastContactThreshold":"200ms","MaxTrailingLogs":250,"MinQuorum":0,
+    const CONFIG_JSON: &str = r#"{"CleanupDeadServers":true,"LastContactThreshold":"200ms","MaxTrailingLogs":250,"MinQuorum":0,
         "ServerStabilizationTime":"10s","RedundancyZoneTag":"","DisableUpgradeMigration":false,"UpgradeVersionTag":"",
         "CreateIndex":4,"ModifyIndex":40}"#;
 
     #[test]
-    fn settings_are_shown() {
-        let ran = run("lictor operator autopilot get-config", "", &[(200, SETTINGS)]);
+    fn get_config_prints_the_settings() {
+        let result = run("lictor operator autopilot get-config", "", &[(200, CONFIG_JSON)]);
 
-        assert_eq!(ran.asked, ["GET /v1/operator/autopilot/configuration"]);
-        let shown = "CleanupDeadServers = true\nLastContactThreshold = 200ms\nMaxTrailingLogs = 250\nMinQuorum = 0\n\
+        assert_eq!(result.requests, ["GET /v1/operator/autopilot/configuration"]);
+        let expected_output = "CleanupDeadServers = true\nLastContactThreshold = 200ms\nMaxTrailingLogs = 250\nMinQuorum = 0\n\
                      ServerStabilizationTime = 10s\nRedundancyZoneTag = \"\"\nDisableUpgradeMigration = false\n\
                      UpgradeVersionTag = \"\"\n";
-        assert_eq!(ran.out, shown);
+        assert_eq!(result.out, expected_output);
     }
 
     #[test]
-    fn only_what_is_given_changes_and_only_if_nobody_else_changed_it() {
+    fn set_config_changes_only_given_flags_using_cas() {
         let line = "lictor operator autopilot set-config -cleanup-dead-servers=false -server-stabilization-time=20s -min-quorum=3";
-        let ran = run(line, "", &[(200, SETTINGS), (200, "true")]);
+        let result = run(line, "", &[(200, CONFIG_JSON), (200, "true")]);
 
-        assert_eq!(ran.out, "Configuration updated!\n");
-        let written = &ran.asked[1];
+        assert_eq!(result.out, "Configuration updated!\n");
+        let written = &result.requests[1];
         let (target, body) = written
             .split_once(" {")
             .expect("the request should have a JSON body");
@@ -230,33 +234,38 @@ mod tests {
         assert_eq!(body["MinQuorum"], 3);
         assert_eq!(body["MaxTrailingLogs"], 250);
 
-        let ran = run(line, "", &[(200, SETTINGS), (200, "false")]);
+        let result = run(line, "", &[(200, CONFIG_JSON), (200, "false")]);
         assert!(
-            ran.failed
+            result
+                .failure
                 .expect("a failed check-and-set should be an error")
                 .contains("try again")
         );
     }
 
     #[test]
-    fn the_state_is_shown_for_people_and_for_programs() {
-        let answer = r#"{"Healthy":true,"FailureTolerance":1,"OptimisticFailureTolerance":1,"Leader":"i-1","Voters":["i-1"],
+    fn state_is_printed_as_text_or_json() {
+        let response = r#"{"Healthy":true,"FailureTolerance":1,"OptimisticFailureTolerance":1,"Leader":"i-1","Voters":["i-1"],
             "Servers":{"i-1":{"ID":"i-1","Name":"n","Address":"127.0.0.1:1","NodeStatus":"alive","Version":"1.20.6",
             "LastContact":"0s","LastTerm":2,"LastIndex":37,"Healthy":true,"Status":"leader","NodeType":"voter","Meta":{"a":"b"}}}}"#;
-        let ran = run("lictor operator autopilot state", "", &[(200, answer)]);
-        let shown = "Healthy:                      true\nFailure Tolerance:            1\nOptimistic Failure Tolerance: 1\n\
+        let result = run("lictor operator autopilot state", "", &[(200, response)]);
+        let expected_output = "Healthy:                      true\nFailure Tolerance:            1\nOptimistic Failure Tolerance: 1\n\
                      Leader:                       i-1\nVoters:\n   i-1\nServers:\n   i-1\n      Name:            n\n\
                      \x20     Address:         127.0.0.1:1\n      Version:         1.20.6\n      Status:          leader\n\
                      \x20     Node Type:       voter\n      Node Status:     alive\n      Healthy:         true\n\
                      \x20     Last Contact:    0s\n      Last Term:       2\n      Last Index:      37\n      Meta\n\
                      \x20        \"a\": \"b\"\n\n";
-        assert_eq!(ran.out, shown);
+        assert_eq!(result.out, expected_output);
 
-        let ran = run(
+        let result = run(
             "lictor operator autopilot state -format=json",
             "",
-            &[(200, answer)],
+            &[(200, response)],
         );
-        assert!(ran.out.starts_with("{\n    \"Healthy\": true,\n"), "{}", ran.out);
+        assert!(
+            result.out.starts_with("{\n    \"Healthy\": true,\n"),
+            "{}",
+            result.out
+        );
     }
 }

@@ -5,10 +5,10 @@ mod raft;
 mod usage;
 mod version;
 
-use super::{Failure, Outcome, Ui};
+use super::{CommandError, CommandResult, Ui};
 use crate::args::operator::OperatorCommand;
 
-pub(crate) async fn run(command: OperatorCommand, ui: &mut Ui<'_>) -> Outcome {
+pub(crate) async fn run(command: OperatorCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
         OperatorCommand::Autopilot(command) => autopilot::run(command, ui).await,
         OperatorCommand::Raft(command) => raft::run(command, ui).await,

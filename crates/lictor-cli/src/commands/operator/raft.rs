@@ -2,21 +2,21 @@
 
 use serde::Deserialize;
 
-use super::{Failure, Outcome, Ui};
-use crate::args::node::PlainArgs;
+use super::{CommandError, CommandResult, Ui};
+use crate::args::node::ClientOnlyArgs;
 use crate::args::operator::{RaftCommand, RemovePeerArgs, TransferLeaderArgs};
-use crate::client::Call;
-use crate::commands::table;
+use crate::client::ApiRequest;
+use crate::commands::print_table;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Configuration {
-    servers: Vec<Server>,
+struct RaftConfiguration {
+    servers: Vec<RaftServer>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Server {
+struct RaftServer {
     #[serde(rename = "ID")]
     id: String,
     node: String,
@@ -29,7 +29,7 @@ struct Server {
     last_index: u64,
 }
 
-pub(super) async fn run(command: RaftCommand, ui: &mut Ui<'_>) -> Outcome {
+pub(super) async fn run(command: RaftCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
         RaftCommand::ListPeers(args) => list_peers(&args, ui).await,
         RaftCommand::RemovePeer(args) => remove_peer(&args, ui).await,
@@ -37,21 +37,22 @@ pub(super) async fn run(command: RaftCommand, ui: &mut Ui<'_>) -> Outcome {
     }
 }
 
-async fn list_peers(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
+async fn list_peers(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
-    let found: Result<Configuration, _> = client.fetch(Call::get("operator/raft/configuration")).await;
+    let found: Result<RaftConfiguration, _> =
+        client.fetch(ApiRequest::get("operator/raft/configuration")).await;
     let servers = found
         .map_err(|error| {
-            Failure(format!(
+            CommandError(format!(
                 "Error getting peers: Failed to retrieve raft configuration: {error}"
             ))
         })?
         .servers;
-    let newest = servers
+    let leader_index = servers
         .iter()
         .find(|server| server.leader)
         .map_or(0, |leader| leader.last_index);
-    let head = [
+    let header = [
         "Node",
         "ID",
         "Address",
@@ -62,11 +63,11 @@ async fn list_peers(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
         "Trails Leader By",
     ]
     .map(str::to_owned);
-    let row = |server: Server| {
+    let row = |server: RaftServer| {
         let (state, behind) = if server.leader {
             ("leader", "-".to_owned())
         } else {
-            let behind = newest.saturating_sub(server.last_index);
+            let behind = leader_index.saturating_sub(server.last_index);
             ("follower", format!("{behind} commits"))
         };
         [
@@ -80,45 +81,45 @@ async fn list_peers(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
             behind,
         ]
     };
-    let rows: Vec<_> = std::iter::once(head)
+    let rows: Vec<_> = std::iter::once(header)
         .chain(servers.into_iter().map(row))
         .collect();
-    table(ui, &rows)?;
+    print_table(ui, &rows)?;
     Ok(())
 }
 
-async fn remove_peer(args: &RemovePeerArgs, ui: &mut Ui<'_>) -> Outcome {
-    let failed = |reason: &dyn std::fmt::Display| Failure(format!("Error removing peer: {reason}"));
-    let (by, value) = match (args.address.as_str(), args.id.as_str()) {
+async fn remove_peer(args: &RemovePeerArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let failed = |reason: &dyn std::fmt::Display| CommandError(format!("Error removing peer: {reason}"));
+    let (field, value) = match (args.address.as_str(), args.id.as_str()) {
         ("", "") => return Err(failed(&"an address or id is required for the peer to remove")),
         (address, "") => ("address", address),
         ("", id) => ("id", id),
         _ => return Err(failed(&"cannot give both an address and id")),
     };
-    let call = Call::delete("operator/raft/peer").with(by, value);
-    let removed = ui.client(&args.client)?.send(call).await;
+    let request = ApiRequest::delete("operator/raft/peer").with(field, value);
+    let removed = ui.client(&args.client)?.send(request).await;
     removed.map_err(|error| failed(&error))?;
-    ui.line(format_args!("Removed peer with {by} {value:?}"))?;
+    ui.line(format_args!("Removed peer with {field} {value:?}"))?;
     Ok(())
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Transferred {
+struct TransferLeaderResponse {
     success: bool,
 }
 
-async fn transfer_leader(args: &TransferLeaderArgs, ui: &mut Ui<'_>) -> Outcome {
+async fn transfer_leader(args: &TransferLeaderArgs, ui: &mut Ui<'_>) -> CommandResult {
     let id = (!args.id.is_empty()).then_some(args.id.as_str());
-    let call = Call::post("operator/raft/transfer-leader").with_some("id", id);
-    let done: Result<Transferred, _> = ui.client(&args.client)?.fetch(call).await;
-    let done = done.map_err(|error| {
-        Failure(format!(
+    let request = ApiRequest::post("operator/raft/transfer-leader").with_optional("id", id);
+    let response: Result<TransferLeaderResponse, _> = ui.client(&args.client)?.fetch(request).await;
+    let response = response.map_err(|error| {
+        CommandError(format!(
             "Error transfering leadership: Failed to transfer leadership {error}"
         ))
     })?;
-    if !done.success {
-        return Err(Failure(
+    if !response.success {
+        return Err(CommandError(
             "Error transfering leadership: the server reported that the transfer failed".to_owned(),
         ));
     }
@@ -131,52 +132,59 @@ mod tests {
     use crate::testing::run;
 
     #[test]
-    fn peers_are_a_table_with_their_distance_to_the_leader() {
-        let answer = r#"{"Servers":[
+    fn list_peers_shows_lag_behind_the_leader() {
+        let response = r#"{"Servers":[
             {"ID":"i-1","Node":"n1","Address":"127.0.0.1:1","Leader":true,"ProtocolVersion":"3","Voter":true,"LastIndex":30},
             {"ID":"i-2","Node":"n2","Address":"127.0.0.1:2","Leader":false,"ProtocolVersion":"3","Voter":false,"LastIndex":26}
             ],"Index":0}"#;
-        let ran = run("lictor operator raft list-peers", "", &[(200, answer)]);
+        let result = run("lictor operator raft list-peers", "", &[(200, response)]);
 
-        assert_eq!(ran.asked, ["GET /v1/operator/raft/configuration"]);
+        assert_eq!(result.requests, ["GET /v1/operator/raft/configuration"]);
         let table = "Node  ID   Address      State     Voter  RaftProtocol  Commit Index  Trails Leader By\n\
                      n1    i-1  127.0.0.1:1  leader    true   3             30            -\n\
                      n2    i-2  127.0.0.1:2  follower  false  3             26            4 commits\n";
-        assert_eq!(ran.out, table);
+        assert_eq!(result.out, table);
     }
 
     #[test]
-    fn a_peer_is_removed_by_address_or_id() {
-        let ran = run(
+    fn remove_peer_accepts_an_address_or_id() {
+        let result = run(
             "lictor operator raft remove-peer -address=127.0.0.1:1",
             "",
             &[(200, "")],
         );
-        assert_eq!(ran.asked, ["DELETE /v1/operator/raft/peer?address=127.0.0.1%3A1"]);
-        assert_eq!(ran.out, "Removed peer with address \"127.0.0.1:1\"\n");
+        assert_eq!(
+            result.requests,
+            ["DELETE /v1/operator/raft/peer?address=127.0.0.1%3A1"]
+        );
+        assert_eq!(result.out, "Removed peer with address \"127.0.0.1:1\"\n");
 
         for (line, reason) in [
             ("", "an address or id is required for the peer to remove"),
             (" -address=a -id=b", "cannot give both an address and id"),
         ] {
-            let ran = run(&format!("lictor operator raft remove-peer{line}"), "", &[]);
-            assert_eq!(ran.failed, Some(format!("Error removing peer: {reason}")));
+            let result = run(&format!("lictor operator raft remove-peer{line}"), "", &[]);
+            assert_eq!(result.failure, Some(format!("Error removing peer: {reason}")));
         }
     }
 
     #[test]
-    fn leadership_is_handed_over() {
-        let done = r#"{"Success":true}"#;
-        let ran = run("lictor operator raft transfer-leader -id=i-2", "", &[(200, done)]);
-        assert_eq!(ran.asked, ["POST /v1/operator/raft/transfer-leader?id=i-2"]);
-        assert_eq!(ran.out, "Success\n");
+    fn transfer_leader_reports_success_or_failure() {
+        let response = r#"{"Success":true}"#;
+        let result = run(
+            "lictor operator raft transfer-leader -id=i-2",
+            "",
+            &[(200, response)],
+        );
+        assert_eq!(result.requests, ["POST /v1/operator/raft/transfer-leader?id=i-2"]);
+        assert_eq!(result.out, "Success\n");
 
-        let ran = run(
+        let result = run(
             "lictor operator raft transfer-leader",
             "",
             &[(500, "cannot find peer")],
         );
         let expected = "Error transfering leadership: Failed to transfer leadership Unexpected response code: 500 (cannot find peer)";
-        assert_eq!(ran.failed.as_deref(), Some(expected));
+        assert_eq!(result.failure.as_deref(), Some(expected));
     }
 }

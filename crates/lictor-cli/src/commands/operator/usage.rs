@@ -5,22 +5,22 @@ use std::fmt::Write as _;
 
 use serde::Deserialize;
 
-use super::{Failure, Outcome, Ui};
+use super::{CommandError, CommandResult, Ui};
 use crate::args::operator::{InstancesArgs, UsageCommand};
-use crate::client::Call;
+use crate::client::ApiRequest;
 
 /// Number of spaces between columns.
-const GAP: usize = 6;
+const COLUMN_GAP: usize = 6;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Usage {
-    usage: BTreeMap<String, Datacenter>,
+    usage: BTreeMap<String, DatacenterUsage>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Datacenter {
+struct DatacenterUsage {
     services: u64,
     billable_service_instances: u64,
     nodes: u64,
@@ -28,85 +28,93 @@ struct Datacenter {
     connect_service_instances: BTreeMap<String, u64>,
 }
 
-pub(super) async fn run(command: UsageCommand, ui: &mut Ui<'_>) -> Outcome {
+pub(super) async fn run(command: UsageCommand, ui: &mut Ui<'_>) -> CommandResult {
     let UsageCommand::Instances(args) = command;
     instances(&args, ui).await
 }
 
-async fn instances(args: &InstancesArgs, ui: &mut Ui<'_>) -> Outcome {
+async fn instances(args: &InstancesArgs, ui: &mut Ui<'_>) -> CommandResult {
     let (billable, connect) = (args.billable == Some(true), args.connect == Some(true));
     if billable && connect {
-        return Err(Failure(
+        return Err(CommandError(
             "Cannot specify both -billable and -connect flags".to_owned(),
         ));
     }
-    let call = Call::get("operator/usage").with_flag("global", args.all_datacenters);
-    let found: Result<Usage, _> = ui.client(&args.client)?.fetch(call).await;
-    let usage = found.map_err(|error| Failure(format!("Error fetching usage information: {error}")))?;
-    let all = args.all_datacenters == Some(true);
+    let request = ApiRequest::get("operator/usage").with_flag("global", args.all_datacenters);
+    let found: Result<Usage, _> = ui.client(&args.client)?.fetch(request).await;
+    let usage = found.map_err(|error| CommandError(format!("Error fetching usage information: {error}")))?;
+    let all_datacenters = args.all_datacenters == Some(true);
     if !connect {
-        show_billable(&usage.usage, all, ui)?;
+        show_billable(&usage.usage, all_datacenters, ui)?;
     }
     if !connect && !billable {
         ui.line("")?;
     }
     if !billable {
-        show_connect(&usage.usage, all, ui)?;
+        show_connect(&usage.usage, all_datacenters, ui)?;
     }
     Ok(())
 }
 
-fn show_billable(usage: &BTreeMap<String, Datacenter>, all: bool, ui: &mut Ui<'_>) -> Outcome {
-    let sum = |count: fn(&Datacenter) -> u64| usage.values().map(count).sum::<u64>();
-    let billable = sum(|one| one.billable_service_instances);
+fn show_billable(
+    usage: &BTreeMap<String, DatacenterUsage>,
+    all_datacenters: bool,
+    ui: &mut Ui<'_>,
+) -> CommandResult {
+    let sum = |count: fn(&DatacenterUsage) -> u64| usage.values().map(count).sum::<u64>();
+    let billable = sum(|datacenter| datacenter.billable_service_instances);
     ui.line(format_args!("Billable Service Instances Total: {billable}"))?;
-    for (name, one) in usage {
-        let count = one.billable_service_instances;
+    for (name, datacenter) in usage {
+        let count = datacenter.billable_service_instances;
         ui.line(format_args!("{name} Billable Service Instances: {count}"))?;
     }
     ui.line("\nBillable Services")?;
     let mut rows = vec![cells(["Datacenter", "Services", "Service instances"])];
-    for (name, one) in usage {
+    for (name, datacenter) in usage {
         rows.push(cells([
             name,
-            &one.services.to_string(),
-            &one.billable_service_instances.to_string(),
+            &datacenter.services.to_string(),
+            &datacenter.billable_service_instances.to_string(),
         ]));
     }
-    if all {
+    if all_datacenters {
         rows.push(Vec::new());
-        let services = sum(|one| one.services).to_string();
+        let services = sum(|datacenter| datacenter.services).to_string();
         rows.push(cells(["Total", &services, &billable.to_string()]));
     } else {
         for row in &mut rows {
             row.drain(..1.min(row.len()));
         }
     }
-    columns(&rows, ui)?;
+    print_columns(&rows, ui)?;
     ui.line("\n\nNodes")?;
     let mut rows = vec![cells(["Datacenter", "Count"])];
-    for (name, one) in usage {
-        rows.push(cells([name, &one.nodes.to_string()]));
+    for (name, datacenter) in usage {
+        rows.push(cells([name, &datacenter.nodes.to_string()]));
     }
     rows.push(Vec::new());
-    rows.push(cells(["Total", &sum(|one| one.nodes).to_string()]));
-    columns(&rows, ui)?;
+    rows.push(cells(["Total", &sum(|datacenter| datacenter.nodes).to_string()]));
+    print_columns(&rows, ui)?;
     ui.line("")?;
     Ok(())
 }
 
-fn show_connect(usage: &BTreeMap<String, Datacenter>, all: bool, ui: &mut Ui<'_>) -> Outcome {
+fn show_connect(
+    usage: &BTreeMap<String, DatacenterUsage>,
+    all_datacenters: bool,
+    ui: &mut Ui<'_>,
+) -> CommandResult {
     ui.line("Connect Services")?;
     let mut rows = vec![cells(["Datacenter", "Type", "Service instances"])];
-    for (name, one) in usage {
-        for (kind, count) in &one.connect_service_instances {
+    for (name, datacenter) in usage {
+        for (kind, count) in &datacenter.connect_service_instances {
             rows.push(cells([name, kind, &count.to_string()]));
         }
     }
-    if all {
+    if all_datacenters {
         let counts = usage
             .values()
-            .flat_map(|one| one.connect_service_instances.values());
+            .flat_map(|datacenter| datacenter.connect_service_instances.values());
         rows.push(Vec::new());
         rows.push(cells(["Total", "", &counts.sum::<u64>().to_string()]));
     } else {
@@ -114,23 +122,23 @@ fn show_connect(usage: &BTreeMap<String, Datacenter>, all: bool, ui: &mut Ui<'_>
             row.drain(..1.min(row.len()));
         }
     }
-    columns(&rows, ui)
+    print_columns(&rows, ui)
 }
 
 fn cells<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(str::to_owned).to_vec()
 }
 
-fn columns(rows: &[Vec<String>], ui: &mut Ui<'_>) -> Outcome {
+fn print_columns(rows: &[Vec<String>], ui: &mut Ui<'_>) -> CommandResult {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column));
-        cells.map(|cell| cell.chars().count()).max().unwrap_or(0) + GAP
+        cells.map(|cell| cell.chars().count()).max().unwrap_or(0) + COLUMN_GAP
     };
     for row in rows {
         let mut line = String::new();
-        for (at, cell) in row.iter().enumerate() {
+        for (index, cell) in row.iter().enumerate() {
             // Writing to a `String` cannot fail.
-            let _ = write!(line, "{cell:width$}", width = width(at));
+            let _ = write!(line, "{cell:width$}", width = width(index));
         }
         ui.line(line.trim_end())?;
     }
@@ -145,29 +153,29 @@ mod tests {
         "ConnectServiceInstances":{"connect-proxy":0,"mesh-gateway":0}}},"Index":35}"#;
 
     #[test]
-    fn usage_of_one_datacenter_is_two_reports() {
-        let ran = run("lictor operator usage instances", "", &[(200, USAGE)]);
+    fn default_output_has_billable_and_connect_reports() {
+        let result = run("lictor operator usage instances", "", &[(200, USAGE)]);
 
-        assert_eq!(ran.asked, ["GET /v1/operator/usage"]);
-        let shown = "Billable Service Instances Total: 2\ndc1 Billable Service Instances: 2\n\nBillable Services\n\
+        assert_eq!(result.requests, ["GET /v1/operator/usage"]);
+        let expected_output = "Billable Service Instances Total: 2\ndc1 Billable Service Instances: 2\n\nBillable Services\n\
                      Services      Service instances\n2             2\n\n\nNodes\nDatacenter      Count\ndc1             1\n\n\
                      Total           1\n\n\nConnect Services\nType               Service instances\n\
                      connect-proxy      0\nmesh-gateway       0\n";
-        assert_eq!(ran.out, shown);
+        assert_eq!(result.out, expected_output);
     }
 
     #[test]
-    fn each_report_can_be_had_alone_and_not_both_alone() {
-        let ran = run("lictor operator usage instances -connect", "", &[(200, USAGE)]);
-        assert!(ran.out.starts_with("Connect Services\n"), "{}", ran.out);
-        let all = "lictor operator usage instances -connect -all-datacenters";
-        let ran = run(all, "", &[(200, USAGE)]);
-        assert!(ran.out.contains("\n\nTotal "), "{}", ran.out);
-        let ran = run("lictor operator usage instances -billable", "", &[(200, USAGE)]);
-        assert!(!ran.out.contains("Connect Services"), "{}", ran.out);
-        let ran = run("lictor operator usage instances -billable -connect", "", &[]);
+    fn billable_and_connect_flags_are_mutually_exclusive() {
+        let result = run("lictor operator usage instances -connect", "", &[(200, USAGE)]);
+        assert!(result.out.starts_with("Connect Services\n"), "{}", result.out);
+        let line = "lictor operator usage instances -connect -all-datacenters";
+        let result = run(line, "", &[(200, USAGE)]);
+        assert!(result.out.contains("\n\nTotal "), "{}", result.out);
+        let result = run("lictor operator usage instances -billable", "", &[(200, USAGE)]);
+        assert!(!result.out.contains("Connect Services"), "{}", result.out);
+        let result = run("lictor operator usage instances -billable -connect", "", &[]);
         assert_eq!(
-            ran.failed.as_deref(),
+            result.failure.as_deref(),
             Some("Cannot specify both -billable and -connect flags")
         );
     }

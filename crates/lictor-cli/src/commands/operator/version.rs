@@ -2,45 +2,45 @@
 
 use serde::Deserialize;
 
-use super::{Outcome, Ui};
-use crate::args::node::PlainArgs;
-use crate::client::Call;
-use crate::commands::{query_failed, table};
+use super::{CommandResult, Ui};
+use crate::args::node::ClientOnlyArgs;
+use crate::client::ApiRequest;
+use crate::commands::{print_table, query_failed};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Releases {
+struct VersionReport {
     level: u32,
-    servers: Vec<Server>,
+    servers: Vec<ServerVersion>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Server {
+struct ServerVersion {
     node: String,
     version: String,
     level: u32,
 }
 
-pub(super) async fn run(args: &PlainArgs, ui: &mut Ui<'_>) -> Outcome {
+pub(super) async fn run(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
-    let asked = client.fetch(Call::get("operator/version")).await;
-    let Releases { level, servers } = asked.map_err(query_failed)?;
+    let response = client.fetch(ApiRequest::get("operator/version")).await;
+    let VersionReport { level, servers } = response.map_err(query_failed)?;
     let highest = servers.iter().map(|server| server.level).max().unwrap_or(level);
     let behind = servers.iter().filter(|server| server.level < highest);
     let behind: Vec<_> = behind.map(|server| server.node.as_str()).collect();
-    let why = if behind.is_empty() {
+    let status = if behind.is_empty() {
         "supported by all servers".to_owned()
     } else {
         format!("upgrade these servers to raise it: {}", behind.join(", "))
     };
-    ui.line(format_args!("Cluster version {level}: {why}\n"))?;
-    let head = ["Node", "Build", "Max Cluster Version"].map(str::to_owned);
-    let row = |server: Server| [server.node, server.version, server.level.to_string()];
-    let rows: Vec<_> = std::iter::once(head)
+    ui.line(format_args!("Cluster version {level}: {status}\n"))?;
+    let header = ["Node", "Build", "Max Cluster Version"].map(str::to_owned);
+    let row = |server: ServerVersion| [server.node, server.version, server.level.to_string()];
+    let rows: Vec<_> = std::iter::once(header)
         .chain(servers.into_iter().map(row))
         .collect();
-    table(ui, &rows)?;
+    print_table(ui, &rows)?;
     Ok(())
 }
 
@@ -49,24 +49,25 @@ mod tests {
     use crate::testing::run;
 
     #[test]
-    fn who_holds_the_level_back_is_named() {
-        let answer = r#"{"Level":0,"Servers":[
+    fn lists_servers_that_block_a_cluster_version_upgrade() {
+        let response = r#"{"Level":0,"Servers":[
             {"ID":"i-1","Node":"n1","Version":"0.2.0","Level":1},
             {"ID":"i-2","Node":"n2","Version":"0.1.0","Level":0}]}"#;
-        let ran = run("lictor operator version", "", &[(200, answer)]);
+        let result = run("lictor operator version", "", &[(200, response)]);
 
-        assert_eq!(ran.asked, ["GET /v1/operator/version"]);
+        assert_eq!(result.requests, ["GET /v1/operator/version"]);
         let expected = "Cluster version 0: upgrade these servers to raise it: n2\n\nNode  Build  Max Cluster \
          Version\nn1    0.2.0  1\nn2    0.1.0  0\n";
-        assert_eq!(ran.out, expected);
+        assert_eq!(result.out, expected);
 
-        let one = r#"{"Level":1,"Servers":[{"ID":"i-1","Node":"n1","Version":"0.2.0","Level":1}]}"#;
-        let ran = run("lictor operator version", "", &[(200, one)]);
+        let single_server = r#"{"Level":1,"Servers":[{"ID":"i-1","Node":"n1","Version":"0.2.0","Level":1}]}"#;
+        let result = run("lictor operator version", "", &[(200, single_server)]);
         assert!(
-            ran.out
+            result
+                .out
                 .starts_with("Cluster version 1: supported by all servers\n"),
             "{}",
-            ran.out
+            result.out
         );
     }
 }

@@ -4,15 +4,15 @@
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 
-use super::{Failure, Outcome, Ui};
+use super::{CommandError, CommandResult, Ui};
 use crate::args::services::ExportArgs;
-use crate::client::Call;
+use crate::client::ApiRequest;
 
-const ENTRY: &str = "config/exported-services/default";
+const CONFIG_ENTRY_PATH: &str = "config/exported-services/default";
 
-pub(super) async fn run(args: &ExportArgs, ui: &mut Ui<'_>) -> Outcome {
+pub(super) async fn run(args: &ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     if args.name.is_empty() {
-        return Err(Failure("Missing the required -name flag".to_owned()));
+        return Err(CommandError("Missing the required -name flag".to_owned()));
     }
     let names = |list: &str| -> Vec<String> {
         let names = list.split(',').map(str::trim);
@@ -20,36 +20,39 @@ pub(super) async fn run(args: &ExportArgs, ui: &mut Ui<'_>) -> Outcome {
     };
     let (peers, partitions) = (names(&args.consumer_peers), names(&args.consumer_partitions));
     if peers.is_empty() && partitions.is_empty() {
-        return Err(Failure(
+        return Err(CommandError(
             "Missing the required -consumer-peers or -consumer-partitions flag".to_owned(),
         ));
     }
     let mut client = ui.client(&args.client)?;
     let failed = |error| {
-        Failure(format!(
+        CommandError(format!(
             "Error reading config entry exported-services/default: {error}"
         ))
     };
-    let answer = client.send(Call::get(ENTRY)).await.map_err(failed)?;
-    let mut entry: Map<String, Value> = if answer.status == StatusCode::NOT_FOUND {
+    let response = client
+        .send(ApiRequest::get(CONFIG_ENTRY_PATH))
+        .await
+        .map_err(failed)?;
+    let mut entry: Map<String, Value> = if response.status == StatusCode::NOT_FOUND {
         Map::new()
     } else {
-        answer.json().map_err(failed)?
+        response.json().map_err(failed)?
     };
     let index = entry.get("ModifyIndex").and_then(Value::as_u64).unwrap_or(0);
     entry.insert("Kind".to_owned(), json!("exported-services"));
     entry.insert("Name".to_owned(), json!("default"));
-    let wanted: Vec<Value> = peers
+    let new_consumers: Vec<Value> = peers
         .iter()
         .map(|name| json!({ "Peer": name }))
         .chain(partitions.iter().map(|name| json!({ "Partition": name })))
         .collect();
-    add(&mut entry, &args.name, wanted);
-    let call = Call::put("config", Value::Object(entry).to_string()).with("cas", index.to_string());
-    let written = client.send(call).await;
-    let written = written.map_err(|error| Failure(format!("Error writing config entry: {error}")))?;
+    add_consumers(&mut entry, &args.name, new_consumers);
+    let request = ApiRequest::put("config", Value::Object(entry).to_string()).with("cas", index.to_string());
+    let written = client.send(request).await;
+    let written = written.map_err(|error| CommandError(format!("Error writing config entry: {error}")))?;
     if !written.is_true() {
-        return Err(Failure(
+        return Err(CommandError(
             "The exported-services config entry was modified concurrently; please try again".to_owned(),
         ));
     }
@@ -69,21 +72,21 @@ pub(super) async fn run(args: &ExportArgs, ui: &mut Ui<'_>) -> Outcome {
 }
 
 /// Adds consumers to `service` in the config entry, skipping those that are already listed.
-fn add(entry: &mut Map<String, Value>, service: &str, wanted: Vec<Value>) {
+fn add_consumers(entry: &mut Map<String, Value>, service: &str, new_consumers: Vec<Value>) {
     let mut services = match entry.remove("Services") {
         Some(Value::Array(services)) => services,
         _ => Vec::new(),
     };
-    let known = services.iter_mut().find(|known| known["Name"] == service);
-    match known.and_then(|known| known["Consumers"].as_array_mut()) {
+    let existing = services.iter_mut().find(|existing| existing["Name"] == service);
+    match existing.and_then(|existing| existing["Consumers"].as_array_mut()) {
         Some(consumers) => {
-            for one in wanted {
-                if !consumers.contains(&one) {
-                    consumers.push(one);
+            for consumer in new_consumers {
+                if !consumers.contains(&consumer) {
+                    consumers.push(consumer);
                 }
             }
         }
-        None => services.push(json!({ "Name": service, "Consumers": wanted })),
+        None => services.push(json!({ "Name": service, "Consumers": new_consumers })),
     }
     entry.insert("Services".to_owned(), Value::Array(services));
 }

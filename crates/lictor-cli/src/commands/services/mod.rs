@@ -1,15 +1,15 @@
 //! Implements the `services` subcommands, which register, deregister and export services.
 
+mod config_file;
 mod export;
-mod file;
 
 use serde_json::{Map, Value, json};
 
-use super::{Failure, Outcome, Ui};
+use super::{CommandError, CommandResult, Ui};
 use crate::args::services::{DeregisterArgs, RegisterArgs, ServicesCommand};
-use crate::client::{Call, Client};
+use crate::client::{ApiRequest, Client};
 
-pub(crate) async fn run(command: ServicesCommand, ui: &mut Ui<'_>) -> Outcome {
+pub(crate) async fn run(command: ServicesCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
         ServicesCommand::Register(args) => register(*args, ui).await,
         ServicesCommand::Deregister(args) => deregister(&args, ui).await,
@@ -17,40 +17,40 @@ pub(crate) async fn run(command: ServicesCommand, ui: &mut Ui<'_>) -> Outcome {
     }
 }
 
-async fn register(args: RegisterArgs, ui: &mut Ui<'_>) -> Outcome {
+async fn register(args: RegisterArgs, ui: &mut Ui<'_>) -> CommandResult {
     let services = match (args.files.as_slice(), &args.name) {
         ([], None) => {
-            return Err(Failure(
+            return Err(CommandError(
                 "Service registration requires at least one argument or flags.".to_owned(),
             ));
         }
         ([], Some(_)) => vec![from_flags(&args)?],
-        (files, None) => file::services(files)?,
+        (files, None) => config_file::load_services(files)?,
         (_, Some(_)) => {
-            return Err(Failure(
+            return Err(CommandError(
                 "Service registration requires arguments or -id, not both.".to_owned(),
             ));
         }
     };
     let mut client = ui.client(&args.client)?;
     for service in services {
-        let name = text(&service, "Name");
-        let call = Call::put("agent/service/register", Value::Object(service).to_string());
-        let registered = client.send(call).await;
-        registered.map_err(|error| Failure(format!("Error registering service {name:?}: {error}")))?;
+        let name = string_field(&service, "Name");
+        let request = ApiRequest::put("agent/service/register", Value::Object(service).to_string());
+        let registered = client.send(request).await;
+        registered.map_err(|error| CommandError(format!("Error registering service {name:?}: {error}")))?;
         ui.line(format_args!("Registered service: {name}"))?;
     }
     Ok(())
 }
 
-fn from_flags(args: &RegisterArgs) -> Result<Map<String, Value>, Failure> {
+fn from_flags(args: &RegisterArgs) -> Result<Map<String, Value>, CommandError> {
     let mut addresses = Map::new();
     for (name, address) in &args.tagged_address {
         let parsed = address
             .rsplit_once(':')
             .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
         let (host, port) = parsed.ok_or_else(|| {
-            Failure(format!(
+            CommandError(format!(
                 "Failed to parse Tagged address: {address:?} is not HOST:PORT"
             ))
         })?;
@@ -62,7 +62,7 @@ fn from_flags(args: &RegisterArgs) -> Result<Map<String, Value>, Failure> {
         .iter()
         .map(|(name, value)| (name.clone(), json!(value)))
         .collect();
-    let given = [
+    let fields = [
         ("Kind", json!(args.kind)),
         ("ID", json!(args.id)),
         ("Name", json!(args.name)),
@@ -73,29 +73,29 @@ fn from_flags(args: &RegisterArgs) -> Result<Map<String, Value>, Failure> {
         ("TaggedAddresses", Value::Object(addresses)),
         ("Meta", Value::Object(meta)),
     ];
-    let is_given = |value: &Value| match value {
+    let is_set = |value: &Value| match value {
         Value::Null => false,
         Value::Array(list) => !list.is_empty(),
         Value::Object(map) => !map.is_empty(),
         _ => true,
     };
-    Ok(given
+    Ok(fields
         .into_iter()
-        .filter(|(_, value)| is_given(value))
+        .filter(|(_, value)| is_set(value))
         .map(|(name, value)| (name.to_owned(), value))
         .collect())
 }
 
-async fn deregister(args: &DeregisterArgs, ui: &mut Ui<'_>) -> Outcome {
+async fn deregister(args: &DeregisterArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     match (args.files.as_slice(), &args.id) {
-        ([], None) => Err(Failure(
+        ([], None) => Err(CommandError(
             "Service deregistration requires at least one argument or -id.".to_owned(),
         )),
         ([], Some(id)) => remove(&mut client, id, "", ui).await,
         (files, None) => {
-            for service in file::services(files)? {
-                let (id, name) = (text(&service, "ID"), text(&service, "Name"));
+            for service in config_file::load_services(files)? {
+                let (id, name) = (string_field(&service, "ID"), string_field(&service, "Name"));
                 // The service ID defaults to the service name.
                 let id = if id.is_empty() { &name } else { &id };
                 if !id.is_empty() {
@@ -104,21 +104,21 @@ async fn deregister(args: &DeregisterArgs, ui: &mut Ui<'_>) -> Outcome {
             }
             Ok(())
         }
-        (_, Some(_)) => Err(Failure(
+        (_, Some(_)) => Err(CommandError(
             "Service deregistration requires arguments or -id, not both.".to_owned(),
         )),
     }
 }
 
-async fn remove(client: &mut Client, id: &str, name: &str, ui: &mut Ui<'_>) -> Outcome {
+async fn remove(client: &mut Client, id: &str, name: &str, ui: &mut Ui<'_>) -> CommandResult {
     let path = format!("agent/service/deregister/{id}");
-    let removed = client.send(Call::put(&path, "")).await;
-    removed.map_err(|error| Failure(format!("Error deregistering service {name:?}: {error}")))?;
+    let removed = client.send(ApiRequest::put(&path, "")).await;
+    removed.map_err(|error| CommandError(format!("Error deregistering service {name:?}: {error}")))?;
     ui.line(format_args!("Deregistered service: {id}"))?;
     Ok(())
 }
 
-fn text(service: &Map<String, Value>, name: &str) -> String {
+fn string_field(service: &Map<String, Value>, name: &str) -> String {
     let value = service.get(name).and_then(Value::as_str);
     value.unwrap_or_default().to_owned()
 }

@@ -7,106 +7,106 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::time::{sleep, timeout};
 
-use super::log::LogKeeper;
-use super::settings::Settings;
-use super::{Failure, Outcome, Ui};
-use crate::args::snapshot::AgentArgs;
+use super::backup_log::BackupLogWriter;
+use super::settings::SnapshotAgentSettings;
+use super::{CommandError, CommandResult, Ui};
+use crate::args::snapshot::SnapshotAgentArgs;
 use crate::client::Client;
-use crate::commands::lock::Held;
-use crate::commands::process::Stops;
+use crate::commands::lock::HeldLock;
+use crate::commands::process::ShutdownSignals;
 
 /// Delay before retrying after an error.
-const TRY_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for uploading the last segment of the backup log when the agent stops saving.
-const END_MAX: Duration = Duration::from_secs(20);
+const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A failure within this time after startup is fatal, because it probably means a misconfiguration. A standby
 /// agent that takes over later must survive transient errors.
-const TRIAL: Duration = Duration::from_secs(60);
+const FAIL_FAST_PERIOD: Duration = Duration::from_secs(60);
 
-struct Agent {
-    settings: Settings,
+struct SnapshotAgent {
+    settings: SnapshotAgentSettings,
     client: Client,
-    log: Option<LogKeeper>,
+    log: Option<BackupLogWriter>,
     /// Number of consecutive failed snapshots.
     failures: u32,
     /// Deadline until which a failure is treated as a fatal misconfiguration. `None` once a snapshot has
     /// succeeded.
-    trial_ends: Option<Instant>,
+    fail_fast_until: Option<Instant>,
 }
 
-pub(super) async fn run(args: AgentArgs, ui: &mut Ui<'_>) -> Outcome {
-    let settings = Settings::new(args, ui.env)?;
+pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let settings = SnapshotAgentSettings::new(args, ui.env)?;
     let client = ui.client(&settings.client)?;
     let log = settings
-        .keeps_log
-        .then(|| LogKeeper::new(&client, &settings.target));
-    let mut agent = Agent {
+        .backup_log_enabled
+        .then(|| BackupLogWriter::new(&client, &settings.target));
+    let mut agent = SnapshotAgent {
         settings,
         client,
         log,
         failures: 0,
-        trial_ends: Some(Instant::now() + TRIAL),
+        fail_fast_until: Some(Instant::now() + FAIL_FAST_PERIOD),
     };
     if agent.settings.interval.is_zero() {
         return agent.save(ui).await;
     }
-    let mut stops = Stops::new()?;
+    let mut signals = ShutdownSignals::new()?;
     loop {
         let key = &agent.settings.lock_key;
-        let held = tokio::select! {
-            held = Held::take(&agent.client, key, "Lictor snapshot agent") => held,
-            _ = stops.next() => return Ok(()),
+        let lock = tokio::select! {
+            lock = HeldLock::acquire(&agent.client, key, "Lictor snapshot agent") => lock,
+            _ = signals.next() => return Ok(()),
         };
-        match held {
-            Ok(mut held) => {
-                ui.tell(format_args!("Acquired lock {key}; saving snapshots"))?;
-                let done = agent.save_again_and_again(&mut held, &mut stops, ui).await;
+        match lock {
+            Ok(mut lock) => {
+                ui.flush_line(format_args!("Acquired lock {key}; saving snapshots"))?;
+                let result = agent.save_periodically(&mut lock, &mut signals, ui).await;
                 if let Some(log) = &mut agent.log
-                    && let Ok(Err(failure)) = timeout(END_MAX, log.end()).await
+                    && let Ok(Err(failure)) = timeout(LOG_CLOSE_TIMEOUT, log.close()).await
                 {
                     ui.warn(failure.0)?;
                 }
-                if !matches!(done, Ok(ControlFlow::Continue(()))) {
-                    held.give_back().await;
-                    return done.map(|_| ());
+                if !matches!(result, Ok(ControlFlow::Continue(()))) {
+                    lock.release().await;
+                    return result.map(|_| ());
                 }
-                ui.tell("Lost the snapshot agent lock; waiting to reacquire it")?;
+                ui.flush_line("Lost the snapshot agent lock; waiting to reacquire it")?;
                 // The server may still consider the session valid. Release the lock as soon as a server
                 // responds, so that the next agent need not wait for the TTL.
                 tokio::select! {
-                    () = held.await_server() => held.give_back().await,
-                    _ = stops.next() => return Ok(()),
+                    () = lock.wait_for_server() => lock.release().await,
+                    _ = signals.next() => return Ok(()),
                 }
             }
             Err(failure) if failure.0.contains("response code: 403") => return Err(failure),
             Err(failure) => {
                 ui.warn(failure.0)?;
                 tokio::select! {
-                    () = sleep(TRY_AGAIN) => {}
-                    _ = stops.next() => return Ok(()),
+                    () = sleep(RETRY_INTERVAL) => {}
+                    _ = signals.next() => return Ok(()),
                 }
             }
         }
     }
 }
 
-impl Agent {
+impl SnapshotAgent {
     /// Saves snapshots periodically. Returns `Continue` if the lock is lost, and `Break` on a shutdown
     /// signal.
-    async fn save_again_and_again(
+    async fn save_periodically(
         &mut self,
-        held: &mut Held,
-        stops: &mut Stops,
+        lock: &mut HeldLock,
+        signals: &mut ShutdownSignals,
         ui: &mut Ui<'_>,
-    ) -> Result<ControlFlow<()>, Failure> {
+    ) -> Result<ControlFlow<()>, CommandError> {
         loop {
             let saved = tokio::select! {
                 saved = self.save(ui) => saved,
-                _ = stops.next() => return Ok(ControlFlow::Break(())),
+                _ = signals.next() => return Ok(ControlFlow::Break(())),
             };
             match saved {
                 Ok(()) => self.failures = 0,
-                Err(failure) if self.trial_ends.is_some_and(|end| Instant::now() < end) => {
+                Err(failure) if self.fail_fast_until.is_some_and(|end| Instant::now() < end) => {
                     return Err(failure);
                 }
                 Err(failure) => {
@@ -119,77 +119,77 @@ impl Agent {
                     "Exiting after {} consecutive failed snapshots (-max-failures)",
                     self.failures
                 );
-                return Err(Failure(text));
+                return Err(CommandError(text));
             }
-            let ended = tokio::select! {
+            let log_error = tokio::select! {
                 () = sleep(self.settings.interval) => None,
-                ended = keep(&mut self.log) => Some(ended),
-                () = held.lost() => return Ok(ControlFlow::Continue(())),
-                _ = stops.next() => return Ok(ControlFlow::Break(())),
+                log_error = stream_log(&mut self.log) => Some(log_error),
+                () = lock.lost() => return Ok(ControlFlow::Continue(())),
+                _ = signals.next() => return Ok(ControlFlow::Break(())),
             };
-            if let Some(failure) = ended {
+            if let Some(failure) = log_error {
                 ui.warn(format_args!(
                     "{}; starting a new backup log with a new snapshot",
                     failure.0
                 ))?;
-                self.end_log().await;
+                self.close_log().await;
                 tokio::select! {
-                    () = sleep(TRY_AGAIN) => {}
-                    _ = stops.next() => return Ok(ControlFlow::Break(())),
+                    () = sleep(RETRY_INTERVAL) => {}
+                    _ = signals.next() => return Ok(ControlFlow::Break(())),
                 }
             }
         }
     }
 
     /// Saves one snapshot and deletes those beyond the retention limit.
-    async fn save(&mut self, ui: &mut Ui<'_>) -> Outcome {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let id = since.as_nanos();
+    async fn save(&mut self, ui: &mut Ui<'_>) -> CommandResult {
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let id = since_epoch.as_nanos();
         // Save the snapshot even if its backup log cannot be started.
         let mut log = match &mut self.log {
-            Some(log) => log.begin(id).await,
+            Some(log) => log.open_log(id).await,
             None => Ok(()),
         };
         let saved = {
             let mut saving = pin!(self.settings.target.save(id, &mut self.client, ui));
             tokio::select! {
                 saved = &mut saving => saved,
-                ended = keep(&mut self.log) => {
-                    log = Err(ended);
+                log_error = stream_log(&mut self.log) => {
+                    log = Err(log_error);
                     saving.await
                 }
             }
         };
-        let (place, index) = saved.inspect_err(|_| {
+        let (location, index) = saved.inspect_err(|_| {
             if let Some(log) = &mut self.log {
-                log.give_up(id);
+                log.snapshot_failed(id);
             }
         })?;
-        self.trial_ends = None;
-        ui.tell(format_args!("Saved and verified {place} to index {index}"))?;
-        if let (Some(keeper), Ok(())) = (&mut self.log, &log) {
-            log = keeper.settle(id, index).await;
+        self.fail_fast_until = None;
+        ui.flush_line(format_args!("Saved and verified {location} to index {index}"))?;
+        if let (Some(writer), Ok(())) = (&mut self.log, &log) {
+            log = writer.snapshot_saved(id, index).await;
         }
         if log.is_err() {
-            self.end_log().await;
+            self.close_log().await;
         }
-        self.settings.target.clear(self.settings.retain, id).await?;
+        self.settings.target.prune(self.settings.retain, id).await?;
         log
     }
 
     /// Closes the backup log after a failure. The records written so far remain usable.
-    async fn end_log(&mut self) {
+    async fn close_log(&mut self) {
         if let Some(log) = &mut self.log {
             // Ignore this error, because the original failure is the one that is reported.
-            let _ = log.end().await;
+            let _ = log.close().await;
         }
     }
 }
 
 /// Streams the backup log until an error occurs. Never returns if no log is active.
-async fn keep(log: &mut Option<LogKeeper>) -> Failure {
+async fn stream_log(log: &mut Option<BackupLogWriter>) -> CommandError {
     match log {
-        Some(log) if log.is_kept() => log.run().await,
+        Some(log) if log.is_active() => log.run().await,
         _ => std::future::pending().await,
     }
 }

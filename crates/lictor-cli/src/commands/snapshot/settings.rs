@@ -9,20 +9,20 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::target::{Place, Target};
-use super::{Failure, IN_STORE};
+use super::storage::{SnapshotDestination, SnapshotStorage};
+use super::{CommandError, S3_SCHEME};
 use crate::args::client::ClientArgs;
 use crate::args::s3::{BucketArgs, StoreArgs};
-use crate::args::snapshot::{AgentArgs, PlanArgs};
+use crate::args::snapshot::{ScheduleArgs, SnapshotAgentArgs};
 use crate::client::os_error;
 use crate::client::s3::{self, Bucket, Secret};
 
 /// Settings of Consul's snapshot agent that are accepted and ignored, because they do not affect the saved
 /// data.
-const OVERLOOKED: [&str; 4] = ["log", "license_path", "service", "deregister_after"];
+const IGNORED_KEYS: [&str; 4] = ["log", "license_path", "service", "deregister_after"];
 
 /// The resolved settings of the snapshot agent.
-pub(super) struct Settings {
+pub(super) struct SnapshotAgentSettings {
     /// Time between snapshots. Zero means that the agent saves one snapshot and exits.
     pub(super) interval: Duration,
     /// Number of snapshots to retain. 0 retains all of them.
@@ -30,20 +30,20 @@ pub(super) struct Settings {
     pub(super) lock_key: String,
     pub(super) max_failures: u32,
     /// Whether to write a backup log next to each snapshot (`-log`).
-    pub(super) keeps_log: bool,
-    pub(super) target: Target,
+    pub(super) backup_log_enabled: bool,
+    pub(super) target: SnapshotDestination,
     pub(super) client: ClientArgs,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ConfigFile {
-    snapshot_agent: Option<Section>,
+    snapshot_agent: Option<SnapshotAgentSection>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Section {
+struct SnapshotAgentSection {
     http_addr: Option<String>,
     token: Option<String>,
     datacenter: Option<String>,
@@ -52,7 +52,7 @@ struct Section {
     cert_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
     tls_server_name: Option<String>,
-    snapshot: Snapshot,
+    snapshot: SnapshotSection,
     local_storage: LocalStorage,
     aws_storage: AwsStorage,
     #[serde(flatten)]
@@ -61,10 +61,10 @@ struct Section {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Snapshot {
+struct SnapshotSection {
     stale: Option<bool>,
     #[serde(flatten)]
-    plan: PlanArgs,
+    plan: ScheduleArgs,
     #[serde(flatten)]
     rest: Map<String, Value>,
 }
@@ -88,56 +88,62 @@ struct AwsStorage {
     rest: Map<String, Value>,
 }
 
-impl Settings {
+impl SnapshotAgentSettings {
     /// Resolves and validates the settings. Flags take precedence over configuration files.
     ///
     /// # Errors
     ///
     /// Returns a one-line error that names the invalid setting.
-    pub(super) fn new(args: AgentArgs, env: &dyn Fn(&str) -> Option<OsString>) -> Result<Self, Failure> {
-        let args = with_files(args)?;
-        let static_name = given(args.bucket.static_name.clone());
-        let interval = args.plan.interval.unwrap_or(Duration::from_secs(3600));
-        let keeps_log = args.plan.log == Some(true);
-        if keeps_log && (interval.is_zero() || static_name.is_some()) {
+    pub(super) fn new(
+        args: SnapshotAgentArgs,
+        env: &dyn Fn(&str) -> Option<OsString>,
+    ) -> Result<Self, CommandError> {
+        let args = merge_config_files(args)?;
+        let static_name = non_empty(args.bucket.static_name.clone());
+        let interval = args.schedule.interval.unwrap_or(Duration::from_secs(3600));
+        let backup_log_enabled = args.schedule.log == Some(true);
+        if backup_log_enabled && (interval.is_zero() || static_name.is_some()) {
             let text = "-log requires a nonzero -interval and cannot be used with a static snapshot name";
-            return Err(Failure(text.to_owned()));
+            return Err(CommandError(text.to_owned()));
         }
-        let place = match given(args.bucket.bucket.clone()) {
-            Some(name) => bucket(name, args.bucket, args.store, env)?,
-            None => Place::Folder(args.local_path.unwrap_or_else(|| ".".into())),
+        let storage = match non_empty(args.bucket.bucket.clone()) {
+            Some(name) => s3_storage(name, args.bucket, args.store, env)?,
+            None => SnapshotStorage::Directory(args.local_path.unwrap_or_else(|| ".".into())),
         };
         Ok(Self {
             interval,
-            retain: args.plan.retain.unwrap_or(30),
+            retain: args.schedule.retain.unwrap_or(30),
             lock_key: args
-                .plan
+                .schedule
                 .lock_key
                 .unwrap_or_else(|| "lictor-snapshot/lock".to_owned()),
-            max_failures: args.plan.max_failures.unwrap_or(3),
-            keeps_log,
-            target: Target {
-                place,
+            max_failures: args.schedule.max_failures.unwrap_or(3),
+            backup_log_enabled,
+            target: SnapshotDestination {
+                storage,
                 static_name,
-                scratch: args.plan.local_scratch_path.unwrap_or_else(std::env::temp_dir),
+                scratch: args
+                    .schedule
+                    .local_scratch_path
+                    .unwrap_or_else(std::env::temp_dir),
             },
             client: args.client,
         })
     }
 }
 
-fn bucket(
+fn s3_storage(
     name: String,
     args: BucketArgs,
     store: StoreArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Place, Failure> {
-    let mut settings = store_settings(store, env)?;
+) -> Result<SnapshotStorage, CommandError> {
+    let mut settings = s3_settings(store, env)?;
     settings.bucket = name;
     let header = |name, value: &str| (name, value.to_owned());
     if args.enable_kms == Some(true) {
         settings.encryption = vec![header("x-amz-server-side-encryption", "aws:kms")];
-        let key = given(args.kms_key);
+        let key = non_empty(args.kms_key);
         settings
             .encryption
             .extend(key.map(|key| ("x-amz-server-side-encryption-aws-kms-key-id", key)));
@@ -145,7 +151,7 @@ fn bucket(
         settings.encryption = vec![header("x-amz-server-side-encryption", "AES256")];
     }
     let prefix = args.key_prefix.unwrap_or_else(|| "lictor-snapshot".to_owned());
-    Ok(Place::Bucket {
+    Ok(SnapshotStorage::Bucket {
         bucket: Box::new(Bucket::new(settings)?),
         prefix: prefix.trim_matches('/').to_owned(),
     })
@@ -156,20 +162,20 @@ fn bucket(
 /// # Errors
 ///
 /// Returns an error if the S3 settings are incomplete or invalid.
-pub(super) fn place(
+pub(super) fn parse_location(
     name: &str,
     store: StoreArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Place, Failure> {
-    let Some(place) = name.strip_prefix(IN_STORE) else {
-        return Ok(Place::Folder(name.into()));
+) -> Result<SnapshotStorage, CommandError> {
+    let Some(location) = name.strip_prefix(S3_SCHEME) else {
+        return Ok(SnapshotStorage::Directory(name.into()));
     };
-    let (name, prefix) = place.split_once('/').unwrap_or((place, ""));
+    let (name, prefix) = location.split_once('/').unwrap_or((location, ""));
     let args = BucketArgs {
         key_prefix: Some(prefix.to_owned()),
         ..BucketArgs::default()
     };
-    bucket(name.to_owned(), args, store, env)
+    s3_storage(name.to_owned(), args, store, env)
 }
 
 /// Resolves the S3 connection settings from flags and environment variables. The bucket name is left empty.
@@ -177,10 +183,10 @@ pub(super) fn place(
 /// # Errors
 ///
 /// Returns an error if no credentials are configured.
-pub(super) fn store_settings(
+pub(super) fn s3_settings(
     args: StoreArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<s3::Settings, Failure> {
+) -> Result<s3::S3Settings, CommandError> {
     let var = |names: &[&str]| {
         let mut values = names.iter().filter_map(|name| env(name)?.into_string().ok());
         values.find(|value| !value.trim().is_empty())
@@ -189,17 +195,17 @@ pub(super) fn store_settings(
         let flag = flag.filter(|secret| !secret.0.is_empty());
         flag.or_else(|| var(&[name]).map(Secret))
     };
-    let access_key_id = given(args.access_key_id).or_else(|| var(&["AWS_ACCESS_KEY_ID"]));
+    let access_key_id = non_empty(args.access_key_id).or_else(|| var(&["AWS_ACCESS_KEY_ID"]));
     let secret_access_key = secret(args.secret_access_key, "AWS_SECRET_ACCESS_KEY");
     let (Some(access_key_id), Some(secret_access_key)) = (access_key_id, secret_access_key) else {
         let text = "Missing S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass \
          -aws-access-key-id and -aws-secret-access-key";
-        return Err(Failure(text.to_owned()));
+        return Err(CommandError(text.to_owned()));
     };
-    Ok(s3::Settings {
+    Ok(s3::S3Settings {
         bucket: String::new(),
-        region: given(args.region).or_else(|| var(&["AWS_REGION", "AWS_DEFAULT_REGION"])),
-        endpoint: given(args.endpoint)
+        region: non_empty(args.region).or_else(|| var(&["AWS_REGION", "AWS_DEFAULT_REGION"])),
+        endpoint: non_empty(args.endpoint)
             .or_else(|| var(&["AWS_S3_ENDPOINT", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])),
         access_key_id,
         secret_access_key,
@@ -210,20 +216,20 @@ pub(super) fn store_settings(
 }
 
 /// Treats an empty string as unset, as Consul's configuration files do.
-fn given(text: Option<String>) -> Option<String> {
+fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
 /// Fills in the settings that no flag has set from the configuration files.
-fn with_files(mut args: AgentArgs) -> Result<AgentArgs, Failure> {
+fn merge_config_files(mut args: SnapshotAgentArgs) -> Result<SnapshotAgentArgs, CommandError> {
     let mut files = std::mem::take(&mut args.config_file);
-    for folder in std::mem::take(&mut args.config_dir) {
-        let unreadable = |error| unreadable(&folder, &error);
+    for dir in std::mem::take(&mut args.config_dir) {
+        let unreadable = |error| unreadable(&dir, &error);
         let mut found = Vec::new();
-        for entry in fs::read_dir(&folder).map_err(unreadable)? {
+        for entry in fs::read_dir(&dir).map_err(unreadable)? {
             found.push(entry.map_err(unreadable)?.path());
         }
-        found.retain(|path| path.extension().is_some_and(|end| end == "json"));
+        found.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
         found.sort_unstable();
         files.extend(found);
     }
@@ -231,64 +237,65 @@ fn with_files(mut args: AgentArgs) -> Result<AgentArgs, Failure> {
     // A value is never overwritten once set, so read the files in reverse to give later files precedence.
     for file in files.iter().rev() {
         let text = fs::read(file).map_err(|error| unreadable(file, &error))?;
-        let wrong = |what: &dyn std::fmt::Display| Failure(format!("Error in {}: {what}", file.display()));
-        let read: ConfigFile = serde_json::from_slice(&text).map_err(|error| wrong(&error))?;
-        if let Some(section) = read.snapshot_agent {
+        let invalid =
+            |reason: &dyn std::fmt::Display| CommandError(format!("Error in {}: {reason}", file.display()));
+        let config: ConfigFile = serde_json::from_slice(&text).map_err(|error| invalid(&error))?;
+        if let Some(section) = config.snapshot_agent {
             has_section = true;
             section
-                .check()
-                .map_err(|key| wrong(&format_args!("{key} is not supported by Lictor's snapshot agent")))?;
-            args = section.add_to(args);
+                .reject_unsupported_keys()
+                .map_err(|key| invalid(&format_args!("{key} is not supported by Lictor's snapshot agent")))?;
+            args = section.merge_into(args);
         }
     }
     if has_section {
         return Ok(args);
     }
-    Err(Failure(
+    Err(CommandError(
         "Error: no configuration file has a snapshot_agent section".to_owned(),
     ))
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
-    Failure(format!("Error reading {}: {}", path.display(), os_error(error)))
+fn unreadable(path: &Path, error: &std::io::Error) -> CommandError {
+    CommandError(format!("Error reading {}: {}", path.display(), os_error(error)))
 }
 
-impl Section {
+impl SnapshotAgentSection {
     /// Fails with the full name of the first unsupported key that has a non-empty value.
-    fn check(&self) -> Result<(), String> {
-        let parts = [
+    fn reject_unsupported_keys(&self) -> Result<(), String> {
+        let sections = [
             ("", &self.rest),
             ("snapshot.", &self.snapshot.rest),
             ("local_storage.", &self.local_storage.rest),
             ("aws_storage.", &self.aws_storage.rest),
         ];
-        for (part, rest) in parts {
+        for (section, rest) in sections {
             let mut keys = rest.iter();
             if let Some((key, _)) =
-                keys.find(|(key, value)| !OVERLOOKED.contains(&key.as_str()) && !is_nothing(value))
+                keys.find(|(key, value)| !IGNORED_KEYS.contains(&key.as_str()) && !is_unset(value))
             {
-                return Err(format!("snapshot_agent.{part}{key}"));
+                return Err(format!("snapshot_agent.{section}{key}"));
             }
         }
         Ok(())
     }
 
-    fn add_to(self, args: AgentArgs) -> AgentArgs {
+    fn merge_into(self, args: SnapshotAgentArgs) -> SnapshotAgentArgs {
         let client = args.client;
-        AgentArgs {
-            plan: args.plan.or(self.snapshot.plan),
+        SnapshotAgentArgs {
+            schedule: args.schedule.or(self.snapshot.plan),
             local_path: args.local_path.or(self.local_storage.path),
             bucket: args.bucket.or(self.aws_storage.bucket),
             store: args.store.or(self.aws_storage.store),
             client: ClientArgs {
-                http_addr: client.http_addr.or(given(self.http_addr)),
-                token: client.token.or(given(self.token)),
-                datacenter: client.datacenter.or(given(self.datacenter)),
-                ca_file: client.ca_file.or(given_path(self.ca_file)),
-                ca_path: client.ca_path.or(given_path(self.ca_path)),
-                client_cert: client.client_cert.or(given_path(self.cert_file)),
-                client_key: client.client_key.or(given_path(self.key_file)),
-                tls_server_name: client.tls_server_name.or(given(self.tls_server_name)),
+                http_addr: client.http_addr.or(non_empty(self.http_addr)),
+                token: client.token.or(non_empty(self.token)),
+                datacenter: client.datacenter.or(non_empty(self.datacenter)),
+                ca_file: client.ca_file.or(non_empty_path(self.ca_file)),
+                ca_path: client.ca_path.or(non_empty_path(self.ca_path)),
+                client_cert: client.client_cert.or(non_empty_path(self.cert_file)),
+                client_key: client.client_key.or(non_empty_path(self.key_file)),
+                tls_server_name: client.tls_server_name.or(non_empty(self.tls_server_name)),
                 stale: client.stale.or(self.snapshot.stale),
                 ..client
             },
@@ -297,17 +304,17 @@ impl Section {
     }
 }
 
-fn given_path(path: Option<PathBuf>) -> Option<PathBuf> {
+fn non_empty_path(path: Option<PathBuf>) -> Option<PathBuf> {
     path.filter(|path| !path.as_os_str().is_empty())
 }
 
 /// Returns `true` if the value is equivalent to leaving the setting out.
-fn is_nothing(value: &Value) -> bool {
+fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::String(text) => text.is_empty(),
         Value::Array(values) => values.is_empty(),
-        Value::Object(values) => values.values().all(is_nothing),
+        Value::Object(values) => values.values().all(is_unset),
         Value::Bool(true) | Value::Number(_) => false,
     }
 }
@@ -320,25 +327,33 @@ mod tests {
 
     /// Resolves the settings for a command line, with the given configuration files and environment
     /// variables.
-    fn settings(line: &str, files: &[(&str, &str)], env: &[(&str, &str)]) -> Result<Settings, String> {
-        let folder = tempfile::tempdir().expect("failed to create temporary directory");
+    fn settings(
+        line: &str,
+        files: &[(&str, &str)],
+        env: &[(&str, &str)],
+    ) -> Result<SnapshotAgentSettings, String> {
+        let dir = tempfile::tempdir().expect("failed to create temporary directory");
         for (name, text) in files {
-            fs::write(folder.path().join(name), text).expect("failed to write configuration file");
+            fs::write(dir.path().join(name), text).expect("failed to write configuration file");
         }
-        let line = line.replace("FOLDER", &folder.path().to_string_lossy());
-        let words = ["lictor", "snapshot", "agent"]
+        let line = line.replace("FOLDER", &dir.path().to_string_lossy());
+        let argv = ["lictor", "snapshot", "agent"]
             .into_iter()
             .chain(line.split_whitespace());
-        let parsed = crate::parse(words.map(OsString::from)).expect("the command line should parse");
+        let parsed = crate::parse(argv.map(OsString::from)).expect("the command line should parse");
         let Command::Snapshot(SnapshotCommand::Agent(args)) = parsed.command else {
             panic!("expected the `snapshot agent` command");
         };
-        let env = |name: &str| Some(OsString::from(env.iter().find(|(known, _)| *known == name)?.1));
-        Settings::new(*args, &env).map_err(|failure| failure.0)
+        let env = |name: &str| {
+            Some(OsString::from(
+                env.iter().find(|(variable, _)| *variable == name)?.1,
+            ))
+        };
+        SnapshotAgentSettings::new(*args, &env).map_err(|failure| failure.0)
     }
 
     #[test]
-    fn a_consuls_file_is_read_and_flags_win() {
+    fn consul_config_files_are_merged_and_flags_take_precedence() {
         let file = r#"{"datacenter": "x", "snapshot_agent": {
             "http_addr": "10.0.0.1:8500", "license_path": "", "log": {"level": "INFO"},
             "snapshot": {"interval": "20m", "retain": 7, "service": "consul-snapshot", "max_failures": 5},
@@ -361,40 +376,43 @@ mod tests {
         );
         assert_eq!(found.client.http_addr.as_deref(), Some("10.0.0.1:8500"));
         assert!(
-            matches!(&found.target.place, Place::Bucket { bucket, prefix } if bucket.name() == "b" && prefix == "a")
+            matches!(&found.target.storage, SnapshotStorage::Bucket { bucket, prefix } if bucket.name() == "b" && prefix == "a")
         );
     }
 
     #[test]
-    fn a_setting_that_is_not_there_is_refused_by_name() {
-        let refused = |file: &str| match settings("-config-file=FOLDER/a.json", &[("a.json", file)], &[]) {
+    fn unsupported_setting_is_rejected_by_name() {
+        let error_for = |file: &str| match settings("-config-file=FOLDER/a.json", &[("a.json", file)], &[]) {
             Ok(_) => panic!("expected this configuration to be rejected: {file}"),
             Err(text) => text,
         };
 
-        let azure = refused(r#"{"snapshot_agent": {"azure_blob_storage": {"account_name": "me"}}}"#);
+        let azure = error_for(r#"{"snapshot_agent": {"azure_blob_storage": {"account_name": "me"}}}"#);
         assert!(
             azure.contains("a.json: snapshot_agent.azure_blob_storage is not supported"),
             "{azure}"
         );
-        let role = refused(r#"{"snapshot_agent": {"aws_storage": {"role_arn": "arn"}}}"#);
+        let role = error_for(r#"{"snapshot_agent": {"aws_storage": {"role_arn": "arn"}}}"#);
         assert!(
             role.contains("snapshot_agent.aws_storage.role_arn is not supported"),
             "{role}"
         );
-        assert!(refused(r#"{"snapshot_agent": {"snapshot": {"interval": "often"}}}"#).contains("\"often\""));
-        assert!(refused("{}").contains("snapshot_agent"));
+        assert!(
+            error_for(r#"{"snapshot_agent": {"snapshot": {"interval": "often"}}}"#).contains("\"often\"")
+        );
+        assert!(error_for("{}").contains("snapshot_agent"));
     }
 
     #[test]
-    fn a_store_without_credentials_or_a_place_is_refused() {
+    fn s3_requires_credentials_and_a_region_or_endpoint() {
         let keys = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
-        let refused = |line, env: &[_]| settings(line, &[], env).err().unwrap_or_default();
+        let error_for = |line, env: &[_]| settings(line, &[], env).err().unwrap_or_default();
 
-        assert!(refused("-aws-s3-bucket=b", &[]).starts_with("Missing S3 credentials"));
-        assert!(refused("-aws-s3-bucket=b", &keys).contains("-aws-s3-region or AWS_REGION"));
+        assert!(error_for("-aws-s3-bucket=b", &[]).starts_with("Missing S3 credentials"));
+        assert!(error_for("-aws-s3-bucket=b", &keys).contains("-aws-s3-region or AWS_REGION"));
         assert!(
-            refused("-aws-s3-bucket=b -log -interval=0", &keys).contains("-log requires a nonzero -interval")
+            error_for("-aws-s3-bucket=b -log -interval=0", &keys)
+                .contains("-log requires a nonzero -interval")
         );
         assert!(settings("-aws-s3-bucket=b -aws-s3-endpoint=127.0.0.1:1", &[], &keys).is_ok());
     }

@@ -1,35 +1,40 @@
 use super::*;
 use crate::testing::run;
 
-const ONE: &str = r#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"b25l","CreateIndex":5,"ModifyIndex":7}]"#;
+const ONE_ENTRY: &str =
+    r#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"b25l","CreateIndex":5,"ModifyIndex":7}]"#;
 
 #[test]
-fn a_key_is_printed_once_in_consuls_layout() {
-    let ran = run("lictor watch -type=key -key=a", "", &[(200, "\"l\""), (200, ONE)]);
+fn key_is_printed_once_in_consul_format() {
+    let result = run(
+        "lictor watch -type=key -key=a",
+        "",
+        &[(200, "\"l\""), (200, ONE_ENTRY)],
+    );
 
-    assert_eq!(ran.asked, ["GET /v1/status/leader", "GET /v1/kv/a"]);
+    assert_eq!(result.requests, ["GET /v1/status/leader", "GET /v1/kv/a"]);
     let printed = "{\n    \"Key\": \"a\",\n    \"CreateIndex\": 5,\n    \"ModifyIndex\": 7,\n    \"LockIndex\": 0,\n\
                    \x20   \"Flags\": 0,\n    \"Value\": \"b25l\",\n    \"Session\": \"\"\n}\n";
-    assert_eq!(ran.out, printed);
+    assert_eq!(result.out, printed);
 }
 
 #[test]
-fn a_key_that_is_not_there_is_null() {
-    let ran = run("lictor watch -type=key -key=a", "", &[(200, "\"l\""), (404, "")]);
-    assert_eq!(ran.out, "null\n");
+fn missing_key_prints_null() {
+    let result = run("lictor watch -type=key -key=a", "", &[(200, "\"l\""), (404, "")]);
+    assert_eq!(result.out, "null\n");
 
-    let ran = run(
+    let result = run(
         "lictor watch -type=keyprefix -prefix=a/",
         "",
         &[(200, "\"l\""), (404, "")],
     );
-    assert_eq!(ran.asked[1], "GET /v1/kv/a/?recurse");
-    assert_eq!(ran.out, "null\n");
+    assert_eq!(result.requests[1], "GET /v1/kv/a/?recurse");
+    assert_eq!(result.out, "null\n");
 }
 
 #[test]
-fn each_type_asks_its_endpoint() {
-    for (flags, asked) in [
+fn each_watch_type_queries_its_endpoint() {
+    for (flags, expected_path) in [
         ("services", "/v1/catalog/services"),
         ("nodes -filter=x", "/v1/catalog/nodes?filter=x"),
         (
@@ -42,18 +47,18 @@ fn each_type_asks_its_endpoint() {
         ("event -name=deploy", "/v1/event/list?name=deploy"),
         ("event", "/v1/event/list"),
     ] {
-        let ran = run(
+        let result = run(
             &format!("lictor watch -type={flags}"),
             "",
             &[(200, "\"l\""), (200, "[]")],
         );
-        assert_eq!(ran.asked[1], format!("GET {asked}"));
-        assert_eq!(ran.out, "[]\n");
+        assert_eq!(result.requests[1], format!("GET {expected_path}"));
+        assert_eq!(result.out, "[]\n");
     }
 }
 
 #[test]
-fn mistakes_are_refused_before_anything_is_asked() {
+fn invalid_arguments_are_rejected_before_any_request() {
     for (line, expected) in [
         ("lictor watch", "Watch type must be specified"),
         ("lictor watch -type=zz", "Unsupported watch type: zz"),
@@ -83,40 +88,43 @@ fn mistakes_are_refused_before_anything_is_asked() {
             "Failed to parse passingonly flag: strconv.ParseBool: parsing \"zz\": invalid syntax",
         ),
     ] {
-        assert_eq!(run(line, "", &[]).failed.as_deref(), Some(expected), "{line}");
+        assert_eq!(run(line, "", &[]).failure.as_deref(), Some(expected), "{line}");
     }
 }
 
 #[test]
-fn the_command_gets_the_state_and_its_failure_ends_the_watch() {
-    let folder = tempfile::tempdir().expect("failed to create temporary directory");
-    let seen = folder.path().join("seen");
-    let line = format!("lictor watch -type=key -key=a cat >{}; exit 3", seen.display());
-    let ran = run(&line, "", &[(200, "\"l\""), (200, ONE)]);
+fn handler_receives_the_result_and_its_failure_ends_the_watch() {
+    let dir = tempfile::tempdir().expect("failed to create temporary directory");
+    let handler_input = dir.path().join("seen");
+    let line = format!(
+        "lictor watch -type=key -key=a cat >{}; exit 3",
+        handler_input.display()
+    );
+    let result = run(&line, "", &[(200, "\"l\""), (200, ONE_ENTRY)]);
 
     assert_eq!(
-        ran.failed.as_deref(),
+        result.failure.as_deref(),
         Some("Error executing handler: exit status 3")
     );
     let state = "{\"Key\":\"a\",\"CreateIndex\":5,\"ModifyIndex\":7,\"LockIndex\":0,\"Flags\":0,\"Value\":\"b25l\",\"Session\":\"\"}\n";
     assert_eq!(
-        std::fs::read_to_string(seen).expect("the handler should have written the file"),
+        std::fs::read_to_string(handler_input).expect("the handler should have written the file"),
         state
     );
 }
 
 #[test]
-fn a_program_that_is_not_there_is_named() {
+fn missing_handler_program_is_reported() {
     let line = "lictor watch -type=key -key=a -shell=false lictor-has-no-such-program";
-    let ran = run(line, "", &[(200, "\"l\""), (200, ONE)]);
+    let result = run(line, "", &[(200, "\"l\""), (200, ONE_ENTRY)]);
 
     let expected =
         "Error starting handler: exec: \"lictor-has-no-such-program\": executable file not found in $PATH";
-    assert_eq!(ran.failed.as_deref(), Some(expected));
+    assert_eq!(result.failure.as_deref(), Some(expected));
 }
 
-fn answer(index: u64, body: &'static str) -> Answer {
-    Answer {
+fn response(index: u64, body: &'static str) -> ApiResponse {
+    ApiResponse {
         status: hyper::StatusCode::OK,
         index: Some(index),
         is_filtered: false,
@@ -125,10 +133,10 @@ fn answer(index: u64, body: &'static str) -> Answer {
 }
 
 #[test]
-fn only_a_new_state_counts_and_a_lower_index_begins_anew() {
-    let mut state = Seen::default();
+fn unchanged_results_are_skipped_and_a_lower_index_resets() {
+    let mut state = LastResult::default();
     let mut changed = |index, body| {
-        let value = state.change(&answer(index, body), Shape::Any);
+        let value = state.update(&response(index, body), ResponseKind::Any);
         (
             value.expect("the response should be valid JSON").is_some(),
             state.index,
@@ -143,11 +151,11 @@ fn only_a_new_state_counts_and_a_lower_index_begins_anew() {
 }
 
 #[test]
-fn an_event_is_passed_on_once() {
-    let mut state = Seen::default();
-    let mut passed = |index, body| {
+fn each_event_is_delivered_once() {
+    let mut state = LastResult::default();
+    let mut delivered = |index, body| {
         let events = state
-            .change(&answer(index, body), Shape::Events)
+            .update(&response(index, body), ResponseKind::Events)
             .expect("the response should be valid JSON");
         events.map(|events| {
             let ids = events.as_array().expect("the events should be an array").iter();
@@ -156,26 +164,26 @@ fn an_event_is_passed_on_once() {
         })
     };
 
-    assert_eq!(passed(1, "[]").as_deref(), Some(""));
-    assert_eq!(passed(9, r#"[{"ID":"a"}]"#).as_deref(), Some("a"));
-    assert_eq!(passed(9, r#"[{"ID":"a"}]"#), None);
+    assert_eq!(delivered(1, "[]").as_deref(), Some(""));
+    assert_eq!(delivered(9, r#"[{"ID":"a"}]"#).as_deref(), Some("a"));
+    assert_eq!(delivered(9, r#"[{"ID":"a"}]"#), None);
     let three = r#"[{"ID":"a"},{"ID":"b"},{"ID":"c"}]"#;
     assert_eq!(
-        passed(4, three).as_deref(),
+        delivered(4, three).as_deref(),
         Some("bc"),
         "a lower event index must not reset the watch"
     );
-    assert_eq!(passed(5, three), None);
+    assert_eq!(delivered(5, three), None);
     assert_eq!(
-        passed(6, r#"[{"ID":"x"},{"ID":"y"}]"#).as_deref(),
+        delivered(6, r#"[{"ID":"x"},{"ID":"y"}]"#).as_deref(),
         Some("xy"),
         "all events should be delivered if the last delivered one is no longer listed"
     );
 }
 
 #[test]
-fn pauses_grow_to_a_bound() {
-    assert_eq!(pause_after(1), Duration::from_secs(5));
-    assert_eq!(pause_after(3), Duration::from_secs(45));
-    assert_eq!(pause_after(u32::MAX), RETRY_PAUSE_MAX);
+fn retry_delay_grows_up_to_a_maximum() {
+    assert_eq!(retry_delay(1), Duration::from_secs(5));
+    assert_eq!(retry_delay(3), Duration::from_secs(45));
+    assert_eq!(retry_delay(u32::MAX), RETRY_MAX_DELAY);
 }

@@ -14,8 +14,12 @@ pub(super) struct Secret(pub(super) Box<str>);
 impl Secret {
     /// Returns the anonymous token's secret if this one is empty.
     pub(super) fn or_anonymous(&self) -> &Self {
-        static NONE: LazyLock<Secret> = LazyLock::new(|| Secret(ANONYMOUS.into()));
-        if self.0.is_empty() { &NONE } else { self }
+        static ANONYMOUS_SECRET: LazyLock<Secret> = LazyLock::new(|| Secret(ANONYMOUS.into()));
+        if self.0.is_empty() {
+            &ANONYMOUS_SECRET
+        } else {
+            self
+        }
     }
 }
 
@@ -46,14 +50,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_and_the_length_count() {
+    fn secrets_differ_by_any_byte_or_length() {
         let secret = |text: &str| Secret(text.into());
-        let right = "a".repeat(36);
+        let expected = "a".repeat(36);
 
-        assert!(secret(&right) == secret(&right));
-        for at in 0..right.len() {
-            assert!(secret(&right) != secret(&right[..at]));
-            assert!(secret(&right) != secret(&format!("{}b{}", &right[..at], &right[at + 1..])));
+        assert!(secret(&expected) == secret(&expected));
+        for at in 0..expected.len() {
+            assert!(secret(&expected) != secret(&expected[..at]));
+            assert!(secret(&expected) != secret(&format!("{}b{}", &expected[..at], &expected[at + 1..])));
         }
     }
 }

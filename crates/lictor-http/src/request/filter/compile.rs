@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 
 use super::MAX_REGEX_BYTES;
 use super::expression::{Comparison, Expression, Operator};
-use super::row::{Field, Kind, Row, Value};
+use super::row::{Field, FieldType, Row, Value};
 
 /// A compiled expression. It is no deeper than the parsed one, so recursion over it is bounded.
 #[derive(Debug, Clone)]
@@ -17,7 +17,7 @@ pub(super) enum Node {
     Not(Box<Node>),
     Test(Test),
     /// A comparison that is invalid for this row type, with the error message.
-    Faulty(String),
+    Invalid(String),
 }
 
 /// A comparison with its selector resolved and its operand parsed.
@@ -25,7 +25,7 @@ pub(super) enum Node {
 pub(super) struct Test {
     steps: Vec<Step>,
     negated: bool,
-    question: Question,
+    predicate: Predicate,
 }
 
 /// One segment of a resolved selector.
@@ -37,7 +37,7 @@ enum Step {
 
 /// The test to apply to the selected value.
 #[derive(Debug, Clone)]
-enum Question {
+enum Predicate {
     IsText(String),
     IsNumber(i64),
     IsBool(bool),
@@ -49,54 +49,58 @@ enum Question {
 /// Resolves an expression against the fields of a row type. An invalid comparison compiles to
 /// [`Node::Invalid`].
 pub(super) fn compile(expression: &Expression, fields: &'static [Field]) -> Node {
-    let share_bytes = MAX_REGEX_BYTES / patterns(expression).max(1);
-    compile_within(expression, fields, share_bytes)
+    let regex_budget_bytes = MAX_REGEX_BYTES / count_regexes(expression).max(1);
+    compile_with_budget(expression, fields, regex_budget_bytes)
 }
 
 /// Counts the regular expressions, which share one size budget.
-fn patterns(expression: &Expression) -> usize {
+fn count_regexes(expression: &Expression) -> usize {
     match expression {
-        Expression::All(items) | Expression::Any(items) => items.iter().map(patterns).sum(),
-        Expression::Not(inner) => patterns(inner),
+        Expression::All(items) | Expression::Any(items) => items.iter().map(count_regexes).sum(),
+        Expression::Not(inner) => count_regexes(inner),
         Expression::Comparison(comparison) => usize::from(comparison.operator == Operator::Matches),
     }
 }
 
-fn compile_within(expression: &Expression, fields: &'static [Field], share_bytes: usize) -> Node {
-    let compile = |item: &Expression| compile_within(item, fields, share_bytes);
+fn compile_with_budget(expression: &Expression, fields: &'static [Field], regex_budget_bytes: usize) -> Node {
+    let compile = |item: &Expression| compile_with_budget(item, fields, regex_budget_bytes);
     match expression {
         Expression::All(items) => Node::All(items.iter().map(compile).collect()),
         Expression::Any(items) => Node::Any(items.iter().map(compile).collect()),
         Expression::Not(inner) => Node::Not(Box::new(compile(inner))),
         Expression::Comparison(comparison) => {
-            test(comparison, fields, share_bytes).map_or_else(Node::Faulty, Node::Test)
+            compile_comparison(comparison, fields, regex_budget_bytes).map_or_else(Node::Invalid, Node::Test)
         }
     }
 }
 
-fn test(comparison: &Comparison, fields: &'static [Field], share_bytes: usize) -> Result<Test, String> {
+fn compile_comparison(
+    comparison: &Comparison,
+    fields: &'static [Field],
+    regex_budget_bytes: usize,
+) -> Result<Test, String> {
     let (steps, kind) = resolve(comparison, fields)?;
     Ok(Test {
         steps,
         negated: comparison.negated,
-        question: question(comparison, kind, share_bytes)?,
+        predicate: compile_predicate(comparison, kind, regex_budget_bytes)?,
     })
 }
 
 /// Resolves a selector to its path and the type of the selected value.
-fn resolve(comparison: &Comparison, fields: &'static [Field]) -> Result<(Vec<Step>, Kind), String> {
+fn resolve(comparison: &Comparison, fields: &'static [Field]) -> Result<(Vec<Step>, FieldType), String> {
     let mut steps = Vec::with_capacity(comparison.selector.0.len());
-    let mut kind = Kind::Row(fields);
+    let mut kind = FieldType::Row(fields);
     for (at, name) in comparison.selector.0.iter().enumerate() {
         let (step, next) = match kind {
-            Kind::Row(fields) | Kind::Rows(fields) => fields
+            FieldType::Row(fields) | FieldType::Rows(fields) => fields
                 .iter()
                 .find(|field| field.name == name)
                 .map(|field| (Step::Field(field), field.kind)),
-            Kind::Map => Some((Step::Key(name.clone()), Kind::Text)),
-            Kind::ListMap => Some((Step::Key(name.clone()), Kind::List)),
-            Kind::RowMap(fields) => Some((Step::Key(name.clone()), Kind::Row(fields))),
-            Kind::Text | Kind::Number | Kind::Bool | Kind::List => None,
+            FieldType::Map => Some((Step::Key(name.clone()), FieldType::Text)),
+            FieldType::ListMap => Some((Step::Key(name.clone()), FieldType::List)),
+            FieldType::RowMap(fields) => Some((Step::Key(name.clone()), FieldType::Row(fields))),
+            FieldType::Text | FieldType::Number | FieldType::Bool | FieldType::List => None,
         }
         .ok_or_else(|| {
             format!(
@@ -110,29 +114,36 @@ fn resolve(comparison: &Comparison, fields: &'static [Field]) -> Result<(Vec<Ste
     Ok((steps, kind))
 }
 
-fn question(comparison: &Comparison, kind: Kind, share_bytes: usize) -> Result<Question, String> {
+fn compile_predicate(
+    comparison: &Comparison,
+    kind: FieldType,
+    regex_budget_bytes: usize,
+) -> Result<Predicate, String> {
     let text = &comparison.value;
     let selector = comparison.selector.0.join(".");
-    let coerced = |why: String| format!("Failed to coerce value {text:?} for selector {selector:?}: {why}");
+    let coerced =
+        |reason: String| format!("Failed to coerce value {text:?} for selector {selector:?}: {reason}");
     match (comparison.operator, kind) {
-        (Operator::Equal, Kind::Text) => Ok(Question::IsText(text.clone())),
-        (Operator::Equal, Kind::Number) => whole_number(text).map(Question::IsNumber).map_err(coerced),
-        (Operator::Equal, Kind::Bool) => match text.as_str() {
-            "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(Question::IsBool(true)),
-            "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(Question::IsBool(false)),
+        (Operator::Equal, FieldType::Text) => Ok(Predicate::IsText(text.clone())),
+        (Operator::Equal, FieldType::Number) => parse_go_int(text).map(Predicate::IsNumber).map_err(coerced),
+        (Operator::Equal, FieldType::Bool) => match text.as_str() {
+            "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(Predicate::IsBool(true)),
+            "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(Predicate::IsBool(false)),
             _ => Err(coerced(format!(
                 "strconv.ParseBool: parsing {text:?}: invalid syntax"
             ))),
         },
-        (Operator::In, Kind::Text | Kind::List | Kind::Map | Kind::ListMap | Kind::RowMap(_)) => {
-            Ok(Question::Contains(text.clone()))
-        }
-        (Operator::Matches, Kind::Text) => within(text, share_bytes)
-            .map(Question::Matches)
-            .map_err(|why| format!("Failed to compile regular expression {text:?}: {why}")),
-        (Operator::IsEmpty, Kind::List | Kind::Map | Kind::ListMap | Kind::Rows(_) | Kind::RowMap(_)) => {
-            Ok(Question::IsEmpty)
-        }
+        (
+            Operator::In,
+            FieldType::Text | FieldType::List | FieldType::Map | FieldType::ListMap | FieldType::RowMap(_),
+        ) => Ok(Predicate::Contains(text.clone())),
+        (Operator::Matches, FieldType::Text) => compile_regex_with_budget(text, regex_budget_bytes)
+            .map(Predicate::Matches)
+            .map_err(|reason| format!("Failed to compile regular expression {text:?}: {reason}")),
+        (
+            Operator::IsEmpty,
+            FieldType::List | FieldType::Map | FieldType::ListMap | FieldType::Rows(_) | FieldType::RowMap(_),
+        ) => Ok(Predicate::IsEmpty),
         _ => Err(format!(
             "Invalid match operator {:?} for selector {:?}",
             comparison.operator_name(),
@@ -146,18 +157,18 @@ fn question(comparison: &Comparison, kind: Kind, share_bytes: usize) -> Result<Q
 /// # Errors
 ///
 /// Returns a one-line message if the pattern is invalid or exceeds a limit.
-pub(crate) fn pattern(text: &str) -> Result<Regex, String> {
-    within(text, MAX_REGEX_BYTES)
+pub(crate) fn compile_regex(text: &str) -> Result<Regex, String> {
+    compile_regex_with_budget(text, MAX_REGEX_BYTES)
 }
 
 /// Error message for regular expressions that exceed the size budget.
 pub(super) const TOO_COSTLY: &str = "the compiled regular expressions of the filter exceed the size limit";
 
-fn within(text: &str, share_bytes: usize) -> Result<Regex, String> {
+fn compile_regex_with_budget(text: &str, regex_budget_bytes: usize) -> Result<Regex, String> {
     RegexBuilder::new(text)
-        .size_limit(share_bytes)
+        .size_limit(regex_budget_bytes)
         .dfa_size_limit(MAX_REGEX_BYTES)
-        .nest_limit(MAX_DEPTH_OF_REGEX)
+        .nest_limit(MAX_REGEX_DEPTH)
         .build()
         .map_err(|error| match error {
             regex::Error::CompiledTooBig(_) => TOO_COSTLY.to_owned(),
@@ -166,7 +177,7 @@ fn within(text: &str, share_bytes: usize) -> Result<Regex, String> {
 }
 
 /// Maximum nesting depth of a regular expression.
-const MAX_DEPTH_OF_REGEX: u32 = 64;
+const MAX_REGEX_DEPTH: u32 = 64;
 
 /// Returns the last line of a regex error. The preceding lines only display the pattern.
 fn one_line(error: &regex::Error) -> String {
@@ -179,7 +190,7 @@ fn one_line(error: &regex::Error) -> String {
 }
 
 /// Parses an integer in Go syntax: decimal, or hexadecimal, octal or binary with a prefix.
-fn whole_number(text: &str) -> Result<i64, String> {
+fn parse_go_int(text: &str) -> Result<i64, String> {
     let (sign, digits) = match text.strip_prefix('-') {
         Some(digits) => ("-", digits),
         None => ("", text.strip_prefix('+').unwrap_or(text)),
@@ -195,22 +206,22 @@ fn whole_number(text: &str) -> Result<i64, String> {
         return Err(format!("strconv.ParseInt: parsing {text:?}: invalid syntax"));
     }
     i64::from_str_radix(&format!("{sign}{digits}"), radix).map_err(|error| {
-        let what = match error.kind() {
+        let reason = match error.kind() {
             IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
             _ => "invalid syntax",
         };
-        format!("strconv.ParseInt: parsing {text:?}: {what}")
+        format!("strconv.ParseInt: parsing {text:?}: {reason}")
     })
 }
 
 impl Node {
     /// Returns the error message of the first invalid comparison, in source order.
-    pub(super) fn first_fault(&self) -> Option<&str> {
+    pub(super) fn first_error(&self) -> Option<&str> {
         match self {
-            Self::All(items) | Self::Any(items) => items.iter().find_map(Self::first_fault),
-            Self::Not(inner) => inner.first_fault(),
+            Self::All(items) | Self::Any(items) => items.iter().find_map(Self::first_error),
+            Self::Not(inner) => inner.first_error(),
             Self::Test(_) => None,
-            Self::Faulty(fault) => Some(fault),
+            Self::Invalid(message) => Some(message),
         }
     }
 
@@ -220,21 +231,21 @@ impl Node {
     /// # Errors
     ///
     /// Returns the error message of the first invalid comparison that is reached.
-    pub(super) fn holds(&self, row: &dyn Row) -> Result<bool, &str> {
+    pub(super) fn eval(&self, row: &dyn Row) -> Result<bool, &str> {
         match self {
-            Self::All(items) => decided_by(items, false, row),
-            Self::Any(items) => decided_by(items, true, row),
-            Self::Not(inner) => Ok(!inner.holds(row)?),
-            Self::Test(test) => Ok(test.holds(row)),
-            Self::Faulty(fault) => Err(fault),
+            Self::All(items) => short_circuit(items, false, row),
+            Self::Any(items) => short_circuit(items, true, row),
+            Self::Not(inner) => Ok(!inner.eval(row)?),
+            Self::Test(test) => Ok(test.eval(row)),
+            Self::Invalid(message) => Err(message),
         }
     }
 }
 
 /// Returns `decisive` as soon as an item evaluates to it, and `!decisive` if none does.
-fn decided_by<'a>(items: &'a [Node], decisive: bool, row: &dyn Row) -> Result<bool, &'a str> {
+fn short_circuit<'a>(items: &'a [Node], decisive: bool, row: &dyn Row) -> Result<bool, &'a str> {
     for item in items {
-        if item.holds(row)? == decisive {
+        if item.eval(row)? == decisive {
             return Ok(decisive);
         }
     }
@@ -242,30 +253,34 @@ fn decided_by<'a>(items: &'a [Node], decisive: bool, row: &dyn Row) -> Result<bo
 }
 
 impl Test {
-    fn holds(&self, row: &dyn Row) -> bool {
-        self.ask(Some(Value::Row(row)), &self.steps)
+    fn eval(&self, row: &dyn Row) -> bool {
+        self.eval_path(Some(Value::Row(row)), &self.steps)
     }
 
     /// Follows `steps` from `value` and tests the result. A missing value fails the test and passes its
     /// negation.
-    fn ask(&self, value: Option<Value<'_>>, steps: &[Step]) -> bool {
+    fn eval_path(&self, value: Option<Value<'_>>, steps: &[Step]) -> bool {
         let Some(value) = value else { return self.negated };
         let Some((step, rest)) = steps.split_first() else {
-            return self.question.holds(&value) != self.negated;
+            return self.predicate.eval(&value) != self.negated;
         };
         match (value, step) {
-            (Value::Row(row), Step::Field(field)) => self.ask(row.field(field.name), rest),
-            (Value::Json(text), _) => self.ask_json(&serde_json::from_str(text).unwrap_or_default(), steps),
-            (Value::Rows(rows), Step::Field(field)) => {
-                rows.iter().any(|row| self.ask(row.field(field.name), rest))
+            (Value::Row(row), Step::Field(field)) => self.eval_path(row.field(field.name), rest),
+            (Value::Json(text), _) => {
+                self.eval_json_path(&serde_json::from_str(text).unwrap_or_default(), steps)
             }
-            (Value::Map(map), Step::Key(key)) => self.ask(map.get(key).map(|text| Value::Text(text)), rest),
+            (Value::Rows(rows), Step::Field(field)) => {
+                rows.iter().any(|row| self.eval_path(row.field(field.name), rest))
+            }
+            (Value::Map(map), Step::Key(key)) => {
+                self.eval_path(map.get(key).map(|text| Value::Text(text)), rest)
+            }
             (Value::ListMap(map), Step::Key(key)) => {
-                self.ask(map.get(key).map(|list| Value::List(list)), rest)
+                self.eval_path(map.get(key).map(|list| Value::List(list)), rest)
             }
             (Value::RowMap(entries), Step::Key(key)) => {
                 let entry = entries.iter().find(|(name, _)| name == key);
-                self.ask(entry.map(|(_, row)| Value::Row(*row)), rest)
+                self.eval_path(entry.map(|(_, row)| Value::Row(*row)), rest)
             }
             _ => self.negated,
         }
@@ -273,7 +288,7 @@ impl Test {
 
     /// Evaluates the test within a field stored as raw JSON, matching names regardless of case and
     /// underscores.
-    fn ask_json(&self, row: &Json, steps: &[Step]) -> bool {
+    fn eval_json_path(&self, row: &Json, steps: &[Step]) -> bool {
         let Some((Step::Field(field), rest)) = steps.split_first() else {
             return self.negated;
         };
@@ -282,24 +297,24 @@ impl Test {
         let found = found.map_or(&Json::Null, |(_, value)| value);
         let rows = found.as_array().map_or(&[][..], Vec::as_slice);
         let value = match field.kind {
-            Kind::Row(_) => return self.ask_json(found, rest),
+            FieldType::Row(_) => return self.eval_json_path(found, rest),
             // Emptiness is the only test that applies to a list of rows as a whole.
-            Kind::Rows(_) if rest.is_empty() => return rows.is_empty() != self.negated,
-            Kind::Rows(_) => return rows.iter().any(|row| self.ask_json(row, rest)),
-            Kind::Number => Value::Number(found.as_i64().unwrap_or_default()),
-            Kind::Bool => Value::Bool(found.as_bool().unwrap_or_default()),
+            FieldType::Rows(_) if rest.is_empty() => return rows.is_empty() != self.negated,
+            FieldType::Rows(_) => return rows.iter().any(|row| self.eval_json_path(row, rest)),
+            FieldType::Number => Value::Number(found.as_i64().unwrap_or_default()),
+            FieldType::Bool => Value::Bool(found.as_bool().unwrap_or_default()),
             _ => Value::Text(found.as_str().unwrap_or_default()),
         };
-        self.ask(Some(value), rest)
+        self.eval_path(Some(value), rest)
     }
 }
 
-impl Question {
-    fn holds(&self, value: &Value<'_>) -> bool {
+impl Predicate {
+    fn eval(&self, value: &Value<'_>) -> bool {
         match (self, value) {
-            (Self::IsText(wanted), Value::Text(text)) => text == wanted,
-            (Self::IsNumber(wanted), Value::Number(number)) => number == wanted,
-            (Self::IsBool(wanted), Value::Bool(truth)) => truth == wanted,
+            (Self::IsText(expected), Value::Text(text)) => text == expected,
+            (Self::IsNumber(expected), Value::Number(number)) => number == expected,
+            (Self::IsBool(expected), Value::Bool(truth)) => truth == expected,
             (Self::Contains(part), Value::Text(text)) => text.contains(part.as_str()),
             (Self::Contains(item), Value::List(items)) => items.contains(item),
             (Self::Contains(key), Value::Map(map)) => map.contains_key(key),

@@ -5,122 +5,122 @@ use std::sync::Arc;
 
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceAddress, ServiceRow};
 
-use super::{Field, Kind, Row, Value};
+use super::{Field, FieldType, Row, Value};
 
 /// Fields of a node in `/v1/catalog/nodes`.
 pub(crate) const NODE: &[Field] = &[
-    Field::new("ID", Kind::Text),
-    Field::new("Node", Kind::Text),
-    Field::new("Address", Kind::Text),
-    Field::new("Datacenter", Kind::Text),
-    Field::new("TaggedAddresses", Kind::Map),
-    Field::new("Meta", Kind::Map),
-    Field::new("PeerName", Kind::Text),
+    Field::new("ID", FieldType::Text),
+    Field::new("Node", FieldType::Text),
+    Field::new("Address", FieldType::Text),
+    Field::new("Datacenter", FieldType::Text),
+    Field::new("TaggedAddresses", FieldType::Map),
+    Field::new("Meta", FieldType::Map),
+    Field::new("PeerName", FieldType::Text),
 ];
 
 /// Fields of a check in `/v1/health` and `/v1/agent/checks`.
 pub(crate) const CHECK: &[Field] = &[
-    Field::new("Node", Kind::Text),
-    Field::new("CheckID", Kind::Text),
-    Field::new("Name", Kind::Text),
-    Field::new("Status", Kind::Text),
-    Field::new("Notes", Kind::Text),
-    Field::new("Output", Kind::Text),
-    Field::new("ServiceID", Kind::Text),
-    Field::new("ServiceName", Kind::Text),
-    Field::new("ServiceTags", Kind::List),
-    Field::new("Type", Kind::Text),
-    Field::new("Interval", Kind::Text),
-    Field::new("Timeout", Kind::Text),
-    Field::new("ExposedPort", Kind::Number),
-    Field::new("PeerName", Kind::Text),
+    Field::new("Node", FieldType::Text),
+    Field::new("CheckID", FieldType::Text),
+    Field::new("Name", FieldType::Text),
+    Field::new("Status", FieldType::Text),
+    Field::new("Notes", FieldType::Text),
+    Field::new("Output", FieldType::Text),
+    Field::new("ServiceID", FieldType::Text),
+    Field::new("ServiceName", FieldType::Text),
+    Field::new("ServiceTags", FieldType::List),
+    Field::new("Type", FieldType::Text),
+    Field::new("Interval", FieldType::Text),
+    Field::new("Timeout", FieldType::Text),
+    Field::new("ExposedPort", FieldType::Number),
+    Field::new("PeerName", FieldType::Text),
 ];
 
 /// Fields of a service in `/v1/agent/services` and `/v1/catalog/node`.
 pub(crate) const SERVICE: &[Field] = &[
-    Field::new("Kind", Kind::Text),
-    Field::new("ID", Kind::Text),
-    Field::new("Service", Kind::Text),
-    Field::new("Tags", Kind::List),
-    Field::new("Address", Kind::Text),
-    Field::new("TaggedAddresses", Kind::RowMap(ADDRESS)),
-    Field::new("Meta", Kind::Map),
-    Field::new("Port", Kind::Number),
-    Field::new("SocketPath", Kind::Text),
-    Field::new("Weights", Kind::Row(WEIGHTS)),
-    Field::new("EnableTagOverride", Kind::Bool),
-    Field::new("Proxy", Kind::Row(PROXY)),
-    Field::new("Connect", Kind::Row(CONNECT)),
-    Field::new("PeerName", Kind::Text),
+    Field::new("Kind", FieldType::Text),
+    Field::new("ID", FieldType::Text),
+    Field::new("Service", FieldType::Text),
+    Field::new("Tags", FieldType::List),
+    Field::new("Address", FieldType::Text),
+    Field::new("TaggedAddresses", FieldType::RowMap(ADDRESS)),
+    Field::new("Meta", FieldType::Map),
+    Field::new("Port", FieldType::Number),
+    Field::new("SocketPath", FieldType::Text),
+    Field::new("Weights", FieldType::Row(WEIGHTS)),
+    Field::new("EnableTagOverride", FieldType::Bool),
+    Field::new("Proxy", FieldType::Row(PROXY)),
+    Field::new("Connect", FieldType::Row(CONNECT)),
+    Field::new("PeerName", FieldType::Text),
 ];
 
 /// Fields of a service instance in `/v1/catalog/service` and `/v1/catalog/services`.
 pub(crate) const CATALOG_SERVICE: &[Field] = &[
-    Field::new("ID", Kind::Text),
-    Field::new("Node", Kind::Text),
-    Field::new("Address", Kind::Text),
-    Field::new("Datacenter", Kind::Text),
-    Field::new("TaggedAddresses", Kind::Map),
-    Field::new("NodeMeta", Kind::Map),
-    Field::new("ServiceKind", Kind::Text),
-    Field::new("ServiceID", Kind::Text),
-    Field::new("ServiceName", Kind::Text),
-    Field::new("ServiceTags", Kind::List),
-    Field::new("ServiceAddress", Kind::Text),
-    Field::new("ServiceTaggedAddresses", Kind::RowMap(ADDRESS)),
-    Field::new("ServiceWeights", Kind::Row(WEIGHTS)),
-    Field::new("ServiceMeta", Kind::Map),
-    Field::new("ServicePort", Kind::Number),
-    Field::new("ServiceSocketPath", Kind::Text),
-    Field::new("ServiceEnableTagOverride", Kind::Bool),
-    Field::new("ServiceProxy", Kind::Row(PROXY)),
-    Field::new("ServiceConnect", Kind::Row(CONNECT)),
+    Field::new("ID", FieldType::Text),
+    Field::new("Node", FieldType::Text),
+    Field::new("Address", FieldType::Text),
+    Field::new("Datacenter", FieldType::Text),
+    Field::new("TaggedAddresses", FieldType::Map),
+    Field::new("NodeMeta", FieldType::Map),
+    Field::new("ServiceKind", FieldType::Text),
+    Field::new("ServiceID", FieldType::Text),
+    Field::new("ServiceName", FieldType::Text),
+    Field::new("ServiceTags", FieldType::List),
+    Field::new("ServiceAddress", FieldType::Text),
+    Field::new("ServiceTaggedAddresses", FieldType::RowMap(ADDRESS)),
+    Field::new("ServiceWeights", FieldType::Row(WEIGHTS)),
+    Field::new("ServiceMeta", FieldType::Map),
+    Field::new("ServicePort", FieldType::Number),
+    Field::new("ServiceSocketPath", FieldType::Text),
+    Field::new("ServiceEnableTagOverride", FieldType::Bool),
+    Field::new("ServiceProxy", FieldType::Row(PROXY)),
+    Field::new("ServiceConnect", FieldType::Row(CONNECT)),
 ];
 
 /// Fields of a service instance with its checks in `/v1/health/service`.
 pub(crate) const SERVICE_HEALTH: &[Field] = &[
-    Field::new("Node", Kind::Row(NODE)),
-    Field::new("Service", Kind::Row(SERVICE)),
-    Field::new("Checks", Kind::Rows(CHECK)),
+    Field::new("Node", FieldType::Row(NODE)),
+    Field::new("Service", FieldType::Row(SERVICE)),
+    Field::new("Checks", FieldType::Rows(CHECK)),
 ];
 
 const ADDRESS: &[Field] = &[
-    Field::new("Address", Kind::Text),
-    Field::new("Port", Kind::Number),
+    Field::new("Address", FieldType::Text),
+    Field::new("Port", FieldType::Number),
 ];
 const WEIGHTS: &[Field] = &[
-    Field::new("Passing", Kind::Number),
-    Field::new("Warning", Kind::Number),
+    Field::new("Passing", FieldType::Number),
+    Field::new("Warning", FieldType::Number),
 ];
-const CONNECT: &[Field] = &[Field::new("Native", Kind::Bool)];
+const CONNECT: &[Field] = &[Field::new("Native", FieldType::Bool)];
 const PROXY: &[Field] = &[
-    Field::new("DestinationServiceName", Kind::Text),
-    Field::new("DestinationServiceID", Kind::Text),
-    Field::new("LocalServiceAddress", Kind::Text),
-    Field::new("LocalServicePort", Kind::Number),
-    Field::new("LocalServiceSocketPath", Kind::Text),
-    Field::new("Mode", Kind::Text),
-    Field::new("Upstreams", Kind::Rows(UPSTREAM)),
-    Field::new("MeshGateway", Kind::Row(MESH_GATEWAY)),
-    Field::new("TransparentProxy", Kind::Row(TRANSPARENT_PROXY)),
+    Field::new("DestinationServiceName", FieldType::Text),
+    Field::new("DestinationServiceID", FieldType::Text),
+    Field::new("LocalServiceAddress", FieldType::Text),
+    Field::new("LocalServicePort", FieldType::Number),
+    Field::new("LocalServiceSocketPath", FieldType::Text),
+    Field::new("Mode", FieldType::Text),
+    Field::new("Upstreams", FieldType::Rows(UPSTREAM)),
+    Field::new("MeshGateway", FieldType::Row(MESH_GATEWAY)),
+    Field::new("TransparentProxy", FieldType::Row(TRANSPARENT_PROXY)),
 ];
 const UPSTREAM: &[Field] = &[
-    Field::new("DestinationType", Kind::Text),
-    Field::new("DestinationNamespace", Kind::Text),
-    Field::new("DestinationPartition", Kind::Text),
-    Field::new("DestinationPeer", Kind::Text),
-    Field::new("DestinationName", Kind::Text),
-    Field::new("Datacenter", Kind::Text),
-    Field::new("LocalBindAddress", Kind::Text),
-    Field::new("LocalBindPort", Kind::Number),
-    Field::new("LocalBindSocketPath", Kind::Text),
-    Field::new("LocalBindSocketMode", Kind::Text),
-    Field::new("MeshGateway", Kind::Row(MESH_GATEWAY)),
+    Field::new("DestinationType", FieldType::Text),
+    Field::new("DestinationNamespace", FieldType::Text),
+    Field::new("DestinationPartition", FieldType::Text),
+    Field::new("DestinationPeer", FieldType::Text),
+    Field::new("DestinationName", FieldType::Text),
+    Field::new("Datacenter", FieldType::Text),
+    Field::new("LocalBindAddress", FieldType::Text),
+    Field::new("LocalBindPort", FieldType::Number),
+    Field::new("LocalBindSocketPath", FieldType::Text),
+    Field::new("LocalBindSocketMode", FieldType::Text),
+    Field::new("MeshGateway", FieldType::Row(MESH_GATEWAY)),
 ];
-const MESH_GATEWAY: &[Field] = &[Field::new("Mode", Kind::Text)];
+const MESH_GATEWAY: &[Field] = &[Field::new("Mode", FieldType::Text)];
 const TRANSPARENT_PROXY: &[Field] = &[
-    Field::new("OutboundListenerPort", Kind::Number),
-    Field::new("DialedDirectly", Kind::Bool),
+    Field::new("OutboundListenerPort", FieldType::Number),
+    Field::new("DialedDirectly", FieldType::Bool),
 ];
 
 /// A service instance with its node.
@@ -221,7 +221,7 @@ impl Row for CatalogService<'_> {
             "NodeMeta" => self.node.field("Meta"),
             "ServiceName" => self.service.field("Service"),
             _ => match name.strip_prefix("Service") {
-                Some(of_service) => self.service.field(of_service),
+                Some(service_field) => self.service.field(service_field),
                 None => self.node.field(name),
             },
         }
@@ -246,36 +246,36 @@ mod tests {
     use super::*;
 
     /// Asserts that `row` provides every declared field with a value of the declared type.
-    fn all_are_there(row: &dyn Row, fields: &[Field]) {
+    fn assert_has_fields(row: &dyn Row, fields: &[Field]) {
         for field in fields {
             let value = row
                 .field(field.name)
                 .unwrap_or_else(|| panic!("{} is missing", field.name));
             match (field.kind, value) {
-                (Kind::Row(fields), Value::Row(row)) => all_are_there(row, fields),
-                (Kind::Rows(fields), Value::Rows(rows)) => {
+                (FieldType::Row(fields), Value::Row(row)) => assert_has_fields(row, fields),
+                (FieldType::Rows(fields), Value::Rows(rows)) => {
                     for row in rows {
-                        all_are_there(row, fields);
+                        assert_has_fields(row, fields);
                     }
                 }
-                (Kind::RowMap(fields), Value::RowMap(rows)) => {
+                (FieldType::RowMap(fields), Value::RowMap(rows)) => {
                     for (_, row) in rows {
-                        all_are_there(row, fields);
+                        assert_has_fields(row, fields);
                     }
                 }
-                (Kind::Text, Value::Text(_))
-                | (Kind::Row(_), Value::Json(_))
-                | (Kind::Number, Value::Number(_))
-                | (Kind::Bool, Value::Bool(_))
-                | (Kind::List, Value::List(_))
-                | (Kind::Map, Value::Map(_)) => {}
+                (FieldType::Text, Value::Text(_))
+                | (FieldType::Row(_), Value::Json(_))
+                | (FieldType::Number, Value::Number(_))
+                | (FieldType::Bool, Value::Bool(_))
+                | (FieldType::List, Value::List(_))
+                | (FieldType::Map, Value::Map(_)) => {}
                 _ => panic!("{} has the wrong type", field.name),
             }
         }
     }
 
     #[test]
-    fn rows_have_the_fields_that_are_declared() {
+    fn rows_provide_all_declared_fields() {
         let address = ServiceAddress {
             address: "192.0.2.1".into(),
             port: 80,
@@ -287,17 +287,17 @@ mod tests {
             ..ServiceRow::default()
         };
 
-        all_are_there(&node, NODE);
-        all_are_there(&*check, CHECK);
-        all_are_there(&service, SERVICE);
-        all_are_there(
+        assert_has_fields(&node, NODE);
+        assert_has_fields(&*check, CHECK);
+        assert_has_fields(&service, SERVICE);
+        assert_has_fields(
             &CatalogService {
                 node: &node,
                 service: &service,
             },
             CATALOG_SERVICE,
         );
-        all_are_there(
+        assert_has_fields(
             &ServiceHealth {
                 node: &node,
                 service: &service,

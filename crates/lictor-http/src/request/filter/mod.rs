@@ -16,10 +16,10 @@ mod row;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use compile::pattern;
-pub(crate) use row::{Field, Kind, Row, Value};
+pub(crate) use compile::compile_regex;
+pub(crate) use row::{Field, FieldType, Row, Value};
 
-use crate::answer::error::ApiError;
+use crate::response::error::ApiError;
 
 /// Maximum nesting depth of parentheses and `not`.
 pub(crate) const MAX_DEPTH: usize = 64;
@@ -32,19 +32,19 @@ pub(crate) const MAX_REGEX_BYTES: usize = 2 << 20;
 
 /// An invalid filter expression. The message is returned to the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
+#[error("{message}")]
 pub(crate) struct FilterError {
-    why: String,
+    message: String,
     is_costly: bool,
 }
 
 /// Consul's prefix for errors in a filter expression.
-const UNUSABLE: &str = "Failed to create boolean expression evaluator: ";
+const ERROR_PREFIX: &str = "Failed to create boolean expression evaluator: ";
 
 impl FilterError {
     /// Returns the message without Consul's prefix, for callers that add their own.
     pub(crate) fn reason(&self) -> &str {
-        self.why.strip_prefix(UNUSABLE).unwrap_or(&self.why)
+        self.message.strip_prefix(ERROR_PREFIX).unwrap_or(&self.message)
     }
 }
 
@@ -53,9 +53,9 @@ impl From<FilterError> for ApiError {
     /// not have, maps to 400.
     fn from(error: FilterError) -> Self {
         if error.is_costly {
-            Self::bad_request(error.why)
+            Self::bad_request(error.message)
         } else {
-            Self::internal(error.why)
+            Self::internal(error.message)
         }
     }
 }
@@ -88,14 +88,14 @@ impl Filter {
         if text.is_empty() {
             return Ok(Self { node: None });
         }
-        let refuse = |why: String| FilterError {
-            is_costly: why.contains(compile::TOO_COSTLY),
-            why: format!("{UNUSABLE}{why}"),
+        let invalid = |message: String| FilterError {
+            is_costly: message.contains(compile::TOO_COSTLY),
+            message: format!("{ERROR_PREFIX}{message}"),
         };
-        let expression = parse::parse(text).map_err(refuse)?;
+        let expression = parse::parse(text).map_err(invalid)?;
         let node = compile::compile(&expression, fields);
-        match (validate, node.first_fault()) {
-            (Validate::Always, Some(fault)) => Err(refuse(fault.to_owned())),
+        match (validate, node.first_error()) {
+            (Validate::Always, Some(error)) => Err(invalid(error.to_owned())),
             _ => Ok(Self { node: Some(node) }),
         }
     }
@@ -105,11 +105,11 @@ impl Filter {
     /// # Errors
     ///
     /// With [`Validate::PerRow`], returns an error if evaluation reaches an invalid comparison.
-    pub(crate) fn keep(&self, row: &dyn Row) -> Result<bool, FilterError> {
+    pub(crate) fn matches(&self, row: &dyn Row) -> Result<bool, FilterError> {
         match &self.node {
             None => Ok(true),
-            Some(node) => node.holds(row).map_err(|fault| FilterError {
-                why: fault.to_owned(),
+            Some(node) => node.eval(row).map_err(|error| FilterError {
+                message: error.to_owned(),
                 is_costly: false,
             }),
         }

@@ -26,11 +26,11 @@ use super::expression::{Comparison, Expression, Operator, Selector};
 use super::{MAX_COMPARISONS, MAX_DEPTH, MAX_REGEXES};
 
 /// The remaining input and the counters for the parser's limits.
-type Input<'i> = Stateful<&'i str, Spent>;
+type Input<'i> = Stateful<&'i str, LimitCounters>;
 
 /// Counters for the quantities that the parser limits.
 #[derive(Debug, Clone, Copy, Default)]
-struct Spent {
+struct LimitCounters {
     depth: usize,
     comparisons: usize,
     regexes: usize,
@@ -44,10 +44,10 @@ struct Spent {
 pub(super) fn parse(text: &str) -> Result<Expression, String> {
     let mut input = Input {
         input: text,
-        state: Spent::default(),
+        state: LimitCounters::default(),
     };
     let parsed = delimited(multispace0, any_of, (multispace0, eof)).parse_next(&mut input);
-    let Spent {
+    let LimitCounters {
         depth,
         comparisons,
         regexes,
@@ -70,13 +70,13 @@ pub(super) fn parse(text: &str) -> Result<Expression, String> {
 }
 
 fn any_of(input: &mut Input<'_>) -> ModalResult<Expression> {
-    separated(1.., all_of, word("or"))
+    separated(1.., all_of, keyword("or"))
         .map(|items| joined(items, Expression::Any))
         .parse_next(input)
 }
 
 fn all_of(input: &mut Input<'_>) -> ModalResult<Expression> {
-    separated(1.., factor, word("and"))
+    separated(1.., factor, keyword("and"))
         .map(|items| joined(items, Expression::All))
         .parse_next(input)
 }
@@ -151,7 +151,7 @@ fn selector_first(input: &mut Input<'_>) -> ModalResult<Comparison> {
                     not.is_some(),
                 )
             }),
-        (spaces, "is", spaces, opt(("not", spaces)), "empty", ends_word)
+        (spaces, "is", spaces, opt(("not", spaces)), "empty", word_boundary)
             .map(|((), _, (), not, _, ())| (Operator::IsEmpty, not.is_some())),
     ))
     .parse_next(input)?;
@@ -228,11 +228,11 @@ fn value(input: &mut Input<'_>) -> ModalResult<String> {
 
 fn number(input: &mut Input<'_>) -> ModalResult<String> {
     let digits = || take_while(1.., |c: char| c.is_ascii_digit());
-    let whole = alt((
+    let integer = alt((
         "0",
         (one_of('1'..='9'), take_while(0.., |c: char| c.is_ascii_digit())).take(),
     ));
-    terminated((opt('-'), whole, opt(('.', digits()))).take(), ends_word)
+    terminated((opt('-'), integer, opt(('.', digits()))).take(), word_boundary)
         .map(str::to_owned)
         .parse_next(input)
 }
@@ -277,7 +277,7 @@ fn escape(input: &mut Input<'_>) -> ModalResult<char> {
 }
 
 /// Parses a keyword surrounded by whitespace.
-fn word<'i>(word: &'static str) -> impl Parser<Input<'i>, (), ErrMode<ContextError>> {
+fn keyword<'i>(word: &'static str) -> impl Parser<Input<'i>, (), ErrMode<ContextError>> {
     (spaces, word, spaces).void()
 }
 
@@ -286,6 +286,6 @@ fn spaces(input: &mut Input<'_>) -> ModalResult<()> {
 }
 
 /// Checks for the end of a number or keyword without consuming input.
-fn ends_word(input: &mut Input<'_>) -> ModalResult<()> {
+fn word_boundary(input: &mut Input<'_>) -> ModalResult<()> {
     peek(alt((eof.void(), one_of([' ', '\t', '\r', '\n', ')']).void()))).parse_next(input)
 }

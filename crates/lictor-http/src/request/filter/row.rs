@@ -8,12 +8,12 @@ pub(crate) struct Field {
     /// The field name, which is case-sensitive.
     pub(crate) name: &'static str,
     /// The field's type.
-    pub(crate) kind: Kind,
+    pub(crate) kind: FieldType,
 }
 
 /// The type of a field, which determines the operators that it supports.
 #[derive(Clone, Copy)]
-pub(crate) enum Kind {
+pub(crate) enum FieldType {
     /// A string. Supports equality, substring (`in`) and regular expression tests.
     Text,
     /// An integer. Supports equality.
@@ -66,7 +66,7 @@ pub(crate) trait Row {
 
 impl Field {
     /// Declares a field with the given name and type.
-    pub(crate) const fn new(name: &'static str, kind: Kind) -> Self {
+    pub(crate) const fn new(name: &'static str, kind: FieldType) -> Self {
         Self { name, kind }
     }
 }

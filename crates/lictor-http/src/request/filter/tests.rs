@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::expression::{Comparison, Expression, Operator, Selector};
 use super::parse::parse;
-use super::{Field, Filter, Kind, MAX_COMPARISONS, MAX_DEPTH, MAX_REGEXES, Row, Validate, Value};
+use super::{Field, FieldType, Filter, MAX_COMPARISONS, MAX_DEPTH, MAX_REGEXES, Row, Validate, Value};
 
 struct Address {
     host: String,
@@ -21,15 +21,18 @@ struct Service {
     addresses: BTreeMap<String, Address>,
 }
 
-const ADDRESS: &[Field] = &[Field::new("Host", Kind::Text), Field::new("Port", Kind::Number)];
+const ADDRESS: &[Field] = &[
+    Field::new("Host", FieldType::Text),
+    Field::new("Port", FieldType::Number),
+];
 const SERVICE: &[Field] = &[
-    Field::new("Name", Kind::Text),
-    Field::new("Port", Kind::Number),
-    Field::new("Proxy", Kind::Bool),
-    Field::new("Tags", Kind::List),
-    Field::new("Meta", Kind::Map),
-    Field::new("Checks", Kind::Rows(ADDRESS)),
-    Field::new("Addresses", Kind::RowMap(ADDRESS)),
+    Field::new("Name", FieldType::Text),
+    Field::new("Port", FieldType::Number),
+    Field::new("Proxy", FieldType::Bool),
+    Field::new("Tags", FieldType::List),
+    Field::new("Meta", FieldType::Map),
+    Field::new("Checks", FieldType::Rows(ADDRESS)),
+    Field::new("Addresses", FieldType::RowMap(ADDRESS)),
 ];
 
 impl Row for Address {
@@ -81,14 +84,14 @@ fn web() -> Service {
     }
 }
 
-fn holds(text: &str) -> bool {
+fn evaluates_true(text: &str) -> bool {
     Filter::new(text, SERVICE, Validate::Always)
         .unwrap()
-        .keep(&web())
+        .matches(&web())
         .unwrap()
 }
 
-fn refusal(text: &str) -> String {
+fn error_message(text: &str) -> String {
     let error = Filter::new(text, SERVICE, Validate::Always)
         .unwrap_err()
         .to_string();
@@ -99,7 +102,7 @@ fn refusal(text: &str) -> String {
 }
 
 #[test]
-fn comparisons_that_hold() {
+fn matching_expressions_evaluate_to_true() {
     for text in [
         "",
         r#"Name == "web""#,
@@ -138,12 +141,12 @@ fn comparisons_that_hold() {
         "not not Name == web",
         "Name == web\n\tand\r\nPort == 80",
     ] {
-        assert!(holds(text), "{text}");
+        assert!(evaluates_true(text), "{text}");
     }
 }
 
 #[test]
-fn comparisons_that_do_not_hold() {
+fn non_matching_expressions_evaluate_to_false() {
     for text in [
         "Name == Web",
         "Name != web",
@@ -158,12 +161,12 @@ fn comparisons_that_do_not_hold() {
         "(Name == web or Port == 80) and Proxy == true",
         "Name == web and not Port == 80",
     ] {
-        assert!(!holds(text), "{text}");
+        assert!(!evaluates_true(text), "{text}");
     }
 }
 
 #[test]
-fn text_that_is_no_expression_is_refused() {
+fn syntax_errors_are_rejected() {
     for text in [
         "junk",
         "Name",
@@ -192,13 +195,16 @@ fn text_that_is_no_expression_is_refused() {
         "Name == x Name == y",
         " ",
     ] {
-        assert!(refusal(text).starts_with("no match found at position "), "{text}");
+        assert!(
+            error_message(text).starts_with("no match found at position "),
+            "{text}"
+        );
     }
 }
 
 #[test]
-fn comparisons_that_the_fields_do_not_have_are_refused() {
-    for (text, why) in [
+fn comparisons_invalid_for_the_fields_are_rejected() {
+    for (text, message) in [
         ("Foo == x", "Selector \"Foo\" is not valid"),
         ("Name.x == x", "Selector \"Name.x\" is not valid"),
         (
@@ -232,66 +238,68 @@ fn comparisons_that_the_fields_do_not_have_are_refused() {
         ),
         ("Name == web or Foo == x", "Selector \"Foo\" is not valid"),
     ] {
-        assert_eq!(refusal(text), why, "{text}");
+        assert_eq!(error_message(text), message, "{text}");
     }
 }
 
 #[test]
-fn a_bad_regular_expression_is_refused_in_one_line() {
-    let why = refusal("Name matches `[`");
+fn invalid_regex_gets_one_line_error() {
+    let message = error_message("Name matches `[`");
 
     assert!(
-        why.starts_with("Failed to compile regular expression \"[\": error parsing regexp: "),
-        "{why}"
+        message.starts_with("Failed to compile regular expression \"[\": error parsing regexp: "),
+        "{message}"
     );
-    assert!(!why.contains('\n'), "{why}");
+    assert!(!message.contains('\n'), "{message}");
 }
 
 #[test]
-fn per_row_a_fault_shows_when_a_row_comes_to_it() {
+fn per_row_validation_reports_error_only_when_reached() {
     let filter = |text| Filter::new(text, SERVICE, Validate::PerRow).unwrap();
 
     assert_eq!(
-        filter("Foo == x").keep(&web()).unwrap_err().to_string(),
+        filter("Foo == x").matches(&web()).unwrap_err().to_string(),
         "Selector \"Foo\" is not valid"
     );
-    assert_eq!(filter("Name == web or Foo == x").keep(&web()), Ok(true));
-    assert_eq!(filter("Name == no and Foo == x").keep(&web()), Ok(false));
+    assert_eq!(filter("Name == web or Foo == x").matches(&web()), Ok(true));
+    assert_eq!(filter("Name == no and Foo == x").matches(&web()), Ok(false));
 }
 
 #[test]
-fn per_row_a_text_that_does_not_parse_is_still_refused_at_once() {
+fn per_row_validation_still_rejects_syntax_errors_up_front() {
     assert!(Filter::new("Name ==", SERVICE, Validate::PerRow).is_err());
 }
 
 #[test]
-fn every_bound_is_kept() {
+fn all_limits_are_enforced() {
     let deep = |depth: usize| format!("{}Name == web{}", "(".repeat(depth), ")".repeat(depth));
-    let refused = |text: &str| refusal(text);
+    let error_of = |text: &str| error_message(text);
 
-    assert!(holds(&deep(MAX_DEPTH)));
+    assert!(evaluates_true(&deep(MAX_DEPTH)));
     assert_eq!(
-        refused(&deep(MAX_DEPTH + 1)),
+        error_of(&deep(MAX_DEPTH + 1)),
         format!("expression is nested more than {MAX_DEPTH} levels deep")
     );
     assert_eq!(
-        refused(&deep(5000)),
+        error_of(&deep(5000)),
         format!("expression is nested more than {MAX_DEPTH} levels deep")
     );
     assert_eq!(
-        refused(&"(".repeat(5000)),
+        error_of(&"(".repeat(5000)),
         format!("expression is nested more than {MAX_DEPTH} levels deep")
     );
     assert_eq!(
-        refused(&"not ".repeat(5000)),
+        error_of(&"not ".repeat(5000)),
         format!("expression is nested more than {MAX_DEPTH} levels deep")
     );
-    assert!(holds(&vec!["Name == web"; MAX_COMPARISONS].join(" and ")));
-    assert!(refused(&vec!["Name == web"; MAX_COMPARISONS + 1].join(" and ")).starts_with("more than 1000 "));
-    assert!(holds(&vec!["Name matches w"; MAX_REGEXES].join(" and ")));
-    assert!(refused(&vec!["Name matches w"; MAX_REGEXES + 1].join(" and ")).starts_with("more than 16 "));
+    assert!(evaluates_true(
+        &vec!["Name == web"; MAX_COMPARISONS].join(" and ")
+    ));
+    assert!(error_of(&vec!["Name == web"; MAX_COMPARISONS + 1].join(" and ")).starts_with("more than 1000 "));
+    assert!(evaluates_true(&vec!["Name matches w"; MAX_REGEXES].join(" and ")));
+    assert!(error_of(&vec!["Name matches w"; MAX_REGEXES + 1].join(" and ")).starts_with("more than 16 "));
     assert!(
-        refused(&format!("Name matches \"{}\"", "(a|b|[^c]){99}".repeat(99)))
+        error_of(&format!("Name matches \"{}\"", "(a|b|[^c]){99}".repeat(99)))
             .contains("exceed the size limit")
     );
 }
@@ -354,17 +362,17 @@ fn naive(expression: &Expression, row: &Service) -> bool {
 
 proptest! {
     #[test]
-    fn what_is_printed_parses_to_the_same(expression in any_expression()) {
+    fn printed_expression_round_trips(expression in any_expression()) {
         prop_assert_eq!(parse(&expression.to_string()), Ok(expression));
     }
 
     #[test]
-    fn evaluation_agrees_with_the_plain_one(expression in any_expression()) {
-        prop_assert_eq!(holds(&expression.to_string()), naive(&expression, &web()));
+    fn evaluation_matches_naive_implementation(expression in any_expression()) {
+        prop_assert_eq!(evaluates_true(&expression.to_string()), naive(&expression, &web()));
     }
 
     #[test]
-    fn no_text_makes_the_parser_panic(text in "[ a-z()=!\"`\\\\/.\\[\\]0-9-]{0,60}|\\PC{0,40}") {
+    fn parser_never_panics(text in "[ a-z()=!\"`\\\\/.\\[\\]0-9-]{0,60}|\\PC{0,40}") {
         if let Ok(expression) = parse(&text) {
             prop_assert_eq!(parse(&expression.to_string()), Ok(expression));
         }
@@ -372,9 +380,9 @@ proptest! {
 }
 
 #[test]
-fn regular_expressions_share_one_bound() {
+fn regexes_share_one_size_budget() {
     let many = |pattern: &str| vec![format!("Name matches `{pattern}`"); MAX_REGEXES].join(" or ");
 
     Filter::new(&many(r"^\w+-\d+$"), SERVICE, Validate::Always).unwrap();
-    assert!(refusal(&many(r"(\pL{9}|\w{9}){9}")).contains("exceed the size limit"));
+    assert!(error_message(&many(r"(\pL{9}|\w{9}){9}")).contains("exceed the size limit"));
 }

@@ -4,19 +4,19 @@ use lictor_acl::{Access as Level, Resource as Kind};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{BODY_MAX_BYTES, check_on};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
+use super::{BODY_MAX_BYTES, check_enabled};
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::wire::decode;
 
 /// Maximum number of authorization checks in one request.
-const QUESTIONS_MAX: usize = 64;
+const CHECKS_MAX: usize = 64;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Answer {
+struct AuthorizeResponse {
     resource: String,
     access: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -26,52 +26,53 @@ struct Answer {
 
 /// Handles `POST /v1/internal/acl/authorize`: checks a list of permissions for the request's token.
 pub(crate) async fn authorize(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let undecoded =
-        |why: &dyn std::fmt::Display| ApiError::bad_request(format!("Failed to decode request body: {why}"));
-    let value = decode::value(&decode::text(&body)).map_err(|why| undecoded(&why))?;
-    let mut asked =
-        lictor_agent::decode::Object::new(json!({ "Checks": value }), "").map_err(|why| undecoded(&why))?;
-    let asked = asked.objects("Checks").map_err(|why| undecoded(&why))?;
-    if asked.len() > QUESTIONS_MAX {
-        let text = format!("Refusing to process more than {QUESTIONS_MAX} authorizations at once");
+    let decode_error = |cause: &dyn std::fmt::Display| {
+        ApiError::bad_request(format!("Failed to decode request body: {cause}"))
+    };
+    let value = decode::value(&decode::text(&body)).map_err(|cause| decode_error(&cause))?;
+    let mut checks = lictor_agent::decode::Object::new(json!({ "Checks": value }), "")
+        .map_err(|cause| decode_error(&cause))?;
+    let checks = checks.objects("Checks").map_err(|cause| decode_error(&cause))?;
+    if checks.len() > CHECKS_MAX {
+        let text = format!("Refusing to process more than {CHECKS_MAX} authorizations at once");
         return Err(ApiError::bad_request(text));
     }
     ctx.check_datacenter()?;
-    let mut answers = Vec::with_capacity(asked.len());
-    for mut question in asked {
-        let text = |question: &mut lictor_agent::decode::Object, name| {
-            question.text(name).map_err(|why| undecoded(&why))
+    let mut responses = Vec::with_capacity(checks.len());
+    for mut check in checks {
+        let text = |check: &mut lictor_agent::decode::Object, name| {
+            check.string(name).map_err(|cause| decode_error(&cause))
         };
-        let (resource, access) = (text(&mut question, "Resource")?, text(&mut question, "Access")?);
-        let segment = text(&mut question, "Segment")?;
-        let kind = Kind::ALL.into_iter().find(|kind| kind.word() == resource);
+        let (resource, access) = (text(&mut check, "Resource")?, text(&mut check, "Access")?);
+        let segment = text(&mut check, "Segment")?;
+        let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == resource);
         let kind =
             kind.ok_or_else(|| ApiError::internal(format!("Invalid ACL resource requested: {resource:?}")))?;
         let level = [Level::Read, Level::List, Level::Write]
             .into_iter()
-            .find(|level| level.word() == access);
+            .find(|level| level.as_str() == access);
         let level = level.ok_or_else(|| {
             ApiError::internal(format!(
                 "Invalid access level for {resource} resource: {access:?}"
             ))
         })?;
-        let allow = ctx.reader().allows(kind, level, segment.as_bytes())?;
-        answers.push(Answer {
+        let allow = ctx.authz().allows(kind, level, segment.as_bytes())?;
+        responses.push(AuthorizeResponse {
             resource,
             access,
             segment,
             allow,
         });
     }
-    Ok(Reply::json(&answers))
+    Ok(Reply::json(&responses))
 }
 
 /// Handles `GET /v1/acl/replication`. Always reports replication as disabled, because each datacenter has its
 /// own tokens.
 pub(crate) async fn replication(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     ctx.read_options()?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Acl, Access::Read)?;

@@ -3,28 +3,28 @@
 use lictor_acl::{Access as Level, Resource as Kind};
 use serde::Serialize;
 
-use super::{Link, check_on, parse_id, show_id};
-use crate::answer::error::ApiError;
-use crate::answer::reply::{Policy, Reply};
-use crate::request::acl::{Access, Reason, Resource, Source};
+use super::{Link, check_enabled, format_id, parse_id};
+use crate::request::acl::{Access, Resource, RuleSource, SourcedRule};
 use crate::request::ctx::Ctx;
 use crate::request::query::Query;
+use crate::response::error::ApiError;
+use crate::response::reply::{AclPolicyHeader, Reply};
 
 /// Response that lists all rules of a token.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct All {
+struct RuleListResponse {
     #[serde(rename = "AccessorID", skip_serializing_if = "Option::is_none")]
     accessor_id: Option<String>,
     /// The configured default policy: `allow` or `deny`.
     default_policy: &'static str,
-    rules: Vec<By>,
+    rules: Vec<RuleOrigin>,
 }
 
 /// Response that explains one decision. Its first fields match those of `/v1/internal/acl/authorize`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Explained {
+struct ExplainResponse {
     allow: bool,
     /// The rule keyword: for example `key`, or `key_prefix` for all keys that start with the segment.
     resource: String,
@@ -34,13 +34,13 @@ struct Explained {
     #[serde(rename = "AccessorID", skip_serializing_if = "Option::is_none")]
     accessor_id: Option<String>,
     #[serde(flatten)]
-    by: By,
+    by: RuleOrigin,
 }
 
 /// A rule and the policy, identity or role that it comes from.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct By {
+struct RuleOrigin {
     /// The rule in HCL, or `None` if the default policy applies.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<String>,
@@ -52,10 +52,10 @@ struct By {
     role: Option<Link>,
 }
 
-impl By {
-    fn rule(Reason { rule, source, role }: Reason<'_>) -> Self {
+impl RuleOrigin {
+    fn rule(SourcedRule { rule, source, role }: SourcedRule<'_>) -> Self {
         let link = |id: &[u8], name: &str| Link {
-            id: show_id(id),
+            id: format_id(id),
             name: name.to_owned(),
         };
         Self {
@@ -65,7 +65,7 @@ impl By {
                 None => source.to_string(),
             },
             policy: match source {
-                Source::Policy(policy) => Some(link(&policy.id, &policy.name)),
+                RuleSource::Policy(policy) => Some(link(&policy.id, &policy.name)),
                 _ => None,
             },
             role: role.map(|role| link(&role.id, &role.name)),
@@ -74,31 +74,33 @@ impl By {
 }
 
 /// The resource to check, named in the query string by its rule keyword.
-struct Asked {
-    word: String,
+struct ResourceQuery {
+    keyword: String,
     kind: Kind,
     is_prefix: bool,
     name: Vec<u8>,
 }
 
-impl Asked {
+impl ResourceQuery {
     /// Parses the resource from the query string. Returns `None` if the request asks for all rules.
     fn read(query: Query<'_>) -> Result<Option<Self>, ApiError> {
-        let words = Kind::ALL.into_iter().flat_map(|kind| {
-            let prefix = (!kind.is_single()).then(|| (kind, true, format!("{}_prefix", kind.word())));
-            [(kind, false, kind.word().to_owned())].into_iter().chain(prefix)
+        let keywords = Kind::ALL.into_iter().flat_map(|kind| {
+            let prefix = (!kind.is_singleton()).then(|| (kind, true, format!("{}_prefix", kind.as_str())));
+            [(kind, false, kind.as_str().to_owned())]
+                .into_iter()
+                .chain(prefix)
         });
-        let mut given = words.filter_map(|(kind, is_prefix, word)| {
-            let name = query.get(&word)?.into_owned();
-            let name = if kind.is_single() { Vec::new() } else { name };
+        let mut resources = keywords.filter_map(|(kind, is_prefix, keyword)| {
+            let name = query.get(&keyword)?.into_owned();
+            let name = if kind.is_singleton() { Vec::new() } else { name };
             Some(Self {
-                word,
+                keyword,
                 kind,
                 is_prefix,
                 name,
             })
         });
-        match (given.next(), given.next()) {
+        match (resources.next(), resources.next()) {
             (None, _) if !query.has("access") => Ok(None),
             (Some(one), None) => Ok(Some(one)),
             _ => Err(ApiError::bad_request(
@@ -123,7 +125,7 @@ fn access(text: &str, kind: Kind) -> Result<Level, ApiError> {
 /// Handles `GET /v1/acl/explain?key=app/x&access=write` for the request's token, or for the token in
 /// `?accessor`. If the query names no resource, lists all rules of the token.
 pub(crate) async fn explain(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let options = ctx.read_options()?;
     ctx.check_datacenter()?;
     let query = ctx.query();
@@ -132,42 +134,42 @@ pub(crate) async fn explain(ctx: Ctx) -> Result<Reply, ApiError> {
         ctx.authorize(Resource::Acl, Access::Read)?;
     }
     let accessor = accessor.map(|id| parse_id(&id, "token")).transpose()?;
-    let asked = Asked::read(query)?;
-    let level = asked
+    let resource = ResourceQuery::read(query)?;
+    let level = resource
         .as_ref()
-        .map(|asked| access(&query.text("access").unwrap_or_default(), asked.kind));
+        .map(|resource| access(&query.text("access").unwrap_or_default(), resource.kind));
     let level = level.transpose()?;
-    ctx.gate(options.consistency).await?;
+    ctx.read_barrier(options.consistency).await?;
 
     let view = ctx.shared.node.view();
-    let rights = ctx.reader().rights(&view, accessor.as_deref())?;
-    let accessor_id = rights.token.map(|token| show_id(&token.accessor));
-    let default_policy = match ctx.shared.acl.policy() {
-        Policy::Allow => "allow",
+    let permissions = ctx.authz().permissions(&view, accessor.as_deref())?;
+    let accessor_id = permissions.token.map(|token| format_id(&token.accessor));
+    let default_policy = match ctx.shared.acl.policy_header() {
+        AclPolicyHeader::Allow => "allow",
         _ => "deny",
     };
-    let Some((asked, level)) = asked.zip(level) else {
-        return Ok(Reply::json(&All {
+    let Some((resource, level)) = resource.zip(level) else {
+        return Ok(Reply::json(&RuleListResponse {
             accessor_id,
             default_policy,
-            rules: rights.reasons().map(By::rule).collect(),
+            rules: permissions.rules().map(RuleOrigin::rule).collect(),
         }));
     };
-    let (allow, reason) = rights.explain((asked.kind, asked.is_prefix, &asked.name), level);
-    let but = match (default_policy, asked.kind) {
+    let (allow, reason) = permissions.explain((resource.kind, resource.is_prefix, &resource.name), level);
+    let exception = match (default_policy, resource.kind) {
         ("allow", Kind::Acl) => ", which excludes acl",
         _ => "",
     };
-    let otherwise = || By {
-        source: format!("default policy {default_policy:?}{but}"),
-        ..By::default()
+    let default_origin = || RuleOrigin {
+        source: format!("default policy {default_policy:?}{exception}"),
+        ..RuleOrigin::default()
     };
-    Ok(Reply::json(&Explained {
+    Ok(Reply::json(&ExplainResponse {
         allow,
-        resource: asked.word,
-        access: level.word(),
-        segment: String::from_utf8_lossy(&asked.name).into_owned(),
+        resource: resource.keyword,
+        access: level.as_str(),
+        segment: String::from_utf8_lossy(&resource.name).into_owned(),
         accessor_id,
-        by: reason.map_or_else(otherwise, By::rule),
+        by: reason.map_or_else(default_origin, RuleOrigin::rule),
     }))
 }

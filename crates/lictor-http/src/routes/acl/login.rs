@@ -22,12 +22,12 @@ use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use self::identity::{Identity, Variables};
-use super::{BODY_MAX_BYTES, check_on, delete, new_id, tokens};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
-use crate::request::acl::{is_over, now_ns};
+use super::{BODY_MAX_BYTES, check_enabled, delete, new_id, tokens};
+use crate::request::acl::{is_expired, now_ns};
 use crate::request::ctx::Ctx;
 use crate::request::filter::Field;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::wire::decode;
 
 mod identity;
@@ -37,24 +37,24 @@ mod kubernetes;
 pub(crate) mod oidc;
 
 /// Timeout for all identity provider requests of one login.
-const LOGIN_MAX: Duration = Duration::from_secs(20);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a single request to an identity provider.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of concurrent requests to identity providers. Logins are unauthenticated, so without a
 /// limit a client could use this server to flood a provider.
-const ASKED_MAX: usize = 32;
+const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 /// The supported auth method types.
 pub(super) const TYPES: [&str; 3] = ["jwt", "kubernetes", "oidc"];
 
 /// An auth method with its parsed configuration.
-pub(super) enum Method {
-    Jwt(Box<jwt::Settings>),
-    Kubernetes(kubernetes::Settings),
+pub(super) enum Authenticator {
+    Jwt(Box<jwt::JwtConfig>),
+    Kubernetes(kubernetes::KubernetesConfig),
 }
 
-impl Method {
+impl Authenticator {
     /// Parses the configuration of a stored auth method.
     ///
     /// # Errors
@@ -62,11 +62,11 @@ impl Method {
     /// Returns Consul's error text if the configuration is invalid.
     pub(super) fn read(row: &AclAuthMethodRow) -> Result<Self, String> {
         let config = serde_json::from_str(&row.config).unwrap_or_default();
-        let config = Object::new(config, "Config").map_err(|why| undecoded(&why))?;
+        let config = Object::new(config, "Config").map_err(|cause| config_error(&cause))?;
         match row.r#type.as_str() {
-            "kubernetes" => kubernetes::Settings::read(config).map(Self::Kubernetes),
+            "kubernetes" => kubernetes::KubernetesConfig::read(config).map(Self::Kubernetes),
             kind => {
-                let settings = jwt::Settings::read(config, kind == "oidc")?;
+                let settings = jwt::JwtConfig::read(config, kind == "oidc")?;
                 Ok(Self::Jwt(Box::new(settings)))
             }
         }
@@ -84,7 +84,7 @@ impl Method {
     pub(super) fn check_rule(&self, rule: &AclBindingRuleRow) -> Result<(), String> {
         let names = match self {
             Self::Jwt(settings) => settings.names(),
-            Self::Kubernetes(_) => kubernetes::Settings::names(),
+            Self::Kubernetes(_) => kubernetes::KubernetesConfig::names(),
         };
         identity::check(rule, self.fields(), &names)
     }
@@ -106,18 +106,18 @@ impl Method {
     fn variables(&self, identity: &Identity) -> Variables {
         match self {
             Self::Jwt(settings) => settings.variables(identity),
-            Self::Kubernetes(_) => kubernetes::Settings::variables(identity),
+            Self::Kubernetes(_) => kubernetes::KubernetesConfig::variables(identity),
         }
     }
 }
 
 /// Formats an error in an auth method's configuration as Consul does.
-fn undecoded(why: &DecodeError) -> String {
-    let why = match why {
+fn config_error(cause: &DecodeError) -> String {
+    let cause = match cause {
         DecodeError::UnknownField(name) => format!("'' has invalid keys: {name}"),
-        why => why.to_string(),
+        cause => cause.to_string(),
     };
-    format!("error decoding config: 1 error(s) decoding:\n\n* {why}")
+    format!("error decoding config: 1 error(s) decoding:\n\n* {cause}")
 }
 
 /// Builds a GET request that accepts JSON.
@@ -137,15 +137,15 @@ fn get(url: String) -> HttpRequest {
 /// # Errors
 ///
 /// Returns an error text in Consul's format if the request fails or times out.
-async fn ask(request: &HttpRequest, authorities: &str) -> Result<(StatusCode, Vec<u8>), String> {
-    static ASKED: Semaphore = Semaphore::const_new(ASKED_MAX);
-    let answer = async {
-        let _one_of_them = ASKED.acquire().await;
-        lictor_agent::ask(request, authorities).await
+async fn send(request: &HttpRequest, ca_certs: &str) -> Result<(StatusCode, Vec<u8>), String> {
+    static REQUEST_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_REQUESTS_MAX);
+    let response = async {
+        let _permit = REQUEST_PERMITS.acquire().await;
+        lictor_agent::fetch(request, ca_certs).await
     };
-    let answer = tokio::time::timeout(ANSWER_MAX, answer).await;
-    let answer = answer.map_err(|_| format!("{:?}: context deadline exceeded", request.url))??;
-    Ok((answer.status, answer.body))
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, response).await;
+    let response = response.map_err(|_| format!("{:?}: context deadline exceeded", request.url))??;
+    Ok((response.status, response.body))
 }
 
 /// Fetches and decodes JSON from an identity provider.
@@ -154,33 +154,33 @@ async fn ask(request: &HttpRequest, authorities: &str) -> Result<(StatusCode, Ve
 ///
 /// Fails if the request fails, the status is not 2xx, or the body is invalid. The error omits the body,
 /// because unauthenticated clients can see it.
-async fn json<T: DeserializeOwned>(request: &HttpRequest, authorities: &str) -> Result<T, String> {
-    let (status, body) = ask(request, authorities).await?;
+async fn json<T: DeserializeOwned>(request: &HttpRequest, ca_certs: &str) -> Result<T, String> {
+    let (status, body) = send(request, ca_certs).await?;
     if !status.is_success() {
         return Err(status.to_string());
     }
     serde_json::from_slice(&body).map_err(|_| format!("invalid JSON response from {:?}", request.url))
 }
 
-fn no_request(why: &dyn std::fmt::Display) -> ApiError {
-    ApiError::bad_request(format!("Failed to decode request body: {why}"))
+fn body_error(cause: &dyn std::fmt::Display) -> ApiError {
+    ApiError::bad_request(format!("Failed to decode request body: {cause}"))
 }
 
 async fn body(ctx: &mut Ctx) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let value = decode::value(&decode::text(&body)).map_err(|why| no_request(&why))?;
-    Object::new(value, "Login").map_err(|why| no_request(&why))
+    let value = decode::value(&decode::text(&body)).map_err(|cause| body_error(&cause))?;
+    Object::new(value, "Login").map_err(|cause| body_error(&cause))
 }
 
-fn no_method(name: &str) -> ApiError {
+fn method_not_found(name: &str) -> ApiError {
     ApiError::forbidden(format!("ACL not found: auth method {name:?} not found"))
 }
 
 /// Looks up an auth method by name in the current state and parses its configuration.
-fn method(ctx: &Ctx, name: &str) -> Result<(AclAuthMethodRow, Method), ApiError> {
+fn method(ctx: &Ctx, name: &str) -> Result<(AclAuthMethodRow, Authenticator), ApiError> {
     let row = ctx.shared.node.view().acl_auth_method(name).cloned();
-    let row = row.ok_or_else(|| no_method(name))?;
-    let method = Method::read(&row).map_err(ApiError::internal)?;
+    let row = row.ok_or_else(|| method_not_found(name))?;
+    let method = Authenticator::read(&row).map_err(ApiError::internal)?;
     Ok(((*row).clone(), method))
 }
 
@@ -200,56 +200,56 @@ fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), ApiError> {
 
 /// Handles `POST /v1/acl/login`.
 pub(crate) async fn login(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
-    let undecoded = |why: DecodeError| no_request(&why);
-    let mut from = body(&mut ctx).await?;
+    check_enabled(&ctx)?;
+    let bad_body = |cause: DecodeError| body_error(&cause);
+    let mut object = body(&mut ctx).await?;
     let (name, token) = (
-        from.text("AuthMethod").map_err(undecoded)?,
-        from.text("BearerToken").map_err(undecoded)?,
+        object.string("AuthMethod").map_err(bad_body)?,
+        object.string("BearerToken").map_err(bad_body)?,
     );
-    let meta = from.text_map("Meta").map_err(undecoded)?.unwrap_or_default();
-    from.finish().map_err(undecoded)?;
+    let meta = object.string_map("Meta").map_err(bad_body)?.unwrap_or_default();
+    object.finish().map_err(bad_body)?;
     check_meta(&meta)?;
     ctx.check_datacenter()?;
     let (row, method) = method(&ctx, &name)?;
-    let identity = tokio::time::timeout(LOGIN_MAX, method.identify(&token)).await;
+    let identity = tokio::time::timeout(LOGIN_TIMEOUT, method.identify(&token)).await;
     let identity = identity.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-    let proof = Proof {
+    let verified = VerifiedIdentity {
         row,
         method: &method,
         identity: identity.map_err(ApiError::internal)?,
     };
-    grant(&ctx, &proof, "token created via login", &meta).await
+    issue_token(&ctx, &verified, "token created via login", &meta).await
 }
 
 /// An identity and the auth method that verified it.
-struct Proof<'a> {
+struct VerifiedIdentity<'a> {
     row: AclAuthMethodRow,
-    method: &'a Method,
+    method: &'a Authenticator,
     identity: Identity,
 }
 
 /// Applies the binding rules to a verified identity and creates its token.
-async fn grant(
+async fn issue_token(
     ctx: &Ctx,
-    proof: &Proof<'_>,
+    verified: &VerifiedIdentity<'_>,
     description: &str,
     meta: &BTreeMap<String, String>,
 ) -> Result<Reply, ApiError> {
-    let Proof {
+    let VerifiedIdentity {
         row,
         method,
         identity,
-    } = proof;
+    } = verified;
     // The identity provider may have been slow, so wait for up-to-date state.
     ctx.shared.node.read(Consistency::Default).await?;
     let mut variables = method.variables(identity);
-    let given = {
+    let bindings = {
         let state = ctx.shared.node.view();
         // The auth method may have been changed or deleted during verification.
-        let now = state.acl_auth_method(&row.name).map(|now| now.modify_index);
-        if now != Some(row.modify_index) {
-            return Err(no_method(&row.name));
+        let current_index = state.acl_auth_method(&row.name).map(|now| now.modify_index);
+        if current_index != Some(row.modify_index) {
+            return Err(method_not_found(&row.name));
         }
         let datacenter = &ctx.shared.node.identity().datacenter;
         identity::bind(
@@ -261,12 +261,13 @@ async fn grant(
             datacenter,
         )
     };
-    let given = given.map_err(ApiError::internal)?;
-    let given = given.ok_or_else(|| ApiError::forbidden("Permission denied"))?;
+    let bindings = bindings.map_err(ApiError::internal)?;
+    let bindings = bindings.ok_or_else(|| ApiError::forbidden("Permission denied"))?;
     let mut description = description.to_owned();
     if !row.token_name_format.is_empty() {
-        variables.extend(of_method(row));
-        description = identity::fill(&row.token_name_format, &variables).map_err(ApiError::internal)?;
+        variables.extend(method_variables(row));
+        description =
+            identity::interpolate(&row.token_name_format, &variables).map_err(ApiError::internal)?;
     }
     if !meta.is_empty() {
         description = format!("{description}: {}", json!(meta));
@@ -284,13 +285,13 @@ async fn grant(
             now + row.max_token_ttl_ns
         },
         auth_method: row.name.clone(),
-        ..given
+        ..bindings
     };
-    tokens::written(ctx, token, true).await
+    tokens::store_token(ctx, token, true).await
 }
 
 /// Returns the variables that `TokenNameFormat` can use in addition to those of binding rules.
-fn of_method(row: &AclAuthMethodRow) -> Variables {
+fn method_variables(row: &AclAuthMethodRow) -> Variables {
     [("auth_method_type", &row.r#type), ("auth_method_name", &row.name)]
         .map(|(name, value)| (name.to_owned(), value.clone()))
         .into()
@@ -298,13 +299,13 @@ fn of_method(row: &AclAuthMethodRow) -> Variables {
 
 /// Handles `POST /v1/acl/logout`: deletes the request's token.
 pub(crate) async fn logout(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     ctx.check_datacenter()?;
     let token = {
         let state = ctx.shared.node.view();
         state
-            .acl_token_of(ctx.reader().secret())
-            .filter(|token| !is_over(token))
+            .acl_token_by_secret(ctx.authz().secret())
+            .filter(|token| !is_expired(token))
             .cloned()
     };
     let token = token.ok_or_else(|| ApiError::forbidden("ACL not found"))?;
@@ -318,10 +319,10 @@ pub(crate) async fn logout(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Rejects a `TokenNameFormat` that cannot be interpolated.
-pub(super) fn check_token_name(row: &AclAuthMethodRow, method: &Method) -> Result<(), String> {
+pub(super) fn check_token_name(row: &AclAuthMethodRow, method: &Authenticator) -> Result<(), String> {
     let mut variables = method.variables(&Identity::default());
-    variables.extend(of_method(row));
-    identity::fill(&row.token_name_format, &variables)
+    variables.extend(method_variables(row));
+    identity::interpolate(&row.token_name_format, &variables)
         .map(drop)
-        .map_err(|why| format!("invalid TokenNameFormat: {why}"))
+        .map_err(|cause| format!("invalid TokenNameFormat: {cause}"))
 }

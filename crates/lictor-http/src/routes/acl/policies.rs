@@ -3,19 +3,19 @@
 use bytes::Bytes;
 use lictor_acl::Policy as Rules;
 use lictor_proto::v1::{AclPolicyRow, acl_delete, acl_set};
-use lictor_state::{Area, State};
+use lictor_state::{State, WatchScope};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    MANAGEMENT, READ_ONLY, body, check_given_id, check_on, delete, hash, makes, may_write, new_id, parse_id,
-    read, set, show_id,
+    MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID, authorize_write, body, check_body_id, check_enabled, delete,
+    format_id, hash, is_create, new_id, parse_id, read, set,
 };
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::ctx::{Ctx, Verb};
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
-const WHAT: &str = "Policy";
+const OBJECT_KIND: &str = "Policy";
 
 /// A policy as returned by the API. Lists omit `Rules`.
 #[derive(Debug, Serialize)]
@@ -35,10 +35,10 @@ pub(super) struct Policy {
     modify_index: u64,
 }
 
-pub(super) fn show(row: &AclPolicyRow, with_rules: bool) -> Policy {
+pub(super) fn to_response(row: &AclPolicyRow, with_rules: bool) -> Policy {
     let datacenters = Some(json!(row.datacenters)).filter(|_| !row.datacenters.is_empty());
     Policy {
-        id: show_id(&row.id),
+        id: format_id(&row.id),
         name: row.name.clone(),
         description: row.description.clone(),
         rules: with_rules.then(|| row.rules.clone()),
@@ -51,12 +51,12 @@ pub(super) fn show(row: &AclPolicyRow, with_rules: bool) -> Policy {
 
 /// Handles `GET /v1/acl/policies`.
 pub(crate) async fn policies(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let all = |state: &State| {
-        let rows = state.acl_policies().map(|row| show(row, false));
+        let rows = state.acl_policies().map(|row| to_response(row, false));
         Some(rows.collect::<Vec<_>>())
     };
-    read(&ctx, Area::AclPolicies, not_found, all).await
+    read(&ctx, WatchScope::AclPolicies, not_found, all).await
 }
 
 fn not_found() -> ApiError {
@@ -65,13 +65,13 @@ fn not_found() -> ApiError {
 
 /// Handles `PUT /v1/acl/policy`: creates a policy.
 pub(crate) async fn create_policy(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     write(ctx, None).await
 }
 
 /// Handles `/v1/acl/policy/:id`: reads, updates or deletes a policy.
 pub(crate) async fn policy(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let text = ctx.param_text().into_owned();
     if text.is_empty() {
         return Err(ApiError::bad_request("Missing policy ID"));
@@ -79,12 +79,12 @@ pub(crate) async fn policy(ctx: Ctx) -> Result<Reply, ApiError> {
     let id = parse_id(&text, "policy")?;
     match ctx.verb {
         Verb::Get => {
-            let find = |state: &State| state.acl_policy(&id).map(|row| show(row, true));
-            read(&ctx, Area::AclPolicies, not_found, find).await
+            let find = |state: &State| state.acl_policy(&id).map(|row| to_response(row, true));
+            read(&ctx, WatchScope::AclPolicies, not_found, find).await
         }
         Verb::Delete => {
-            may_write(&ctx)?;
-            if let Some(name) = built_in(&id) {
+            authorize_write(&ctx)?;
+            if let Some(name) = builtin_name(&id) {
                 let text = format!("Delete operation not permitted on the builtin {name} policy");
                 return Err(ApiError::internal(text));
             }
@@ -100,40 +100,43 @@ pub(crate) async fn policy(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/acl/policy/name/:name`.
 pub(crate) async fn policy_by_name(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let name = ctx.param_text().into_owned();
     if name.is_empty() {
         return Err(ApiError::bad_request("Missing policy Name"));
     }
-    let find = |state: &State| state.acl_policy_named(&name).map(|row| show(row, true));
-    read(&ctx, Area::AclPolicies, not_found, find).await
+    let find = |state: &State| state.acl_policy_by_name(&name).map(|row| to_response(row, true));
+    read(&ctx, WatchScope::AclPolicies, not_found, find).await
 }
 
-fn built_in(id: &[u8]) -> Option<&'static str> {
+fn builtin_name(id: &[u8]) -> Option<&'static str> {
     match id {
-        _ if id == MANAGEMENT => Some("global-management"),
-        _ if id == READ_ONLY => Some("global-read-only"),
+        _ if id == MANAGEMENT_POLICY_ID => Some("global-management"),
+        _ if id == READ_ONLY_POLICY_ID => Some("global-read-only"),
         _ => None,
     }
 }
 
 async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
-    let mut given = body(&mut ctx, WHAT).await?;
-    let undecoded = |why: lictor_agent::decode::DecodeError| super::undecoded(WHAT, &why);
-    let given_id = given.text("ID").map_err(undecoded)?;
+    let mut object = body(&mut ctx, OBJECT_KIND).await?;
+    let bad_body = |cause: lictor_agent::decode::DecodeError| super::decode_error(OBJECT_KIND, &cause);
+    let body_id = object.string("ID").map_err(bad_body)?;
     let row = AclPolicyRow {
         id: id.clone().unwrap_or_else(new_id),
-        name: given.text("Name").map_err(undecoded)?,
-        description: given.text("Description").map_err(undecoded)?,
-        rules: given.text("Rules").map_err(undecoded)?,
-        datacenters: given.texts("Datacenters").map_err(undecoded)?.unwrap_or_default(),
+        name: object.string("Name").map_err(bad_body)?,
+        description: object.string("Description").map_err(bad_body)?,
+        rules: object.string("Rules").map_err(bad_body)?,
+        datacenters: object
+            .strings("Datacenters")
+            .map_err(bad_body)?
+            .unwrap_or_default(),
         ..AclPolicyRow::default()
     };
-    given.skip(&["Hash", "CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
-    given.finish().map_err(undecoded)?;
-    check_given_id(WHAT, id.as_ref(), &given_id)?;
-    may_write(&ctx)?;
-    let is_new = makes(&ctx, id.as_ref(), |id| {
+    object.skip(&["Hash", "CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
+    object.finish().map_err(bad_body)?;
+    check_body_id(OBJECT_KIND, id.as_ref(), &body_id)?;
+    authorize_write(&ctx)?;
+    let is_new = is_create(&ctx, id.as_ref(), |id| {
         ctx.shared.node.view().acl_policy(id).is_some()
     });
     check(&ctx, &row, is_new)?;
@@ -143,51 +146,51 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     let written = view.acl_policy(&row_id);
     let written = written
         .ok_or_else(|| ApiError::internal("the policy was deleted immediately after it was written"))?;
-    Ok(Reply::json(&show(written, true)))
+    Ok(Reply::json(&to_response(written, true)))
 }
 
 fn check(ctx: &Ctx, row: &AclPolicyRow, is_new: bool) -> Result<(), ApiError> {
-    let refused = |text: String| Err(ApiError::internal(text));
+    let reject = |text: String| Err(ApiError::internal(text));
     if row.name.is_empty() {
-        return refused("Invalid Policy: no Name is set".to_owned());
+        return reject("Invalid Policy: no Name is set".to_owned());
     }
-    if !is_name(&row.name) {
-        return refused(
+    if !is_valid_name(&row.name) {
+        return reject(
             "Invalid Policy: invalid Name. Only alphanumeric characters, a single '/', '-' and '_' are allowed".to_owned(),
         );
     }
     let view = ctx.shared.node.view();
     let old = view.acl_policy(&row.id);
     if !is_new && old.is_none() {
-        return refused(format!("cannot find policy {}", show_id(&row.id)));
+        return reject(format!("cannot find policy {}", format_id(&row.id)));
     }
-    if let (Some(name), Some(old)) = (built_in(&row.id), old) {
+    if let (Some(name), Some(old)) = (builtin_name(&row.id), old) {
         if old.rules != row.rules {
-            return refused(format!(
+            return reject(format!(
                 "Changing the Rules for the builtin {name} policy is not permitted"
             ));
         }
         if old.datacenters != row.datacenters {
-            return refused(format!(
+            return reject(format!(
                 "Changing the Datacenters of the builtin {name} policy is not permitted"
             ));
         }
     }
-    let known = view.acl_policy_named(&row.name);
-    if known.is_some_and(|other| other.id != row.id) {
-        return refused(format!(
+    let same_name = view.acl_policy_by_name(&row.name);
+    if same_name.is_some_and(|other| other.id != row.id) {
+        return reject(format!(
             "Invalid Policy: A Policy with Name {:?} already exists",
             row.name
         ));
     }
     Rules::parse(&row.rules)
         .map(drop)
-        .map_err(|why| ApiError::internal(why.to_string()))
+        .map_err(|cause| ApiError::internal(cause.to_string()))
 }
 
 /// Returns whether `name` is a valid policy name: up to 128 letters, digits, `-` and `_`, with at most one
 /// `/` that is not the first character.
-pub(super) fn is_name(name: &str) -> bool {
+pub(super) fn is_valid_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let (first, rest) = name.split_once('/').unwrap_or((name, ""));
     name.len() <= 128 && !first.is_empty() && first.chars().chain(rest.chars()).all(is_plain)

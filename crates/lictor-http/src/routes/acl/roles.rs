@@ -3,19 +3,19 @@
 use bytes::Bytes;
 use lictor_agent::decode::DecodeError;
 use lictor_proto::v1::{AclRoleRow, acl_delete, acl_set};
-use lictor_state::{Area, State};
+use lictor_state::{State, WatchScope};
 use serde::Serialize;
 
 use super::{
-    Given, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, body, check_given_id, check_on, delete,
-    hash, makes, may_write, new_id, parse_id, read, resolve, set, show_id, show_links, show_nodes,
-    show_services, show_templates,
+    Attachments, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, body, check_body_id,
+    check_enabled, delete, format_id, hash, is_create, new_id, parse_id, read, resolve, set, to_links,
+    to_node_identities, to_service_identities, to_templated_policies,
 };
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::ctx::{Ctx, Verb};
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
-const WHAT: &str = "Role";
+const OBJECT_KIND: &str = "Role";
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -37,15 +37,15 @@ pub(super) struct Role {
     modify_index: u64,
 }
 
-pub(super) fn show(state: &State, row: &AclRoleRow) -> Role {
+pub(super) fn to_response(state: &State, row: &AclRoleRow) -> Role {
     Role {
-        id: show_id(&row.id),
+        id: format_id(&row.id),
         name: row.name.clone(),
         description: row.description.clone(),
-        policies: show_links(&row.policies, |id| Some(&state.acl_policy(id)?.name)),
-        service_identities: show_services(&row.service_identities),
-        node_identities: show_nodes(&row.node_identities),
-        templated_policies: show_templates(&row.templates),
+        policies: to_links(&row.policies, |id| Some(&state.acl_policy(id)?.name)),
+        service_identities: to_service_identities(&row.service_identities),
+        node_identities: to_node_identities(&row.node_identities),
+        templated_policies: to_templated_policies(&row.templates),
         hash: hash(&AclRoleRow {
             create_index: 0,
             modify_index: 0,
@@ -62,26 +62,26 @@ fn not_found() -> ApiError {
 
 /// Handles `GET /v1/acl/roles`: lists all roles, or those linked to the policy in `?policy`.
 pub(crate) async fn roles(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let policy = ctx.query().text("policy").filter(|text| !text.is_empty());
     let policy = policy.map(|text| parse_id(&text, "policy")).transpose()?;
     let all = |state: &State| {
         let has = |row: &AclRoleRow| policy.as_ref().is_none_or(|id| row.policies.contains(id));
         let rows = state.acl_roles().filter(|row| has(row));
-        Some(rows.map(|row| show(state, row)).collect::<Vec<_>>())
+        Some(rows.map(|row| to_response(state, row)).collect::<Vec<_>>())
     };
-    read(&ctx, Area::AclPolicies, not_found, all).await
+    read(&ctx, WatchScope::AclPolicies, not_found, all).await
 }
 
 /// Handles `PUT /v1/acl/role`: creates a role.
 pub(crate) async fn create_role(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     write(ctx, None).await
 }
 
 /// Handles `/v1/acl/role/:id`: reads, updates or deletes a role.
 pub(crate) async fn role(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let text = ctx.param_text().into_owned();
     if text.is_empty() {
         return Err(ApiError::bad_request("Missing role ID"));
@@ -89,11 +89,11 @@ pub(crate) async fn role(ctx: Ctx) -> Result<Reply, ApiError> {
     let id = parse_id(&text, "role")?;
     match ctx.verb {
         Verb::Get => {
-            let find = |state: &State| state.acl_role(&id).map(|row| show(state, row));
-            read(&ctx, Area::AclPolicies, not_found, find).await
+            let find = |state: &State| state.acl_role(&id).map(|row| to_response(state, row));
+            read(&ctx, WatchScope::AclPolicies, not_found, find).await
         }
         Verb::Delete => {
-            may_write(&ctx)?;
+            authorize_write(&ctx)?;
             if delete(&ctx, acl_delete::Row::Role(id)).await? {
                 Ok(Reply::bool(true))
             } else {
@@ -106,56 +106,56 @@ pub(crate) async fn role(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/acl/role/name/:name`.
 pub(crate) async fn role_by_name(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let name = ctx.param_text().into_owned();
     if name.is_empty() {
         return Err(ApiError::bad_request("Missing role Name"));
     }
-    let find = |state: &State| state.acl_role_named(&name).map(|row| show(state, row));
-    read(&ctx, Area::AclPolicies, not_found, find).await
+    let find = |state: &State| state.acl_role_by_name(&name).map(|row| to_response(state, row));
+    read(&ctx, WatchScope::AclPolicies, not_found, find).await
 }
 
 async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
-    let undecoded = |why: DecodeError| super::undecoded(WHAT, &why);
-    let mut from = body(&mut ctx, WHAT).await?;
-    let given_id = from.text("ID").map_err(undecoded)?;
+    let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
+    let mut object = body(&mut ctx, OBJECT_KIND).await?;
+    let body_id = object.string("ID").map_err(bad_body)?;
     let (name, description) = (
-        from.text("Name").map_err(undecoded)?,
-        from.text("Description").map_err(undecoded)?,
+        object.string("Name").map_err(bad_body)?,
+        object.string("Description").map_err(bad_body)?,
     );
-    let given = Given::read(&mut from).map_err(undecoded)?;
-    from.skip(&["Hash", "CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
-    from.finish().map_err(undecoded)?;
-    check_given_id(WHAT, id.as_ref(), &given_id)?;
-    may_write(&ctx)?;
-    let refused = |text: String| Err(ApiError::internal(text));
+    let attachments = Attachments::read(&mut object).map_err(bad_body)?;
+    object.skip(&["Hash", "CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
+    object.finish().map_err(bad_body)?;
+    check_body_id(OBJECT_KIND, id.as_ref(), &body_id)?;
+    authorize_write(&ctx)?;
+    let reject = |text: String| Err(ApiError::internal(text));
     if name.is_empty() {
-        return refused("Invalid Role: no Name is set".to_owned());
+        return reject("Invalid Role: no Name is set".to_owned());
     }
-    if !is_name(&name) {
-        return refused(
+    if !is_valid_name(&name) {
+        return reject(
             "Invalid Role: invalid Name. Only alphanumeric characters, '-' and '_' are allowed".to_owned(),
         );
     }
-    given.check(WHAT)?;
+    attachments.check(OBJECT_KIND)?;
     let view = ctx.shared.node.view();
-    let is_new = makes(&ctx, id.as_ref(), |id| view.acl_role(id).is_some());
+    let is_new = is_create(&ctx, id.as_ref(), |id| view.acl_role(id).is_some());
     if let Some(id) = id.as_ref().filter(|id| !is_new && view.acl_role(id).is_none()) {
-        return refused(format!("cannot find role {}", show_id(id)));
+        return reject(format!("cannot find role {}", format_id(id)));
     }
     let row = AclRoleRow {
         id: id.clone().unwrap_or_else(new_id),
         name,
         description,
         policies: resolve(
-            &given.policies,
+            &attachments.policies,
             "policy",
             |id| Some(&view.acl_policy(id)?.id),
-            |name| Some(&view.acl_policy_named(name)?.id),
+            |name| Some(&view.acl_policy_by_name(name)?.id),
         )?,
-        service_identities: given.services,
-        node_identities: given.nodes,
-        templates: given.templates,
+        service_identities: attachments.services,
+        node_identities: attachments.nodes,
+        templates: attachments.templates,
         ..AclRoleRow::default()
     };
     drop(view);
@@ -165,11 +165,11 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     let written = view.acl_role(&row_id);
     let written =
         written.ok_or_else(|| ApiError::internal("the role was deleted immediately after it was written"))?;
-    Ok(Reply::json(&show(&view, written)))
+    Ok(Reply::json(&to_response(&view, written)))
 }
 
 /// Returns whether `name` is a valid role name: 1 to 256 letters, digits, `-` and `_`.
-pub(super) fn is_name(name: &str) -> bool {
+pub(super) fn is_valid_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     (1..=256).contains(&name.len()) && name.chars().all(is_plain)
 }

@@ -9,11 +9,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{body, check_on, hash, is_identity};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
+use super::{body, check_enabled, hash, is_valid_identity_name};
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -24,7 +24,7 @@ struct TemplatedPolicy {
     description: &'static str,
 }
 
-fn show(template: Template) -> TemplatedPolicy {
+fn to_response(template: Template) -> TemplatedPolicy {
     // JSON Schema of the template's variables.
     let schema = json!({
         "type": "object",
@@ -43,54 +43,54 @@ fn show(template: Template) -> TemplatedPolicy {
     }
 }
 
-fn may_read(ctx: &Ctx) -> Result<(), ApiError> {
-    check_on(ctx)?;
+fn authorize_read(ctx: &Ctx) -> Result<(), ApiError> {
+    check_enabled(ctx)?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Acl, Access::Read)
 }
 
-fn named(name: &str) -> Result<Template, ApiError> {
-    let template = Template::named(name);
+fn find_template(name: &str) -> Result<Template, ApiError> {
+    let template = Template::from_name(name);
     template.ok_or_else(|| ApiError::bad_request(format!("Invalid templated policy Name: {name}")))
 }
 
 /// Handles `GET /v1/acl/templated-policies`: returns all templates, keyed by name.
 pub(crate) async fn templates(ctx: Ctx) -> Result<Reply, ApiError> {
-    may_read(&ctx)?;
+    authorize_read(&ctx)?;
     let all: BTreeMap<_, _> = Template::ALL
-        .map(|template| (template.name(), show(template)))
+        .map(|template| (template.name(), to_response(template)))
         .into();
     Ok(Reply::json(&all))
 }
 
 /// Handles `GET /v1/acl/templated-policy/name/:name`.
 pub(crate) async fn template(ctx: Ctx) -> Result<Reply, ApiError> {
-    may_read(&ctx)?;
-    Ok(Reply::json(&show(named(&ctx.param_text())?)))
+    authorize_read(&ctx)?;
+    Ok(Reply::json(&to_response(find_template(&ctx.param_text())?)))
 }
 
 /// Handles `POST /v1/acl/templated-policy/preview/:name`: renders the template with the variables in the
 /// body.
 pub(crate) async fn preview(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
-    let undecoded = |why: DecodeError| super::undecoded("TemplatedPolicy", &why);
+    check_enabled(&ctx)?;
+    let bad_body = |cause: DecodeError| super::decode_error("TemplatedPolicy", &cause);
     let mut variables = body(&mut ctx, "TemplatedPolicy").await?;
-    let name = variables.text("Name").map_err(undecoded)?;
-    variables.finish().map_err(undecoded)?;
-    may_read(&ctx)?;
-    let template = named(&ctx.param_text())?;
-    if template.needs_name() && !is_identity(&name) {
+    let name = variables.string("Name").map_err(bad_body)?;
+    variables.finish().map_err(bad_body)?;
+    authorize_read(&ctx)?;
+    let template = find_template(&ctx.param_text())?;
+    if template.needs_name() && !is_valid_identity_name(&name) {
         return Err(ApiError::bad_request(format!(
             "validation error for templated policy: {:?} requires the Name variable, which may \
              contain only lowercase letters, digits, '-' and '_'",
             template.name()
         )));
     }
-    Ok(Reply::json(&policy(template, &name)))
+    Ok(Reply::json(&synthetic_policy(template, &name)))
 }
 
 /// Renders `template` for `name` as a synthetic policy.
-pub(super) fn policy(template: Template, name: &str) -> Value {
+pub(super) fn synthetic_policy(template: Template, name: &str) -> Value {
     let rules = template.policy(name).to_string();
     // Derive the ID from the rules, so that equal rules get the same ID.
     let id = Uuid::from_slice(&lictor_proto::Sha256::digest(&rules)[..16]).unwrap_or_default();

@@ -6,23 +6,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use lictor_agent::decode::{DecodeError, Object};
 use lictor_proto::v1::{AclBootstrap, AclTokenRow, acl_delete, acl_set};
-use lictor_proto::{Command, go};
-use lictor_state::{Area, State};
+use lictor_proto::{Command, go_compat};
+use lictor_state::{State, WatchScope};
 use serde::Serialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    ANONYMOUS, Given, Link, MANAGEMENT, NodeIdentity, ServiceIdentity, TemplatedPolicy, body, check_on,
-    delete, hash, links, may_write, new_id, parse_id, parse_time, propose, read, resolve, set, show_id,
-    show_links, show_nodes, show_services, show_templates, show_time,
+    ANONYMOUS_ACCESSOR_ID, Attachments, Link, MANAGEMENT_POLICY_ID, NodeIdentity, ServiceIdentity,
+    TemplatedPolicy, authorize_write, body, check_enabled, delete, format_id, format_time, hash, links,
+    new_id, parse_id, parse_time, propose, read, resolve, set, to_links, to_node_identities,
+    to_service_identities, to_templated_policies,
 };
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
-use crate::request::acl::{Source, WhenDown, is_over, now_ns};
+use crate::request::acl::{DownPolicy, RuleSource, is_expired, now_ns};
 use crate::request::ctx::{Ctx, Verb};
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
-const WHAT: &str = "Token";
+const OBJECT_KIND: &str = "Token";
 /// Minimum and maximum lifetime of an expiring token, as in Consul.
 pub(super) const TTL_MIN: Duration = Duration::from_secs(60);
 pub(super) const TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
@@ -58,10 +59,10 @@ struct Token {
     expanded: Option<Value>,
 }
 
-fn show(state: &State, row: &AclTokenRow, with_secret: bool) -> Token {
+fn to_response(state: &State, row: &AclTokenRow, with_secret: bool) -> Token {
     Token {
         accessor_id: match &*row.accessor_text {
-            "" => show_id(&row.accessor),
+            "" => format_id(&row.accessor),
             text => text.to_owned(),
         },
         secret_id: if with_secret {
@@ -70,15 +71,15 @@ fn show(state: &State, row: &AclTokenRow, with_secret: bool) -> Token {
             "<hidden>".to_owned()
         },
         description: row.description.clone(),
-        policies: show_links(&row.policies, |id| Some(&state.acl_policy(id)?.name)),
-        roles: show_links(&row.roles, |id| Some(&state.acl_role(id)?.name)),
-        service_identities: show_services(&row.service_identities),
-        node_identities: show_nodes(&row.node_identities),
-        templated_policies: show_templates(&row.templates),
+        policies: to_links(&row.policies, |id| Some(&state.acl_policy(id)?.name)),
+        roles: to_links(&row.roles, |id| Some(&state.acl_role(id)?.name)),
+        service_identities: to_service_identities(&row.service_identities),
+        node_identities: to_node_identities(&row.node_identities),
+        templated_policies: to_templated_policies(&row.templates),
         local: row.local,
         auth_method: row.auth_method.clone(),
-        expiration_time: (row.expires_ns != 0).then(|| show_time(row.expires_ns)),
-        create_time: show_time(row.created_ns),
+        expiration_time: (row.expires_ns != 0).then(|| format_time(row.expires_ns)),
+        create_time: format_time(row.created_ns),
         hash: hash(&AclTokenRow {
             create_index: 0,
             modify_index: 0,
@@ -94,29 +95,29 @@ fn show(state: &State, row: &AclTokenRow, with_secret: bool) -> Token {
 /// Returns the fields that `?expanded` adds to a token: its effective policies and roles, and the agent's ACL
 /// settings.
 fn expand(ctx: &Ctx, state: &State, row: &AclTokenRow) -> Value {
-    let mut whole = state.acl_whole(row);
-    whole.policies.sort_unstable();
-    whole.policies.dedup();
-    let stored = whole.policies.iter().filter_map(|id| state.acl_policy(id));
-    let made = Source::named_by(&whole)
-        .filter_map(Source::template)
-        .map(|(template, name, _)| super::templates::policy(template, name));
+    let mut effective = state.acl_expand_roles(row);
+    effective.policies.sort_unstable();
+    effective.policies.dedup();
+    let stored = effective.policies.iter().filter_map(|id| state.acl_policy(id));
+    let synthetic = RuleSource::attached_to(&effective)
+        .filter_map(RuleSource::template)
+        .map(|(template, name, _)| super::templates::synthetic_policy(template, name));
     let policies = stored
-        .map(|row| json!(super::policies::show(row, true)))
-        .chain(made);
+        .map(|row| json!(super::policies::to_response(row, true)))
+        .chain(synthetic);
     let roles = row.roles.iter().filter_map(|id| state.acl_role(id));
-    let access = ctx.shared.options().access.clone().unwrap_or_default();
+    let access = ctx.shared.options().acl.clone().unwrap_or_default();
     json!({
         "ExpandedPolicies": policies.collect::<Vec<_>>(),
-        "ExpandedRoles": roles.map(|row| super::roles::show(state, row)).collect::<Vec<_>>(),
+        "ExpandedRoles": roles.map(|row| super::roles::to_response(state, row)).collect::<Vec<_>>(),
         "NamespaceDefaultPolicyIDs": null,
         "NamespaceDefaultRoleIDs": null,
-        "AgentACLDefaultPolicy": if access.allows_by_default { "allow" } else { "deny" },
-        "AgentACLDownPolicy": match access.when_down {
-            WhenDown::Allow => "allow",
-            WhenDown::Deny => "deny",
-            WhenDown::ExtendCache => "extend-cache",
-            WhenDown::AsyncCache => "async-cache",
+        "AgentACLDefaultPolicy": if access.default_allow { "allow" } else { "deny" },
+        "AgentACLDownPolicy": match access.down_policy {
+            DownPolicy::Allow => "allow",
+            DownPolicy::Deny => "deny",
+            DownPolicy::ExtendCache => "extend-cache",
+            DownPolicy::AsyncCache => "async-cache",
         },
         "ResolvedByAgent": ctx.shared.node.identity().node,
     })
@@ -132,26 +133,26 @@ fn missing() -> ApiError {
 
 /// Handles `GET /v1/acl/tokens`: lists tokens, optionally filtered by policy, role, auth method or service.
 pub(crate) async fn tokens(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
-    let wanted = |name: &str| ctx.query().text(name).filter(|text| !text.is_empty());
-    let id = |name: &str| wanted(name).map(|text| Uuid::try_parse(&text).unwrap_or_default());
+    check_enabled(&ctx)?;
+    let param = |name: &str| ctx.query().text(name).filter(|text| !text.is_empty());
+    let id = |name: &str| param(name).map(|text| Uuid::try_parse(&text).unwrap_or_default());
     let (policy, role) = (id("policy"), id("role"));
-    let (method, service) = (wanted("authmethod"), wanted("servicename"));
-    let given = [
+    let (method, service) = (param("authmethod"), param("servicename"));
+    let filters = [
         policy.is_some(),
         role.is_some(),
         method.is_some(),
         service.is_some(),
     ];
-    if given.into_iter().filter(|is_given| *is_given).count() > 1 {
+    if filters.into_iter().filter(|is_set| *is_set).count() > 1 {
         return Err(ApiError::internal(
             "can only filter by one of policy, role, serviceName, or methodName at a time",
         )
         .with_failed_read_headers());
     }
-    let is_wanted = |row: &AclTokenRow| {
+    let matches_filter = |row: &AclTokenRow| {
         let has = |ids: &[Bytes], id: &Uuid| ids.iter().any(|known| known == &id.as_bytes()[..]);
-        !is_over(row)
+        !is_expired(row)
             && policy.is_none_or(|id| has(&row.policies, &id))
             && role.is_none_or(|id| has(&row.roles, &id))
             && method
@@ -162,39 +163,44 @@ pub(crate) async fn tokens(ctx: Ctx) -> Result<Reply, ApiError> {
                 .is_none_or(|name| row.service_identities.iter().any(|known| known.name == **name))
     };
     let all = |state: &State| {
-        let rows = state.acl_tokens().filter(|row| is_wanted(row));
-        let with_secrets = ctx.reader().sees_secrets();
-        Some(rows.map(|row| show(state, row, with_secrets)).collect::<Vec<_>>())
+        let rows = state.acl_tokens().filter(|row| matches_filter(row));
+        let with_secrets = ctx.authz().can_read_secrets();
+        Some(
+            rows.map(|row| to_response(state, row, with_secrets))
+                .collect::<Vec<_>>(),
+        )
     };
-    read(&ctx, Area::AclTokens, not_found, all).await
+    read(&ctx, WatchScope::AclTokens, not_found, all).await
 }
 
 /// Handles `GET /v1/acl/token/self`: returns the request's own token.
 pub(crate) async fn token_self(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
-    let read = ctx.gate(options.consistency).await?;
+    let read = ctx.read_barrier(options.consistency).await?;
     let view = ctx.shared.node.view();
-    let secret = ctx.reader().secret();
-    let token = view.acl_token_of(secret).filter(|token| !is_over(token));
+    let secret = ctx.authz().secret();
+    let token = view
+        .acl_token_by_secret(secret)
+        .filter(|token| !is_expired(token));
     let Some(token) = token else {
         return Err(missing().with_failed_read_headers());
     };
-    let meta = crate::answer::reply::Meta::new(view.area_index(Area::AclTokens).0, read);
-    Ok(Reply::json(&show(&view, token, true)).with_meta(meta))
+    let meta = crate::response::reply::QueryHeaders::new(view.scope_index(WatchScope::AclTokens).0, read);
+    Ok(Reply::json(&to_response(&view, token, true)).with_meta(meta))
 }
 
 /// Handles `PUT /v1/acl/token`: creates a token.
 pub(crate) async fn create_token(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     write(ctx, None).await
 }
 
 /// Handles `/v1/acl/token/:accessor` (read, update, delete) and `/v1/acl/token/:accessor/clone`.
 pub(crate) async fn token(ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let text = ctx.param_text().into_owned();
     if text.is_empty() {
         return Err(ApiError::bad_request("Missing token AccessorID"));
@@ -207,23 +213,23 @@ pub(crate) async fn token(ctx: Ctx) -> Result<Reply, ApiError> {
     match ctx.verb {
         Verb::Get => {
             let find = |state: &State| {
-                let token = state.acl_token(&id).filter(|token| !is_over(token))?;
+                let token = state.acl_token(&id).filter(|token| !is_expired(token))?;
                 Some(Token {
                     expanded: ctx.query().has("expanded").then(|| expand(&ctx, state, token)),
-                    ..show(state, token, ctx.reader().sees_secrets())
+                    ..to_response(state, token, ctx.authz().can_read_secrets())
                 })
             };
-            read(&ctx, Area::AclTokens, not_found, find).await
+            read(&ctx, WatchScope::AclTokens, not_found, find).await
         }
         Verb::Delete => {
-            may_write(&ctx)?;
-            if id == ANONYMOUS[..] {
+            authorize_write(&ctx)?;
+            if id == ANONYMOUS_ACCESSOR_ID[..] {
                 return Err(ApiError::internal(
                     "Delete operation not permitted on the anonymous token",
                 ));
             }
             if delete(&ctx, acl_delete::Row::Token(id)).await? {
-                warn_if_last(&ctx.shared.node.view());
+                warn_if_no_management_token(&ctx.shared.node.view());
                 Ok(Reply::bool(true))
             } else {
                 Err(ApiError::not_found("Cannot find token to delete"))
@@ -233,8 +239,8 @@ pub(crate) async fn token(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-fn warn_if_last(state: &State) {
-    let manages = |row: &AclTokenRow| row.policies.iter().any(|id| *id == MANAGEMENT[..]);
+fn warn_if_no_management_token(state: &State) {
+    let manages = |row: &AclTokenRow| row.policies.iter().any(|id| *id == MANAGEMENT_POLICY_ID[..]);
     if !state.acl_tokens().any(|row| manages(row)) {
         tracing::warn!(
             "no token has the global-management policy any more; to bootstrap ACLs again, write the \
@@ -244,12 +250,12 @@ fn warn_if_last(state: &State) {
 }
 
 async fn clone(mut ctx: Ctx, id: &[u8]) -> Result<Reply, ApiError> {
-    let undecoded = |why: DecodeError| super::undecoded(WHAT, &why);
-    let description = body(&mut ctx, WHAT)
+    let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
+    let description = body(&mut ctx, OBJECT_KIND)
         .await?
-        .text("Description")
-        .map_err(undecoded)?;
-    may_write(&ctx)?;
+        .string("Description")
+        .map_err(bad_body)?;
+    authorize_write(&ctx)?;
     let old = ctx
         .shared
         .node
@@ -274,17 +280,17 @@ async fn clone(mut ctx: Ctx, id: &[u8]) -> Result<Reply, ApiError> {
         created_ns: now_ns(),
         ..(*old).clone()
     };
-    written(&ctx, row, true).await
+    store_token(&ctx, row, true).await
 }
 
-pub(super) async fn written(ctx: &Ctx, row: AclTokenRow, is_new: bool) -> Result<Reply, ApiError> {
+pub(super) async fn store_token(ctx: &Ctx, row: AclTokenRow, is_new: bool) -> Result<Reply, ApiError> {
     let id = row.accessor.clone();
     set(ctx, acl_set::Row::Token(row), is_new).await?;
     let view = ctx.shared.node.view();
     let written = view.acl_token(&id);
     let written = written
         .ok_or_else(|| ApiError::internal("the token was deleted immediately after it was written"))?;
-    Ok(Reply::json(&show(&view, written, true)))
+    Ok(Reply::json(&to_response(&view, written, true)))
 }
 
 /// Returns the expiration time of a token created at `now`, in Unix nanoseconds, or 0 if it never expires.
@@ -298,35 +304,35 @@ fn expires_ns(time: &str, ttl_ns: i64, now: u64) -> Result<u64, ApiError> {
         "" if ttl_ns == 0 => return Ok(0),
         "" => ttl_ns,
         time => {
-            let at = parse_time(time).map_err(|why| super::undecoded(WHAT, &why))?;
+            let at = parse_time(time).map_err(|cause| super::decode_error(OBJECT_KIND, &cause))?;
             i64::try_from(at - i128::from(now)).unwrap_or(i64::MAX)
         }
     };
     if ttl_ns < 0 {
         return Err(ApiError::internal(format!(
             "Token Expiration TTL '{}' should be > 0",
-            go::format_duration(ttl_ns)
+            go_compat::format_duration(ttl_ns)
         )));
     }
-    let refused = |how: &str, bound: Duration| {
+    let reject = |comparison: &str, bound: Duration| {
         Err(ApiError::internal(format!(
-            "ExpirationTime cannot be {how} than {} in the future (was {})",
-            go::format_duration(i64::try_from(bound.as_nanos()).unwrap_or(i64::MAX)),
-            go::format_duration(ttl_ns)
+            "ExpirationTime cannot be {comparison} than {} in the future (was {})",
+            go_compat::format_duration(i64::try_from(bound.as_nanos()).unwrap_or(i64::MAX)),
+            go_compat::format_duration(ttl_ns)
         )))
     };
     let ttl = Duration::from_nanos(ttl_ns.unsigned_abs());
     if ttl < TTL_MIN {
-        return refused("less", TTL_MIN);
+        return reject("less", TTL_MIN);
     }
     if ttl > TTL_MAX {
-        return refused("more", TTL_MAX);
+        return reject("more", TTL_MAX);
     }
     Ok(now + ttl_ns.unsigned_abs())
 }
 
 /// The unvalidated body of a request to create or update a token.
-struct Asked {
+struct TokenRequest {
     accessor: String,
     secret: String,
     description: String,
@@ -335,23 +341,23 @@ struct Asked {
     /// Expiration time in RFC 3339 format. Mutually exclusive with `ttl_ns`.
     expiration_time: String,
     ttl_ns: i64,
-    given: Given,
+    attachments: Attachments,
 }
 
-impl Asked {
-    fn read(mut from: Object) -> Result<Self, DecodeError> {
-        let mut asked = Self {
-            accessor: from.text("AccessorID")?,
-            secret: from.text("SecretID")?,
-            description: from.text("Description")?,
-            local: from.flag("Local")?,
-            auth_method: from.text("AuthMethod")?,
-            expiration_time: from.text("ExpirationTime")?,
-            ttl_ns: from.duration("ExpirationTTL")?,
-            given: Given::read(&mut from)?,
+impl TokenRequest {
+    fn read(mut object: Object) -> Result<Self, DecodeError> {
+        let mut request = Self {
+            accessor: object.string("AccessorID")?,
+            secret: object.string("SecretID")?,
+            description: object.string("Description")?,
+            local: object.flag("Local")?,
+            auth_method: object.string("AuthMethod")?,
+            expiration_time: object.string("ExpirationTime")?,
+            ttl_ns: object.duration("ExpirationTTL")?,
+            attachments: Attachments::read(&mut object)?,
         };
-        asked.given.roles = links(&mut from, "Roles")?;
-        from.skip(&[
+        request.attachments.roles = links(&mut object, "Roles")?;
+        object.skip(&[
             "AuthMethodNamespace",
             "ACLAuthMethodNamespace",
             "CreateTime",
@@ -365,8 +371,8 @@ impl Asked {
             "Name",
             "Legacy",
         ]);
-        from.finish()?;
-        Ok(asked)
+        object.finish()?;
+        Ok(request)
     }
 
     /// Builds the row for a new token, or validates an update of `old`. The caller fills in the description,
@@ -375,13 +381,13 @@ impl Asked {
         let Some(old) = old else {
             let now = now_ns();
             return Ok(AclTokenRow {
-                accessor: own_id(&self.accessor, "AccessorID")?.unwrap_or_else(new_id),
+                accessor: parse_client_id(&self.accessor, "AccessorID")?.unwrap_or_else(new_id),
                 accessor_text: if self.accessor.contains(char::is_uppercase) {
                     self.accessor.clone()
                 } else {
                     String::new()
                 },
-                secret: match own_id(&self.secret, "SecretID")? {
+                secret: match parse_client_id(&self.secret, "SecretID")? {
                     Some(_) => self.secret.clone(),
                     None => Uuid::new_v4().to_string(),
                 },
@@ -396,19 +402,19 @@ impl Asked {
             return Err(ApiError::internal("Changing a token's SecretID is not permitted"));
         }
         if !self.auth_method.is_empty() && self.auth_method != old.auth_method {
-            let text = format!("Cannot change AuthMethod of {}", show_id(&old.accessor));
+            let text = format!("Cannot change AuthMethod of {}", format_id(&old.accessor));
             return Err(ApiError::internal(text));
         }
         if self.local != old.local {
-            let text = format!("Cannot toggle local mode of {}", show_id(&old.accessor));
+            let text = format!("Cannot toggle local mode of {}", format_id(&old.accessor));
             return Err(ApiError::internal(text));
         }
         let is_same = || match &*self.expiration_time {
             "" => Ok(true),
             time => parse_time(time).map(|at| at == i128::from(old.expires_ns)),
         };
-        if self.ttl_ns != 0 || !is_same().map_err(|why| super::undecoded(WHAT, &why))? {
-            let text = format!("Cannot change expiration time of {}", show_id(&old.accessor));
+        if self.ttl_ns != 0 || !is_same().map_err(|cause| super::decode_error(OBJECT_KIND, &cause))? {
+            let text = format!("Cannot change expiration time of {}", format_id(&old.accessor));
             return Err(ApiError::internal(text));
         }
         Ok(old.clone())
@@ -416,20 +422,20 @@ impl Asked {
 }
 
 async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
-    let from = body(&mut ctx, WHAT).await?;
-    let asked = Asked::read(from).map_err(|why| super::undecoded(WHAT, &why))?;
+    let object = body(&mut ctx, OBJECT_KIND).await?;
+    let request = TokenRequest::read(object).map_err(|cause| super::decode_error(OBJECT_KIND, &cause))?;
     if let Some(id) = &id
-        && !asked.accessor.is_empty()
-        && !asked.accessor.eq_ignore_ascii_case(&show_id(id))
+        && !request.accessor.is_empty()
+        && !request.accessor.eq_ignore_ascii_case(&format_id(id))
     {
         return Err(ApiError::bad_request(
             "Token Accessor ID in URL and payload do not match",
         ));
     }
-    may_write(&ctx)?;
-    asked.given.check(WHAT)?;
+    authorize_write(&ctx)?;
+    request.attachments.check(OBJECT_KIND)?;
     // With `?create`, the token is imported from another cluster, where a login created it.
-    if id.is_none() && !asked.auth_method.is_empty() && !ctx.query().has("create") {
+    if id.is_none() && !request.auth_method.is_empty() && !ctx.query().has("create") {
         return Err(ApiError::internal(
             "AuthMethod field is disallowed outside of login",
         ));
@@ -437,37 +443,37 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     let view = ctx.shared.node.view();
     let old = id.as_ref().map(|id| {
         let old = view.acl_token(id);
-        old.ok_or_else(|| ApiError::internal(format!("Cannot find token {:?}", show_id(id))))
+        old.ok_or_else(|| ApiError::internal(format!("Cannot find token {:?}", format_id(id))))
     });
     let old = old.transpose()?;
     let row = AclTokenRow {
-        description: asked.description.clone(),
+        description: request.description.clone(),
         policies: resolve(
-            &asked.given.policies,
+            &request.attachments.policies,
             "policy",
             |id| Some(&view.acl_policy(id)?.id),
-            |name| Some(&view.acl_policy_named(name)?.id),
+            |name| Some(&view.acl_policy_by_name(name)?.id),
         )?,
         roles: resolve(
-            &asked.given.roles,
+            &request.attachments.roles,
             "role",
             |id| Some(&view.acl_role(id)?.id),
-            |name| Some(&view.acl_role_named(name)?.id),
+            |name| Some(&view.acl_role_by_name(name)?.id),
         )?,
-        ..asked.row(old.map(|old| &**old))?
+        ..request.row(old.map(|old| &**old))?
     };
     let row = AclTokenRow {
-        service_identities: asked.given.services,
-        node_identities: asked.given.nodes,
-        templates: asked.given.templates,
+        service_identities: request.attachments.services,
+        node_identities: request.attachments.nodes,
+        templates: request.attachments.templates,
         ..row
     };
     drop(view);
-    written(&ctx, row, id.is_none()).await
+    store_token(&ctx, row, id.is_none()).await
 }
 
 /// Validates an ID that the client chose. Returns `None` if `text` is empty.
-fn own_id(text: &str, field: &str) -> Result<Option<Bytes>, ApiError> {
+fn parse_client_id(text: &str, field: &str) -> Result<Option<Bytes>, ApiError> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -483,12 +489,12 @@ fn own_id(text: &str, field: &str) -> Result<Option<Bytes>, ApiError> {
 }
 
 /// Builds a token that has the `global-management` policy.
-pub(crate) fn first(secret: String, description: &str) -> AclTokenRow {
+pub(crate) fn management_token(secret: String, description: &str) -> AclTokenRow {
     AclTokenRow {
         accessor: new_id(),
         secret,
         description: description.to_owned(),
-        policies: vec![Bytes::copy_from_slice(&MANAGEMENT)],
+        policies: vec![Bytes::copy_from_slice(&MANAGEMENT_POLICY_ID)],
         created_ns: now_ns(),
         ..AclTokenRow::default()
     }
@@ -508,22 +514,22 @@ async fn reset_index(file: &Path) -> u64 {
 /// Handles `PUT /v1/acl/bootstrap`, which requires no token. It succeeds only once, unless the
 /// `acl-bootstrap-reset` file in the data directory contains the current reset index.
 pub(crate) async fn bootstrap(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
+    check_enabled(&ctx)?;
     let mut secret = String::new();
     if ctx.content_length() != Some(0) {
-        let undecoded = |why: DecodeError| super::undecoded("Bootstrap", &why);
-        let mut from = body(&mut ctx, "Bootstrap").await?;
-        secret = from.text("BootstrapSecret").map_err(undecoded)?;
+        let bad_body = |cause: DecodeError| super::decode_error("Bootstrap", &cause);
+        let mut object = body(&mut ctx, "Bootstrap").await?;
+        secret = object.string("BootstrapSecret").map_err(bad_body)?;
     }
     ctx.check_datacenter()?;
-    let secret = match own_id(&secret, "SecretID")? {
+    let secret = match parse_client_id(&secret, "SecretID")? {
         Some(_) => secret,
         None => Uuid::new_v4().to_string(),
     };
-    let row = first(secret, "Bootstrap Token (Global Management)");
+    let row = management_token(secret, "Bootstrap Token (Global Management)");
     let id = row.accessor.clone();
     let last = ctx.shared.node.view().acl_bootstrap_index();
-    let reset = match &ctx.shared.options().access {
+    let reset = match &ctx.shared.options().acl {
         Some(access) if last > 0 => access.bootstrap_reset.clone(),
         _ => None,
     };
@@ -534,17 +540,17 @@ pub(crate) async fn bootstrap(mut ctx: Ctx) -> Result<Reply, ApiError> {
             None => 0,
         },
     };
-    let over = || {
+    let not_allowed = || {
         let text = format!("Permission denied: ACL bootstrap no longer allowed (reset index: {last})");
         ApiError::forbidden(text)
     };
     // This endpoint is unauthenticated, so reject a request that is certain to fail before it reaches the
     // Raft log.
     if command.reset_index != last {
-        return Err(over());
+        return Err(not_allowed());
     }
-    let made = propose(&ctx, Command::AclBootstrap(command)).await;
-    made.map_err(|error| if last == 0 { error } else { over() })?;
+    let result = propose(&ctx, Command::AclBootstrap(command)).await;
+    result.map_err(|error| if last == 0 { error } else { not_allowed() })?;
     if let Some(file) = reset {
         // Ignore errors: the reset index in the file is now outdated, so the file has no effect.
         let _ = tokio::fs::remove_file(file).await;
@@ -553,5 +559,5 @@ pub(crate) async fn bootstrap(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let written = view.acl_token(&id);
     let written = written
         .ok_or_else(|| ApiError::internal("the token was deleted immediately after it was written"))?;
-    Ok(Reply::json(&show(&view, written, true)))
+    Ok(Reply::json(&to_response(&view, written, true)))
 }

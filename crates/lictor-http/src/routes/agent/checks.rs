@@ -6,33 +6,33 @@ use lictor_agent::decode::Object;
 use lictor_agent::{CheckDefinition, Health};
 
 use super::{json_body, token};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 use crate::request::filter::{Filter, Validate, fields};
-use crate::routes::rights;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
+use crate::routes::catalog_acl;
 use crate::wire;
 
 /// Handles `GET /v1/agent/checks`: returns the local checks, keyed by check ID.
 pub(crate) async fn checks(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let text = ctx.query().text("filter").unwrap_or_default();
     let filter = Filter::new(&text, fields::CHECK, Validate::PerRow)?;
-    ctx.reader().check()?;
+    ctx.authz().check_token()?;
     let rows = ctx.shared.agent.checks();
-    let mut shown = BTreeMap::new();
+    let mut response = BTreeMap::new();
     for row in &rows {
-        if filter.keep(&**row)? && may(&ctx, &row.service_name, Access::Read).is_ok() {
-            shown.insert(row.check_id.as_str(), wire::catalog::Check::listed(row));
+        if filter.matches(&**row)? && authorize_check(&ctx, &row.service_name, Access::Read).is_ok() {
+            response.insert(row.check_id.as_str(), wire::catalog::Check::for_list(row));
         }
     }
-    Ok(Reply::json(&shown))
+    Ok(Reply::json(&response))
 }
 
 /// Handles `PUT /v1/agent/check/register`.
 pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let mut check = CheckDefinition::from_json(json_body(&mut ctx).await?)?;
     check.token = token(&ctx);
     let service = ctx.shared.agent.service(&check.service_id);
@@ -42,10 +42,10 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
         &check.id
     };
     let service = service.as_ref().map_or("", |service| &service.service);
-    rights::check(&ctx, &ctx.shared.node.identity().node, id, service)?;
+    catalog_acl::authorize_check(&ctx, &ctx.shared.node.identity().node, id, service)?;
     // Also authorize replacing a local check that has not been synced to the catalog yet.
     if ctx.shared.agent.check(id).is_some() {
-        may_change(&ctx, id)?;
+        authorize_update(&ctx, id)?;
     }
     ctx.shared.agent.register_check(check).await?;
     Ok(Reply::empty_json())
@@ -53,56 +53,56 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `PUT /v1/agent/check/deregister/:id`.
 pub(crate) async fn deregister(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let id = ctx.param_text();
-    may_change(&ctx, &id)?;
+    authorize_update(&ctx, &id)?;
     ctx.shared.agent.deregister_check(&id).await?;
     Ok(Reply::empty_json())
 }
 
 /// Handles `PUT /v1/agent/check/pass/:id`.
 pub(crate) async fn pass(ctx: Ctx) -> Result<Reply, ApiError> {
-    noted(&ctx, Health::Passing)
+    report_with_note(&ctx, Health::Passing)
 }
 
 /// Handles `PUT /v1/agent/check/warn/:id`.
 pub(crate) async fn warn(ctx: Ctx) -> Result<Reply, ApiError> {
-    noted(&ctx, Health::Warning)
+    report_with_note(&ctx, Health::Warning)
 }
 
 /// Handles `PUT /v1/agent/check/fail/:id`.
 pub(crate) async fn fail(ctx: Ctx) -> Result<Reply, ApiError> {
-    noted(&ctx, Health::Critical)
+    report_with_note(&ctx, Health::Critical)
 }
 
 /// Handles `PUT /v1/agent/check/update/:id`.
 pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    let decoded = |error: lictor_agent::decode::DecodeError| ApiError::decode(&error.to_string());
-    let mut body = Object::new(json_body(&mut ctx).await?, "update").map_err(decoded)?;
-    let status = body.text("Status").map_err(decoded)?;
-    let output = body.text("Output").map_err(decoded)?;
-    body.finish().map_err(decoded)?;
+    let bad_body = |error: lictor_agent::decode::DecodeError| ApiError::decode(&error.to_string());
+    let mut body = Object::new(json_body(&mut ctx).await?, "update").map_err(bad_body)?;
+    let status = body.string("Status").map_err(bad_body)?;
+    let output = body.string("Output").map_err(bad_body)?;
+    body.finish().map_err(bad_body)?;
     let health = Health::parse(&status)
         .ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{status}'")))?;
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     report(&ctx, health, &output)
 }
 
-fn noted(ctx: &Ctx, health: Health) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+fn report_with_note(ctx: &Ctx, health: Health) -> Result<Reply, ApiError> {
+    ctx.reject_enterprise_params()?;
     report(ctx, health, &ctx.query().text("note").unwrap_or_default())
 }
 
 fn report(ctx: &Ctx, health: Health, output: &str) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
-    may_change(ctx, &id)?;
-    ctx.shared.agent.report(&id, health, output)?;
+    authorize_update(ctx, &id)?;
+    ctx.shared.agent.update_ttl(&id, health, output)?;
     Ok(Reply::empty_json())
 }
 
-fn may_change(ctx: &Ctx, check: &str) -> Result<(), ApiError> {
+fn authorize_update(ctx: &Ctx, check: &str) -> Result<(), ApiError> {
     let row = ctx.shared.agent.check(check);
-    may(
+    authorize_check(
         ctx,
         row.as_ref().map_or("", |row| &row.service_name),
         Access::Write,
@@ -111,7 +111,7 @@ fn may_change(ctx: &Ctx, check: &str) -> Result<(), ApiError> {
 
 /// Authorizes access to a check. A service check requires the permission on its service, a node check on the
 /// node.
-fn may(ctx: &Ctx, service: &str, access: Access) -> Result<(), ApiError> {
+fn authorize_check(ctx: &Ctx, service: &str, access: Access) -> Result<(), ApiError> {
     let resource = if service.is_empty() {
         Resource::Node(&ctx.shared.node.identity().node)
     } else {

@@ -5,25 +5,25 @@ use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
 use lictor_proto::v1::{CheckRow, ServiceRow};
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::wire::agent::{AgentService, HealthCheck, ServiceStatus};
 
 const X_REASON: HeaderName = HeaderName::from_static("x-consul-reason");
 
 /// Aggregated health status, in ascending order of severity. Maintenance overrides all other statuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Aggregate {
+enum AggregatedStatus {
     Passing,
     Warning,
     Critical,
     Maintenance,
 }
 
-impl Aggregate {
-    fn of<'a>(checks: impl Iterator<Item = &'a CheckRow>) -> Self {
+impl AggregatedStatus {
+    fn from_checks<'a>(checks: impl Iterator<Item = &'a CheckRow>) -> Self {
         let health = |check: &CheckRow| match (check.r#type.as_str(), check.status.as_str()) {
             ("maintenance", _) => Self::Maintenance,
             (_, "passing") => Self::Passing,
@@ -57,31 +57,31 @@ pub(crate) async fn by_id(ctx: Ctx) -> Result<Reply, ApiError> {
     if id.is_empty() {
         return Err(ApiError::internal("Missing serviceID"));
     }
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let Some(service) = ctx.shared.agent.service(&id) else {
         let reason = format!("ServiceId {id} not found");
-        let nobody = ServiceStatus {
+        let not_found = ServiceStatus {
             aggregated_status: "critical",
             service: None,
             checks: None,
         };
         let reply = if wants_text(&ctx) {
-            plain(reason.clone())
+            plain_text(reason.clone())
         } else {
-            Reply::json(&nobody)
+            Reply::json(&not_found)
         };
-        return Ok(reasoned(reply, StatusCode::NOT_FOUND, &reason));
+        return Ok(with_reason(reply, StatusCode::NOT_FOUND, &reason));
     };
     ctx.authorize(Resource::Service(&service.service), Access::Read)?;
     let all = ctx.shared.agent.checks();
-    let checks: Vec<&CheckRow> = concerned(&all, &service).collect();
-    let health = Aggregate::of(checks.iter().copied());
+    let checks: Vec<&CheckRow> = checks_for(&all, &service).collect();
+    let health = AggregatedStatus::from_checks(checks.iter().copied());
     let reply = if wants_text(&ctx) {
-        plain(health.name())
+        plain_text(health.name())
     } else {
-        Reply::json(&shown(&ctx, &service, health, &checks))
+        Reply::json(&service_status(&ctx, &service, health, &checks))
     };
-    Ok(reasoned(reply, health.status(), health.name()))
+    Ok(with_reason(reply, health.status(), health.name()))
 }
 
 /// Handles `GET /v1/agent/health/service/name/:name`: reports the worst status among the local instances.
@@ -90,7 +90,7 @@ pub(crate) async fn by_name(ctx: Ctx) -> Result<Reply, ApiError> {
     if name.is_empty() {
         return Err(ApiError::internal("Missing service Name"));
     }
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     ctx.authorize(Resource::Service(&name), Access::Read)?;
     let all = ctx.shared.agent.checks();
     let services: Vec<_> = ctx
@@ -103,52 +103,55 @@ pub(crate) async fn by_name(ctx: Ctx) -> Result<Reply, ApiError> {
     if services.is_empty() {
         let reason = format!("ServiceName {name} Not Found");
         let reply = if wants_text(&ctx) {
-            plain(reason.clone())
+            plain_text(reason.clone())
         } else {
             Reply::json_bytes(&b"[]"[..])
         };
-        return Ok(reasoned(reply, StatusCode::NOT_FOUND, &reason));
+        return Ok(with_reason(reply, StatusCode::NOT_FOUND, &reason));
     }
-    let mut gravest = Aggregate::Passing;
+    let mut worst = AggregatedStatus::Passing;
     let mut list = Vec::with_capacity(services.len());
     for service in &services {
-        let checks: Vec<&CheckRow> = concerned(&all, service).collect();
-        let health = Aggregate::of(checks.iter().copied());
-        gravest = gravest.max(health);
-        list.push(shown(&ctx, service, health, &checks));
+        let checks: Vec<&CheckRow> = checks_for(&all, service).collect();
+        let health = AggregatedStatus::from_checks(checks.iter().copied());
+        worst = worst.max(health);
+        list.push(service_status(&ctx, service, health, &checks));
     }
     let reply = if wants_text(&ctx) {
-        plain(gravest.name())
+        plain_text(worst.name())
     } else {
         Reply::json(&list)
     };
-    Ok(reasoned(reply, gravest.status(), gravest.name()))
+    Ok(with_reason(reply, worst.status(), worst.name()))
 }
 
 /// Returns the checks that affect `service`: its own checks and all node checks.
-fn concerned<'a>(
+fn checks_for<'a>(
     all: &'a [std::sync::Arc<CheckRow>],
     service: &'a ServiceRow,
 ) -> impl Iterator<Item = &'a CheckRow> {
-    let concerns = |check: &&CheckRow| check.service_id.is_empty() || check.service_id == service.id;
-    all.iter().map(|check| &**check).filter(concerns)
+    let applies = |check: &&CheckRow| check.service_id.is_empty() || check.service_id == service.id;
+    all.iter().map(|check| &**check).filter(applies)
 }
 
-fn shown<'a>(
+fn service_status<'a>(
     ctx: &'a Ctx,
     service: &'a ServiceRow,
-    health: Aggregate,
+    health: AggregatedStatus,
     checks: &[&'a CheckRow],
 ) -> ServiceStatus<'a> {
     ServiceStatus {
         aggregated_status: health.name(),
-        service: Some(AgentService::of(service, &ctx.shared.node.identity().datacenter)),
-        checks: Some(checks.iter().map(|check| HealthCheck::of(check)).collect()),
+        service: Some(AgentService::from_row(
+            service,
+            &ctx.shared.node.identity().datacenter,
+        )),
+        checks: Some(checks.iter().map(|check| HealthCheck::from_row(check)).collect()),
     }
 }
 
 /// Builds a `text/plain` response. Unlike Consul's error responses, these endpoints send no charset.
-fn plain(text: impl Into<Bytes>) -> Reply {
+fn plain_text(text: impl Into<Bytes>) -> Reply {
     Reply::file(HeaderValue::from_static("text/plain"), text.into())
 }
 
@@ -156,7 +159,7 @@ fn wants_text(ctx: &Ctx) -> bool {
     ctx.query().text("format").as_deref() == Some("text")
 }
 
-fn reasoned(reply: Reply, status: StatusCode, reason: &str) -> Reply {
+fn with_reason(reply: Reply, status: StatusCode, reason: &str) -> Reply {
     let reply = reply.with_status(status);
     match HeaderValue::from_str(reason) {
         Ok(reason) => reply.with_header(X_REASON, reason),

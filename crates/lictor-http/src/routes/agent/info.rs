@@ -3,22 +3,22 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lictor_node::Status;
-use lictor_proto::{RaftId, go};
+use lictor_proto::{RaftId, go_compat};
 use serde_json::{Value, json};
 
 use super::members::{lan_stats, this_member};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
-pub(super) fn may_read(ctx: &Ctx) -> Result<(), ApiError> {
+pub(super) fn authorize_agent_read(ctx: &Ctx) -> Result<(), ApiError> {
     ctx.authorize(Resource::Agent(&ctx.shared.node.identity().node), Access::Read)
 }
 
 /// Handles `GET /v1/agent/self`.
-pub(crate) async fn about(ctx: Ctx) -> Result<Reply, ApiError> {
-    may_read(&ctx)?;
+pub(crate) async fn agent_self(ctx: Ctx) -> Result<Reply, ApiError> {
+    authorize_agent_read(&ctx)?;
     let identity = ctx.shared.node.identity();
     let status = ctx.shared.node.status();
     let agent = &ctx.shared.agent;
@@ -123,33 +123,35 @@ fn runtime_stats() -> Value {
 
 /// Formats the time since the last contact with the leader as `hashicorp/raft` does.
 fn last_contact(ctx: &Ctx) -> String {
-    let meta = ctx.shared.node.contact();
+    let meta = ctx.shared.node.leader_contact();
     match (meta.known_leader, meta.last_contact_ms) {
         (true, 0) => "0".to_owned(),
-        (true, ms) => go::format_duration(i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000)),
+        (true, ms) => {
+            go_compat::format_duration(i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000))
+        }
         (false, _) => "never".to_owned(),
     }
 }
 
 /// Formats the Raft membership as `hashicorp/raft` prints its configuration.
 fn latest_configuration(ctx: &Ctx) -> String {
-    let roster = ctx.shared.node.roster();
-    let voters: Vec<_> = roster.members().voters().collect();
-    let shown: Vec<String> = roster
+    let membership = ctx.shared.node.membership();
+    let voters: Vec<_> = membership.members().voters().collect();
+    let entries: Vec<String> = membership
         .servers()
         .map(|server| {
             let id = RaftId(server.raft_id);
             let suffrage = if voters.contains(&id) { "Voter" } else { "Nonvoter" };
-            let address = roster.address(id).unwrap_or_default();
+            let address = membership.address(id).unwrap_or_default();
             format!("{{Suffrage:{suffrage} ID:{} Address:{address}}}", server.node_id)
         })
         .collect();
-    format!("[{}]", shown.join(" "))
+    format!("[{}]", entries.join(" "))
 }
 
 /// Handles `GET /v1/agent/version`.
 pub(crate) async fn version(ctx: Ctx) -> Result<Reply, ApiError> {
-    may_read(&ctx)?;
+    authorize_agent_read(&ctx)?;
     let version = ctx.shared.agent.version();
     Ok(Reply::json(&json!({
         "SHA": "",
@@ -162,16 +164,15 @@ pub(crate) async fn version(ctx: Ctx) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/agent/host`: returns host information read from `/proc`.
 pub(crate) async fn host(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.authorize(Resource::Operator, Access::Read)?;
-    let machine = tokio::task::spawn_blocking(machine).await;
-    machine
-        .map(|machine| Reply::json(&machine))
+    let info = tokio::task::spawn_blocking(host_info).await;
+    info.map(|info| Reply::json(&info))
         .map_err(|error| ApiError::internal(error.to_string()))
 }
 
-fn machine() -> Value {
+fn host_info() -> Value {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let memory = read("/proc/meminfo");
-    let memory_bytes = |name: &str| kib_of(&memory, name) * 1024;
+    let memory_bytes = |name: &str| parse_kib(&memory, name) * 1024;
     let (total, free, available) = (
         memory_bytes("MemTotal"),
         memory_bytes("MemFree"),
@@ -208,7 +209,7 @@ pub(super) fn hostname() -> String {
 }
 
 /// Returns the value in KiB of a line such as `MemTotal:  16384 kB`, or 0 if the line is missing.
-pub(super) fn kib_of(text: &str, name: &str) -> u64 {
+pub(super) fn parse_kib(text: &str, name: &str) -> u64 {
     let line = text
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));

@@ -3,28 +3,28 @@
 use lictor_proto::RaftId;
 use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
-use crate::request::filter::{Field, Filter, Kind, Row, Validate, Value};
+use crate::request::filter::{Field, FieldType, Filter, Row, Validate, Value};
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::wire::agent::Member;
 
 /// ID of the check that reports whether a node is alive.
 const SERF_HEALTH: &str = "serfHealth";
 
 const FIELDS: &[Field] = &[
-    Field::new("Name", Kind::Text),
-    Field::new("Addr", Kind::Text),
-    Field::new("Port", Kind::Number),
-    Field::new("Tags", Kind::Map),
-    Field::new("Status", Kind::Number),
-    Field::new("ProtocolMin", Kind::Number),
-    Field::new("ProtocolMax", Kind::Number),
-    Field::new("ProtocolCur", Kind::Number),
-    Field::new("DelegateMin", Kind::Number),
-    Field::new("DelegateMax", Kind::Number),
-    Field::new("DelegateCur", Kind::Number),
+    Field::new("Name", FieldType::Text),
+    Field::new("Addr", FieldType::Text),
+    Field::new("Port", FieldType::Number),
+    Field::new("Tags", FieldType::Map),
+    Field::new("Status", FieldType::Number),
+    Field::new("ProtocolMin", FieldType::Number),
+    Field::new("ProtocolMax", FieldType::Number),
+    Field::new("ProtocolCur", FieldType::Number),
+    Field::new("DelegateMin", FieldType::Number),
+    Field::new("DelegateMax", FieldType::Number),
+    Field::new("DelegateCur", FieldType::Number),
 ];
 
 impl Row for Member {
@@ -49,7 +49,7 @@ impl Row for Member {
 /// Handles `GET /v1/agent/members`: lists servers and client agents. Their status comes from the `serfHealth`
 /// checks that the leader last wrote, so the endpoint works without a leader.
 pub(crate) async fn members(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let query = ctx.query();
     let segment = query.non_empty("segment");
     // Clients that do not use network segments send `_all`.
@@ -63,22 +63,22 @@ pub(crate) async fn members(ctx: Ctx) -> Result<Reply, ApiError> {
         FIELDS,
         Validate::Always,
     )?;
-    let is_readable = |member: &Member| ctx.reader().sees(Resource::Node(&member.name));
+    let is_readable = |member: &Member| ctx.authz().can_read(Resource::Node(&member.name));
     let mut members = if query.non_empty("wan").is_some() {
         wan_members(&ctx)
     } else {
         all_members(&ctx)
     };
     members.retain(is_readable);
-    members.retain(|member| filter.keep(member).unwrap_or(false));
+    members.retain(|member| filter.matches(member).unwrap_or(false));
     Ok(Reply::json(&members))
 }
 
 /// Returns this agent, the other servers and the client agents, including those that left gracefully.
 fn all_members(ctx: &Ctx) -> Vec<Member> {
     let node = &ctx.shared.node;
-    let roster = node.roster();
-    let others = roster
+    let membership = node.membership();
+    let others = membership
         .servers()
         .filter(|server| server.raft_id != node.raft_id().0);
     let others = others.map(|server| other_member(ctx, server));
@@ -110,9 +110,9 @@ pub(super) fn lan_stats(ctx: &Ctx) -> serde_json::Value {
             .count()
             .to_string()
     };
-    let is_protected = matches!(ctx.shared.node.peers(), Some(peers) if peers.is_protected());
+    let is_encrypted = matches!(ctx.shared.node.peers(), Some(peers) if peers.is_authenticated());
     serde_json::json!({
-        "encrypted": is_protected.to_string(),
+        "encrypted": is_encrypted.to_string(),
         "members": members.len().to_string(),
         "failed": count(FAILED),
         "left": count(LEFT),
@@ -122,20 +122,20 @@ pub(super) fn lan_stats(ctx: &Ctx) -> serde_json::Value {
 /// Returns the known servers of all datacenters, named `<node>.<datacenter>`.
 fn wan_members(ctx: &Ctx) -> Vec<Member> {
     let datacenter = &ctx.shared.node.identity().datacenter;
-    let own = all_members(ctx).into_iter().filter(|member| !member.is_client());
-    let own = own.map(|mut member| {
+    let local_servers = all_members(ctx).into_iter().filter(|member| !member.is_client());
+    let own = local_servers.map(|mut member| {
         member.name = format!("{}.{datacenter}", member.name);
         member
     });
-    let foreigners = ctx.shared.node.foreigners();
-    let foreigners = foreigners.iter().map(|foreigner| {
-        let mut member = server_member(ctx, &foreigner.server);
-        member.name = format!("{}.{}", foreigner.server.name, foreigner.datacenter);
-        member.set_tag("dc", &foreigner.datacenter);
-        member.status = if foreigner.is_alive { ALIVE } else { FAILED };
+    let remote_servers = ctx.shared.node.wan_members();
+    let remote_servers = remote_servers.iter().map(|remote| {
+        let mut member = server_member(ctx, &remote.server);
+        member.name = format!("{}.{}", remote.server.name, remote.datacenter);
+        member.set_tag("dc", &remote.datacenter);
+        member.status = if remote.is_alive { ALIVE } else { FAILED };
         member
     });
-    own.chain(foreigners).collect()
+    own.chain(remote_servers).collect()
 }
 
 /// Builds the member entry for a client agent.
@@ -158,19 +158,19 @@ fn client_member(ctx: &Ctx, node: &NodeRow, status: u8) -> Member {
 
 impl Member {
     fn is_client(&self) -> bool {
-        self.tags.get("role").is_some_and(|role| role == CLIENT)
+        self.tags.get("role").is_some_and(|role| role == CLIENT_ROLE)
     }
 }
 
 /// Value of the `role` tag for a client agent.
-const CLIENT: &str = "node";
+const CLIENT_ROLE: &str = "node";
 
 /// Converts a server's tags to those of a client agent.
 fn make_client(member: &mut Member) {
     for tag in ["bootstrap", "port", "raft_vsn"] {
         member.tags.remove(tag);
     }
-    member.set_tag("role", CLIENT);
+    member.set_tag("role", CLIENT_ROLE);
 }
 
 fn is_failed(ctx: &Ctx, node: &str) -> bool {
@@ -220,7 +220,7 @@ pub(super) fn this_member(ctx: &Ctx) -> Member {
     if ctx
         .shared
         .node
-        .roster()
+        .membership()
         .members()
         .is_sole_voter(ctx.shared.node.raft_id())
     {
@@ -264,40 +264,40 @@ pub(super) fn this_member(ctx: &Ctx) -> Member {
 /// Handles `PUT /v1/agent/join/:address`. A client agent joins the given server. A server cannot join another
 /// cluster this way: the request succeeds only if the address already belongs to a member.
 pub(crate) async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
-    may_administer(&ctx)?;
+    ctx.reject_enterprise_params()?;
+    authorize_agent_write(&ctx)?;
     let address = ctx.param_text();
     if ctx.query().non_empty("wan").is_some() {
         return join_wan(&ctx, &address).await;
     }
-    let own = &ctx.shared.node.identity().address;
-    let is_own = *address == **own
-        || address
-            .rsplit_once(':')
-            .is_some_and(|(host, port)| host == own && port.parse() == Ok(ctx.shared.agent.serf_lan_port()));
+    let own_address = &ctx.shared.node.identity().address;
+    let is_own = *address == **own_address
+        || address.rsplit_once(':').is_some_and(|(host, port)| {
+            host == own_address && port.parse() == Ok(ctx.shared.agent.serf_lan_port())
+        });
     if ctx.shared.node.is_client() {
         let joined = ctx.shared.node.join_at(&address).await;
         return joined
             .map(|()| Reply::empty_json())
-            .map_err(|why| not_joined(&address, &why));
+            .map_err(|cause| join_error(&address, &cause));
     }
-    let roster = ctx.shared.node.roster();
-    let mut servers = roster.servers();
+    let membership = ctx.shared.node.membership();
+    let mut servers = membership.servers();
     let mut is_member = || {
         servers.any(|server| {
             *address == *server.address
-                || roster.address(RaftId(server.raft_id)).as_deref() == Some(&*address)
+                || membership.address(RaftId(server.raft_id)).as_deref() == Some(&*address)
         })
     };
     if is_own || is_member() {
         return Ok(Reply::empty_json());
     }
-    let why = if ctx.shared.node.leader().is_some() {
+    let cause = if ctx.shared.node.leader().is_some() {
         "this server already belongs to a cluster; start the other server with -retry-join"
     } else {
         "this server can only join the addresses given in -retry-join at startup"
     };
-    Err(not_joined(&address, why))
+    Err(join_error(&address, cause))
 }
 
 /// Joins this server with a server of another datacenter.
@@ -313,26 +313,26 @@ async fn join_wan(ctx: &Ctx, address: &str) -> Result<Reply, ApiError> {
         _ if address.contains(':') && !address.ends_with(']') => format!("[{address}]:{SERF_WAN_PORT}"),
         _ => format!("{address}:{SERF_WAN_PORT}"),
     };
-    let joined = node.join_abroad(&contact).await;
+    let joined = node.join_wan(&contact).await;
     joined
         .map(|()| Reply::empty_json())
-        .map_err(|why| not_joined(address, &why))
+        .map_err(|cause| join_error(address, &cause))
 }
 
-fn not_joined(address: &str, why: &str) -> ApiError {
+fn join_error(address: &str, cause: &str) -> ApiError {
     ApiError::internal(format!(
-        "1 error occurred:\n\t* Failed to join {address}: {why}\n\n"
+        "1 error occurred:\n\t* Failed to join {address}: {cause}\n\n"
     ))
 }
 
 /// Handles `PUT /v1/agent/force-leave/:node`: removes a failed server or client agent. A live member stays,
 /// because in Consul it would rejoin immediately. Removal is complete, so `?prune` has no effect.
 pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     ctx.authorize(Resource::Operator, Access::Write)?;
     let name = ctx.param_text();
-    let is_known = |node: &NodeRow| node.node.eq_ignore_ascii_case(&name);
-    if is_known(&ctx.shared.agent.own_node()) {
+    let is_target = |node: &NodeRow| node.node.eq_ignore_ascii_case(&name);
+    if is_target(&ctx.shared.agent.own_node()) {
         return Ok(Reply::empty_json());
     }
     if let Some(agent) = ctx
@@ -340,7 +340,7 @@ pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
         .node
         .client_agents()
         .iter()
-        .find(|agent| is_known(agent))
+        .find(|agent| is_target(agent))
     {
         if is_failed(&ctx, &agent.node) {
             ctx.shared.node.remove_agent((**agent).clone()).await?;
@@ -356,12 +356,12 @@ pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
         ctx.shared.node.deregister(bare).await?;
         return Ok(Reply::empty_json());
     }
-    let roster = ctx.shared.node.roster();
-    let mut servers = roster.servers();
+    let membership = ctx.shared.node.membership();
+    let mut servers = membership.servers();
     let server = servers.find(|server| server.name.eq_ignore_ascii_case(bare));
     let server = server.ok_or_else(unknown)?;
     let id = RaftId(server.raft_id);
-    if !ctx.shared.node.lives(id).await? {
+    if !ctx.shared.node.is_alive(id).await? {
         ctx.shared.node.remove_member(id).await?;
     }
     Ok(Reply::empty_json())
@@ -370,10 +370,10 @@ pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
 /// Handles `PUT /v1/agent/leave`: leaves the cluster and shuts the agent down gracefully. A client agent has
 /// left by the time the response is sent. A server whose removal the cluster rejects keeps running.
 pub(crate) async fn leave(ctx: Ctx) -> Result<Reply, ApiError> {
-    may_administer(&ctx)?;
+    authorize_agent_write(&ctx)?;
     let node = &ctx.shared.node;
     let departed = match node.check_removal(node.raft_id()).await {
-        Ok(()) => node.depart().await,
+        Ok(()) => node.leave_as_client_agent().await,
         Err(refusal @ lictor_node::ProposeError::Refused(_)) => return Err(refusal.into()),
         Err(error) => Err(format!(
             "{error}: this server is shutting down, but may still be a cluster member"
@@ -386,12 +386,12 @@ pub(crate) async fn leave(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `PUT /v1/agent/reload`: reloads the configuration files.
 pub(crate) async fn reload(ctx: Ctx) -> Result<Reply, ApiError> {
-    may_administer(&ctx)?;
+    authorize_agent_write(&ctx)?;
     let reloaded = ctx.shared.agent.request_reload().await;
     reloaded.map_err(ApiError::internal)?;
     Ok(Reply::empty_json())
 }
 
-fn may_administer(ctx: &Ctx) -> Result<(), ApiError> {
+fn authorize_agent_write(ctx: &Ctx) -> Result<(), ApiError> {
     ctx.authorize(Resource::Agent(&ctx.shared.node.identity().node), Access::Write)
 }

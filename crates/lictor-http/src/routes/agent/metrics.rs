@@ -8,31 +8,35 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use hyper::header::HeaderValue;
-use lictor_node::Queue;
-use lictor_state::Area;
-use lictor_telemetry::{Kind, Page};
+use lictor_node::QueueStats;
+use lictor_state::WatchScope;
+use lictor_telemetry::{MetricKind, MetricsEncoder};
 
-use self::process::Process;
-use super::info::{hostname, may_read};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
+use self::process::ProcessStats;
+use super::info::{authorize_agent_read, hostname};
 use crate::request::ctx::Ctx;
 use crate::request::shared::Shared;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
 /// Content type of the Prometheus text exposition format.
-const TEXT_FORMAT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+const PROMETHEUS_CONTENT_TYPE: HeaderValue =
+    HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 /// Handles `GET /v1/agent/metrics`. Responds with JSON, or with Prometheus text for `?format=prometheus`.
 pub(crate) async fn metrics(ctx: Ctx) -> Result<Reply, ApiError> {
-    may_read(&ctx)?;
-    let process = tokio::task::spawn_blocking(|| (hostname(), Process::read())).await;
+    authorize_agent_read(&ctx)?;
+    let process = tokio::task::spawn_blocking(|| (hostname(), ProcessStats::read())).await;
     let (hostname, process) = process.map_err(|error| ApiError::internal(error.to_string()))?;
-    let page = page(&ctx.shared, &process).await;
+    let encoder = collect_metrics(&ctx.shared, &process).await;
     if ctx.query().text("format").as_deref() == Some("prometheus") {
-        return Ok(Reply::file(TEXT_FORMAT, Bytes::from(page.prometheus())));
+        return Ok(Reply::file(
+            PROMETHEUS_CONTENT_TYPE,
+            Bytes::from(encoder.prometheus()),
+        ));
     }
     let now = lictor_agent::timestamp(SystemTime::now());
-    Ok(Reply::json(&page.json(
+    Ok(Reply::json(&encoder.json(
         &now,
         &hostname,
         ctx.shared.metrics.uptime(),
@@ -40,38 +44,38 @@ pub(crate) async fn metrics(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Collects the current values of all metrics.
-pub(crate) async fn page(shared: &Shared, process: &Process) -> Page {
-    let mut page = Page::default();
-    add_state(&mut page, shared);
-    add_watches(&mut page, shared);
-    shared.node.add_metrics(&mut page).await;
-    shared.metrics.add_to(&mut page);
-    add_queues(&mut page, shared);
-    add_rates(&mut page, shared);
-    let slow = shared.node.slow_work().into_iter();
-    page.counters(
+pub(crate) async fn collect_metrics(shared: &Shared, process: &ProcessStats) -> MetricsEncoder {
+    let mut encoder = MetricsEncoder::default();
+    add_state(&mut encoder, shared);
+    add_watches(&mut encoder, shared);
+    shared.node.encode_metrics(&mut encoder).await;
+    shared.metrics.export(&mut encoder);
+    add_queues(&mut encoder, shared);
+    add_rates(&mut encoder, shared);
+    let slow = shared.node.slow_counts().into_iter();
+    encoder.counters(
         "lictor.slow_operations_total",
         "Total number of operations that took longer than slow_operation_threshold.",
         "operation",
         slow.chain([("request", shared.metrics.slow.get())]),
     );
-    page.gauge(
+    encoder.gauge(
         "consul.runtime.alloc_bytes",
         "Resident memory of the process, in bytes.",
         process.resident_bytes,
     );
-    process.add_to(&mut page);
-    let build = page.family(
-        Kind::Gauge,
+    process.add_to(&mut encoder);
+    let build = encoder.family(
+        MetricKind::Gauge,
         "lictor.build_info",
         "Always 1. The version label gives the Lictor version.",
     );
     build.count(&[("version", env!("CARGO_PKG_VERSION"))], 1);
-    page
+    encoder
 }
 
 /// Adds the gauges for the state store and the Raft indexes.
-fn add_state(page: &mut Page, shared: &Shared) {
+fn add_state(encoder: &mut MetricsEncoder, shared: &Shared) {
     let (status, view) = (shared.node.status(), shared.node.view());
     let count = |count: usize| count as u64;
     let keys = count(view.kv_len());
@@ -131,7 +135,7 @@ fn add_state(page: &mut Page, shared: &Shared) {
         (
             "consul.state.services.index",
             "Index of the last change to any service in the catalog.",
-            view.area_index(Area::Services).0,
+            view.scope_index(WatchScope::Services).0,
         ),
         (
             "consul.state.sessions",
@@ -140,24 +144,24 @@ fn add_state(page: &mut Page, shared: &Shared) {
         ),
     ];
     for (name, help, value) in gauges {
-        page.gauge(name, help, value);
+        encoder.gauge(name, help, value);
     }
 }
 
-fn add_watches(page: &mut Page, shared: &Shared) {
+fn add_watches(encoder: &mut MetricsEncoder, shared: &Shared) {
     let watches = shared.node.watches();
     let waiting = watches.waiters() as u64;
-    page.gauge(
+    encoder.gauge(
         "consul.watches.waiting",
         "Number of blocking queries currently waiting.",
         waiting,
     );
-    page.gauge(
+    encoder.gauge(
         "consul.rpc.queries_blocking",
         "Number of blocking queries currently waiting (Consul's name for this metric).",
         waiting,
     );
-    page.counter(
+    encoder.counter(
         "lictor.watches.woken_total",
         "Total number of times that a change woke a blocking query.",
         watches.woken_total(),
@@ -165,61 +169,61 @@ fn add_watches(page: &mut Page, shared: &Shared) {
 }
 
 /// Adds the count of requests that exceeded `limits.request_limits`, under Consul's metric name.
-fn add_rates(page: &mut Page, shared: &Shared) {
-    page.counters(
+fn add_rates(encoder: &mut MetricsEncoder, shared: &Shared) {
+    encoder.counters(
         "consul.rpc.rate_limit.exceeded",
         "Total number of requests that exceeded a rate limit in request_limits.",
         "limit_type",
-        shared.rates.exceeded(),
+        shared.rate_limiter.exceeded(),
     );
 }
 
 /// Adds the depth, capacity and rejection count of every queue, labelled by queue name.
-fn add_queues(page: &mut Page, shared: &Shared) {
+fn add_queues(encoder: &mut MetricsEncoder, shared: &Shared) {
     let (streams, streams_max) = shared.streams.depth();
-    let streams = Queue {
+    let streams = QueueStats {
         name: "event_streams",
         depth: streams,
         limit: Some(streams_max),
-        refused: Some(shared.metrics.streams_refused.get()),
+        rejected: Some(shared.metrics.streams_refused.get()),
     };
-    let answers = Queue {
+    let responses = QueueStats {
         name: "streamed_responses",
-        depth: shared.writers.load().answers.load(Ordering::Relaxed),
-        limit: Some(shared.limits.long_answers_max),
-        refused: Some(shared.metrics.answers_refused.get()),
+        depth: shared.writer_pool.load().responses.load(Ordering::Relaxed),
+        limit: Some(shared.limits.streamed_responses_max),
+        rejected: Some(shared.metrics.responses_refused.get()),
     };
-    let unsent = Queue {
+    let unsent = QueueStats {
         name: "unsent_bytes",
-        depth: shared.writers.load().unsent_bytes.load(Ordering::Relaxed),
+        depth: shared.writer_pool.load().unsent_bytes.load(Ordering::Relaxed),
         limit: Some(shared.limits.unsent_max_bytes),
-        refused: None,
+        rejected: None,
     };
-    let own = [streams, answers, unsent];
-    let passed_on = shared.node.is_client().then(|| Queue {
+    let http_queues = [streams, responses, unsent];
+    let forwarded = shared.node.is_client().then(|| QueueStats {
         name: "forwarded",
-        depth: shared.metrics.passed_on.load(Ordering::Relaxed),
+        depth: shared.metrics.forwarded.load(Ordering::Relaxed),
         limit: None,
-        refused: Some(shared.metrics.not_passed_on.get()),
+        rejected: Some(shared.metrics.forwards_refused.get()),
     });
     let audit = shared.audit.as_ref().map(|audit| {
         let (depth, limit, lost) = audit.load();
-        Queue {
+        QueueStats {
             name: "audit_bytes",
             depth,
             limit: Some(limit),
-            refused: Some(lost),
+            rejected: Some(lost),
         }
     });
-    let queues = shared.node.queues().into_iter().chain(own);
-    let queues: Vec<_> = queues.chain(passed_on).chain(audit).collect();
-    page.gauges(
+    let queues = shared.node.queues().into_iter().chain(http_queues);
+    let queues: Vec<_> = queues.chain(forwarded).chain(audit).collect();
+    encoder.gauges(
         "lictor.queue.depth",
         "Number of items currently in the queue.",
         "queue",
         queues.iter().map(|queue| (queue.name, queue.depth as u64)),
     );
-    page.gauges(
+    encoder.gauges(
         "lictor.queue.capacity",
         "Maximum number of items in the queue. Queues without this metric are bounded by the \
          proposal or connection limit.",
@@ -228,12 +232,12 @@ fn add_queues(page: &mut Page, shared: &Shared) {
             .iter()
             .filter_map(|queue| Some((queue.name, queue.limit? as u64))),
     );
-    page.counters(
+    encoder.counters(
         "lictor.queue.refused_total",
         "Total number of items rejected because the queue was full.",
         "queue",
         queues
             .iter()
-            .filter_map(|queue| Some((queue.name, queue.refused?))),
+            .filter_map(|queue| Some((queue.name, queue.rejected?))),
     );
 }

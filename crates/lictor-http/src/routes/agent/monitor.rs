@@ -8,12 +8,12 @@ use lictor_node::Waiter;
 use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
 
-use crate::answer::body::Flow;
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
-use crate::request::acl::{Access, Reader, Resource};
+use crate::request::acl::{Access, RequestAuthorizer, Resource};
 use crate::request::ctx::Ctx;
 use crate::request::shared::Shared;
+use crate::response::body::ChunkReceiver;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
 /// Streams log lines until the client disconnects or the agent stops. `?loglevel` sets the minimum level, and
 /// `?logjson` selects JSON output.
@@ -21,24 +21,31 @@ pub(crate) async fn monitor(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.authorize(Resource::Agent(&ctx.shared.node.identity().node), Access::Read)?;
     let name = ctx.query().text("loglevel").filter(|name| !name.is_empty());
     let name = name.as_deref().unwrap_or("INFO");
-    let level = level(name).ok_or_else(|| ApiError::bad_request(format!("Unknown log level: {name}")))?;
+    let level =
+        parse_level(name).ok_or_else(|| ApiError::bad_request(format!("Unknown log level: {name}")))?;
     let is_json = ctx.query().has("logjson");
     let Some(monitor) = &ctx.shared.options().monitor else {
         return Err(ApiError::internal("Streaming not supported"));
     };
-    let stop = ctx.shared.node.watches().register(&[Shared::END])?;
-    let lines = monitor.watch(level, is_json).ok_or_else(|| {
+    let stop = ctx.shared.node.watches().register(&[Shared::SHUTDOWN_TOPIC])?;
+    let lines = monitor.subscribe(level, is_json).ok_or_else(|| {
         let text = "too many clients are streaming this agent's log";
         ApiError::new(StatusCode::TOO_MANY_REQUESTS, text)
     })?;
     let (sender, body) = mpsc::channel(1);
-    let reader = ctx.reader().clone();
-    tokio::spawn(pass_on(Arc::clone(&ctx.shared), reader, lines, sender, stop));
-    Ok(Reply::flow(Flow::new(body)))
+    let reader = ctx.authz().clone();
+    tokio::spawn(forward_lines(
+        Arc::clone(&ctx.shared),
+        reader,
+        lines,
+        sender,
+        stop,
+    ));
+    Ok(Reply::stream(ChunkReceiver::new(body)))
 }
 
 /// Parses one of Consul's log level names.
-fn level(name: &str) -> Option<LevelFilter> {
+fn parse_level(name: &str) -> Option<LevelFilter> {
     Some(match name.to_ascii_uppercase().as_str() {
         "TRACE" => LevelFilter::TRACE,
         "DEBUG" => LevelFilter::DEBUG,
@@ -49,9 +56,9 @@ fn level(name: &str) -> Option<LevelFilter> {
     })
 }
 
-async fn pass_on(
+async fn forward_lines(
     shared: Arc<Shared>,
-    reader: Reader,
+    reader: RequestAuthorizer,
     mut lines: mpsc::Receiver<Bytes>,
     body: mpsc::Sender<std::io::Result<Bytes>>,
     mut stop: Waiter,

@@ -6,32 +6,32 @@ use hyper::header::{HeaderName, HeaderValue};
 use lictor_agent::{LocalError, ServiceDefinition};
 
 use super::{enable, json_body, token};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 use crate::request::filter::{Filter, Validate, fields};
-use crate::routes::blocking::Patience;
-use crate::routes::rights;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
+use crate::routes::blocking::WaitDeadline;
+use crate::routes::catalog_acl;
 use crate::wire::agent::AgentService;
 
 const X_CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
 
 /// Handles `GET /v1/agent/services`: returns the local services, keyed by service ID.
 pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let text = ctx.query().text("filter").unwrap_or_default();
     let filter = Filter::new(&text, fields::SERVICE, Validate::Always)?;
     let rows = ctx.shared.agent.services();
     let datacenter = &ctx.shared.node.identity().datacenter;
-    let mut shown = BTreeMap::new();
+    let mut response = BTreeMap::new();
     for row in &rows {
-        let readable = ctx.reader().sees(Resource::Service(&row.service));
-        if filter.keep(&**row)? && readable {
-            shown.insert(row.id.as_str(), AgentService::of(row, datacenter));
+        let readable = ctx.authz().can_read(Resource::Service(&row.service));
+        if filter.matches(&**row)? && readable {
+            response.insert(row.id.as_str(), AgentService::from_row(row, datacenter));
         }
     }
-    Ok(Reply::json(&shown))
+    Ok(Reply::json(&response))
 }
 
 /// Handles `GET /v1/agent/service/:id`. Blocks while the service's content hash equals `?hash`.
@@ -40,7 +40,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
     let hash = ctx.query().non_empty("hash");
     let mut changed = ctx.shared.agent.watch_services();
-    let mut patience = Patience::new(&ctx, options.wait);
+    let mut deadline = WaitDeadline::new(&ctx, options.wait);
     loop {
         changed.borrow_and_update();
         let row = ctx
@@ -50,9 +50,10 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
             .ok_or_else(|| ApiError::not_found(format!("unknown service ID: {id}")))?;
         ctx.authorize(Resource::Service(&row.service), Access::Read)?;
         let content = lictor_agent::content_hash(&row);
-        if hash.as_deref() != Some(content.as_str()) || patience.is_over() {
-            let shown = AgentService::of(&row, &ctx.shared.node.identity().datacenter).with_hash(&content);
-            let reply = Reply::json(&shown);
+        if hash.as_deref() != Some(content.as_str()) || deadline.is_expired() {
+            let response =
+                AgentService::from_row(&row, &ctx.shared.node.identity().datacenter).with_hash(&content);
+            let reply = Reply::json(&response);
             return Ok(match HeaderValue::from_str(&content) {
                 Ok(value) => reply.with_header(X_CONTENT_HASH, value),
                 Err(_) => reply,
@@ -60,16 +61,16 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
         }
         tokio::select! {
             _ = changed.changed() => {}
-            over = patience.run_out() => over?,
+            result = deadline.wait() => result?,
         }
-        ctx.reader().refresh()?;
-        ctx.reader().look_up().await;
+        ctx.authz().refresh()?;
+        ctx.authz().prefetch().await;
     }
 }
 
 /// Handles `PUT /v1/agent/service/register`.
 pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let mut service = ServiceDefinition::from_json(json_body(&mut ctx).await?)?;
     service.token = token(&ctx);
     let id = if service.id.is_empty() {
@@ -78,13 +79,13 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
         &service.id
     };
     let node = &ctx.shared.node.identity().node;
-    rights::service(&ctx, node, id, &service.name)?;
+    catalog_acl::authorize_service(&ctx, node, id, &service.name)?;
     // Also authorize replacing a local service that has not been synced to the catalog yet.
     if ctx.shared.agent.service(id).is_some() {
-        may_change(&ctx, id)?;
+        authorize_update(&ctx, id)?;
     }
     for check in service.checks.iter().filter(|check| !check.id.is_empty()) {
-        rights::check(&ctx, node, &check.id, &service.name)?;
+        catalog_acl::authorize_check(&ctx, node, &check.id, &service.name)?;
     }
     // As in Consul, only an empty value or `true` enables this option; `1` does not.
     let replace_checks = ctx.query().text("replace-existing-checks");
@@ -95,9 +96,9 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `PUT /v1/agent/service/deregister/:id`.
 pub(crate) async fn deregister(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     let id = ctx.param_text();
-    may_change(&ctx, &id)?;
+    authorize_update(&ctx, &id)?;
     ctx.shared.agent.deregister_service(&id).await?;
     Ok(Reply::empty_json())
 }
@@ -109,10 +110,13 @@ pub(crate) async fn maintenance(ctx: Ctx) -> Result<Reply, ApiError> {
         return Err(ApiError::bad_request("Missing service ID"));
     }
     let enable = enable(&ctx)?;
-    ctx.refuse_paid_features()?;
-    may_change(&ctx, &id)?;
+    ctx.reject_enterprise_params()?;
+    authorize_update(&ctx, &id)?;
     let reason = ctx.query().text("reason").unwrap_or_default();
-    ctx.shared.agent.maintain(Some(&id), enable, &reason).await?;
+    ctx.shared
+        .agent
+        .set_maintenance(Some(&id), enable, &reason)
+        .await?;
     Ok(Reply::empty_json())
 }
 
@@ -121,11 +125,11 @@ pub(crate) async fn node_maintenance(ctx: Ctx) -> Result<Reply, ApiError> {
     let enable = enable(&ctx)?;
     ctx.authorize(Resource::Node(&ctx.shared.node.identity().node), Access::Write)?;
     let reason = ctx.query().text("reason").unwrap_or_default();
-    ctx.shared.agent.maintain(None, enable, &reason).await?;
+    ctx.shared.agent.set_maintenance(None, enable, &reason).await?;
     Ok(Reply::empty_json())
 }
 
-fn may_change(ctx: &Ctx, id: &str) -> Result<(), ApiError> {
+fn authorize_update(ctx: &Ctx, id: &str) -> Result<(), ApiError> {
     let row = ctx
         .shared
         .agent

@@ -3,12 +3,12 @@
 use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use serde_json::{Map, Value};
 
-use crate::answer::error::ApiError;
-use crate::wire::decode;
-use crate::wire::rows::{
-    ServiceFault, check_row, flag, node_id_fault, object, service_fault, service_row, string_map,
+use crate::response::error::ApiError;
+use crate::wire::catalog_decode::{
+    InvalidService, check_row, flag, node_id_error, object, service_error, service_row, string_map,
     unknown_field,
 };
+use crate::wire::decode;
 
 /// Parses the body of `/v1/catalog/register`.
 ///
@@ -16,31 +16,31 @@ use crate::wire::rows::{
 ///
 /// Returns 400 if the body cannot be decoded, or 500 if a field is missing or invalid, with Consul's text.
 pub(super) fn register(body: &[u8], datacenter: &str) -> Result<Register, ApiError> {
-    let mut asked = decode_register(body).map_err(|why| ApiError::decode(&why))?;
-    if asked.node.node.is_empty() {
+    let mut request = decode_register(body).map_err(|cause| ApiError::decode(&cause))?;
+    if request.node.node.is_empty() {
         return Err(ApiError::internal("Must provide node"));
     }
-    if asked.node.address.is_empty() && !asked.skip_node_update {
+    if request.node.address.is_empty() && !request.skip_node_update {
         return Err(ApiError::internal(
             "Must provide address if SkipNodeUpdate is not set",
         ));
     }
-    check_node_id(&asked.node.id)?;
-    check_datacenter(&asked.node.datacenter, datacenter)?;
-    datacenter.clone_into(&mut asked.node.datacenter);
-    let service = asked
+    check_node_id(&request.node.id)?;
+    check_datacenter(&request.node.datacenter, datacenter)?;
+    datacenter.clone_into(&mut request.node.datacenter);
+    let service = request
         .service
-        .map(|service| of_node(service, &asked.node.node))
+        .map(|service| complete_service(service, &request.node.node))
         .transpose()?;
-    let checks = asked
+    let checks = request
         .checks
         .into_iter()
-        .map(|check| check_of_node(check, &asked.node.node));
+        .map(|check| complete_check(check, &request.node.node));
     Ok(Register {
         checks: checks.collect::<Result<_, _>>()?,
         service,
-        node: Some(asked.node),
-        skip_node_update: asked.skip_node_update,
+        node: Some(request.node),
+        skip_node_update: request.skip_node_update,
     })
 }
 
@@ -50,20 +50,21 @@ pub(super) fn register(body: &[u8], datacenter: &str) -> Result<Register, ApiErr
 ///
 /// Returns the same errors as [`register`].
 pub(super) fn deregister(body: &[u8], datacenter: &str) -> Result<Deregister, ApiError> {
-    let (mut asked, of_datacenter) = decode_deregister(body).map_err(|why| ApiError::decode(&why))?;
-    if asked.node.is_empty() {
+    let (mut request, requested_datacenter) =
+        decode_deregister(body).map_err(|cause| ApiError::decode(&cause))?;
+    if request.node.is_empty() {
         return Err(ApiError::internal("Must provide node"));
     }
-    check_datacenter(&of_datacenter, datacenter)?;
+    check_datacenter(&requested_datacenter, datacenter)?;
     // Deregistering a service also removes its checks, so the check ID is ignored.
-    if !asked.service_id.is_empty() {
-        asked.check_id.clear();
+    if !request.service_id.is_empty() {
+        request.check_id.clear();
     }
-    Ok(asked)
+    Ok(request)
 }
 
 #[derive(Debug, Default)]
-struct Asked {
+struct RegisterRequest {
     node: NodeRow,
     service: Option<ServiceRow>,
     checks: Vec<CheckRow>,
@@ -74,12 +75,12 @@ fn fields(body: &[u8]) -> Result<Map<String, Value>, String> {
     object(decode::value(&decode::text(body))?, "request")
 }
 
-fn decode_register(body: &[u8]) -> Result<Asked, String> {
-    let mut asked = Asked::default();
-    asked.node.tagged_addresses_null = true;
-    asked.node.meta_null = true;
+fn decode_register(body: &[u8]) -> Result<RegisterRequest, String> {
+    let mut request = RegisterRequest::default();
+    request.node.tagged_addresses_null = true;
+    request.node.meta_null = true;
     for (name, value) in fields(body)? {
-        let node = &mut asked.node;
+        let node = &mut request.node;
         match name.to_ascii_lowercase().as_str() {
             "id" => node.id = decode::string(value, &name)?,
             "node" => node.node = decode::string(value, &name)?,
@@ -90,44 +91,46 @@ fn decode_register(body: &[u8]) -> Result<Asked, String> {
             }
             "nodemeta" => (node.meta, node.meta_null) = string_map(value, &name)?,
             "service" | "check" if value.is_null() => {}
-            "service" => asked.service = Some(service_row(part(value, &name)?)?),
-            "check" => asked.checks.push(check_row(part(value, &name)?)?),
+            "service" => request.service = Some(service_row(nested_object(value, &name)?)?),
+            "check" => request.checks.push(check_row(nested_object(value, &name)?)?),
             "checks" => {
                 for check in list(value, &name)? {
-                    asked.checks.push(check_row(part(check, &name)?)?);
+                    request.checks.push(check_row(nested_object(check, &name)?)?);
                 }
             }
-            "skipnodeupdate" => asked.skip_node_update = flag(&value, &name)?,
+            "skipnodeupdate" => request.skip_node_update = flag(&value, &name)?,
             "peername" | "locality" | "token" => {}
             _ => return Err(unknown(&name)),
         }
     }
-    Ok(asked)
+    Ok(request)
 }
 
 fn decode_deregister(body: &[u8]) -> Result<(Deregister, String), String> {
-    let mut asked = Deregister::default();
+    let mut request = Deregister::default();
     let mut datacenter = String::new();
     for (name, value) in fields(body)? {
         match name.to_ascii_lowercase().as_str() {
-            "node" => asked.node = decode::string(value, &name)?,
-            "serviceid" => asked.service_id = decode::string(value, &name)?,
-            "checkid" => asked.check_id = decode::string(value, &name)?,
+            "node" => request.node = decode::string(value, &name)?,
+            "serviceid" => request.service_id = decode::string(value, &name)?,
+            "checkid" => request.check_id = decode::string(value, &name)?,
             "datacenter" => datacenter = decode::string(value, &name)?,
             "address" | "peername" | "token" => {}
             _ => return Err(unknown(&name)),
         }
     }
-    Ok((asked, datacenter))
+    Ok((request, datacenter))
 }
 
 /// Returns the fields of a service or check object. Rejects `Namespace`, `Partition` and `Datacenter` as
 /// unknown, although transactions accept them.
-fn part(value: Value, field: &str) -> Result<Map<String, Value>, String> {
+fn nested_object(value: Value, field: &str) -> Result<Map<String, Value>, String> {
     let fields = object(value, field)?;
     let is_known = |name: &&String| {
-        let paid = ["Namespace", "Partition", "Datacenter"];
-        !paid.iter().any(|paid| name.eq_ignore_ascii_case(paid))
+        let enterprise = ["Namespace", "Partition", "Datacenter"];
+        !enterprise
+            .iter()
+            .any(|enterprise| name.eq_ignore_ascii_case(enterprise))
     };
     match fields.keys().find(|name| !is_known(name)) {
         Some(name) => Err(unknown(name)),
@@ -137,37 +140,37 @@ fn part(value: Value, field: &str) -> Result<Map<String, Value>, String> {
 
 /// Returns the error for an unknown field. For the exact spelling `Namespace`, adds Consul's Enterprise hint.
 fn unknown(name: &str) -> String {
-    let why = match name {
+    let cause = match name {
         "Namespace" => " - Namespaces are a Consul Enterprise feature",
         _ => "",
     };
-    unknown_field(name) + why
+    unknown_field(name) + cause
 }
 
 fn list(value: Value, field: &str) -> Result<Vec<Value>, String> {
     match value {
         Value::Null => Ok(Vec::new()),
         Value::Array(items) => Ok(items.into_iter().filter(|item| !item.is_null()).collect()),
-        other => Err(decode::wrong_kind(&other, field, "[]object")),
+        other => Err(decode::type_error(&other, field, "[]object")),
     }
 }
 
 fn check_node_id(id: &str) -> Result<(), ApiError> {
-    match node_id_fault(id) {
+    match node_id_error(id) {
         None => Ok(()),
-        Some(why) => Err(ApiError::internal(format!("Bad node ID: {why}"))),
+        Some(cause) => Err(ApiError::internal(format!("Bad node ID: {cause}"))),
     }
 }
 
-fn check_datacenter(asked: &str, own: &str) -> Result<(), ApiError> {
-    if asked.is_empty() || asked == own {
+fn check_datacenter(requested: &str, local: &str) -> Result<(), ApiError> {
+    if requested.is_empty() || requested == local {
         Ok(())
     } else {
         Err(ApiError::no_path_to_datacenter())
     }
 }
 
-fn of_node(mut service: ServiceRow, node: &str) -> Result<ServiceRow, ApiError> {
+fn complete_service(mut service: ServiceRow, node: &str) -> Result<ServiceRow, ApiError> {
     if service.service.is_empty() {
         let text = "Must provide service name (Service.Service) when service ID is provided";
         return Err(ApiError::internal(text));
@@ -175,16 +178,16 @@ fn of_node(mut service: ServiceRow, node: &str) -> Result<ServiceRow, ApiError> 
     if service.id.is_empty() {
         service.id.clone_from(&service.service);
     }
-    match service_fault(&service, node) {
+    match service_error(&service, node) {
         None => {}
-        Some(fault @ ServiceFault::Address) => return Err(ApiError::internal(fault.to_string())),
+        Some(fault @ InvalidService::Address) => return Err(ApiError::internal(fault.to_string())),
         Some(fault) => return Err(ApiError::internal(format!("failed inserting service: {fault}"))),
     }
     node.clone_into(&mut service.node);
     Ok(service)
 }
 
-fn check_of_node(mut check: CheckRow, node: &str) -> Result<CheckRow, ApiError> {
+fn complete_check(mut check: CheckRow, node: &str) -> Result<CheckRow, ApiError> {
     if check.check_id.is_empty() {
         check.check_id.clone_from(&check.name);
     }
@@ -195,19 +198,20 @@ fn check_of_node(mut check: CheckRow, node: &str) -> Result<CheckRow, ApiError> 
         node.clone_into(&mut check.node);
     }
     if !check.node.eq_ignore_ascii_case(node) {
-        let (of, id) = (&check.node, &check.check_id);
-        let text = format!("Node '{of}' for check '{id}' doesn't match register request node '{node}'");
+        let (check_node, id) = (&check.node, &check.check_id);
+        let text =
+            format!("Node '{check_node}' for check '{id}' doesn't match register request node '{node}'");
         return Err(ApiError::internal(text));
     }
     if check.r#type.is_empty() {
-        kind_of(&check.definition_json).clone_into(&mut check.r#type);
+        infer_check_type(&check.definition_json).clone_into(&mut check.r#type);
     }
     Ok(check)
 }
 
 /// Infers a check's type from its definition, which must have an interval. Transactions do not infer the
 /// type. Both behaviours were observed on a running Consul.
-fn kind_of(definition: &str) -> &'static str {
+fn infer_check_type(definition: &str) -> &'static str {
     let Ok(Value::Object(definition)) = serde_json::from_str(definition) else {
         return "";
     };
@@ -234,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_type_of_a_check_follows_from_a_definition_that_can_run() {
+    fn check_type_is_inferred_from_definition_with_interval() {
         for (definition, kind) in [
             (r#"{"HTTP":"http://x","Interval":"5s"}"#, "http"),
             (r#"{"TCP":"x:1","IntervalDuration":5000000000}"#, "tcp"),
@@ -243,16 +247,16 @@ mod tests {
             (r#"{"Interval":"5s"}"#, ""),
             ("", ""),
         ] {
-            assert_eq!(kind_of(definition), kind, "{definition}");
+            assert_eq!(infer_check_type(definition), kind, "{definition}");
         }
     }
 
-    fn refusal(body: &str) -> String {
+    fn error_text(body: &str) -> String {
         register(body.as_bytes(), "dc1").unwrap_err().text().to_owned()
     }
 
     #[test]
-    fn registrations_are_refused_with_consuls_words() {
+    fn invalid_registrations_fail_with_consul_errors() {
         for (body, text) in [
             ("{}", "Must provide node"),
             (r#"{"Address":"192.0.2.1"}"#, "Must provide node"),
@@ -294,13 +298,13 @@ mod tests {
                 "Bad node ID: encoding/hex: invalid byte: U+0067 'g'",
             ),
         ] {
-            assert_eq!(refusal(body), text, "{body}");
+            assert_eq!(error_text(body), text, "{body}");
         }
-        assert!(refusal("{").starts_with("Request decode failed: "));
+        assert!(error_text("{").starts_with("Request decode failed: "));
     }
 
     #[test]
-    fn services_and_checks_belong_to_the_node_and_ids_default_to_names() {
+    fn services_and_checks_inherit_node_and_default_ids() {
         let body = br#"{"node":"n","SkipNodeUpdate":true,"Service":{"Service":"web"},"Check":null,
             "Checks":[{"Name":"c"},null]}"#;
 
@@ -320,12 +324,15 @@ mod tests {
     }
 
     #[test]
-    fn deregistering_a_service_outweighs_its_check() {
+    fn service_id_overrides_check_id_in_deregistration() {
         let body = br#"{"Node":"n","ServiceID":"s","CheckID":"c"}"#;
 
-        let asked = deregister(body, "dc1").unwrap();
+        let request = deregister(body, "dc1").unwrap();
 
-        assert_eq!((asked.service_id.as_str(), asked.check_id.as_str()), ("s", ""));
+        assert_eq!(
+            (request.service_id.as_str(), request.check_id.as_str()),
+            ("s", "")
+        );
         assert!(deregister(b"{}", "dc1").is_err());
     }
 }

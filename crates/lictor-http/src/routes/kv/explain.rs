@@ -5,11 +5,11 @@
 use hyper::header::{HeaderName, HeaderValue};
 use lictor_acl::{Access as Level, Resource as Kind};
 use lictor_proto::SessionId;
-use lictor_state::{Explained, KvRow, Refused, State};
+use lictor_state::{KvRow, KvWriteDetails, RefusalReason, State};
 
-use crate::answer::reply::Reply;
-use crate::request::acl::Reader;
-use crate::routes::acl::show_time;
+use crate::request::acl::RequestAuthorizer;
+use crate::response::reply::Reply;
+use crate::routes::acl::format_time;
 use crate::wire::json;
 
 const X_MODIFY_INDEX: HeaderName = HeaderName::from_static("x-lictor-modify-index");
@@ -17,7 +17,7 @@ const X_LOCK_INDEX: HeaderName = HeaderName::from_static("x-lictor-lock-index");
 const X_REFUSED: HeaderName = HeaderName::from_static("x-lictor-refused");
 
 /// Builds Consul's `true` or `false` response, with the explanation in headers.
-pub(super) fn reply(explained: &Explained) -> Reply {
+pub(super) fn reply(explained: &KvWriteDetails) -> Reply {
     let mut reply = Reply::bool(explained.done);
     if let Some(index) = explained.modify_index {
         reply = reply.with_header(X_MODIFY_INDEX, HeaderValue::from(index.0));
@@ -35,7 +35,7 @@ pub(super) fn reply(explained: &Explained) -> Reply {
 }
 
 /// Appends the row's author, if one was recorded, to the JSON object at the end of `out`.
-pub(super) fn push_author(out: &mut Vec<u8>, row: &KvRow, state: &State, reader: &Reader) {
+pub(super) fn push_author(out: &mut Vec<u8>, row: &KvRow, state: &State, reader: &RequestAuthorizer) {
     let Some(author) = row.author() else { return };
     // Remove the object's closing brace.
     out.pop();
@@ -53,22 +53,25 @@ pub(super) fn push_author(out: &mut Vec<u8>, row: &KvRow, state: &State, reader:
     }
     if author.at_ms != 0 {
         out.extend_from_slice(b",\"ModifiedAt\":");
-        json::push_str(out, show_time(author.at_ms.saturating_mul(1_000_000)).as_bytes());
+        json::push_str(
+            out,
+            format_time(author.at_ms.saturating_mul(1_000_000)).as_bytes(),
+        );
     }
     out.push(b'}');
 }
 
-fn reason(refused: &Refused) -> String {
+fn reason(refused: &RefusalReason) -> String {
     match refused {
-        Refused::Held { session } => format!("held; session={session}"),
-        Refused::NotHeld => "not-held".to_owned(),
-        Refused::LockDelay { remaining_ms } => {
+        RefusalReason::Held { session } => format!("held; session={session}"),
+        RefusalReason::NotHeld => "not-held".to_owned(),
+        RefusalReason::LockDelay { remaining_ms } => {
             // Round up, so that the lock-delay has expired when the client retries.
             let tenths = remaining_ms.div_ceil(100);
             format!("lock-delay; remaining={}.{}s", tenths / 10, tenths % 10)
         }
-        Refused::Index { modify_index } => format!("index; modify-index={modify_index}"),
-        Refused::Queued { waiting } => format!("queued; waiting={waiting}"),
+        RefusalReason::IndexMismatch { modify_index } => format!("index; modify-index={modify_index}"),
+        RefusalReason::Queued { waiting } => format!("queued; waiting={waiting}"),
     }
 }
 
@@ -77,14 +80,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_of_a_delay_is_rounded_up_to_a_tenth() {
-        for (remaining_ms, shown) in [
+    fn remaining_lock_delay_is_rounded_up_to_tenths() {
+        for (remaining_ms, expected) in [
             (12_400, "lock-delay; remaining=12.4s"),
             (12_301, "lock-delay; remaining=12.4s"),
             (1, "lock-delay; remaining=0.1s"),
             (0, "lock-delay; remaining=0.0s"),
         ] {
-            assert_eq!(reason(&Refused::LockDelay { remaining_ms }), shown);
+            assert_eq!(reason(&RefusalReason::LockDelay { remaining_ms }), expected);
         }
     }
 }

@@ -5,26 +5,26 @@ use std::sync::Arc;
 
 use lictor_state::{KvRow, State};
 
-use crate::answer::list::{self, Writer};
-use crate::answer::reply::Reply;
-use crate::request::acl::{Reader, Resource};
+use crate::request::acl::{RequestAuthorizer, Resource};
+use crate::response::list::{self, ListWriter};
+use crate::response::reply::Reply;
 
 /// Renders the keys under `prefix` as a JSON array, formatted like the output of `lictor kv export`.
-pub(super) fn reply(state: &Arc<State>, prefix: &[u8], reader: Reader) -> Reply {
-    let end: &[u8] = if reader.sees_any_below(state, prefix) {
+pub(super) fn reply(state: &Arc<State>, prefix: &[u8], reader: RequestAuthorizer) -> Reply {
+    let end: &[u8] = if reader.can_read_any_under(state, prefix) {
         b"\n]\n"
     } else {
         b"]\n"
     };
     let (state, prefix) = (Arc::clone(state), prefix.to_vec());
-    let walk = async move |mut out: Writer| {
+    let walk = async move |mut out: ListWriter| {
         for row in state.kv_list(&prefix) {
-            let is_shown = reader.sees(Resource::Key(row.key()));
-            out.row(is_shown, |text| push(text, row)).await;
+            let is_readable = reader.can_read(Resource::Key(row.key()));
+            out.row(is_readable, |text| push(text, row)).await;
         }
         out
     };
-    list::within("[", end, walk).laid_out_already()
+    list::embedded_json_array("[", end, walk).verbatim()
 }
 
 fn push(out: &mut Vec<u8>, row: &KvRow) {

@@ -12,19 +12,19 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::StatusCode;
 use lictor_proto::v1::{self, KvVerb, txn_op};
-use lictor_proto::{Command, Objects, go};
+use lictor_proto::{Command, JsonArraySplitter, go_compat};
 use lictor_state::Outcome;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::body;
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
 /// Maximum number of body chunks queued while a batch is written.
-const PIECES_MAX: usize = 8;
+const CHUNKS_MAX: usize = 8;
 /// Maximum number of keys in one transaction.
 const BATCH_KEYS: usize = 128;
 /// A batch is written once its keys and values reach this size in bytes.
@@ -34,7 +34,7 @@ const OBJECT_SLACK_BYTES: usize = 128 * 1024;
 
 /// One element of the imported array. Unknown fields are ignored, as by `lictor kv import`.
 #[derive(Debug, Deserialize)]
-struct Imported {
+struct ImportEntry {
     #[serde(alias = "Key")]
     key: String,
     #[serde(default, alias = "Flags")]
@@ -49,20 +49,26 @@ pub(super) async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let Some(body) = ctx.take_body() else {
         return Err(ApiError::bad_request("Missing body\n"));
     };
-    let (sender, pieces) = mpsc::channel(PIECES_MAX);
+    let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
     let mut import = Import {
         ctx: &ctx,
         batch: Vec::new(),
         batch_bytes: 0,
-        done: 0,
+        imported_count: 0,
     };
-    let pouring = body::pour(body, ctx.shared.limits.body_grace, ctx.route, sender);
-    let (poured, written) = tokio::join!(pouring, import.write_all(pieces));
+    let receiving = body::stream_to(body, ctx.shared.limits.body_grace, ctx.route, sender);
+    let (received, written) = tokio::join!(receiving, import.write_all(chunks));
     // A client disconnect also truncates the array. Report the body error first, because it is the root
     // cause.
-    match poured.and(written) {
-        Ok(()) => Ok(Reply::json_bytes(format!("{{\"Imported\":{}}}", import.done))),
-        Err(error) => Err(error.prefixed(format_args!("Import failed after {} keys: ", import.done))),
+    match received.and(written) {
+        Ok(()) => Ok(Reply::json_bytes(format!(
+            "{{\"Imported\":{}}}",
+            import.imported_count
+        ))),
+        Err(error) => Err(error.prefixed(format_args!(
+            "Import failed after {} keys: ",
+            import.imported_count
+        ))),
     }
 }
 
@@ -71,15 +77,15 @@ struct Import<'a> {
     batch: Vec<v1::TxnOp>,
     batch_bytes: usize,
     /// Number of keys committed so far.
-    done: usize,
+    imported_count: usize,
 }
 
 impl Import<'_> {
-    async fn write_all(&mut self, mut pieces: mpsc::Receiver<Bytes>) -> Result<(), ApiError> {
+    async fn write_all(&mut self, mut chunks: mpsc::Receiver<Bytes>) -> Result<(), ApiError> {
         let value_max_bytes = self.ctx.shared.limits.kv_value_max_bytes;
-        let mut objects = Objects::new(value_max_bytes.div_ceil(3) * 4 + OBJECT_SLACK_BYTES);
-        while let Some(piece) = pieces.recv().await {
-            let mut rest = &piece[..];
+        let mut objects = JsonArraySplitter::new(value_max_bytes.div_ceil(3) * 4 + OBJECT_SLACK_BYTES);
+        while let Some(chunk) = chunks.recv().await {
+            let mut rest = &chunk[..];
             while let Some(object) = objects.next(&mut rest).map_err(ApiError::bad_request)? {
                 self.add(&object)?;
                 if self.batch.len() == BATCH_KEYS || self.batch_bytes >= BATCH_BYTES {
@@ -87,28 +93,28 @@ impl Import<'_> {
                 }
             }
         }
-        objects.end().map_err(ApiError::bad_request)?;
+        objects.finish().map_err(ApiError::bad_request)?;
         self.write_batch().await
     }
 
     fn add(&mut self, object: &[u8]) -> Result<(), ApiError> {
-        let bad = |why: String| ApiError::bad_request(format!("{why}\n"));
-        let imported: Imported = serde_json::from_slice(object).map_err(|error| bad(error.to_string()))?;
+        let bad = |cause: String| ApiError::bad_request(format!("{cause}\n"));
+        let imported: ImportEntry = serde_json::from_slice(object).map_err(|error| bad(error.to_string()))?;
         let key = [self.ctx.param(), imported.key.as_bytes()].concat();
-        let named = |why: &str| format!("key {}: {why}", go::quote(&key));
+        let with_key = |cause: &str| format!("key {}: {cause}", go_compat::quote(&key));
         if key.is_empty() {
             return Err(bad("key must not be empty".to_owned()));
         }
         let value = imported.value.unwrap_or_default();
-        let value = go::decode_base64(&value, |text| STANDARD.decode(text));
-        let value = value.map_err(|error| bad(named(&error.to_string())))?;
+        let value = go_compat::decode_base64(&value, |text| STANDARD.decode(text));
+        let value = value.map_err(|error| bad(with_key(&error.to_string())))?;
         let limit_bytes = self.ctx.shared.limits.kv_value_max_bytes;
         if value.len() > limit_bytes {
-            let why = format!(
+            let cause = format!(
                 "value of {} bytes exceeds kv_max_value_size ({limit_bytes} bytes)",
                 value.len()
             );
-            return Err(ApiError::too_large(format!("{}\n", named(&why))));
+            return Err(ApiError::too_large(format!("{}\n", with_key(&cause))));
         }
         self.ctx.authorize(Resource::Key(&key), Access::Write)?;
         self.batch_bytes += key.len() + value.len();
@@ -132,7 +138,7 @@ impl Import<'_> {
         self.batch_bytes = 0;
         let ops = std::mem::take(&mut self.batch);
         // Reading the body may have been slow, so check the token again.
-        self.ctx.reader().refresh()?;
+        self.ctx.authz().refresh()?;
         for op in &ops {
             if let Some(txn_op::Op::Kv(op)) = &op.op {
                 self.ctx.authorize(Resource::Key(&op.key), Access::Write)?;
@@ -144,10 +150,10 @@ impl Import<'_> {
             checked_at: 0,
             author: None,
         };
-        let command = self.ctx.signed(Command::Txn(txn));
+        let command = self.ctx.with_author(Command::Txn(txn));
         match self.ctx.shared.node.propose(command).await? {
             Outcome::Txn(outcome) if outcome.errors.is_empty() => {
-                self.done += count;
+                self.imported_count += count;
                 Ok(())
             }
             outcome => {

@@ -7,10 +7,10 @@ use hyper::header::{HeaderName, HeaderValue};
 use lictor_state::{KvRow, State};
 
 use super::explain;
-use crate::answer::list::{self, Writer};
-use crate::answer::reply::Reply;
-use crate::request::acl::{KeysInOrder, Reader, Resource};
+use crate::request::acl::{RequestAuthorizer, Resource, SortedKeyFilter};
 use crate::request::glob::Glob;
+use crate::response::list::{self, ListWriter};
+use crate::response::reply::Reply;
 use crate::wire::json;
 use crate::wire::kv::{push_row_with, row_len_bound};
 
@@ -18,11 +18,11 @@ use crate::wire::kv::{push_row_with, row_len_bound};
 const X_NEXT: HeaderName = HeaderName::from_static("x-lictor-next");
 /// Maximum number of keys that one page tests against `?match`. At this limit the page ends early and sets
 /// [`X_NEXT`].
-const MATCHED_MAX: usize = 100_000;
+const MATCH_SCAN_MAX: usize = 100_000;
 
 /// The range, filters and output options of a KV list.
 #[derive(Debug, Default)]
-pub(super) struct List {
+pub(super) struct KvList {
     pub(super) prefix: Vec<u8>,
     /// Set for `?keys` queries. Each key is truncated after the first separator that follows the prefix; an
     /// empty separator truncates nothing.
@@ -34,18 +34,18 @@ pub(super) struct List {
     pub(super) is_reverse: bool,
     pub(super) no_value: bool,
     pub(super) is_explained: bool,
-    pub(super) reader: Reader,
+    pub(super) reader: RequestAuthorizer,
 }
 
-impl List {
+impl KvList {
     /// Renders one page, and sets [`X_NEXT`] if more entries may follow.
     pub(super) fn page(self, state: &Arc<State>) -> Reply {
         if self.limit.is_none() && self.matching.is_none() {
             // Called for its side effect: it sets the filtered-by-ACLs header before the body is streamed.
-            self.reader.sees_any_below(state, &self.prefix);
+            self.reader.can_read_any_under(state, &self.prefix);
             return self.reply(state, usize::MAX);
         }
-        let (count, next) = self.measured(state);
+        let (count, next) = self.measure_page(state);
         let next = next.and_then(|name| HeaderValue::try_from(super::query_escape(name)).ok());
         let reply = self.reply(state, count);
         match next {
@@ -56,7 +56,7 @@ impl List {
 
     /// Renders the number of entries, for `?count`.
     pub(super) fn count(&self, state: &State) -> Reply {
-        let (count, next) = self.measured(state);
+        let (count, next) = self.measure_page(state);
         let reply = Reply::json_bytes(format!("{{\"Count\":{count}}}"));
         match next.and_then(|name| HeaderValue::try_from(super::query_escape(name)).ok()) {
             Some(next) => reply.with_header(X_NEXT, next),
@@ -67,32 +67,33 @@ impl List {
     /// Renders the first `count` entries.
     pub(super) fn reply(self, state: &Arc<State>, count: usize) -> Reply {
         let state = Arc::clone(state);
-        list::of(async move |mut out: Writer| {
-            let mut left = count;
-            let mut seen = self.reader.keys_in_order();
-            for (row, name) in self.walk(&state) {
-                if left == 0 {
+        list::json_array(async move |mut out: ListWriter| {
+            let mut remaining = count;
+            let mut key_filter = self.reader.sorted_key_filter();
+            for (row, name) in self.entries(&state) {
+                if remaining == 0 {
                     break;
                 }
-                let is_shown = self.matches(name) && self.sees(&mut seen, &state, name);
-                left -= usize::from(is_shown);
-                out.row(is_shown, |text| self.push(text, row, name, &state)).await;
+                let is_included = self.matches(name) && self.can_read(&mut key_filter, &state, name);
+                remaining -= usize::from(is_included);
+                out.row(is_included, |text| self.push(text, row, name, &state))
+                    .await;
             }
             out
         })
     }
 
     /// Returns the number of entries on the page and, if more may follow, the last key examined.
-    fn measured<'a>(&'a self, state: &'a State) -> (usize, Option<&'a [u8]>) {
+    fn measure_page<'a>(&'a self, state: &'a State) -> (usize, Option<&'a [u8]>) {
         let (mut count, mut matched) = (0, 0);
         let mut last = None;
-        let mut seen = self.reader.keys_in_order();
-        for (_, name) in self.walk(state) {
+        let mut key_filter = self.reader.sorted_key_filter();
+        for (_, name) in self.entries(state) {
             // Skip keys that the token cannot read, because the last key examined is returned to the client.
-            if !self.sees(&mut seen, state, name) {
+            if !self.can_read(&mut key_filter, state, name) {
                 continue;
             }
-            if self.limit == Some(count) || matched == MATCHED_MAX {
+            if self.limit == Some(count) || matched == MATCH_SCAN_MAX {
                 return (count, last);
             }
             last = Some(name);
@@ -102,12 +103,14 @@ impl List {
         (count, None)
     }
 
-    fn sees(&self, keys: &mut KeysInOrder, state: &State, name: &[u8]) -> bool {
+    fn can_read(&self, keys: &mut SortedKeyFilter, state: &State, name: &[u8]) -> bool {
         match self.separator.as_deref() {
             // A truncated prefix is visible if the token can read any key under it.
-            Some(end) if !end.is_empty() && name.ends_with(end) => self.reader.sees_any_below(state, name),
-            _ if self.is_reverse => self.reader.sees(Resource::Key(name)),
-            _ => keys.sees(name),
+            Some(end) if !end.is_empty() && name.ends_with(end) => {
+                self.reader.can_read_any_under(state, name)
+            }
+            _ if self.is_reverse => self.reader.can_read(Resource::Key(name)),
+            _ => keys.can_read(name),
         }
     }
 
@@ -130,18 +133,18 @@ impl List {
     }
 
     /// Iterates over the rows and the names under which they are listed, yielding each name once.
-    fn walk<'a>(&'a self, state: &'a State) -> Walk<'a> {
-        let after = self.after.as_deref().map(|after| self.cut(after));
+    fn entries<'a>(&'a self, state: &'a State) -> ListIter<'a> {
+        let after = self.after.as_deref().map(|after| self.truncate_key(after));
         let rows = match after {
-            None if self.is_reverse => state.kv_list_back(&self.prefix, None),
+            None if self.is_reverse => state.kv_list_rev(&self.prefix, None),
             None => state.kv_list(&self.prefix),
-            Some((name, is_cut)) if is_cut || self.is_reverse => self.beyond(state, name),
+            Some((name, is_truncated)) if is_truncated || self.is_reverse => self.rows_after(state, name),
             Some((key, _)) => {
                 let from = [key, b"\0"].concat().max(self.prefix.clone());
                 state.kv_list_from(&self.prefix, &from)
             }
         };
-        Walk {
+        ListIter {
             list: self,
             state,
             rows,
@@ -149,9 +152,9 @@ impl List {
     }
 
     /// Returns the rows that follow the truncated `name` in list order, skipping the keys under it.
-    fn beyond<'a>(&'a self, state: &'a State, name: &[u8]) -> Rows<'a> {
+    fn rows_after<'a>(&'a self, state: &'a State, name: &[u8]) -> Rows<'a> {
         if self.is_reverse {
-            return state.kv_list_back(&self.prefix, Some(name));
+            return state.kv_list_rev(&self.prefix, Some(name));
         }
         match lictor_state::prefix_end(name) {
             Some(end) => state.kv_list_from(&self.prefix, &end.max(self.prefix.clone())),
@@ -160,7 +163,7 @@ impl List {
     }
 
     /// Returns the name under which `key` is listed, and whether it was truncated at the separator.
-    fn cut<'k>(&self, key: &'k [u8]) -> (&'k [u8], bool) {
+    fn truncate_key<'k>(&self, key: &'k [u8]) -> (&'k [u8], bool) {
         let Some(separator) = self
             .separator
             .as_deref()
@@ -178,20 +181,20 @@ impl List {
 
 type Rows<'a> = Box<dyn Iterator<Item = &'a KvRow> + Send + 'a>;
 
-struct Walk<'a> {
-    list: &'a List,
+struct ListIter<'a> {
+    list: &'a KvList,
     state: &'a State,
     rows: Rows<'a>,
 }
 
-impl<'a> Iterator for Walk<'a> {
+impl<'a> Iterator for ListIter<'a> {
     type Item = (&'a KvRow, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
         let row = self.rows.next()?;
-        let (name, is_cut) = self.list.cut(row.key());
-        if is_cut {
-            self.rows = self.list.beyond(self.state, name);
+        let (name, is_truncated) = self.list.truncate_key(row.key());
+        if is_truncated {
+            self.rows = self.list.rows_after(self.state, name);
         }
         Some((row, name))
     }
@@ -204,17 +207,22 @@ mod tests {
     use lictor_state::Effects;
 
     use super::*;
-    use crate::request::extras::Extras;
+    use crate::request::kv_extensions::KvExtensions;
     use crate::request::query::Query;
 
     const KEYS: [&str; 8] = ["a", "d/", "d/1", "d/2/x", "d/2/y", "d/3", "e/1", "e/2"];
 
-    fn list(prefix: &str, separator: Option<&str>, query: &str) -> List {
-        let extras = Extras::read(Query::new(query.as_bytes()))
+    fn list(prefix: &str, separator: Option<&str>, query: &str) -> KvList {
+        let extras = KvExtensions::parse(Query::new(query.as_bytes()))
             .unwrap()
             .unwrap_or_default();
         let separator = separator.map(|separator| separator.as_bytes().to_vec());
-        super::super::list(prefix.as_bytes(), separator, Some(&*extras), Reader::default())
+        super::super::list(
+            prefix.as_bytes(),
+            separator,
+            Some(&*extras),
+            RequestAuthorizer::default(),
+        )
     }
 
     fn state() -> Arc<State> {
@@ -239,25 +247,25 @@ mod tests {
         let next = reply
             .extra_header(&X_NEXT)
             .map(|next| next.to_str().unwrap().to_owned());
-        let shown: serde_json::Value = serde_json::from_str(&reply.body_text()).unwrap();
+        let body: serde_json::Value = serde_json::from_str(&reply.body_text()).unwrap();
         let name = |entry: &serde_json::Value| match entry {
             serde_json::Value::String(name) => name.clone(),
             row => row["Key"].as_str().unwrap().to_owned(),
         };
-        let names = shown.as_array().unwrap().iter().map(name).collect();
+        let names = body.as_array().unwrap().iter().map(name).collect();
         (names, next)
     }
 
     #[test]
-    fn pages_of_any_size_in_both_directions_are_the_whole_list() {
+    fn pages_concatenate_to_full_list_in_both_directions() {
         for separator in [None, Some(""), Some("/")] {
             for prefix in ["", "d/", "d/2", "none"] {
-                let (whole, _) = page(prefix, separator, "limit=1000");
+                let (all_keys, _) = page(prefix, separator, "limit=1000");
                 let (mut back, _) = page(prefix, separator, "reverse");
                 back.reverse();
-                assert_eq!(back, whole, "{separator:?} {prefix}");
+                assert_eq!(back, all_keys, "{separator:?} {prefix}");
                 for direction in ["", "&reverse"] {
-                    for limit in 1..=whole.len() {
+                    for limit in 1..=all_keys.len() {
                         let mut joined = Vec::new();
                         let mut after = String::new();
                         loop {
@@ -270,7 +278,7 @@ mod tests {
                         if !direction.is_empty() {
                             joined.reverse();
                         }
-                        assert_eq!(joined, whole, "{separator:?} {prefix} {direction} {limit}");
+                        assert_eq!(joined, all_keys, "{separator:?} {prefix} {direction} {limit}");
                     }
                 }
             }
@@ -278,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_may_begin_behind_a_key_that_is_not_there() {
+    fn cursor_may_be_a_missing_key() {
         assert_eq!(page("d/", None, "after=d/2&limit=1").0, ["d/2/x"]);
         assert_eq!(page("d/", None, "after=a&limit=1").0, ["d/"]);
         assert_eq!(page("d/", None, "after=z").0, [""; 0]);
@@ -291,14 +299,14 @@ mod tests {
     }
 
     #[test]
-    fn patterns_choose_among_the_names_that_are_listed() {
+    fn glob_matches_listed_names() {
         assert_eq!(page("", None, "match=d/*").0, ["d/", "d/1", "d/3"]);
         assert_eq!(page("", Some("/"), "match=?/").0, ["d/", "e/"]);
         assert_eq!(page("", None, "match=**1&reverse").0, ["e/1", "d/1"]);
     }
 
     #[test]
-    fn rows_are_shown_without_values_and_counted() {
+    fn novalue_omits_values_and_count_counts_entries() {
         let bare = list("a", None, "novalue").page(&state()).body_text();
         let count = list("d/", None, "count").count(&state()).body_text();
         let folded = list("d/", Some("/"), "count").count(&state()).body_text();

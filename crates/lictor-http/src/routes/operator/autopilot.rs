@@ -4,15 +4,15 @@ use std::time::{Duration, SystemTime};
 
 use hyper::StatusCode;
 use lictor_agent::decode::{DecodeError, Object};
-use lictor_node::Autopilot;
-use lictor_proto::go;
+use lictor_node::AutopilotConfig;
+use lictor_proto::go_compat;
 use serde_json::{Map, Value, json};
 
-use super::{Seen, Servers};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
+use super::{ClusterView, ServerView};
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::{Ctx, Verb};
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::wire::decode;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
@@ -25,10 +25,10 @@ pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
         return set(ctx).await;
     }
     ctx.authorize(Resource::Operator, Access::Read)?;
-    ctx.gate(options.consistency).await?;
-    let autopilot = ctx.shared.node.autopilot();
-    let roster = ctx.shared.node.roster();
-    let (created, modified) = roster
+    ctx.read_barrier(options.consistency).await?;
+    let autopilot = ctx.shared.node.autopilot_config();
+    let membership = ctx.shared.node.membership();
+    let (created, modified) = membership
         .autopilot()
         .map_or((0, 0), |row| (row.create_index, row.modify_index));
     Ok(Reply::json(&json!({
@@ -48,15 +48,15 @@ pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
 async fn set(mut ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.authorize(Resource::Operator, Access::Write)?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let bad = |why: String| ApiError::bad_request(format!("Error parsing autopilot config: {why}"));
+    let bad = |cause: String| ApiError::bad_request(format!("Error parsing autopilot config: {cause}"));
     let value = decode::value(&decode::text(&body)).map_err(bad)?;
-    let autopilot = read(value).map_err(|error| bad(error.to_string()))?;
+    let autopilot = decode_config(value).map_err(|error| bad(error.to_string()))?;
     let cas = match ctx.query().get("cas") {
         None => None,
         Some(text) if text.is_empty() => None,
         Some(text) => {
-            let parsed = go::parse_uint(&text);
-            Some(parsed.map_err(|why| ApiError::bad_request(format!("Error parsing cas value: {why}")))?)
+            let parsed = go_compat::parse_uint(&text);
+            Some(parsed.map_err(|cause| ApiError::bad_request(format!("Error parsing cas value: {cause}")))?)
         }
     };
     let done = ctx.shared.node.set_autopilot(&autopilot, cas).await?;
@@ -64,26 +64,26 @@ async fn set(mut ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Decodes an autopilot configuration. Omitted fields take their default values.
-fn read(value: Value) -> Result<Autopilot, DecodeError> {
+fn decode_config(value: Value) -> Result<AutopilotConfig, DecodeError> {
     let mut object = Object::new(value, "AutopilotConfiguration")?;
-    let default = Autopilot::default();
+    let default = AutopilotConfig::default();
     let cleanup_dead_servers = match object.take("CleanupDeadServers") {
         None => default.cleanup_dead_servers,
         Some(Value::Bool(flag)) => flag,
-        Some(other) => return Err(wrong(&other, "CleanupDeadServers", "bool")),
+        Some(other) => return Err(type_error(&other, "CleanupDeadServers", "bool")),
     };
     let max_trailing_logs = match object.take("MaxTrailingLogs") {
         None => default.max_trailing_logs,
         Some(value) => value
             .as_u64()
-            .ok_or_else(|| wrong(&value, "MaxTrailingLogs", "uint64"))?,
+            .ok_or_else(|| type_error(&value, "MaxTrailingLogs", "uint64"))?,
     };
     let min_quorum = match object.take("MinQuorum") {
         None => default.min_quorum,
         Some(value) => value
             .as_u64()
             .and_then(|number| u32::try_from(number).ok())
-            .ok_or_else(|| wrong(&value, "MinQuorum", "uint"))?,
+            .ok_or_else(|| type_error(&value, "MinQuorum", "uint"))?,
     };
     // No server could meet a threshold of zero, so zero and negative durations select the default.
     let mut time = |name, default: Duration| {
@@ -105,7 +105,7 @@ fn read(value: Value) -> Result<Autopilot, DecodeError> {
         "ModifyIndex",
     ]);
     object.finish()?;
-    Ok(Autopilot {
+    Ok(AutopilotConfig {
         cleanup_dead_servers,
         last_contact_threshold,
         max_trailing_logs,
@@ -114,26 +114,26 @@ fn read(value: Value) -> Result<Autopilot, DecodeError> {
     })
 }
 
-fn wrong(value: &Value, name: &str, wanted: &'static str) -> DecodeError {
-    DecodeError::WrongKind {
-        found: lictor_agent::decode::kind(value),
+fn type_error(value: &Value, name: &str, expected: &'static str) -> DecodeError {
+    DecodeError::WrongType {
+        found: lictor_agent::decode::type_name(value),
         field: format!("AutopilotConfiguration.{name}"),
-        wanted,
+        wanted: expected,
     }
 }
 
 /// Whether all servers are healthy, and how many more voters can fail without losing quorum.
-struct Verdict {
+struct HealthSummary {
     healthy: bool,
     failure_tolerance: usize,
 }
 
-impl Verdict {
-    fn of(servers: &Servers) -> Self {
-        let voters = servers.iter().filter(|server| server.votes).count();
+impl HealthSummary {
+    fn from_servers(servers: &ClusterView) -> Self {
+        let voters = servers.iter().filter(|server| server.is_voter).count();
         let healthy_voters = servers
             .iter()
-            .filter(|server| server.votes && server.health.healthy)
+            .filter(|server| server.is_voter && server.health.healthy)
             .count();
         Self {
             healthy: servers.iter().all(|server| server.health.healthy),
@@ -147,32 +147,32 @@ pub(crate) async fn health(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
-    let servers = Servers::ask(&ctx).await?;
-    let verdict = Verdict::of(&servers);
+    let servers = ClusterView::fetch(&ctx).await?;
+    let summary = HealthSummary::from_servers(&servers);
     let (now, version) = (SystemTime::now(), ctx.shared.agent.version());
-    let one = |server: Seen<'_>| {
+    let to_json = |server: ServerView<'_>| {
         json!({
             "ID": server.row.node_id,
             "Name": server.row.name,
             "Address": server.address,
             "SerfStatus": node_status(&server),
             "Version": version,
-            "Leader": server.leads,
+            "Leader": server.is_leader,
             "LastContact": last_contact(&server),
-            "LastTerm": servers.census.term,
+            "LastTerm": servers.health_report.term,
             "LastIndex": server.health.last_index,
             "Healthy": server.health.healthy,
-            "Voter": server.votes,
+            "Voter": server.is_voter,
             "StableSince": stable_since(&server, now),
         })
     };
-    let shown: Vec<Value> = servers.iter().map(one).collect();
+    let entries: Vec<Value> = servers.iter().map(to_json).collect();
     let reply = Reply::json(&json!({
-        "Healthy": verdict.healthy,
-        "FailureTolerance": verdict.failure_tolerance,
-        "Servers": shown,
+        "Healthy": summary.healthy,
+        "FailureTolerance": summary.failure_tolerance,
+        "Servers": entries,
     }));
-    Ok(if verdict.healthy {
+    Ok(if summary.healthy {
         reply
     } else {
         reply.with_status(StatusCode::TOO_MANY_REQUESTS)
@@ -184,23 +184,23 @@ pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
-    let servers = Servers::ask(&ctx).await?;
-    let verdict = Verdict::of(&servers);
+    let servers = ClusterView::fetch(&ctx).await?;
+    let summary = HealthSummary::from_servers(&servers);
     let (now, version) = (SystemTime::now(), ctx.shared.agent.version());
-    let one = |server: Seen<'_>| {
-        let (status, kind) = match (server.leads, server.votes) {
+    let to_json = |server: ServerView<'_>| {
+        let (status, kind) = match (server.is_leader, server.is_voter) {
             (true, _) => ("leader", "voter"),
             (false, true) => ("voter", "voter"),
             (false, false) => ("non-voter", "voter"),
         };
-        let shown = json!({
+        let entry = json!({
             "ID": server.row.node_id,
             "Name": server.row.name,
             "Address": server.address,
             "NodeStatus": node_status(&server),
             "Version": version,
             "LastContact": last_contact(&server),
-            "LastTerm": servers.census.term,
+            "LastTerm": servers.health_report.term,
             "LastIndex": server.health.last_index,
             "Healthy": server.health.healthy,
             "StableSince": stable_since(&server, now),
@@ -209,39 +209,39 @@ pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
             "Meta": {"consul-network-segment": "", "consul-version": version},
             "NodeType": kind,
         });
-        (server.row.node_id.clone(), shown)
+        (server.row.node_id.clone(), entry)
     };
-    let leader = servers.iter().find(|server| server.leads);
+    let leader = servers.iter().find(|server| server.is_leader);
     let leader = leader
         .map(|server| server.row.node_id.clone())
         .unwrap_or_default();
-    let votes = servers.iter().filter(|server| server.votes);
+    let votes = servers.iter().filter(|server| server.is_voter);
     let voters: Vec<_> = votes.map(|server| server.row.node_id.clone()).collect();
     Ok(Reply::json(&json!({
-        "Healthy": verdict.healthy,
-        "FailureTolerance": verdict.failure_tolerance,
-        "OptimisticFailureTolerance": verdict.failure_tolerance,
-        "Servers": servers.iter().map(one).collect::<Map<_, _>>(),
+        "Healthy": summary.healthy,
+        "FailureTolerance": summary.failure_tolerance,
+        "OptimisticFailureTolerance": summary.failure_tolerance,
+        "Servers": servers.iter().map(to_json).collect::<Map<_, _>>(),
         "Leader": leader,
         "Voters": voters,
     })))
 }
 
-fn node_status(server: &Seen<'_>) -> &'static str {
+fn node_status(server: &ServerView<'_>) -> &'static str {
     if server.health.alive { "alive" } else { "failed" }
 }
 
 /// Formats the time since the leader's last contact with `server`.
-fn last_contact(server: &Seen<'_>) -> String {
-    let silence = server.health.silence_ms.map(Duration::from_millis);
-    silence.map_or_else(|| "never".to_owned(), duration)
+fn last_contact(server: &ServerView<'_>) -> String {
+    let elapsed = server.health.last_contact_ms.map(Duration::from_millis);
+    elapsed.map_or_else(|| "never".to_owned(), duration)
 }
 
-fn stable_since(server: &Seen<'_>, now: SystemTime) -> String {
+fn stable_since(server: &ServerView<'_>, now: SystemTime) -> String {
     let since = now.checked_sub(Duration::from_millis(server.health.stable_ms));
     lictor_agent::rfc3339(since.unwrap_or(now))
 }
 
 fn duration(time: Duration) -> String {
-    go::format_duration(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
+    go_compat::format_duration(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
 }

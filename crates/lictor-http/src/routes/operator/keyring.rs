@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use lictor_node::{KeyringChange, ServerKeys};
-use lictor_proto::go;
+use lictor_node::{KeyringChange, KeyringResponse};
+use lictor_proto::go_compat;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::{Ctx, Verb};
-use crate::routes::truth;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
+use crate::routes::parse_bool;
+use crate::wire::catalog_decode::unknown_field;
 use crate::wire::decode;
-use crate::wire::rows::unknown_field;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
 /// Consul's limit for `?relay-factor`. Lictor validates the parameter but does not use it.
@@ -27,7 +27,7 @@ const RELAY_FACTOR_MAX: i64 = 5;
 /// One keyring in the list response, with fields in Consul's order.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Ring<'a> {
+struct KeyringSummary<'a> {
     #[serde(rename = "WAN")]
     wan: bool,
     datacenter: &'a str,
@@ -53,10 +53,10 @@ pub(crate) async fn keyring(mut ctx: Ctx) -> Result<Reply, ApiError> {
     };
     ctx.authorize(Resource::Keyring, access)?;
     if ctx.verb == Verb::Get {
-        let found = ctx.shared.node.cluster_keys().await;
-        check(&found, &datacenter)?;
-        let rings = [true, false].map(|wan| ring(&found, &datacenter, wan));
-        return Ok(Reply::json(&rings[usize::from(local_only)..]));
+        let responses = ctx.shared.node.cluster_keys().await;
+        check(&responses, &datacenter)?;
+        let keyrings = [true, false].map(|wan| summarize(&responses, &datacenter, wan));
+        return Ok(Reply::json(&keyrings[usize::from(local_only)..]));
     }
     if local_only {
         return Err(ApiError::bad_request(
@@ -64,12 +64,12 @@ pub(crate) async fn keyring(mut ctx: Ctx) -> Result<Reply, ApiError> {
         ));
     }
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let key = named_key(&decode::text(&body)).map_err(|why| ApiError::decode(&why))?;
+    let key = key_from_body(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     let key = key_bytes(&key).map_err(|offset| {
-        let why = format!("illegal base64 data at input byte {offset}");
-        errors(&[
-            format!("WAN error: {why}"),
-            format!("{datacenter} (LAN) error: {why}"),
+        let cause = format!("illegal base64 data at input byte {offset}");
+        multi_error(&[
+            format!("WAN error: {cause}"),
+            format!("{datacenter} (LAN) error: {cause}"),
         ])
     })?;
     let change = match ctx.verb {
@@ -77,8 +77,8 @@ pub(crate) async fn keyring(mut ctx: Ctx) -> Result<Reply, ApiError> {
         Verb::Put => KeyringChange::MakePrimary(key),
         _ => KeyringChange::Remove(key),
     };
-    let found = ctx.shared.node.change_cluster_keys(change).await;
-    check(&found, &datacenter)?;
+    let responses = ctx.shared.node.change_cluster_keys(change).await;
+    check(&responses, &datacenter)?;
     Ok(Reply::empty_json())
 }
 
@@ -87,7 +87,7 @@ fn check_relay_factor(ctx: &Ctx) -> Result<(), ApiError> {
         return Ok(());
     };
     let factor: i64 = text.parse().map_err(|_| {
-        let quoted = go::quote(text.as_bytes());
+        let quoted = go_compat::quote(text.as_bytes());
         ApiError::bad_request(format!(
             "Error parsing relay factor: strconv.Atoi: parsing {quoted}: invalid syntax"
         ))
@@ -104,8 +104,8 @@ fn is_local_only(ctx: &Ctx) -> Result<bool, ApiError> {
     let Some(text) = ctx.query().non_empty("local-only") else {
         return Ok(false);
     };
-    truth(&text).ok_or_else(|| {
-        let quoted = go::quote(text.as_bytes());
+    parse_bool(&text).ok_or_else(|| {
+        let quoted = go_compat::quote(text.as_bytes());
         ApiError::bad_request(format!(
             "Error parsing local-only: strconv.ParseBool: parsing {quoted}: invalid syntax"
         ))
@@ -113,7 +113,7 @@ fn is_local_only(ctx: &Ctx) -> Result<bool, ApiError> {
 }
 
 /// Returns the `Key` field of the request body, or an empty string if it is absent.
-fn named_key(body: &str) -> Result<String, String> {
+fn key_from_body(body: &str) -> Result<String, String> {
     match decode::value(body)? {
         Value::Null => Ok(String::new()),
         Value::Object(fields) => {
@@ -131,7 +131,7 @@ fn named_key(body: &str) -> Result<String, String> {
         }
         other => Err(format!(
             "json: cannot unmarshal {} into Go value of type agent.keyringArgs",
-            lictor_agent::decode::kind(&other)
+            lictor_agent::decode::type_name(&other)
         )),
     }
 }
@@ -139,7 +139,7 @@ fn named_key(body: &str) -> Result<String, String> {
 /// Decodes a base64 key. The error is the offset that Go reports: the first invalid byte, or the start of an
 /// incomplete group of four characters.
 fn key_bytes(text: &str) -> Result<Vec<u8>, usize> {
-    go::decode_base64(text, |text| BASE64_STANDARD.decode(text)).map_err(|error| match error {
+    go_compat::decode_base64(text, |text| BASE64_STANDARD.decode(text)).map_err(|error| match error {
         base64::DecodeError::InvalidByte(offset, _) | base64::DecodeError::InvalidLastSymbol(offset, _) => {
             offset
         }
@@ -155,37 +155,37 @@ fn key_bytes(text: &str) -> Result<Vec<u8>, usize> {
 }
 
 /// Fails with Consul's error text unless every server reported success.
-fn check(found: &[ServerKeys], datacenter: &str) -> Result<(), ApiError> {
-    let refusals: Vec<_> = found
+fn check(responses: &[KeyringResponse], datacenter: &str) -> Result<(), ApiError> {
+    let failures: Vec<_> = responses
         .iter()
-        .filter_map(|server| match &server.answer {
-            Some(Err(why)) => Some((&server.server, why)),
+        .filter_map(|server| match &server.result {
+            Some(Err(cause)) => Some((&server.server, cause)),
             _ => None,
         })
         .collect();
-    let answers = found.iter().filter(|server| server.answer.is_some()).count();
-    let all = found.len();
-    let what = if refusals.is_empty() {
-        if answers == all {
+    let response_count = responses.iter().filter(|server| server.result.is_some()).count();
+    let all = responses.len();
+    let summary = if failures.is_empty() {
+        if response_count == all {
             return Ok(());
         }
-        format!("{answers}/{all} nodes reported success")
+        format!("{response_count}/{all} nodes reported success")
     } else {
-        format!("{}/{all} nodes reported failure", refusals.len())
+        format!("{}/{all} nodes reported failure", failures.len())
     };
-    let mut lines = vec![format!("WAN error: {what}")];
+    let mut lines = vec![format!("WAN error: {summary}")];
     lines.extend(
-        refusals
+        failures
             .iter()
-            .map(|(name, why)| format!("{name}.{datacenter}: {why}")),
+            .map(|(name, cause)| format!("{name}.{datacenter}: {cause}")),
     );
-    lines.push(format!("{datacenter} (LAN) error: {what}"));
-    lines.extend(refusals.iter().map(|(name, why)| format!("{name}: {why}")));
-    Err(errors(&lines))
+    lines.push(format!("{datacenter} (LAN) error: {summary}"));
+    lines.extend(failures.iter().map(|(name, cause)| format!("{name}: {cause}")));
+    Err(multi_error(&lines))
 }
 
 /// Combines several errors into one, in the format of Go's `multierror` package.
-fn errors(lines: &[String]) -> ApiError {
+fn multi_error(lines: &[String]) -> ApiError {
     let mut text = format!("{} errors occurred:\n", lines.len());
     for line in lines {
         text.push_str("\t* ");
@@ -197,8 +197,8 @@ fn errors(lines: &[String]) -> ApiError {
 }
 
 /// Aggregates the servers' responses into the LAN or WAN keyring.
-fn ring<'a>(found: &[ServerKeys], datacenter: &'a str, wan: bool) -> Ring<'a> {
-    let mut ring = Ring {
+fn summarize<'a>(responses: &[KeyringResponse], datacenter: &'a str, wan: bool) -> KeyringSummary<'a> {
+    let mut keyring = KeyringSummary {
         wan,
         datacenter,
         segment: "",
@@ -206,43 +206,43 @@ fn ring<'a>(found: &[ServerKeys], datacenter: &'a str, wan: bool) -> Ring<'a> {
         primary_keys: BTreeMap::new(),
         num_nodes: 0,
     };
-    for keys in found
+    for keys in responses
         .iter()
-        .filter_map(|server| server.answer.as_ref()?.as_ref().ok())
+        .filter_map(|server| server.result.as_ref()?.as_ref().ok())
     {
         let (agents, behind) = if wan {
             (0, 0)
         } else {
             (keys.agents, keys.agents_behind)
         };
-        ring.num_nodes += 1 + u64::from(agents);
+        keyring.num_nodes += 1 + u64::from(agents);
         let holders = 1 + u64::from(agents.saturating_sub(behind));
         for (at, key) in keys.keys.iter().enumerate() {
             let key = BASE64_STANDARD.encode(key);
             if at == 0 {
-                *ring.primary_keys.entry(key.clone()).or_default() += holders;
+                *keyring.primary_keys.entry(key.clone()).or_default() += holders;
             }
-            *ring.keys.entry(key).or_default() += holders;
+            *keyring.keys.entry(key).or_default() += holders;
         }
     }
-    ring
+    keyring
 }
 
 #[cfg(test)]
 mod tests {
-    use lictor_node::Keys;
+    use lictor_node::KeyringStatus;
 
     use super::*;
 
-    fn server(name: &str, answer: Option<Result<Keys, String>>) -> ServerKeys {
-        ServerKeys {
+    fn server(name: &str, response: Option<Result<KeyringStatus, String>>) -> KeyringResponse {
+        KeyringResponse {
             server: name.to_owned(),
-            answer,
+            result: response,
         }
     }
 
-    fn keys(first: u8, second: u8, agents: u32, agents_behind: u32) -> Keys {
-        Keys {
+    fn keys(first: u8, second: u8, agents: u32, agents_behind: u32) -> KeyringStatus {
+        KeyringStatus {
             keys: [first, second].map(|byte| vec![byte; 16]).to_vec(),
             agents,
             agents_behind,
@@ -250,16 +250,16 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_counted_for_each_who_has_them() {
-        let found = [
+    fn keys_are_counted_per_node() {
+        let responses = [
             server("a", Some(Ok(keys(1, 2, 3, 1)))),
             server("b", Some(Ok(keys(2, 1, 0, 0)))),
             server("c", Some(Ok(keys(1, 3, 0, 0)))),
         ];
         let [one, two, three] = [1, 2, 3].map(|byte| BASE64_STANDARD.encode([byte; 16]));
 
-        let lan = ring(&found, "dc1", false);
-        let wan = ring(&found, "dc1", true);
+        let lan = summarize(&responses, "dc1", false);
+        let wan = summarize(&responses, "dc1", true);
 
         assert_eq!(lan.num_nodes, 6);
         assert_eq!(lan.keys, [(one.clone(), 5), (two.clone(), 4), (three, 1)].into());
@@ -269,30 +269,30 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_told_for_both_rings_and_silence_is_no_success() {
-        let refused = Some(Err("Requested key is not in the keyring".to_owned()));
-        let found = [server("a", Some(Ok(keys(1, 2, 0, 0)))), server("b", refused)];
+    fn failures_and_missing_responses_are_reported() {
+        let failure = Some(Err("Requested key is not in the keyring".to_owned()));
+        let responses = [server("a", Some(Ok(keys(1, 2, 0, 0)))), server("b", failure)];
         assert_eq!(
-            check(&found, "dc1").unwrap_err().text(),
+            check(&responses, "dc1").unwrap_err().text(),
             "4 errors occurred:\n\t* WAN error: 1/2 nodes reported failure\n\
              \t* b.dc1: Requested key is not in the keyring\n\
              \t* dc1 (LAN) error: 1/2 nodes reported failure\n\
              \t* b: Requested key is not in the keyring\n\n"
         );
 
-        let silent = [server("a", Some(Ok(keys(1, 2, 0, 0)))), server("b", None)];
+        let unresponsive = [server("a", Some(Ok(keys(1, 2, 0, 0)))), server("b", None)];
         assert!(
-            check(&silent, "dc1")
+            check(&unresponsive, "dc1")
                 .unwrap_err()
                 .text()
                 .contains("WAN error: 1/2 nodes reported success")
         );
-        assert!(check(&silent[..1], "dc1").is_ok());
+        assert!(check(&unresponsive[..1], "dc1").is_ok());
     }
 
     /// The expected offsets were recorded from Consul.
     #[test]
-    fn what_is_no_base64_is_refused_at_the_place_that_go_names() {
+    fn invalid_base64_reports_go_offset() {
         assert_eq!(key_bytes("!!!"), Err(0));
         assert_eq!(key_bytes("d8wu8CSUrqgtjVsvcBPmhQ"), Err(20));
         assert_eq!(key_bytes("x"), Err(0));
@@ -301,16 +301,16 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_read_as_go_reads_it() {
-        assert_eq!(named_key("{\"key\":\"a\"}"), Ok("a".to_owned()));
-        assert_eq!(named_key("{}"), Ok(String::new()));
-        assert_eq!(named_key(""), Err("EOF".to_owned()));
+    fn key_is_decoded_like_go() {
+        assert_eq!(key_from_body("{\"key\":\"a\"}"), Ok("a".to_owned()));
+        assert_eq!(key_from_body("{}"), Ok(String::new()));
+        assert_eq!(key_from_body(""), Err("EOF".to_owned()));
         assert_eq!(
-            named_key("{\"Key\":5}").unwrap_err(),
+            key_from_body("{\"Key\":5}").unwrap_err(),
             "json: cannot unmarshal number into Go struct field keyringArgs.Key of type string"
         );
         assert_eq!(
-            named_key("[]").unwrap_err(),
+            key_from_body("[]").unwrap_err(),
             "json: cannot unmarshal array into Go value of type agent.keyringArgs"
         );
     }

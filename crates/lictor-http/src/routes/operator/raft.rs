@@ -2,15 +2,15 @@
 //! leadership.
 
 use lictor_proto::RaftId;
-use lictor_proto::go;
-use lictor_proto::v1::Census;
+use lictor_proto::go_compat;
+use lictor_proto::v1::ClusterHealthReport;
 use serde_json::{Value, json};
 
-use super::{Seen, Servers};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
+use super::{ClusterView, ServerView};
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
 /// Handles `GET /v1/operator/raft/configuration`.
 pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
@@ -18,25 +18,25 @@ pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let servers = if is_stale && ctx.shared.node.leader().is_none() {
-        Servers {
-            roster: ctx.shared.node.roster(),
-            census: Census::default(),
+        ClusterView {
+            membership: ctx.shared.node.membership(),
+            health_report: ClusterHealthReport::default(),
         }
     } else {
-        Servers::ask(&ctx).await?
+        ClusterView::fetch(&ctx).await?
     };
-    let shown: Vec<Value> = servers.iter().map(|server| shown(&server)).collect();
-    Ok(Reply::json(&json!({"Servers": shown, "Index": 0})))
+    let entries: Vec<Value> = servers.iter().map(|server| server_json(&server)).collect();
+    Ok(Reply::json(&json!({"Servers": entries, "Index": 0})))
 }
 
-fn shown(server: &Seen<'_>) -> Value {
+fn server_json(server: &ServerView<'_>) -> Value {
     json!({
         "ID": server.row.node_id,
         "Node": server.row.name,
         "Address": server.address,
-        "Leader": server.leads,
+        "Leader": server.is_leader,
         "ProtocolVersion": "3",
-        "Voter": server.votes,
+        "Voter": server.is_voter,
         "LastIndex": server.health.last_index,
     })
 }
@@ -46,7 +46,7 @@ pub(crate) async fn remove_peer(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Write)?;
     let query = ctx.query();
-    let (what, wanted) = match (query.non_empty("id"), query.non_empty("address")) {
+    let (param, value) = match (query.non_empty("id"), query.non_empty("address")) {
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
         (None, None) => {
@@ -59,16 +59,16 @@ pub(crate) async fn remove_peer(ctx: Ctx) -> Result<Reply, ApiError> {
         }
     };
     // Catch up with the leader first, so that a lagging server uses the current membership.
-    ctx.gate(lictor_node::Consistency::Default).await?;
-    let roster = ctx.shared.node.roster();
-    let found = roster.servers().find(|server| match what {
-        "id" => server.node_id == *wanted,
-        _ => roster.address(RaftId(server.raft_id)).as_deref() == Some(&*wanted),
+    ctx.read_barrier(lictor_node::Consistency::Default).await?;
+    let membership = ctx.shared.node.membership();
+    let found = membership.servers().find(|server| match param {
+        "id" => server.node_id == *value,
+        _ => membership.address(RaftId(server.raft_id)).as_deref() == Some(&*value),
     });
     let Some(server) = found else {
-        let quoted = go::quote(wanted.as_bytes());
+        let quoted = go_compat::quote(value.as_bytes());
         return Err(ApiError::internal(format!(
-            "{what} {quoted} was not found in the Raft configuration"
+            "{param} {quoted} was not found in the Raft configuration"
         )));
     };
     let id = RaftId(server.raft_id);
@@ -78,18 +78,18 @@ pub(crate) async fn remove_peer(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `POST /v1/operator/raft/transfer-leader`.
 pub(crate) async fn transfer_leader(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.refuse_paid_features()?;
+    ctx.reject_enterprise_params()?;
     ctx.authorize(Resource::Operator, Access::Write)?;
     let node = &ctx.shared.node;
     let to = match ctx.query().non_empty("id") {
         None => None,
         Some(id) => {
-            let roster = node.roster();
-            let found = roster.servers().find(|server| server.node_id == *id);
+            let membership = node.membership();
+            let found = membership.servers().find(|server| server.node_id == *id);
             let unknown = || ApiError::internal(format!("Could not find address for server id {id}"));
             Some(RaftId(found.ok_or_else(unknown)?.raft_id))
         }
     };
-    node.hand_over(to).await?;
+    node.request_leadership_transfer(to).await?;
     Ok(Reply::json(&json!({"Success": true})))
 }

@@ -3,24 +3,26 @@
 
 use serde_json::{Value, json};
 
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 
 pub(crate) async fn version(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
-    let roster = ctx.shared.node.roster();
-    let servers = roster.servers().map(|server| {
+    let membership = ctx.shared.node.membership();
+    let servers = membership.servers().map(|server| {
         json!({
             "ID": server.node_id,
             "Node": server.name,
             "Version": server.version,
-            "Level": server.level,
+            "Level": server.max_cluster_version,
         })
     });
     let servers: Vec<Value> = servers.collect();
-    Ok(Reply::json(&json!({"Level": roster.level(), "Servers": servers})))
+    Ok(Reply::json(
+        &json!({"Level": membership.cluster_version(), "Servers": servers}),
+    ))
 }

@@ -7,14 +7,14 @@ use lictor_proto::v1::{SessionBehavior, SessionRow, SessionServiceCheck, StringL
 use serde_json::Value;
 
 use crate::wire::decode;
-use lictor_proto::go;
+use lictor_proto::go_compat;
 
 /// The default node check of a session.
 const SERF_HEALTH: &str = "serfHealth";
 
 /// An unvalidated request to create a session, with Consul's defaults applied.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct SessionRequest {
     name: String,
     node: String,
     behavior: String,
@@ -33,8 +33,8 @@ pub(super) struct Request {
 /// # Errors
 ///
 /// Returns the text to report after `Request decode failed: `.
-pub(super) fn decode(body: &[u8], this_node: &str) -> Result<Request, String> {
-    let mut request = Request {
+pub(super) fn decode(body: &[u8], this_node: &str) -> Result<SessionRequest, String> {
+    let mut request = SessionRequest {
         name: String::new(),
         node: this_node.to_owned(),
         behavior: String::new(),
@@ -51,7 +51,7 @@ pub(super) fn decode(body: &[u8], this_node: &str) -> Result<Request, String> {
     let fields = match decode::value(&decode::text(body))? {
         Value::Null => return Ok(request),
         Value::Object(fields) => fields,
-        other => return Err(decode::wrong_kind(&other, "Session", "structs.Session")),
+        other => return Err(decode::type_error(&other, "Session", "structs.Session")),
     };
     for (name, value) in fields {
         request.set(&name, value)?;
@@ -59,7 +59,7 @@ pub(super) fn decode(body: &[u8], this_node: &str) -> Result<Request, String> {
     Ok(request)
 }
 
-impl Request {
+impl SessionRequest {
     fn set(&mut self, name: &str, value: Value) -> Result<(), String> {
         match name.to_ascii_lowercase().as_str() {
             "checks" => self.checks = Some(decode::strings(value, name)?.unwrap_or_default()),
@@ -137,7 +137,7 @@ impl Request {
 /// means seconds if it is below 1000, otherwise nanoseconds. Any other type yields 0.
 fn lock_delay_ns(value: &Value) -> Result<i64, String> {
     match value {
-        Value::String(text) => go::parse_duration(text),
+        Value::String(text) => go_compat::parse_duration(text),
         Value::Number(number) => {
             #[expect(
                 clippy::cast_possible_truncation,
@@ -161,7 +161,8 @@ fn ttl_ms(ttl: &str) -> Result<u64, String> {
     if ttl.is_empty() {
         return Ok(0);
     }
-    let ttl_ns = go::parse_duration(ttl).map_err(|why| format!("Session TTL '{ttl}' invalid: {why}"))?;
+    let ttl_ns =
+        go_compat::parse_duration(ttl).map_err(|cause| format!("Session TTL '{ttl}' invalid: {cause}"))?;
     // Round up, because 0 would mean that the session never expires.
     Ok(u64::try_from(ttl_ns).unwrap_or(0).div_ceil(1_000_000))
 }
@@ -169,12 +170,12 @@ fn ttl_ms(ttl: &str) -> Result<u64, String> {
 fn boolean(value: &Value, field: &str) -> Result<bool, String> {
     value
         .as_bool()
-        .ok_or_else(|| decode::wrong_kind(value, field, "bool"))
+        .ok_or_else(|| decode::type_error(value, field, "bool"))
 }
 
 fn service_checks(value: Value, field: &str) -> Result<Vec<SessionServiceCheck>, String> {
     let Value::Array(items) = value else {
-        return Err(decode::wrong_kind(&value, field, "[]ServiceCheck"));
+        return Err(decode::type_error(&value, field, "[]ServiceCheck"));
     };
     items.into_iter().map(|item| service_check(item, field)).collect()
 }
@@ -183,7 +184,7 @@ fn service_check(value: Value, field: &str) -> Result<SessionServiceCheck, Strin
     let fields = match value {
         Value::Null => serde_json::Map::new(),
         Value::Object(fields) => fields,
-        other => return Err(decode::wrong_kind(&other, field, "ServiceCheck")),
+        other => return Err(decode::type_error(&other, field, "ServiceCheck")),
     };
     let mut check = SessionServiceCheck::default();
     for (name, value) in fields {
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_body_an_empty_object_and_null_give_the_defaults() {
+    fn empty_body_and_null_select_defaults() {
         for body in [
             "",
             "{}",
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_delay_is_a_duration_or_seconds_or_nanoseconds() {
+    fn lock_delay_accepts_duration_seconds_or_nanoseconds() {
         for (text, nanos) in [
             (r#""1500ms""#, 1_500_000_000),
             (r#""0""#, 0),
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_is_a_duration() {
+    fn ttl_is_parsed_as_go_duration() {
         for (ttl, ms) in [
             ("", 0),
             ("0", 0),
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exact_ttl_is_asked_for_by_a_boolean() {
+    fn ttl_exact_must_be_boolean() {
         assert!(row(r#"{"TTLExact":true}"#).unwrap().ttl_exact);
         for body in ["{}", r#"{"TTLExact":false}"#, r#"{"TTLExact":null}"#] {
             assert!(!row(body).unwrap().ttl_exact, "{body}");
@@ -284,7 +285,7 @@ mod tests {
 
     /// The expected values of `Checks` and `NodeChecks` were recorded from Consul.
     #[test]
-    fn old_checks_count_only_beside_new_ones() {
+    fn deprecated_checks_apply_only_with_node_checks() {
         let items = |list: Option<StringList>| list.map(|list| list.items);
         for (body, checks, node_checks) in [
             (r#"{"NodeChecks":[],"Checks":["a"]}"#, None, Some(vec![])),
@@ -316,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_of_other_kinds_are_refused() {
+    fn malformed_bodies_are_rejected() {
         for body in [
             "{",
             "junk",
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_drawn_here_and_differ() {
+    fn session_ids_are_generated_by_server() {
         assert_ne!(
             row("").unwrap().id,
             row(r#"{"ID":"11111111-2222-3333-4444-555555555555"}"#)

@@ -7,21 +7,21 @@
 use std::fmt;
 
 use bytes::Bytes;
-use lictor_proto::go;
+use lictor_proto::go_compat;
 use lictor_proto::v1::txn_op::Op;
 use lictor_proto::v1::{self, CatalogVerb, KvVerb};
 use lictor_state::TxnError;
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
-use crate::wire::decode::{self, Text};
-use crate::wire::rows::{
-    check_row, node_id_fault, node_row, object, service_fault, service_row, unknown_field,
+use crate::wire::catalog_decode::{
+    check_row, node_id_error, node_row, object, service_error, service_row, unknown_field,
 };
+use crate::wire::decode::{self, Text};
 
 /// A decoded transaction.
 #[derive(Debug, Default)]
-pub(super) struct Request {
+pub(super) struct TxnRequest {
     pub(super) txn: v1::Txn,
     /// Number of operations in the body, including empty ones.
     pub(super) count: usize,
@@ -31,7 +31,7 @@ pub(super) struct Request {
     pub(super) errors: Vec<TxnError>,
 }
 
-impl Request {
+impl TxnRequest {
     /// Returns the index and key of each lock operation.
     pub(super) fn lock_keys(&self) -> Vec<(usize, Bytes)> {
         let lock = |(at, op): (usize, &v1::TxnOp)| match &op.op {
@@ -58,18 +58,18 @@ impl Request {
 /// # Errors
 ///
 /// Returns the text to report after `Failed to parse body: `.
-pub(super) fn decode(body: &[u8], datacenter: &str) -> Result<Request, String> {
+pub(super) fn decode(body: &[u8], datacenter: &str) -> Result<TxnRequest, String> {
     let text = decode::text(body);
-    let members = decode::first::<Option<Vec<Option<Members<'_>>>>>(&text)?.unwrap_or_default();
-    let mut request = Request {
+    let members = decode::first::<Option<Vec<Option<OpMembers<'_>>>>>(&text)?.unwrap_or_default();
+    let mut request = TxnRequest {
         count: members.len(),
-        ..Request::default()
+        ..TxnRequest::default()
     };
     for member in members.into_iter().flatten() {
         // If an operation has several members, the first in the order below is used.
         if let Some(op) = member.kv {
             request.writes |= op.verb.is_some_and(kv_writes);
-            request.push(op.checked());
+            request.push(op.validate());
         } else if let Some(op) = member.node {
             let (verb, op) = node_op(op, datacenter)?;
             request.writes |= verb != Some(CatalogVerb::Get);
@@ -128,7 +128,7 @@ fn kv_verb(text: &str) -> Option<KvVerb> {
 
 /// One operation in the request, before validation.
 #[derive(Debug, Default)]
-struct Members<'a> {
+struct OpMembers<'a> {
     kv: Option<KvMember<'a>>,
     node: Option<Map<String, Value>>,
     service: Option<Map<String, Value>>,
@@ -148,7 +148,7 @@ struct KvMember<'a> {
 }
 
 impl KvMember<'_> {
-    fn checked(self) -> Result<Op, String> {
+    fn validate(self) -> Result<Op, String> {
         if self.key.0.is_empty() && self.verb != Some(KvVerb::DeleteTree) {
             return Err("Must provide key".to_owned());
         }
@@ -166,19 +166,19 @@ impl KvMember<'_> {
     }
 }
 
-impl<'de> Deserialize<'de> for Members<'de> {
+impl<'de> Deserialize<'de> for OpMembers<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct MembersVisitor;
 
         impl<'de> Visitor<'de> for MembersVisitor {
-            type Value = Members<'de>;
+            type Value = OpMembers<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an operation")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Members<'de>, A::Error> {
-                let mut members = Members::default();
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OpMembers<'de>, A::Error> {
+                let mut members = OpMembers::default();
                 while let Some(Text(name)) = map.next_key()? {
                     match name {
                         n if n.eq_ignore_ascii_case("KV") => members.kv = map.next_value()?,
@@ -218,8 +218,9 @@ impl<'de> Deserialize<'de> for KvMember<'de> {
                         n if n.eq_ignore_ascii_case("Key") => member.key = map.next_value()?,
                         n if n.eq_ignore_ascii_case("Value") => {
                             let Text(value) = map.next_value()?;
-                            let value =
-                                go::decode_base64(&value, |text| base64_simd::STANDARD.decode_to_vec(text));
+                            let value = go_compat::decode_base64(&value, |text| {
+                                base64_simd::STANDARD.decode_to_vec(text)
+                            });
                             member.value = value.map_err(|_| Error::custom("illegal base64 data"))?.into();
                         }
                         n if n.eq_ignore_ascii_case("Flags") => {
@@ -271,7 +272,7 @@ fn node_op(member: Map<String, Value>, datacenter: &str) -> Result<CatalogOp, St
         datacenter.clone_into(&mut row.datacenter);
     }
     let parsed = catalog_verb(&verb);
-    let bad_id = node_id_fault(&row.id).filter(|_| parsed != Some(CatalogVerb::Get));
+    let bad_id = node_id_error(&row.id).filter(|_| parsed != Some(CatalogVerb::Get));
     let op = match parsed {
         None => Err(format!("unknown node operation: {verb}")),
         Some(verb) if verb != CatalogVerb::Get && row.node.is_empty() && row.id.is_empty() => {
@@ -284,7 +285,7 @@ fn node_op(member: Map<String, Value>, datacenter: &str) -> Result<CatalogOp, St
                     node: Some(row),
                 }))
             },
-            |why| Err(format!("Bad node ID: {why}")),
+            |cause| Err(format!("Bad node ID: {cause}")),
         ),
     };
     Ok((parsed, op))
@@ -315,7 +316,7 @@ fn service_op(member: Map<String, Value>) -> Result<CatalogOp, String> {
         }
         Some(verb) => {
             let writes = matches!(verb, CatalogVerb::Set | CatalogVerb::Cas);
-            let fault = service_fault(&row, &row.node).filter(|_| writes);
+            let fault = service_error(&row, &row.node).filter(|_| writes);
             fault.map_or_else(
                 || {
                     Ok(Op::Service(v1::ServiceTxnOp {
@@ -359,13 +360,13 @@ fn check_op(member: Map<String, Value>) -> Result<CatalogOp, String> {
 mod tests {
     use super::*;
 
-    fn asked(body: &str) -> Request {
+    fn parse(body: &str) -> TxnRequest {
         decode(body.as_bytes(), "dc1").unwrap()
     }
 
     #[test]
-    fn a_kv_operation_is_read_in_any_case() {
-        let request = asked(r#"[{"kv":{"verb":"set","KEY":"a\/b","Value":"MQ==","Flags":7,"Index":null}}]"#);
+    fn kv_field_names_are_case_insensitive() {
+        let request = parse(r#"[{"kv":{"verb":"set","KEY":"a\/b","Value":"MQ==","Flags":7,"Index":null}}]"#);
 
         let expected = v1::KvTxnOp {
             verb: KvVerb::Set.into(),
@@ -380,8 +381,8 @@ mod tests {
     }
 
     #[test]
-    fn values_may_have_line_breaks_as_base64_programs_write_them() {
-        let request = asked(r#"[{"KV":{"Verb":"set","Key":"k","Value":"MT\r\nIz\n"}}]"#);
+    fn base64_values_may_contain_line_breaks() {
+        let request = parse(r#"[{"KV":{"Verb":"set","Key":"k","Value":"MT\r\nIz\n"}}]"#);
 
         let Some(Op::Kv(op)) = &request.txn.ops[0].op else {
             panic!("expected a KV operation");
@@ -390,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_a_transaction_too() {
+    fn empty_transactions_are_valid() {
         for (body, count) in [
             ("[]", 0),
             ("null", 0),
@@ -398,7 +399,7 @@ mod tests {
             (r#"[{"KV":null}]"#, 1),
             ("[null]", 1),
         ] {
-            let request = asked(body);
+            let request = parse(body);
             assert_eq!(
                 (request.txn.ops.len(), request.count, request.writes),
                 (0, count, false),
@@ -408,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_of_other_kinds_are_refused() {
+    fn malformed_bodies_are_rejected() {
         for body in [
             "",
             "{",
@@ -438,12 +439,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_before_the_apply_is_told_by_position() {
+    fn validation_errors_carry_operation_index() {
         let body = r#"[{"KV":{"Verb":"set","Key":"a"}},{"KV":{"Verb":"SET","Key":"a"}},{"KV":{"Verb":"lock"}},
             {"KV":{"Verb":"delete-tree"}},{"Node":{"Verb":"junk","Node":{"Node":"n"}}},
             {"Service":{"Verb":"delete","Node":"n","Service":{"ID":"s"}}}]"#;
 
-        let errors: Vec<_> = asked(body)
+        let errors: Vec<_> = parse(body)
             .errors
             .into_iter()
             .map(|e| (e.op_index, e.what))
@@ -461,10 +462,10 @@ mod tests {
 
     /// The bodies and error texts were recorded from Consul.
     #[test]
-    fn operations_that_cannot_be_are_told_from_those_that_can() {
+    fn operation_validation_matches_consul() {
         let meta = "Invalid Service Meta for node n and serviceID s: Couldn't load metadata pair ('a b', 'c'): \
                     Key contains invalid characters";
-        for (body, what) in [
+        for (body, expected) in [
             (r#"[{"KV":{}}]"#, Some("Must provide key")),
             (r#"[{"KV":{"Verb":"get-tree"}}]"#, Some("Must provide key")),
             (r#"[{"KV":{"Verb":"delete-tree"}}]"#, None),
@@ -486,26 +487,26 @@ mod tests {
                 Some("Invalid service address"),
             ),
         ] {
-            let errors = asked(body).errors;
+            let errors = parse(body).errors;
             let first = errors.first().map(|error| error.what.as_str());
-            assert_eq!(first, what, "{body}");
+            assert_eq!(first, expected, "{body}");
         }
     }
 
     #[test]
     fn checks_and_unknown_kv_verbs_do_not_write_and_other_unknown_verbs_do() {
         assert!(
-            !asked(r#"[{"KV":{"Verb":"check-index","Key":"a"}},{"KV":{"Verb":"junk","Key":"a"}}]"#).writes
+            !parse(r#"[{"KV":{"Verb":"check-index","Key":"a"}},{"KV":{"Verb":"junk","Key":"a"}}]"#).writes
         );
-        assert!(!asked(r#"[{"Node":{"Verb":"get","Node":{"Node":"n"}}}]"#).writes);
-        assert!(asked(r#"[{"Node":{"Verb":"junk","Node":{"Node":"n"}}}]"#).writes);
-        assert!(asked(r#"[{"KV":{"Verb":"get","Key":"a"}},{"KV":{"Verb":"delete","Key":"a"}}]"#).writes);
+        assert!(!parse(r#"[{"Node":{"Verb":"get","Node":{"Node":"n"}}}]"#).writes);
+        assert!(parse(r#"[{"Node":{"Verb":"junk","Node":{"Node":"n"}}}]"#).writes);
+        assert!(parse(r#"[{"KV":{"Verb":"get","Key":"a"}},{"KV":{"Verb":"delete","Key":"a"}}]"#).writes);
     }
 
     #[test]
-    fn catalog_rows_keep_null_apart_from_empty() {
+    fn catalog_rows_distinguish_null_from_empty() {
         let request =
-            asked(r#"[{"Node":{"Verb":"set","Node":{"Node":"n","Address":"192.0.2.7","Meta":{"a":"b"}}}}]"#);
+            parse(r#"[{"Node":{"Verb":"set","Node":{"Node":"n","Address":"192.0.2.7","Meta":{"a":"b"}}}}]"#);
 
         let Some(Op::Node(v1::NodeTxnOp { node: Some(row), .. })) = &request.txn.ops[0].op else {
             panic!("expected a node operation");

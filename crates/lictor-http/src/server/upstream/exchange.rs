@@ -14,52 +14,52 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Request, Response};
 
-use super::links::Seat;
-use crate::request::body::PassedOn;
+use super::pool::StreamPermit;
+use crate::request::body::ForwardedRequestBody;
 
 /// The failure of a forwarded write.
-pub(super) enum Broken {
+pub(super) enum WriteError {
     /// The request was not sent, so it is safe to retry.
-    Unsent(h2::Error),
+    NotSent(h2::Error),
     /// No response arrived. The server may have executed the request.
-    Unanswered(String),
+    NoResponse(String),
 }
 
-impl Seat {
+impl StreamPermit {
     /// Sends a request without a body. The returned future is kept small, because thousands of blocking
     /// queries each hold one.
-    pub(super) fn ask(
+    pub(super) fn send_read(
         self,
         request: Request<()>,
-    ) -> Result<impl Future<Output = Result<Response<Passing>, h2::Error>> + Send, h2::Error> {
+    ) -> Result<impl Future<Output = Result<Response<UpstreamBody>, h2::Error>> + Send, h2::Error> {
         let sent = self.sender().send_request(request, true);
-        let (answer, _) = sent.inspect_err(|_| self.is_over())?;
-        Ok(answer.map(|answer| Ok(Passing::of(answer?, self))))
+        let (response, _) = sent.inspect_err(|_| self.mark_closed())?;
+        Ok(response.map(|response| Ok(UpstreamBody::wrap(response?, self))))
     }
 
     /// Sends a request, streams its body, and waits for the response headers. They can arrive before the
     /// whole body is sent.
-    pub(super) async fn write(
+    pub(super) async fn send_write(
         self,
         request: Request<()>,
-        body: &mut PassedOn,
-    ) -> Result<Response<Passing>, Broken> {
-        let is_whole = body.is_end_stream();
-        let sent = self.sender().send_request(request, is_whole);
-        let (mut answer, mut to) = sent.map_err(|error| {
-            self.is_over();
-            Broken::Unsent(error)
+        body: &mut ForwardedRequestBody,
+    ) -> Result<Response<UpstreamBody>, WriteError> {
+        let is_empty = body.is_end_stream();
+        let sent = self.sender().send_request(request, is_empty);
+        let (mut response, mut send_stream) = sent.map_err(|error| {
+            self.mark_closed();
+            WriteError::NotSent(error)
         })?;
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = &mut answer => answer,
-            client = pour(body, &mut to), if !is_whole => match client {
-                Ok(()) => answer.await,
-                Err(error) => return Err(Broken::Unanswered(error.to_string())),
+            response = &mut response => response,
+            upload = send_body(body, &mut send_stream), if !is_empty => match upload {
+                Ok(()) => response.await,
+                Err(error) => return Err(WriteError::NoResponse(error.to_string())),
             },
         };
-        let answer = answer.map_err(|error| Broken::Unanswered(error.to_string()))?;
-        Ok(Passing::of(answer, self))
+        let response = response.map_err(|error| WriteError::NoResponse(error.to_string()))?;
+        Ok(UpstreamBody::wrap(response, self))
     }
 }
 
@@ -70,62 +70,65 @@ impl Seat {
 ///
 /// Returns an error if the client aborts the body. The stream is then reset, so that the server does not
 /// treat the partial body as complete.
-async fn pour(body: &mut PassedOn, to: &mut SendStream<Bytes>) -> Result<(), hyper::Error> {
+async fn send_body(
+    body: &mut ForwardedRequestBody,
+    send_stream: &mut SendStream<Bytes>,
+) -> Result<(), hyper::Error> {
     while let Some(frame) = body.frame().await {
-        let frame = frame.inspect_err(|_| to.send_reset(Reason::CANCEL))?;
+        let frame = frame.inspect_err(|_| send_stream.send_reset(Reason::CANCEL))?;
         let Ok(mut data) = frame.into_data() else { continue };
         while !data.is_empty() {
-            to.reserve_capacity(data.len());
-            let mut room = to.capacity();
-            while room == 0 {
-                match poll_fn(|cx| to.poll_capacity(cx)).await {
-                    Some(Ok(more)) => room = more,
+            send_stream.reserve_capacity(data.len());
+            let mut capacity = send_stream.capacity();
+            while capacity == 0 {
+                match poll_fn(|cx| send_stream.poll_capacity(cx)).await {
+                    Some(Ok(more)) => capacity = more,
                     _ => return Ok(()),
                 }
             }
-            let piece = data.split_to(room.min(data.len()));
+            let chunk = data.split_to(capacity.min(data.len()));
             let is_last = data.is_empty() && body.is_end_stream();
-            if to.send_data(piece, is_last).is_err() || is_last {
+            if send_stream.send_data(chunk, is_last).is_err() || is_last {
                 return Ok(());
             }
         }
     }
     // An error only means that the server has already closed the stream.
-    let _ = to.send_data(Bytes::new(), true);
+    let _ = send_stream.send_data(Bytes::new(), true);
     Ok(())
 }
 
 /// The body of an upstream response, streamed through the client agent.
 #[derive(Debug)]
-pub(super) struct Passing {
+pub(super) struct UpstreamBody {
     /// Bytes that have already been read from the stream and are yielded first.
-    begun: Bytes,
+    prefix: Bytes,
     rest: RecvStream,
     /// Remaining length, if the server sent `Content-Length`.
     rest_len: Option<u64>,
     /// Released when the body is dropped.
-    _seat: Seat,
+    _permit: StreamPermit,
 }
 
-impl Passing {
-    fn of(answer: Response<RecvStream>, seat: Seat) -> Response<Self> {
-        let len = answer.headers().get(CONTENT_LENGTH);
+impl UpstreamBody {
+    fn wrap(response: Response<RecvStream>, permit: StreamPermit) -> Response<Self> {
+        let len = response.headers().get(CONTENT_LENGTH);
         let len = len.and_then(|len| len.to_str().ok()?.parse().ok());
-        answer.map(|rest| Self {
-            begun: Bytes::new(),
+        response.map(|rest| Self {
+            prefix: Bytes::new(),
             rest_len: if rest.is_end_stream() { Some(0) } else { len },
             rest,
-            _seat: seat,
+            _permit: permit,
         })
     }
 
     /// Prepends bytes that were already read from this body.
-    pub(super) fn after(self, begun: Bytes) -> Self {
-        Self { begun, ..self }
+    pub(super) fn with_prefix(self, prefix: Bytes) -> Self {
+        Self { prefix, ..self }
     }
 }
 
-impl Body for Passing {
+impl Body for UpstreamBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -133,8 +136,8 @@ impl Body for Passing {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if !self.begun.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.begun)))));
+        if !self.prefix.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.prefix)))));
         }
         let Some(data) = ready!(self.rest.poll_data(cx)) else {
             return Poll::Ready(None);
@@ -147,15 +150,15 @@ impl Body for Passing {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.begun.is_empty() && self.rest.is_end_stream()
+        self.prefix.is_empty() && self.rest.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let begun = self.begun.len() as u64;
+        let prefix = self.prefix.len() as u64;
         let mut hint = SizeHint::new();
         match self.rest_len {
-            Some(rest) => hint.set_exact(begun + rest),
-            None => hint.set_lower(begun),
+            Some(rest) => hint.set_exact(prefix + rest),
+            None => hint.set_lower(prefix),
         }
         hint
     }

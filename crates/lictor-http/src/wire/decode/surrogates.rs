@@ -1,17 +1,19 @@
 //! Replaces JSON escapes of unpaired UTF-16 surrogates, which Go accepts but `serde_json` rejects.
 
 /// Returns the JSON with each unpaired surrogate escape replaced by U+FFFD, or `None` if there is none.
-pub(super) fn mended(json: &str) -> Option<String> {
-    let mut lone = Vec::new();
+pub(super) fn replace_unpaired(json: &str) -> Option<String> {
+    let mut unpaired = Vec::new();
     let bytes = json.as_bytes();
     let mut at = 0;
     while let Some(next) = memchr::memchr(b'\\', &bytes[at..]) {
         at += next;
-        at += match half(&bytes[at..]) {
+        at += match surrogate_at(&bytes[at..]) {
             None => 2,
-            Some(Half::First) if half(&bytes[at + ESCAPE_LEN..]) == Some(Half::Second) => 2 * ESCAPE_LEN,
+            Some(Surrogate::High) if surrogate_at(&bytes[at + ESCAPE_LEN..]) == Some(Surrogate::Low) => {
+                2 * ESCAPE_LEN
+            }
             Some(_) => {
-                lone.push(at);
+                unpaired.push(at);
                 ESCAPE_LEN
             }
         };
@@ -19,11 +21,11 @@ pub(super) fn mended(json: &str) -> Option<String> {
             break;
         }
     }
-    if lone.is_empty() {
+    if unpaired.is_empty() {
         return None;
     }
     let mut text = json.to_owned();
-    for at in lone {
+    for at in unpaired {
         text.replace_range(at..at + ESCAPE_LEN, "\\ufffd");
     }
     Some(text)
@@ -33,20 +35,20 @@ pub(super) fn mended(json: &str) -> Option<String> {
 const ESCAPE_LEN: usize = 6;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Half {
-    First,
-    Second,
+enum Surrogate {
+    High,
+    Low,
 }
 
 /// Returns the kind of surrogate that `bytes` starts with, if it starts with a surrogate escape.
-fn half(bytes: &[u8]) -> Option<Half> {
+fn surrogate_at(bytes: &[u8]) -> Option<Surrogate> {
     let digits = bytes.strip_prefix(b"\\u")?.get(..4)?;
     let digits = std::str::from_utf8(digits).ok()?;
     // `from_str_radix` would also accept a sign, as in `+123`.
     let is_hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     match u16::from_str_radix(digits, 16).ok().filter(|_| is_hex)? {
-        0xd800..=0xdbff => Some(Half::First),
-        0xdc00..=0xdfff => Some(Half::Second),
+        0xd800..=0xdbff => Some(Surrogate::High),
+        0xdc00..=0xdfff => Some(Surrogate::Low),
         _ => None,
     }
 }
@@ -57,7 +59,7 @@ mod tests {
 
     /// The expected results were recorded from Consul.
     #[test]
-    fn halves_that_stand_alone_are_replaced() {
+    fn unpaired_surrogates_are_replaced() {
         for (json, text) in [
             (r#""\ud800""#, "\u{fffd}"),
             (r#""\uDC00x""#, "\u{fffd}x"),
@@ -68,13 +70,13 @@ mod tests {
             (r#""\ud800\udbff\udc00""#, "\u{fffd}\u{10fc00}"),
             (r#""é\udfff""#, "é\u{fffd}"),
         ] {
-            let mended = mended(json).unwrap();
-            assert_eq!(serde_json::from_str::<String>(&mended).unwrap(), text, "{json}");
+            let replaced = replace_unpaired(json).unwrap();
+            assert_eq!(serde_json::from_str::<String>(&replaced).unwrap(), text, "{json}");
         }
     }
 
     #[test]
-    fn all_else_stays_as_it_is() {
+    fn other_json_is_unchanged() {
         for json in [
             "",
             "\\",
@@ -87,7 +89,7 @@ mod tests {
             r#""\ud8"#,
             r#""\ué12""#,
         ] {
-            assert_eq!(mended(json), None, "{json}");
+            assert_eq!(replace_unpaired(json), None, "{json}");
         }
     }
 }

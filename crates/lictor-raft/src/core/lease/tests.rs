@@ -1,7 +1,7 @@
 use lictor_proto::{LogIndex, RaftId};
 use raft::eraftpb::{Message, MessageType};
 
-use crate::core::harness::{Cluster, config};
+use crate::core::harness::{TestCluster, config};
 use crate::log::SplitMix;
 use crate::{Config, Input, MemberChange, MonoTime, Output, PeerMessage, ProposalId, ReadId};
 
@@ -9,29 +9,30 @@ use crate::{Config, Input, MemberChange, MonoTime, Output, PeerMessage, Proposal
 const LEASE_MS: u64 = 300 - 20 - 30;
 
 #[test]
-fn the_lease_is_an_election_timeout_less_a_tick_less_a_tenth() {
+fn lease_is_election_timeout_minus_one_tick_and_drift_margin() {
     assert_eq!(Config::new(RaftId(1), 1).lease_ms(), LEASE_MS);
 }
 
 /// A voter with shorter ticks than the leader releases its vote sooner, so the lease must not grow with the
 /// leader's tick.
 #[test]
-fn longer_ticks_make_no_longer_lease_and_leave_time_to_renew_it() {
+fn longer_ticks_do_not_extend_the_lease_and_still_renew_it() {
     for factor in [1, 2, 5, 10] {
-        let config = Config::new(RaftId(1), 1).stretched(factor);
+        let config = Config::new(RaftId(1), 1).with_tick_multiplier(factor);
 
         assert_eq!(config.lease_ms(), LEASE_MS, "tick multiplier {factor}");
-        let beat = config.heartbeat_ticks as u64 * config.tick_ms;
+        let interval_ms = config.heartbeat_ticks as u64 * config.tick_ms;
         assert!(
-            beat < LEASE_MS,
-            "tick multiplier {factor}: the heartbeat interval of {beat} ms is too long to renew the lease"
+            interval_ms < LEASE_MS,
+            "tick multiplier {factor}: the heartbeat interval of {interval_ms} ms is too long to renew \
+         the lease"
         );
     }
 }
 
 #[test]
-fn a_lease_counts_from_when_its_round_was_sent_and_is_renewed() {
-    let mut cluster = Cluster::led(3);
+fn lease_counts_from_round_send_time_and_is_renewed() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.tick_until(|cluster| cluster.has_lease(1));
     let first = cluster.node(1).lease.unwrap();
 
@@ -45,46 +46,49 @@ fn a_lease_counts_from_when_its_round_was_sent_and_is_renewed() {
     let until = cluster.node(1).lease.unwrap();
     assert!(until > first);
     // Heartbeats are sent every 60 ms and acknowledged 20 or 40 ms later.
-    let left = until.0 - cluster.now.0;
+    let remaining_ms = until.0 - cluster.now.0;
     assert!(
-        (LEASE_MS - 100..=LEASE_MS).contains(&left),
-        "{left} ms of the {LEASE_MS} ms lease remain"
+        (LEASE_MS - 100..=LEASE_MS).contains(&remaining_ms),
+        "{remaining_ms} ms of the {LEASE_MS} ms lease remain"
     );
 }
 
 #[test]
-fn a_lease_costs_no_message_beside_the_heartbeats() {
-    let mut cluster = Cluster::led(3);
+fn lease_needs_no_messages_beyond_heartbeats() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.ticks(9);
     cluster.sent.clear();
 
     cluster.ticks(12);
 
     // Expect 4 heartbeats to each of 2 followers, plus one round that raft-rs sends on its own.
-    let beats = cluster.sent(MessageType::MsgHeartbeat).len();
-    assert!((8..=10).contains(&beats), "the leader sent {beats} heartbeats");
+    let heartbeats = cluster.sent(MessageType::MsgHeartbeat).len();
+    assert!(
+        (8..=10).contains(&heartbeats),
+        "the leader sent {heartbeats} heartbeats"
+    );
 }
 
 #[test]
-fn a_sole_voter_has_an_unbounded_lease_once_its_no_op_is_applied() {
-    let mut cluster = Cluster::of(1);
-    cluster.node(1).hold_apply = true;
+fn sole_voter_has_unbounded_lease_once_its_no_op_is_applied() {
+    let mut cluster = TestCluster::new(1);
+    cluster.node(1).stall_apply = true;
     cluster.settle();
     assert_eq!(cluster.node(1).lease, None);
 
-    cluster.node(1).hold_apply = false;
+    cluster.node(1).stall_apply = false;
     cluster.settle();
 
     assert_eq!(cluster.node(1).lease, Some(MonoTime(u64::MAX)));
 }
 
 #[test]
-fn a_lease_runs_out_without_a_quorum() {
-    let mut cluster = Cluster::led(3);
+fn lease_expires_without_a_quorum() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.ticks(5);
     assert!(cluster.has_lease(1));
 
-    cluster.cut_off.extend([2, 3]);
+    cluster.isolated.extend([2, 3]);
     cluster.ticks(14);
 
     assert!(
@@ -95,11 +99,11 @@ fn a_lease_runs_out_without_a_quorum() {
 }
 
 #[test]
-fn an_answer_on_a_one_way_link_never_renews_a_lease() {
-    let mut cluster = Cluster::led(3);
+fn one_way_partition_never_renews_a_lease() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.ticks(5);
     // Member 1 receives messages, but its own messages are dropped.
-    cluster.cut_links.extend([(1, 2), (1, 3)]);
+    cluster.blocked_links.extend([(1, 2), (1, 3)]);
 
     for _ in 0..60 {
         cluster.ticks(1);
@@ -114,17 +118,17 @@ fn an_answer_on_a_one_way_link_never_renews_a_lease() {
 }
 
 #[test]
-fn a_restarted_voter_cannot_break_a_lease() {
+fn restarted_voter_cannot_break_a_lease() {
     for delay in 0..40 {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = TestCluster::with_leader(3);
         // Member 2 campaigns, but member 3 is in contact with the leader and does not vote for it.
-        cluster.cut_links.extend([(1, 2), (2, 1)]);
+        cluster.blocked_links.extend([(1, 2), (2, 1)]);
         cluster.ticks(20 + delay);
         assert!(cluster.has_lease(1));
 
         let disk = cluster.node(3).disk.clone();
         cluster.start(config(3, 2), disk);
-        cluster.cut_links.extend([(1, 3), (3, 1)]);
+        cluster.blocked_links.extend([(1, 3), (3, 1)]);
 
         for _ in 0..60 {
             cluster.ticks(1);
@@ -142,15 +146,15 @@ fn a_restarted_voter_cannot_break_a_lease() {
 }
 
 #[test]
-fn a_voter_that_was_just_installed_holds_its_vote_too_after_a_restart() {
-    let mut cluster = Cluster::led(3);
+fn voter_restarted_after_a_snapshot_withholds_its_vote() {
+    let mut cluster = TestCluster::with_leader(3);
     // Give member 3 a snapshot, so that its log is empty and starts at the installed state.
-    cluster.cut_off.insert(3);
+    cluster.isolated.insert(3);
     cluster.ticks(60);
     cluster.propose(1, 0..100);
     cluster.settle();
     cluster.flush(1);
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
     cluster.ticks(5);
 
@@ -158,18 +162,18 @@ fn a_voter_that_was_just_installed_holds_its_vote_too_after_a_restart() {
     assert_eq!(recovered.truncated, recovered.last);
     cluster.start(config(3, 2), disk);
 
-    assert!(cluster.node(3).core.holds_votes());
+    assert!(cluster.node(3).core.is_withholding_votes());
 }
 
 #[test]
-fn a_late_refusal_of_a_higher_term_frees_no_voter() {
+fn late_response_from_higher_term_does_not_release_a_vote() {
     for kind in [
         MessageType::MsgRequestPreVoteResponse,
         MessageType::MsgRequestVoteResponse,
         MessageType::MsgAppendResponse,
         MessageType::MsgHeartbeatResponse,
     ] {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = TestCluster::with_leader(3);
         cluster.ticks(5);
         assert!(cluster.has_lease(1));
         let last = cluster.node(2).core.status().last;
@@ -196,7 +200,7 @@ fn a_late_refusal_of_a_higher_term_frees_no_voter() {
         let votes = cluster.sent(MessageType::MsgRequestVoteResponse);
         assert!(votes.is_empty(), "{kind:?}: {votes:?}");
         // Control case: once the lease has expired, the same vote request is granted.
-        cluster.cut_off.insert(1);
+        cluster.isolated.insert(1);
         cluster.ticks(14);
         cluster.input(2, from_third(MessageType::MsgRequestVote));
         cluster.settle();
@@ -209,20 +213,20 @@ fn a_late_refusal_of_a_higher_term_frees_no_voter() {
 }
 
 #[test]
-fn a_lease_ends_before_timeout_now_is_sent() {
-    let mut cluster = Cluster::led(3);
+fn lease_ends_before_timeout_now_is_sent() {
+    let mut cluster = TestCluster::with_leader(3);
     // Member 2 lags, so raft-rs sends `MsgTimeoutNow` only when its append response arrives.
-    cluster.node(2).hold_disk = true;
+    cluster.node(2).stall_disk = true;
     cluster.propose(1, 0..1);
     cluster.ticks(5);
-    cluster.input(1, Input::Transfer(RaftId(2)));
+    cluster.input(1, Input::TransferLeadership(RaftId(2)));
     cluster.ticks(2);
     assert!(
         cluster.has_lease(1),
         "the lease should hold until MsgTimeoutNow is sent"
     );
 
-    cluster.node(2).hold_disk = false;
+    cluster.node(2).stall_disk = false;
     let mut outputs = Vec::new();
     while outputs.is_empty() {
         assert!(cluster.step());
@@ -250,13 +254,13 @@ fn a_lease_ends_before_timeout_now_is_sent() {
 }
 
 #[test]
-fn after_timeout_now_there_is_no_lease_for_the_rest_of_the_term_but_reads_go_on() {
-    let mut cluster = Cluster::led(3);
+fn timeout_now_disables_lease_for_the_term_but_not_read_index() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.ticks(5);
-    cluster.cut_links.insert((1, 2));
-    cluster.input(1, Input::Transfer(RaftId(2)));
+    cluster.blocked_links.insert((1, 2));
+    cluster.input(1, Input::TransferLeadership(RaftId(2)));
     cluster.settle();
-    cluster.cut_links.clear();
+    cluster.blocked_links.clear();
 
     for _ in 0..60 {
         cluster.ticks(1);
@@ -271,7 +275,7 @@ fn after_timeout_now_there_is_no_lease_for_the_rest_of_the_term_but_reads_go_on(
         1,
         Input::ReadIndex {
             id: ReadId(7),
-            leased: false,
+            allow_lease: false,
         },
     );
     cluster.settle();
@@ -279,14 +283,14 @@ fn after_timeout_now_there_is_no_lease_for_the_rest_of_the_term_but_reads_go_on(
 }
 
 #[test]
-fn a_late_timeout_now_meets_no_lease() {
+fn delayed_timeout_now_cannot_break_a_lease() {
     for ticks in 0..40 {
-        let mut cluster = Cluster::led(3);
+        let mut cluster = TestCluster::with_leader(3);
         cluster.ticks(5);
-        cluster.input(1, Input::Transfer(RaftId(2)));
+        cluster.input(1, Input::TransferLeadership(RaftId(2)));
         // Delay `MsgTimeoutNow`. Meanwhile the leader aborts the transfer, and it does not see the election
         // that follows.
-        cluster.cut_links.insert((2, 1));
+        cluster.blocked_links.insert((2, 1));
         let held = std::mem::take(&mut cluster.network);
         cluster.ticks(ticks);
         cluster.network.extend(held);
@@ -303,10 +307,10 @@ fn a_late_timeout_now_meets_no_lease() {
 }
 
 #[test]
-fn a_lease_ends_at_each_applied_conf_change() {
-    let mut cluster = Cluster::led(3);
+fn lease_ends_at_each_applied_conf_change() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.ticks(5);
-    cluster.node(1).hold_apply = true;
+    cluster.node(1).stall_apply = true;
     let changes = vec![MemberChange::AddLearner(RaftId(9))];
     let id = ProposalId(0);
     let context = Vec::new();
@@ -317,7 +321,7 @@ fn a_lease_ends_at_each_applied_conf_change() {
     cluster.ticks(3);
     let held = std::mem::take(&mut cluster.network);
 
-    cluster.node(1).hold_apply = false;
+    cluster.node(1).stall_apply = false;
     while cluster.node(1).lease.is_some() {
         assert!(cluster.step(), "the lease did not end");
     }
@@ -328,27 +332,27 @@ fn a_lease_ends_at_each_applied_conf_change() {
 }
 
 #[test]
-fn a_new_leader_has_no_lease_before_its_no_op_is_applied() {
-    let mut cluster = Cluster::led(3);
+fn new_leader_has_no_lease_before_its_no_op_is_applied() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..5);
     cluster.settle();
-    cluster.node(2).hold_apply = true;
-    cluster.cut_off.insert(1);
+    cluster.node(2).stall_apply = true;
+    cluster.isolated.insert(1);
     cluster.tick_until(|cluster| cluster.leader() == Some(2));
     cluster.ticks(10);
     let status = cluster.node(2).core.status();
     assert!(status.commit >= cluster.node(2).roles.last().unwrap().no_op);
     assert!(!cluster.has_lease(2));
 
-    cluster.node(2).hold_apply = false;
+    cluster.node(2).stall_apply = false;
     cluster.settle();
 
     assert!(cluster.has_lease(2));
 }
 
 #[test]
-fn a_paused_leader_wakes_up_without_a_lease() {
-    let mut cluster = Cluster::led(3);
+fn paused_leader_resumes_without_a_lease() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.ticks(5);
     assert!(cluster.has_lease(1));
 
@@ -369,21 +373,21 @@ fn a_paused_leader_wakes_up_without_a_lease() {
 
 /// Runs random partitions with these clock rates. Returns the number of leader changes, or the first lease
 /// violation.
-fn drift(rates: [u64; 3], seed: u64) -> Result<usize, String> {
+fn run_with_drift(rates: [u64; 3], seed: u64) -> Result<usize, String> {
     let mut random = SplitMix(seed);
-    let mut cluster = Cluster::led(3);
+    let mut cluster = TestCluster::with_leader(3);
     for (id, rate) in (1..).zip(rates) {
-        cluster.node(id).rate = rate;
+        cluster.node(id).clock_rate = rate;
     }
     let mut elections = 0;
     let mut leader = cluster.leader();
     for _ in 0..4000 {
         cluster.advance(1 + random.below(4));
         if random.below(200) == 0 {
-            cluster.cut_links.clear();
+            cluster.blocked_links.clear();
             for _ in 0..random.below(6) {
                 cluster
-                    .cut_links
+                    .blocked_links
                     .insert((1 + random.below(3), 1 + random.below(3)));
             }
         }
@@ -396,26 +400,27 @@ fn drift(rates: [u64; 3], seed: u64) -> Result<usize, String> {
 }
 
 #[test]
-fn drifting_clocks_within_bounds_never_break_a_lease() {
+fn clock_drift_within_bounds_never_breaks_a_lease() {
     let mut elections = 0;
     for seed in 0..6 {
         for rates in [[95, 105, 105], [100, 110, 110], [105, 95, 100]] {
-            elections += drift(rates, seed).unwrap_or_else(|error| panic!("seed {seed}, {rates:?}: {error}"));
+            elections +=
+                run_with_drift(rates, seed).unwrap_or_else(|error| panic!("seed {seed}, {rates:?}: {error}"));
         }
     }
     assert!(elections > 20, "only {elections} leader changes occurred");
 }
 
 #[test]
-fn the_checker_sees_a_lease_broken_by_clocks_out_of_bounds() {
-    let broken = (0..10).filter(|&seed| drift([50, 200, 200], seed).is_err());
+fn checker_detects_lease_violation_under_excessive_drift() {
+    let broken = (0..10).filter(|&seed| run_with_drift([50, 200, 200], seed).is_err());
 
     assert!(broken.count() > 0);
 }
 
 #[test]
-fn r1_a_commit_is_known_to_the_core_when_the_first_message_that_carries_it_is_given_out() {
-    let mut cluster = Cluster::led(3);
+fn commit_index_is_visible_before_any_message_carries_it() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..1);
     let mut carried = LogIndex(0);
 

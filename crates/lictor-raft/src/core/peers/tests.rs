@@ -1,13 +1,13 @@
 use lictor_proto::{LogIndex, RaftId};
 use raft::eraftpb::{Message, MessageType};
 
-use crate::core::harness::{Cluster, View, config};
+use crate::core::harness::{StateView, TestCluster, config};
 use crate::{
-    Config, Input, LogPosition, MemberChange, Membership, MonoTime, PeerMessage, PeerStage, ProposalId,
-    ReadId, SimDisk, StateMark, Why,
+    Config, Input, LogPosition, MemberChange, Membership, MonoTime, PeerMessage, ProposalId, ReadId,
+    RejectReason, ReplicationState, SimDisk, StateMetadata,
 };
 
-fn change(cluster: &mut Cluster, leader: u64, id: u64, changes: &[MemberChange]) {
+fn change_members(cluster: &mut TestCluster, leader: u64, id: u64, changes: &[MemberChange]) {
     let input = Input::ChangeMembers {
         id: ProposalId(id),
         changes: changes.to_vec(),
@@ -17,22 +17,22 @@ fn change(cluster: &mut Cluster, leader: u64, id: u64, changes: &[MemberChange])
 }
 
 /// Starts a member with an empty log, state and membership.
-fn start_empty(cluster: &mut Cluster, id: u64) {
-    let mark = StateMark {
+fn start_empty(cluster: &mut TestCluster, id: u64) {
+    let mark = StateMetadata {
         applied: LogPosition::ZERO,
         installed: true,
         members: Membership::default(),
     };
     let applied = Vec::new();
-    cluster.flushed.insert(id, View { mark, applied });
+    cluster.flushed.insert(id, StateView { mark, applied });
     cluster.start(config(id, 1), SimDisk::default());
 }
 
 #[test]
-fn a_leader_sees_who_lags_and_who_is_silent() {
-    let mut cluster = Cluster::led(3);
+fn leader_reports_follower_lag_and_last_contact() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.ticks(5);
-    cluster.cut_off.insert(3);
+    cluster.isolated.insert(3);
     let silent_since = cluster.now;
     cluster.ticks(10);
     cluster.propose(1, 0..7);
@@ -44,7 +44,7 @@ fn a_leader_sees_who_lags_and_who_is_silent() {
     assert_eq!(ids, [(RaftId(2), 0), (RaftId(3), 7)]);
     assert!(peers[0].last_contact.unwrap() > MonoTime(silent_since.0 + 200));
     assert!(peers[1].last_contact.unwrap() <= silent_since);
-    assert_eq!(peers[0].stage, PeerStage::Replicating);
+    assert_eq!(peers[0].state, ReplicationState::Replicating);
     assert!(peers.iter().all(|peer| !peer.is_learner));
     assert!(
         cluster.node(2).core.peers().is_empty(),
@@ -53,21 +53,27 @@ fn a_leader_sees_who_lags_and_who_is_silent() {
 }
 
 #[test]
-fn a_member_that_comes_back_is_not_sent_the_same_with_each_read() {
-    let mut cluster = Cluster::led(3);
+fn reads_do_not_trigger_repeated_appends_to_a_probed_follower() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.nodes.get_mut(&3).unwrap().paused = true;
     cluster.input(1, Input::Unreachable(RaftId(3)));
     cluster.propose(1, 0..100);
     cluster.settle();
     // Member 3 now receives messages, but its disk is stalled.
     cluster.node(3).paused = false;
-    cluster.node(3).hold_disk = true;
+    cluster.node(3).stall_disk = true;
     cluster.settle();
     cluster.sent.clear();
 
     for id in 0..100 {
         let id = ReadId(1000 + id);
-        cluster.input(1, Input::ReadIndex { id, leased: false });
+        cluster.input(
+            1,
+            Input::ReadIndex {
+                id,
+                allow_lease: false,
+            },
+        );
         cluster.settle();
     }
 
@@ -78,14 +84,14 @@ fn a_member_that_comes_back_is_not_sent_the_same_with_each_read() {
 }
 
 #[test]
-fn a_follower_knows_when_it_last_heard_from_the_leader() {
-    let mut cluster = Cluster::led(3);
+fn follower_reports_last_contact_with_the_leader() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.ticks(10);
-    let heard = cluster.node(2).core.status().last_contact.unwrap();
-    assert!(cluster.now.0 - heard.0 <= 60);
+    let last_contact = cluster.node(2).core.status().last_contact.unwrap();
+    assert!(cluster.now.0 - last_contact.0 <= 60);
     assert_eq!(cluster.node(1).core.status().last_contact, None);
 
-    cluster.cut_off.insert(2);
+    cluster.isolated.insert(2);
     cluster.ticks(10);
 
     let later = cluster.node(2).core.status().last_contact.unwrap();
@@ -93,9 +99,9 @@ fn a_follower_knows_when_it_last_heard_from_the_leader() {
 }
 
 #[test]
-fn the_best_successor_is_the_most_caught_up_voter_that_is_there() {
-    let mut cluster = Cluster::led(3);
-    cluster.node(2).hold_disk = true;
+fn best_successor_is_the_most_up_to_date_active_voter() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.node(2).stall_disk = true;
     cluster.propose(1, 0..5);
     cluster.ticks(5);
 
@@ -105,21 +111,24 @@ fn the_best_successor_is_the_most_caught_up_voter_that_is_there() {
         None,
         "a follower should have no successor"
     );
-    cluster.cut_off.insert(3);
+    cluster.isolated.insert(3);
     // Wait for two quorum checks, so that raft-rs marks member 3 as inactive.
     cluster.ticks(40);
     assert_eq!(cluster.node(1).core.best_successor(), Some(RaftId(2)));
 }
 
 #[test]
-fn a_transfer_that_does_not_finish_is_given_up_after_an_election_timeout() {
-    let mut cluster = Cluster::led(3);
-    cluster.cut_off.insert(2);
+fn leadership_transfer_aborts_after_an_election_timeout() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(2);
     cluster.propose(1, 0..1);
     cluster.settle();
-    cluster.input(1, Input::Transfer(RaftId(2)));
+    cluster.input(1, Input::TransferLeadership(RaftId(2)));
     cluster.propose(1, 1..2);
-    assert_eq!(cluster.node(1).rejected, [(ProposalId(1), Why::Transferring)]);
+    assert_eq!(
+        cluster.node(1).rejected,
+        [(ProposalId(1), RejectReason::Transferring)]
+    );
 
     cluster.ticks(17);
 
@@ -133,14 +142,14 @@ fn a_transfer_that_does_not_finish_is_given_up_after_an_election_timeout() {
 }
 
 #[test]
-fn a_transfer_to_a_learner_or_a_stranger_does_nothing() {
-    let mut cluster = Cluster::led(3);
-    change(&mut cluster, 1, 0, &[MemberChange::AddLearner(RaftId(9))]);
+fn transfer_to_a_learner_non_member_or_self_is_ignored() {
+    let mut cluster = TestCluster::with_leader(3);
+    change_members(&mut cluster, 1, 0, &[MemberChange::AddLearner(RaftId(9))]);
     cluster.settle();
 
-    cluster.input(1, Input::Transfer(RaftId(9)));
-    cluster.input(1, Input::Transfer(RaftId(77)));
-    cluster.input(1, Input::Transfer(RaftId(1)));
+    cluster.input(1, Input::TransferLeadership(RaftId(9)));
+    cluster.input(1, Input::TransferLeadership(RaftId(77)));
+    cluster.input(1, Input::TransferLeadership(RaftId(1)));
     cluster.propose(1, 1..2);
     cluster.settle();
 
@@ -149,11 +158,11 @@ fn a_transfer_to_a_learner_or_a_stranger_does_nothing() {
 }
 
 #[test]
-fn a_wiped_member_is_replaced_in_one_joint_step_while_it_is_cut_off() {
-    let mut cluster = Cluster::led(3);
+fn isolated_member_is_replaced_through_joint_consensus() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..20);
     cluster.ticks(5);
-    cluster.cut_off.insert(3);
+    cluster.isolated.insert(3);
     cluster.ticks(5);
     let term = cluster.node(1).core.status().term;
 
@@ -162,10 +171,10 @@ fn a_wiped_member_is_replaced_in_one_joint_step_while_it_is_cut_off() {
         MemberChange::AddLearner(RaftId(4)),
         MemberChange::Remove(RaftId(3)),
     ];
-    change(&mut cluster, 1, 100, &replace);
+    change_members(&mut cluster, 1, 100, &replace);
     cluster.tick_until(|cluster| cluster.node(4).installs == 1);
     cluster.ticks(10);
-    change(&mut cluster, 1, 101, &[MemberChange::AddVoter(RaftId(4))]);
+    change_members(&mut cluster, 1, 101, &[MemberChange::AddVoter(RaftId(4))]);
     cluster.ticks(10);
 
     let members = cluster.node(4).core.members();
@@ -175,12 +184,12 @@ fn a_wiped_member_is_replaced_in_one_joint_step_while_it_is_cut_off() {
     );
     assert!(!members.is_joint());
     // The removed member reconnects and must not disrupt the cluster.
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
     cluster.ticks(100);
     assert_eq!(cluster.leader(), Some(1));
     assert_eq!(cluster.node(1).core.status().term, term);
     // The new member counts toward the quorum: it and the leader can commit without member 2.
-    cluster.cut_off.extend([2, 3]);
+    cluster.isolated.extend([2, 3]);
     cluster.propose(1, 200..201);
     cluster.ticks(5);
     assert_eq!(
@@ -190,11 +199,11 @@ fn a_wiped_member_is_replaced_in_one_joint_step_while_it_is_cut_off() {
 }
 
 #[test]
-fn a_leader_that_is_removed_resigns_and_the_others_go_on() {
-    let mut cluster = Cluster::led(3);
+fn removed_leader_steps_down_and_cluster_continues() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.ticks(5);
 
-    change(&mut cluster, 1, 0, &[MemberChange::Remove(RaftId(1))]);
+    change_members(&mut cluster, 1, 0, &[MemberChange::Remove(RaftId(1))]);
     cluster.settle();
 
     assert!(!cluster.node(1).core.status().is_leader);
@@ -215,10 +224,10 @@ fn a_leader_that_is_removed_resigns_and_the_others_go_on() {
 }
 
 #[test]
-fn a_leader_that_becomes_a_learner_resigns() {
-    let mut cluster = Cluster::led(3);
+fn leader_demoted_to_learner_steps_down() {
+    let mut cluster = TestCluster::with_leader(3);
 
-    change(&mut cluster, 1, 0, &[MemberChange::AddLearner(RaftId(1))]);
+    change_members(&mut cluster, 1, 0, &[MemberChange::AddLearner(RaftId(1))]);
     cluster.ticks(60);
 
     assert!(matches!(cluster.leader(), Some(2 | 3)));
@@ -229,29 +238,29 @@ fn a_leader_that_becomes_a_learner_resigns() {
 }
 
 #[test]
-fn a_followers_read_before_the_first_commit_of_a_new_leader_is_answered_after_it() {
-    let mut cluster = Cluster::led(3);
+fn follower_read_waits_for_first_commit_of_new_leader() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..5);
     cluster.ticks(5);
     let floor = cluster.node(1).core.status().commit;
-    cluster.cut_off.insert(1);
-    cluster.node(3).hold_disk = true;
-    cluster.node(2).hold_disk = false;
+    cluster.isolated.insert(1);
+    cluster.node(3).stall_disk = true;
+    cluster.node(2).stall_disk = false;
     // Let member 2 become leader while member 3 cannot persist the new leader's no-op.
     cluster.ticks(16);
-    cluster.node(3).hold_disk = false;
+    cluster.node(3).stall_disk = false;
     cluster.tick_until(|cluster| cluster.node(2).core.status().is_leader);
-    cluster.node(3).hold_disk = true;
+    cluster.node(3).stall_disk = true;
     cluster.input(
         3,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: false,
+            allow_lease: false,
         },
     );
     cluster.ticks(5);
 
-    cluster.node(3).hold_disk = false;
+    cluster.node(3).stall_disk = false;
     cluster.tick_until(|cluster| !cluster.node(3).reads.is_empty());
 
     assert!(
@@ -261,15 +270,15 @@ fn a_followers_read_before_the_first_commit_of_a_new_leader_is_answered_after_it
 }
 
 #[test]
-fn a_stale_rejection_while_probing_does_not_stop_replication() {
+fn stale_rejection_while_probing_does_not_stop_replication() {
     // raft-rs #555: a follower's next index can fall below its matched index.
-    let mut cluster = Cluster::led(3);
+    let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..30);
     cluster.ticks(5);
     let term = cluster.node(1).core.status().term.0;
     let matched = cluster.node(1).core.peers()[0].matched;
     cluster.input(1, Input::Unreachable(RaftId(2)));
-    assert_eq!(cluster.node(1).core.peers()[0].stage, PeerStage::Probing);
+    assert_eq!(cluster.node(1).core.peers()[0].state, ReplicationState::Probing);
     let mut rejection = Message {
         from: 2,
         to: 1,
@@ -294,9 +303,9 @@ fn a_stale_rejection_while_probing_does_not_stop_replication() {
 }
 
 #[test]
-fn a_follower_far_behind_in_applying_does_not_campaign_but_votes() {
+fn follower_with_apply_backlog_votes_but_does_not_campaign() {
     // raft-rs #530: campaigning loads all committed but unapplied entries.
-    let mut cluster = Cluster::of(3);
+    let mut cluster = TestCluster::new(3);
     let disk = cluster.node(2).disk.clone();
     let lagging = Config {
         max_unapplied_entries: 20,
@@ -304,11 +313,11 @@ fn a_follower_far_behind_in_applying_does_not_campaign_but_votes() {
     };
     cluster.start(lagging, disk);
     cluster.tick_until(|cluster| cluster.node(1).core.status().is_leader);
-    cluster.node(2).hold_apply = true;
+    cluster.node(2).stall_apply = true;
     cluster.propose(1, 0..50);
     cluster.ticks(5);
 
-    cluster.cut_off.insert(1);
+    cluster.isolated.insert(1);
     cluster.sent.clear();
     cluster.tick_until(|cluster| cluster.leader().is_some());
 
@@ -317,14 +326,14 @@ fn a_follower_far_behind_in_applying_does_not_campaign_but_votes() {
         Some(3),
         "member 3 should be elected with the vote of member 2"
     );
-    let asked = cluster.sent(MessageType::MsgRequestPreVote);
-    assert!(asked.iter().all(|message| message.from == 3));
+    let pre_votes = cluster.sent(MessageType::MsgRequestPreVote);
+    assert!(pre_votes.iter().all(|message| message.from == 3));
 }
 
 #[test]
-fn the_log_is_kept_for_a_live_follower_that_lags_up_to_a_bound() {
-    let mut cluster = Cluster::led(3);
-    cluster.node(3).hold_disk = true;
+fn log_is_retained_for_a_lagging_follower_up_to_the_limit() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.node(3).stall_disk = true;
     cluster.propose(1, 0..30);
     cluster.ticks(5);
     cluster.flush(1);
@@ -346,9 +355,9 @@ fn the_log_is_kept_for_a_live_follower_that_lags_up_to_a_bound() {
 }
 
 #[test]
-fn r9_the_log_is_cut_at_a_restore_for_all_but_live_followers() {
-    let mut cluster = Cluster::led(3);
-    cluster.cut_off.insert(3);
+fn restore_compacts_the_log_unless_a_live_follower_needs_it() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(3);
     cluster.propose(1, 0..30);
     cluster.ticks(5);
     let restored = cluster.node(1).core.status().applied;
@@ -367,14 +376,14 @@ fn r9_the_log_is_cut_at_a_restore_for_all_but_live_followers() {
     assert_eq!(cluster.node(1).core.status().first.0, restored.0 + 1);
 
     // The entries are now compacted, so member 3 needs a Raft snapshot.
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
 }
 
 #[test]
-fn the_log_is_not_kept_for_a_silent_follower() {
-    let mut cluster = Cluster::led(3);
-    cluster.cut_off.insert(3);
+fn log_is_not_retained_for_an_unresponsive_follower() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(3);
     cluster.propose(1, 0..30);
     cluster.ticks(5);
     cluster.flush(1);

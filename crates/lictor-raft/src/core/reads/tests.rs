@@ -1,24 +1,24 @@
 use raft::eraftpb::MessageType;
 
-use crate::core::harness::Cluster;
+use crate::core::harness::TestCluster;
 use crate::{Input, ReadId};
 
 #[test]
-fn a_leased_round_costs_two_messages_and_is_a_full_one_without_the_lease() {
-    let mut cluster = Cluster::led(3);
+fn lease_read_needs_two_messages_and_falls_back_to_quorum() {
+    let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..3);
     cluster.settle();
     cluster.tick_until(|cluster| cluster.has_lease(1));
     cluster.settle();
     let commit = cluster.node(1).core.status().commit;
-    let heartbeats = |cluster: &Cluster| cluster.sent(MessageType::MsgHeartbeat).len();
+    let heartbeats = |cluster: &TestCluster| cluster.sent(MessageType::MsgHeartbeat).len();
     cluster.sent.clear();
 
     cluster.input(
         2,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: true,
+            allow_lease: true,
         },
     );
     cluster.settle();
@@ -29,7 +29,7 @@ fn a_leased_round_costs_two_messages_and_is_a_full_one_without_the_lease() {
         2,
         Input::ReadIndex {
             id: ReadId(2),
-            leased: false,
+            allow_lease: false,
         },
     );
     cluster.settle();
@@ -43,7 +43,7 @@ fn a_leased_round_costs_two_messages_and_is_a_full_one_without_the_lease() {
         3,
         Input::ReadIndex {
             id: ReadId(1),
-            leased: true,
+            allow_lease: true,
         },
     );
     cluster.settle();

@@ -1,14 +1,14 @@
 use lictor_proto::{LogIndex, RaftId};
 use raft::eraftpb::MessageType;
 
-use crate::core::harness::{Cluster, Work, config};
-use crate::{Input, LogPosition, PeerStage};
+use crate::core::harness::{ApplyWork, TestCluster, config};
+use crate::{Input, LogPosition, ReplicationState};
 
 /// Returns a cluster in which member 3 was isolated while the others wrote 100 entries and compacted their
 /// logs.
-fn behind() -> Cluster {
-    let mut cluster = Cluster::led(3);
-    cluster.cut_off.insert(3);
+fn cluster_with_lagging_follower() -> TestCluster {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(3);
     // Wait until the leader stops retaining entries for member 3.
     cluster.ticks(60);
     cluster.propose(1, 0..100);
@@ -27,8 +27,8 @@ fn behind() -> Cluster {
     cluster
 }
 
-fn same_state(cluster: &mut Cluster, one: u64, two: u64) -> bool {
-    let contents = |cluster: &mut Cluster, id| -> Vec<_> {
+fn same_state(cluster: &mut TestCluster, one: u64, two: u64) -> bool {
+    let contents = |cluster: &mut TestCluster, id| -> Vec<_> {
         let applied = &cluster.node(id).applied;
         applied
             .iter()
@@ -40,10 +40,10 @@ fn same_state(cluster: &mut Cluster, one: u64, two: u64) -> bool {
 }
 
 #[test]
-fn a_follower_behind_the_compaction_gets_a_snapshot_and_then_the_log() {
-    let mut cluster = behind();
+fn follower_behind_compaction_gets_a_snapshot_then_the_log() {
+    let mut cluster = cluster_with_lagging_follower();
 
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
     cluster.ticks(10);
     cluster.propose(1, 100..110);
     cluster.ticks(5);
@@ -55,37 +55,37 @@ fn a_follower_behind_the_compaction_gets_a_snapshot_and_then_the_log() {
         "the follower's log should start after the snapshot"
     );
     let peer = cluster.node(1).core.peers().pop().unwrap();
-    assert_eq!((peer.id, peer.stage), (RaftId(3), PeerStage::Replicating));
+    assert_eq!((peer.id, peer.state), (RaftId(3), ReplicationState::Replicating));
 }
 
 #[test]
-fn a_snapshot_is_asked_for_once_until_it_is_answered() {
-    let mut cluster = behind();
-    cluster.node(1).hold_pins = true;
+fn snapshot_is_requested_once_until_the_runtime_responds() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(1).stall_snapshots = true;
 
-    cluster.cut_off.clear();
+    cluster.isolated.clear();
     cluster.ticks(30);
-    assert_eq!(cluster.node(1).wanted, [RaftId(3)]);
+    assert_eq!(cluster.node(1).snapshot_requests, [RaftId(3)]);
 
     let (to, ok) = (RaftId(3), false);
-    cluster.node(1).wanted.clear();
+    cluster.node(1).snapshot_requests.clear();
     cluster.input(1, Input::SnapshotSent { to, ok });
     cluster.ticks(10);
     assert_eq!(
-        cluster.node(1).wanted,
+        cluster.node(1).snapshot_requests,
         [RaftId(3)],
         "the snapshot should be requested again after a failure"
     );
-    cluster.pin(1);
+    cluster.create_snapshot(1);
     cluster.ticks(10);
     assert!(same_state(&mut cluster, 1, 3));
 }
 
 #[test]
-fn a_view_older_than_the_log_is_not_sent() {
-    let mut cluster = behind();
-    cluster.node(1).hold_pins = true;
-    cluster.cut_off.clear();
+fn snapshot_older_than_the_log_is_not_sent() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(1).stall_snapshots = true;
+    cluster.isolated.clear();
     cluster.ticks(5);
     let members = cluster.node(1).core.members();
     let position = LogPosition::new(20, 2);
@@ -104,17 +104,17 @@ fn a_view_older_than_the_log_is_not_sent() {
 
     assert!(cluster.sent(MessageType::MsgSnapshot).is_empty());
     assert_eq!(
-        cluster.node(1).wanted,
+        cluster.node(1).snapshot_requests,
         [RaftId(3), RaftId(3)],
         "a newer snapshot should be requested"
     );
 }
 
 #[test]
-fn nothing_is_applied_or_appended_while_a_snapshot_is_installed() {
-    let mut cluster = behind();
-    cluster.node(3).hold_install = true;
-    cluster.cut_off.clear();
+fn nothing_is_applied_or_appended_during_snapshot_install() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(3).stall_install = true;
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
     let before = cluster.node(3).core.status();
 
@@ -123,7 +123,7 @@ fn nothing_is_applied_or_appended_while_a_snapshot_is_installed() {
 
     let after = cluster.node(3).core.status();
     assert_eq!((after.last, after.commit), (before.last, before.commit));
-    assert_eq!(cluster.node(3).to_apply.len(), 1);
+    assert_eq!(cluster.node(3).apply_queue.len(), 1);
     assert_eq!(
         cluster.node(3).installs,
         1,
@@ -134,15 +134,15 @@ fn nothing_is_applied_or_appended_while_a_snapshot_is_installed() {
         Some(RaftId(1)),
         "the follower should keep processing heartbeats during the installation"
     );
-    cluster.node(3).hold_install = false;
+    cluster.node(3).stall_install = false;
     cluster.ticks(10);
     assert!(same_state(&mut cluster, 1, 3));
 }
 
 #[test]
-fn word_of_a_snapshot_that_is_lost_is_sent_again() {
-    let mut cluster = behind();
-    cluster.cut_off.clear();
+fn lost_snapshot_message_is_resent() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.isolated.clear();
     while cluster.sent(MessageType::MsgSnapshot).is_empty() {
         if !cluster.step() {
             cluster.tick();
@@ -162,39 +162,39 @@ fn word_of_a_snapshot_that_is_lost_is_sent_again() {
 }
 
 #[test]
-fn an_installation_that_fails_half_way_leaves_the_old_state_and_is_tried_again() {
-    let mut cluster = behind();
-    cluster.node(3).hold_install = true;
-    cluster.cut_off.clear();
+fn failed_install_keeps_the_old_state_and_is_retried() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(3).stall_install = true;
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
     let before = cluster.node(3).core.status().last;
 
     // Block the link, so that fetching the snapshot data fails.
-    cluster.cut_links.insert((1, 3));
-    cluster.node(3).hold_install = false;
+    cluster.blocked_links.insert((1, 3));
+    cluster.node(3).stall_install = false;
     cluster.settle();
     assert_eq!(cluster.node(3).core.status().last, before);
     assert!(cluster.node(3).applied_to <= before);
 
-    cluster.cut_links.clear();
+    cluster.blocked_links.clear();
     cluster.ticks(60);
     assert_eq!(cluster.node(3).installs, 2);
     assert!(same_state(&mut cluster, 1, 3));
 }
 
 #[test]
-fn a_snapshot_is_installed_although_the_leader_changed_meanwhile() {
-    let mut cluster = behind();
-    cluster.node(3).hold_install = true;
-    cluster.cut_off.clear();
+fn snapshot_installs_despite_leader_change() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(3).stall_install = true;
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
     let term = cluster.node(1).core.status().term;
 
-    cluster.input(1, Input::Transfer(RaftId(2)));
+    cluster.input(1, Input::TransferLeadership(RaftId(2)));
     cluster.ticks(10);
     assert!(cluster.node(3).core.status().term > term);
     cluster.propose(2, 200..210);
-    cluster.node(3).hold_install = false;
+    cluster.node(3).stall_install = false;
     cluster.ticks(20);
 
     assert_eq!(cluster.node(3).installs, 1);
@@ -202,18 +202,18 @@ fn a_snapshot_is_installed_although_the_leader_changed_meanwhile() {
 }
 
 #[test]
-fn a_candidate_takes_the_snapshot_its_state_already_is() {
-    let mut cluster = behind();
-    cluster.node(3).hold_install = true;
-    cluster.cut_off.clear();
+fn candidate_accepts_an_already_installed_snapshot() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(3).stall_install = true;
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
     // Member 3 receives no messages and campaigns. It cannot win, because its log is too short.
-    cluster.cut_links.extend([(1, 3), (2, 3)]);
+    cluster.blocked_links.extend([(1, 3), (2, 3)]);
     cluster.ticks(40);
     assert_eq!(cluster.node(3).core.status().leader, None);
 
-    cluster.cut_links.clear();
-    cluster.node(3).hold_install = false;
+    cluster.blocked_links.clear();
+    cluster.node(3).stall_install = false;
     cluster.settle();
     cluster.ticks(20);
 
@@ -221,10 +221,10 @@ fn a_candidate_takes_the_snapshot_its_state_already_is() {
 }
 
 #[test]
-fn r6_a_crash_between_the_installed_state_and_the_log_is_mended_at_the_start() {
-    let mut cluster = behind();
-    cluster.node(3).hold_disk = true;
-    cluster.cut_off.clear();
+fn crash_between_install_and_log_reset_is_repaired_on_open() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(3).stall_disk = true;
+    cluster.isolated.clear();
     // Wait until the state is replaced. The stalled disk keeps the log from being reset.
     cluster.tick_until(|cluster| cluster.flushed.contains_key(&3));
     cluster.ticks(3);
@@ -240,18 +240,18 @@ fn r6_a_crash_between_the_installed_state_and_the_log_is_mended_at_the_start() {
 }
 
 #[test]
-fn a_member_whose_disk_hangs_in_the_reset_neither_campaigns_nor_breaks() {
-    let mut cluster = behind();
-    cluster.node(3).hold_disk = true;
-    cluster.cut_off.clear();
+fn member_with_stalled_log_reset_does_not_campaign_or_panic() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(3).stall_disk = true;
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.flushed.contains_key(&3));
 
-    cluster.cut_off.insert(1);
+    cluster.isolated.insert(1);
     cluster.sent.clear();
     cluster.ticks(60);
-    let asked = cluster.sent(MessageType::MsgRequestPreVote);
-    assert!(asked.iter().all(|message| message.from != 3));
-    cluster.node(3).hold_disk = false;
+    let pre_votes = cluster.sent(MessageType::MsgRequestPreVote);
+    assert!(pre_votes.iter().all(|message| message.from != 3));
+    cluster.node(3).stall_disk = false;
     cluster.tick_until(|cluster| cluster.leader() == Some(2));
     cluster.ticks(10);
 
@@ -262,12 +262,12 @@ fn a_member_whose_disk_hangs_in_the_reset_neither_campaigns_nor_breaks() {
 }
 
 #[test]
-fn the_log_is_kept_for_a_snapshot_under_way() {
-    let mut cluster = behind();
-    cluster.node(3).hold_install = true;
-    cluster.cut_off.clear();
+fn log_is_retained_for_a_snapshot_in_flight() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(3).stall_install = true;
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
-    let Some(Work::Install { position, .. }) = cluster.node(3).to_apply.front() else {
+    let Some(ApplyWork::Install { position, .. }) = cluster.node(3).apply_queue.front() else {
         panic!("expected a pending snapshot installation");
     };
     let position = *position;
@@ -276,7 +276,7 @@ fn the_log_is_kept_for_a_snapshot_under_way() {
     cluster.ticks(2);
     cluster.flush(1);
     assert!(cluster.node(1).core.status().first.0 <= position.index.0 + 1);
-    cluster.node(3).hold_install = false;
+    cluster.node(3).stall_install = false;
     cluster.ticks(10);
 
     assert_eq!(
@@ -288,9 +288,9 @@ fn the_log_is_kept_for_a_snapshot_under_way() {
 }
 
 #[test]
-fn a_snapshot_that_comes_twice_is_installed_once() {
-    let mut cluster = behind();
-    cluster.cut_off.clear();
+fn duplicate_snapshot_message_is_installed_once() {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.isolated.clear();
     cluster.tick_until(|cluster| cluster.node(3).installs == 1);
     let late = cluster.sent(MessageType::MsgSnapshot)[0].clone();
     cluster.ticks(10);

@@ -6,18 +6,21 @@ use lictor_acl::Template;
 use lictor_proto::v1::{AclBindingRuleRow, AclIdentity, AclTemplate, AclTokenRow};
 use lictor_state::State;
 
-use super::super::{is_identity, policies, roles};
-use crate::request::filter::{Field, Filter, Kind, Row, Validate, Value};
+use super::super::{is_valid_identity_name, policies, roles};
+use crate::request::filter::{Field, FieldType, Filter, Row, Validate, Value};
 
 /// Fields that binding rule selectors can use with a JWT or OIDC identity.
-pub(super) const CLAIMS: &[Field] = &[Field::new("value", Kind::Map), Field::new("list", Kind::ListMap)];
+pub(super) const CLAIMS: &[Field] = &[
+    Field::new("value", FieldType::Map),
+    Field::new("list", FieldType::ListMap),
+];
 /// Fields that binding rule selectors can use with a Kubernetes service account.
 pub(super) const SERVICE_ACCOUNT: &[Field] = &[Field::new(
     "serviceaccount",
-    Kind::Row(&[
-        Field::new("namespace", Kind::Text),
-        Field::new("name", Kind::Text),
-        Field::new("uid", Kind::Text),
+    FieldType::Row(&[
+        Field::new("namespace", FieldType::Text),
+        Field::new("name", FieldType::Text),
+        Field::new("uid", FieldType::Text),
     ]),
 )];
 
@@ -48,51 +51,52 @@ pub(super) type Variables = BTreeMap<String, String>;
 /// # Errors
 ///
 /// Returns Consul's error text for a syntax error or an unknown variable.
-pub(super) fn fill(text: &str, variables: &Variables) -> Result<String, String> {
-    let mut filled = String::with_capacity(text.len());
+pub(super) fn interpolate(text: &str, variables: &Variables) -> Result<String, String> {
+    let mut interpolated = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("${") {
         // Columns in error messages start at 1.
-        let place = text.len() - after.len() + 1;
-        let (name, behind) = after.split_once('}').ok_or_else(|| {
+        let column = text.len() - after.len() + 1;
+        let (name, remainder) = after.split_once('}').ok_or_else(|| {
             format!(
                 "parse error at 1:{}: expected \"}}\" but found end of string",
                 text.len() + 1
             )
         })?;
-        filled.push_str(before);
+        interpolated.push_str(before);
         match variables.get(name.trim()) {
-            Some(value) => filled.push_str(&value.to_lowercase()),
+            Some(value) => interpolated.push_str(&value.to_lowercase()),
             None if name.trim().is_empty() => {
                 return Err(format!(
-                    "parse error at 1:{place}: expected expression but found \"}}\""
+                    "parse error at 1:{column}: expected expression but found \"}}\""
                 ));
             }
-            None => return Err(format!("1:{place}: unknown variable accessed: {}", name.trim())),
+            None => return Err(format!("1:{column}: unknown variable accessed: {}", name.trim())),
         }
-        rest = behind;
+        rest = remainder;
     }
-    filled.push_str(rest);
-    Ok(filled)
+    interpolated.push_str(rest);
+    Ok(interpolated)
 }
 
 /// The target of a binding rule after interpolation.
-struct Bound {
+struct BindTarget {
     name: String,
     /// The `Name` variable of a templated policy.
-    about: String,
+    variable: String,
 }
 
-fn bound(rule: &AclBindingRuleRow, variables: &Variables) -> Result<(Bound, bool), String> {
-    let name = fill(&rule.bind_name, variables)?;
-    let about = fill(&rule.bind_vars_name, variables)?;
+fn bind_target(rule: &AclBindingRuleRow, variables: &Variables) -> Result<(BindTarget, bool), String> {
+    let name = interpolate(&rule.bind_name, variables)?;
+    let variable = interpolate(&rule.bind_vars_name, variables)?;
     let is_valid = match rule.bind_type.as_str() {
-        "service" | "node" => is_identity(&name),
-        "role" => roles::is_name(&name),
-        "policy" => policies::is_name(&name),
-        _ => Template::named(&name).is_some_and(|kind| !kind.needs_name() || is_identity(&about)),
+        "service" | "node" => is_valid_identity_name(&name),
+        "role" => roles::is_valid_name(&name),
+        "policy" => policies::is_valid_name(&name),
+        _ => Template::from_name(&name)
+            .is_some_and(|kind| !kind.needs_name() || is_valid_identity_name(&variable)),
     };
-    Ok((Bound { name, about }, is_valid))
+    Ok((BindTarget { name, variable }, is_valid))
 }
 
 /// Validates a binding rule, rejecting a rule that could never bind.
@@ -106,30 +110,30 @@ pub(super) fn check(
     names: &[String],
 ) -> Result<(), String> {
     Filter::new(&rule.selector, fields, Validate::Always)
-        .map_err(|why| format!("invalid Binding Rule: Selector is invalid: {}", why.reason()))?;
-    let refused = |why: &str| Err(format!("Invalid Binding Rule: {why}"));
+        .map_err(|cause| format!("invalid Binding Rule: Selector is invalid: {}", cause.reason()))?;
+    let invalid = |cause: &str| Err(format!("Invalid Binding Rule: {cause}"));
     if rule.bind_type.is_empty() {
-        return refused("no BindType is set");
+        return invalid("no BindType is set");
     }
     if rule.bind_name.is_empty() {
-        return refused("no BindName is set");
+        return invalid("no BindName is set");
     }
     if !["service", "node", "role", "policy", "templated-policy"].contains(&rule.bind_type.as_str()) {
-        return refused(&format!("unknown BindType {:?}", rule.bind_type));
+        return invalid(&format!("unknown BindType {:?}", rule.bind_type));
     }
     let examples = names
         .iter()
         .map(|name| (name.clone(), "fake".to_owned()))
         .collect();
-    match bound(rule, &examples) {
+    match bind_target(rule, &examples) {
         Ok((_, true)) => Ok(()),
-        Ok((_, false)) => refused("invalid BindName"),
-        Err(why) => refused(&format!("invalid BindName: {why}")),
+        Ok((_, false)) => invalid("invalid BindName"),
+        Err(cause) => invalid(&format!("invalid BindName: {cause}")),
     }
 }
 
 /// Appends `new` unless it is already present: two rules may bind the same target.
-fn add<T: PartialEq>(to: &mut Vec<T>, new: Option<T>) {
+fn push_unique<T: PartialEq>(to: &mut Vec<T>, new: Option<T>) {
     to.extend(new.filter(|new| !to.contains(new)));
 }
 
@@ -147,16 +151,16 @@ pub(super) fn bind(
     variables: &Variables,
     datacenter: &str,
 ) -> Result<Option<AclTokenRow>, String> {
-    let mut given = AclTokenRow::default();
-    for rule in state.acl_binding_rules_of(method) {
+    let mut token = AclTokenRow::default();
+    for rule in state.acl_binding_rules_by_method(method) {
         let selector = Filter::new(&rule.selector, fields, Validate::Always);
         // An invalid selector, which an import can introduce, matches no identity.
-        if !selector.is_ok_and(|selector| selector.keep(identity).unwrap_or(false)) {
+        if !selector.is_ok_and(|selector| selector.matches(identity).unwrap_or(false)) {
             continue;
         }
         let kind = rule.bind_type.as_str();
-        let (Bound { name, about }, is_valid) = bound(rule, variables)
-            .map_err(|why| format!("cannot compute {kind:?} bind name for bind target: {why}"))?;
+        let (BindTarget { name, variable }, is_valid) = bind_target(rule, variables)
+            .map_err(|cause| format!("cannot compute {kind:?} bind name for bind target: {cause}"))?;
         if !is_valid {
             return Err(format!(
                 "computed {kind:?} bind name for bind target is invalid: {name:?}"
@@ -167,28 +171,28 @@ pub(super) fn bind(
             Some(AclIdentity { name, datacenters })
         };
         match kind {
-            "service" => add(&mut given.service_identities, named(Vec::new())),
-            "node" => add(&mut given.node_identities, named(vec![datacenter.to_owned()])),
-            "role" => add(
-                &mut given.roles,
-                state.acl_role_named(&name).map(|role| role.id.clone()),
+            "service" => push_unique(&mut token.service_identities, named(Vec::new())),
+            "node" => push_unique(&mut token.node_identities, named(vec![datacenter.to_owned()])),
+            "role" => push_unique(
+                &mut token.roles,
+                state.acl_role_by_name(&name).map(|role| role.id.clone()),
             ),
-            "policy" => add(
-                &mut given.policies,
-                state.acl_policy_named(&name).map(|policy| policy.id.clone()),
+            "policy" => push_unique(
+                &mut token.policies,
+                state.acl_policy_by_name(&name).map(|policy| policy.id.clone()),
             ),
             _ => {
                 let template = AclTemplate {
                     template: name,
-                    name: about,
+                    name: variable,
                     datacenters: Vec::new(),
                 };
-                add(&mut given.templates, Some(template));
+                push_unique(&mut token.templates, Some(template));
             }
         }
     }
-    let is_nothing = given == AclTokenRow::default();
-    Ok((!is_nothing).then_some(given))
+    let is_empty = token == AclTokenRow::default();
+    Ok((!is_empty).then_some(token))
 }
 
 #[cfg(test)]
@@ -202,15 +206,15 @@ mod tests {
     }
 
     #[test]
-    fn names_are_filled_in_lower_case() {
-        let filled = |text| fill(text, &variables());
+    fn interpolated_values_are_lowercased() {
+        let interpolated = |text| interpolate(text, &variables());
 
-        assert_eq!(filled("web"), Ok("web".to_owned()));
+        assert_eq!(interpolated("web"), Ok("web".to_owned()));
         assert_eq!(
-            filled("a-${value.user}${ value.user }-z${value.none}"),
+            interpolated("a-${value.user}${ value.user }-z${value.none}"),
             Ok("a-bobbob-z".to_owned())
         );
-        for (text, why) in [
+        for (text, cause) in [
             ("x${value.nope}", "1:4: unknown variable accessed: value.nope"),
             ("x${}", "parse error at 1:4: expected expression but found \"}\""),
             (
@@ -218,12 +222,12 @@ mod tests {
                 "parse error at 1:13: expected \"}\" but found end of string",
             ),
         ] {
-            assert_eq!(filled(text), Err(why.to_owned()));
+            assert_eq!(interpolated(text), Err(cause.to_owned()));
         }
     }
 
     #[test]
-    fn a_rule_that_could_never_give_anything_is_refused() {
+    fn invalid_binding_rules_are_rejected() {
         let names = ["value.user".to_owned()];
         let check = |selector: &str, bind_type: &str, bind_name: &str, bind_vars_name: &str| {
             let rule = AclBindingRuleRow {
@@ -236,16 +240,16 @@ mod tests {
             check(&rule, CLAIMS, &names).err().unwrap_or_default()
         };
 
-        for (selector, kind, name, about) in [
+        for (selector, kind, name, variable) in [
             ("", "service", "web-${value.user}", ""),
             ("value.user == bob and \"a\" in list.groups", "role", "A", ""),
             ("\"user\" in value or list.x is empty", "policy", "builtin/x", ""),
             ("", "templated-policy", "builtin/service", "${value.user}"),
             ("", "templated-policy", "builtin/dns", ""),
         ] {
-            assert_eq!(check(selector, kind, name, about), "", "{kind} {name}");
+            assert_eq!(check(selector, kind, name, variable), "", "{kind} {name}");
         }
-        for (selector, kind, name, why) in [
+        for (selector, kind, name, cause) in [
             ("", "", "", "Invalid Binding Rule: no BindType is set"),
             ("", "role", "", "Invalid Binding Rule: no BindName is set"),
             ("", "x", "a", "Invalid Binding Rule: unknown BindType \"x\""),
@@ -263,26 +267,26 @@ mod tests {
                 "invalid Binding Rule: Selector is invalid: Selector \"serviceaccount\" is not valid",
             ),
         ] {
-            assert_eq!(check(selector, kind, name, ""), why);
+            assert_eq!(check(selector, kind, name, ""), cause);
         }
     }
 
     #[test]
-    fn a_service_account_is_asked_by_its_own_fields() {
+    fn selector_matches_service_account_fields() {
         let identity = Identity {
             values: [("name".to_owned(), "web".to_owned())].into(),
             ..Identity::default()
         };
-        let fits = |selector| {
+        let matches = |selector| {
             let filter = Filter::new(selector, SERVICE_ACCOUNT, Validate::Always);
             filter
                 .expect("selector should parse")
-                .keep(&identity)
+                .matches(&identity)
                 .expect("selector should evaluate")
         };
 
-        assert!(fits("serviceaccount.name == web"));
-        assert!(!fits("serviceaccount.namespace == web"));
+        assert!(matches("serviceaccount.name == web"));
+        assert!(!matches("serviceaccount.namespace == web"));
         assert!(Filter::new("value.name == web", SERVICE_ACCOUNT, Validate::Always).is_err());
     }
 }

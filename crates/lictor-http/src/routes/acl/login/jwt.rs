@@ -3,32 +3,32 @@
 use std::collections::BTreeMap;
 
 use jsonwebtoken::Algorithm;
-use lictor_agent::decode::{DecodeError, Object, texts};
+use lictor_agent::decode::{DecodeError, Object, strings};
 use serde_json::Value;
 
 use super::identity::{Identity, Variables};
-use super::keys::{self, Key, Source};
+use super::keys::{self, Key, KeySource};
 use crate::request::acl::now_ns;
 
 /// Default for `ExpirationLeeway` and `NotBeforeLeeway`, in seconds. These leeways bound the validity of a
 /// JWT that lacks `exp` or `nbf`.
-const AROUND: i64 = 150;
+const DEFAULT_LEEWAY_SECS: i64 = 150;
 /// Default for `ClockSkewLeeway`, in seconds.
-const SKEW: i64 = 60;
+const DEFAULT_CLOCK_SKEW_SECS: i64 = 60;
 /// Allowed clock skew, in seconds, for the `nbf` claim of a JWT verified through OIDC discovery.
-const SKEW_OF_ISSUER: i64 = 300;
+const ID_TOKEN_CLOCK_SKEW_SECS: i64 = 300;
 
 /// The keys that verify signatures: configured directly, or fetched from a URL.
 #[derive(Debug)]
-enum Signer {
+enum VerificationKeys {
     Keys(Vec<Key>),
-    Source(Source),
+    Source(KeySource),
 }
 
 /// The configuration of a `jwt` or `oidc` auth method.
 #[derive(Debug)]
-pub(in crate::routes::acl) struct Settings {
-    signer: Signer,
+pub(in crate::routes::acl) struct JwtConfig {
+    keys: VerificationKeys,
     /// Accepted signature algorithms. If empty, any algorithm that matches the key is accepted.
     algorithms: Vec<Algorithm>,
     audiences: Vec<String>,
@@ -38,7 +38,7 @@ pub(in crate::routes::acl) struct Settings {
     lists: BTreeMap<String, String>,
     leeways: Leeways,
     /// OAuth client settings. Set only for `oidc` auth methods.
-    pub(super) client: Option<Client>,
+    pub(super) client: Option<OidcClient>,
 }
 
 /// Tolerances for validating a JWT's time claims, in seconds.
@@ -50,7 +50,7 @@ struct Leeways {
 }
 
 /// The OAuth client that this cluster uses with the OIDC provider.
-pub(super) struct Client {
+pub(super) struct OidcClient {
     pub(super) id: String,
     pub(super) secret: String,
     pub(super) scopes: Vec<String>,
@@ -59,7 +59,7 @@ pub(super) struct Client {
     pub(super) is_verbose: bool,
 }
 
-impl std::fmt::Debug for Client {
+impl std::fmt::Debug for OidcClient {
     /// Omits the client secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("OidcClient")
@@ -69,19 +69,19 @@ impl std::fmt::Debug for Client {
 }
 
 /// Decodes a list of strings. A single string is accepted as a list of one.
-fn list(from: &mut Object, name: &str) -> Result<Vec<String>, DecodeError> {
-    match from.take(name) {
+fn list(object: &mut Object, name: &str) -> Result<Vec<String>, DecodeError> {
+    match object.take(name) {
         None => Ok(Vec::new()),
         Some(Value::String(one)) => Ok(vec![one]),
-        Some(other) => texts(other, name),
+        Some(other) => strings(other, name),
     }
 }
 
 /// Decodes a leeway in whole seconds. An absent or zero value selects `default`; a negative value means no
 /// leeway.
-fn leeway(from: &mut Object, name: &str, usual: i64) -> Result<i64, DecodeError> {
-    Ok(match from.duration(name)? {
-        0 => usual,
+fn leeway(object: &mut Object, name: &str, default: i64) -> Result<i64, DecodeError> {
+    Ok(match object.duration(name)? {
+        0 => default,
         set => set.max(0) / 1_000_000_000,
     })
 }
@@ -101,33 +101,33 @@ fn check_names(mappings: &BTreeMap<String, String>, field: &str) -> Result<(), S
 
 /// The unvalidated key settings of an auth method.
 #[derive(Default)]
-struct Named {
+struct KeyConfig {
     pem: Vec<String>,
-    set: String,
-    set_authorities: String,
+    jwks_url: String,
+    jwks_ca_certs: String,
     issuer: String,
-    issuer_authorities: String,
+    issuer_ca_certs: String,
 }
 
-impl Named {
-    fn read(from: &mut Object, is_oidc: bool) -> Result<Self, DecodeError> {
-        let mut named = Self {
-            issuer: from.text("OIDCDiscoveryURL")?,
-            issuer_authorities: from.text("OIDCDiscoveryCACert")?,
+impl KeyConfig {
+    fn read(object: &mut Object, is_oidc: bool) -> Result<Self, DecodeError> {
+        let mut key_config = Self {
+            issuer: object.string("OIDCDiscoveryURL")?,
+            issuer_ca_certs: object.string("OIDCDiscoveryCACert")?,
             ..Self::default()
         };
         if !is_oidc {
-            named.pem = list(from, "JWTValidationPubKeys")?;
-            named.set = from.text("JWKSURL")?;
-            named.set_authorities = from.text("JWKSCACert")?;
+            key_config.pem = list(object, "JWTValidationPubKeys")?;
+            key_config.jwks_url = object.string("JWKSURL")?;
+            key_config.jwks_ca_certs = object.string("JWKSCACert")?;
         }
-        Ok(named)
+        Ok(key_config)
     }
 
-    fn signer(self, is_oidc: bool) -> Result<Signer, String> {
+    fn into_keys(self, is_oidc: bool) -> Result<VerificationKeys, String> {
         let sources = [
             !self.pem.is_empty(),
-            !self.set.is_empty(),
+            !self.jwks_url.is_empty(),
             !self.issuer.is_empty(),
         ];
         if is_oidc && self.issuer.is_empty() {
@@ -139,78 +139,83 @@ impl Named {
                     .to_owned(),
             );
         }
-        for (url, authorities, [url_name, name]) in [
-            (&self.set, &self.set_authorities, ["JWKSURL", "JWKSCACert"]),
+        for (url, ca_certs, [url_name, name]) in [
+            (&self.jwks_url, &self.jwks_ca_certs, ["JWKSURL", "JWKSCACert"]),
             (
                 &self.issuer,
-                &self.issuer_authorities,
+                &self.issuer_ca_certs,
                 ["OIDCDiscoveryURL", "OIDCDiscoveryCACert"],
             ),
         ] {
-            if url.is_empty() && !authorities.is_empty() {
+            if url.is_empty() && !ca_certs.is_empty() {
                 return Err(format!("'{name}' should not be set unless '{url_name}' is set"));
             }
-            if !authorities.is_empty() {
-                lictor_agent::check_authorities(authorities)
-                    .map_err(|why| format!("error checking {name}: {why}"))?;
+            if !ca_certs.is_empty() {
+                lictor_agent::validate_ca_pem(ca_certs)
+                    .map_err(|cause| format!("error checking {name}: {cause}"))?;
             }
         }
         if self.pem.is_empty() {
-            let is_issuer = self.set.is_empty();
-            return Ok(Signer::Source(Source {
-                url: if is_issuer { self.issuer } else { self.set },
-                authorities: if is_issuer {
-                    self.issuer_authorities
+            let is_issuer = self.jwks_url.is_empty();
+            return Ok(VerificationKeys::Source(KeySource {
+                url: if is_issuer { self.issuer } else { self.jwks_url },
+                ca_certs: if is_issuer {
+                    self.issuer_ca_certs
                 } else {
-                    self.set_authorities
+                    self.jwks_ca_certs
                 },
                 is_issuer,
             }));
         }
         let keys = self.pem.iter().enumerate().map(|(at, pem)| {
             Key::read(pem)
-                .map_err(|why| format!("error parsing public key JWTValidationPubKeys[{at}]: {why}"))
+                .map_err(|cause| format!("error parsing public key JWTValidationPubKeys[{at}]: {cause}"))
         });
-        keys.collect::<Result<_, _>>().map(Signer::Keys)
+        keys.collect::<Result<_, _>>().map(VerificationKeys::Keys)
     }
 }
 
-impl Settings {
+impl JwtConfig {
     /// Parses and validates the `Config` object of an auth method.
     ///
     /// # Errors
     ///
     /// Returns Consul's error text if the configuration is invalid.
-    pub(super) fn read(mut from: Object, is_oidc: bool) -> Result<Self, String> {
-        let decoded = |from: &mut Object| {
-            let client = if is_oidc { Some(Client::read(from)?) } else { None };
+    pub(super) fn read(mut object: Object, is_oidc: bool) -> Result<Self, String> {
+        let decoded = |object: &mut Object| {
+            let client = if is_oidc {
+                Some(OidcClient::read(object)?)
+            } else {
+                None
+            };
             let settings = Self {
-                signer: Signer::Keys(Vec::new()),
+                keys: VerificationKeys::Keys(Vec::new()),
                 algorithms: Vec::new(),
-                audiences: list(from, "BoundAudiences")?,
+                audiences: list(object, "BoundAudiences")?,
                 issuer: if is_oidc {
                     String::new()
                 } else {
-                    from.text("BoundIssuer")?
+                    object.string("BoundIssuer")?
                 },
                 leeways: if is_oidc {
                     Leeways::default()
                 } else {
-                    Leeways::read(from)?
+                    Leeways::read(object)?
                 },
-                values: from.text_map("ClaimMappings")?.unwrap_or_default(),
-                lists: from.text_map("ListClaimMappings")?.unwrap_or_default(),
+                values: object.string_map("ClaimMappings")?.unwrap_or_default(),
+                lists: object.string_map("ListClaimMappings")?.unwrap_or_default(),
                 client,
             };
             Ok((
                 settings,
-                Named::read(from, is_oidc)?,
-                list(from, "JWTSupportedAlgs")?,
+                KeyConfig::read(object, is_oidc)?,
+                list(object, "JWTSupportedAlgs")?,
             ))
         };
-        let (mut settings, named, algorithms) = decoded(&mut from).map_err(|why| super::undecoded(&why))?;
-        from.finish().map_err(|why| super::undecoded(&why))?;
-        settings.signer = named.signer(is_oidc)?;
+        let (mut settings, key_config, algorithms) =
+            decoded(&mut object).map_err(|cause| super::config_error(&cause))?;
+        object.finish().map_err(|cause| super::config_error(&cause))?;
+        settings.keys = key_config.into_keys(is_oidc)?;
         if let Some(client) = &settings.client {
             client.check()?;
         }
@@ -238,7 +243,7 @@ impl Settings {
 
     /// Fails if the signing keys come from a URL and cannot be fetched now.
     pub(super) async fn check(&self) -> Result<(), String> {
-        let Signer::Source(source) = &self.signer else {
+        let VerificationKeys::Source(source) = &self.keys else {
             return Ok(());
         };
         let name = if source.is_issuer {
@@ -249,14 +254,14 @@ impl Settings {
         let found = source.fetch().await;
         found
             .map(drop)
-            .map_err(|why| format!("error checking {name}: {why}"))
+            .map_err(|cause| format!("error checking {name}: {cause}"))
     }
 
     /// Returns the remote key source, if any. An `oidc` auth method always has one.
-    pub(super) fn source(&self) -> Option<&Source> {
-        match &self.signer {
-            Signer::Source(source) => Some(source),
-            Signer::Keys(_) => None,
+    pub(super) fn source(&self) -> Option<&KeySource> {
+        match &self.keys {
+            VerificationKeys::Source(source) => Some(source),
+            VerificationKeys::Keys(_) => None,
         }
     }
 
@@ -275,26 +280,26 @@ impl Settings {
         // RFC 7519 requires `sub` to be a string. Another type could convert to the subject of a different
         // user.
         let is_valid = |claims: &Value| claims["sub"].is_null() || claims["sub"].is_string();
-        let signed = |keys: &[Key]| keys::claims(token, keys, &self.algorithms).filter(is_valid);
-        let source = match &self.signer {
-            Signer::Keys(keys) => {
-                let claims = signed(keys)
+        let verify = |keys: &[Key]| keys::claims(token, keys, &self.algorithms).filter(is_valid);
+        let source = match &self.keys {
+            VerificationKeys::Keys(keys) => {
+                let claims = verify(keys)
                     .ok_or_else(|| "no known key successfully validated the token signature".to_owned())?;
                 self.check_claims(&claims, now())?;
                 return Ok(claims);
             }
-            Signer::Source(source) => source,
+            VerificationKeys::Source(source) => source,
         };
         let failed = if source.is_issuer {
             "validating signature"
         } else {
             "verifying token"
         };
-        let found = source.find(|found| signed(&found.keys).is_some()).await;
+        let found = source.find(|found| verify(&found.keys).is_some()).await;
         let claims = found.and_then(|found| {
-            signed(&found.keys).ok_or_else(|| "failed to verify id token signature".to_owned())
+            verify(&found.keys).ok_or_else(|| "failed to verify id token signature".to_owned())
         });
-        let claims = claims.map_err(|why| format!("error {failed}: {why}"))?;
+        let claims = claims.map_err(|cause| format!("error {failed}: {cause}"))?;
         if source.is_issuer {
             self.check_id_token(&claims, &source.url, now())?;
         } else {
@@ -304,7 +309,7 @@ impl Settings {
     }
 
     fn check_claims(&self, claims: &Value, now: i64) -> Result<(), String> {
-        let invalid = |why: &str| Err(format!("error validating claims: {why}"));
+        let invalid = |cause: &str| Err(format!("error validating claims: {cause}"));
         let time = |name| time(claims, name);
         let (mut not_before, issued, mut expires) = (time("nbf")?, time("iat")?, time("exp")?);
         if (not_before, issued, expires) == (0, 0, 0) {
@@ -348,7 +353,7 @@ impl Settings {
 
     /// Validates the claims of an ID token from an issuer found through OIDC discovery.
     fn check_id_token(&self, claims: &Value, issuer: &str, now: i64) -> Result<(), String> {
-        let invalid = |why: String| Err(format!("error validating signature: oidc: {why}"));
+        let invalid = |cause: String| Err(format!("error validating signature: oidc: {cause}"));
         if text(claims, "iss") != issuer {
             return invalid(format!(
                 "id token issued by a different provider, expected {issuer:?} got {:?}",
@@ -366,7 +371,7 @@ impl Settings {
         if time(claims, "exp")? <= now {
             return invalid("token is expired".to_owned());
         }
-        if time(claims, "nbf")? > now.saturating_add(SKEW_OF_ISSUER) {
+        if time(claims, "nbf")? > now.saturating_add(ID_TOKEN_CLOCK_SKEW_SECS) {
             return invalid("token is not valid yet".to_owned());
         }
         self.check_audience(&audiences)
@@ -379,8 +384,8 @@ impl Settings {
             let Some(value) = find(claims, claim) else {
                 continue;
             };
-            let text = shown(value).ok_or_else(|| {
-                let kind = lictor_agent::decode::kind(value);
+            let text = claim_to_string(value).ok_or_else(|| {
+                let kind = lictor_agent::decode::type_name(value);
                 format!("error converting claim '{claim}' to string from unknown type {kind}")
             })?;
             identity.values.insert(name.clone(), text);
@@ -397,7 +402,7 @@ impl Settings {
                 Some(one) => std::slice::from_ref(one),
             };
             let texts = items.iter().map(|item| {
-                shown(item).ok_or_else(|| {
+                claim_to_string(item).ok_or_else(|| {
                     format!("value {item} in {claim:?} list claim could not be parsed as string")
                 })
             });
@@ -410,24 +415,24 @@ impl Settings {
 }
 
 impl Leeways {
-    fn read(from: &mut Object) -> Result<Self, DecodeError> {
+    fn read(object: &mut Object) -> Result<Self, DecodeError> {
         Ok(Self {
-            expiration: leeway(from, "ExpirationLeeway", AROUND)?,
-            not_before: leeway(from, "NotBeforeLeeway", AROUND)?,
-            skew: leeway(from, "ClockSkewLeeway", SKEW)?,
+            expiration: leeway(object, "ExpirationLeeway", DEFAULT_LEEWAY_SECS)?,
+            not_before: leeway(object, "NotBeforeLeeway", DEFAULT_LEEWAY_SECS)?,
+            skew: leeway(object, "ClockSkewLeeway", DEFAULT_CLOCK_SKEW_SECS)?,
         })
     }
 }
 
-impl Client {
-    fn read(from: &mut Object) -> Result<Self, DecodeError> {
+impl OidcClient {
+    fn read(object: &mut Object) -> Result<Self, DecodeError> {
         Ok(Self {
-            id: from.text("OIDCClientID")?,
-            secret: from.text("OIDCClientSecret")?,
-            scopes: list(from, "OIDCScopes")?,
-            acr_values: list(from, "OIDCACRValues")?,
-            redirects: list(from, "AllowedRedirectURIs")?,
-            is_verbose: from.flag("VerboseOIDCLogging")?,
+            id: object.string("OIDCClientID")?,
+            secret: object.string("OIDCClientSecret")?,
+            scopes: list(object, "OIDCScopes")?,
+            acr_values: list(object, "OIDCACRValues")?,
+            redirects: list(object, "AllowedRedirectURIs")?,
+            is_verbose: object.flag("VerboseOIDCLogging")?,
         })
     }
 
@@ -470,7 +475,7 @@ fn audiences(claims: &Value) -> Result<Vec<String>, String> {
     match claims.get("aud") {
         None | Some(Value::Null) => Ok(Vec::new()),
         Some(Value::String(one)) => Ok(vec![one.clone()]),
-        Some(other) => texts(other.clone(), "aud")
+        Some(other) => strings(other.clone(), "aud")
             .map_err(|_| "error validating claims: aud is not a string or a list of strings".to_owned()),
     }
 }
@@ -486,7 +491,7 @@ fn find<'a>(claims: &'a Value, claim: &str) -> Option<&'a Value> {
 }
 
 /// Converts a scalar claim to a string. Numbers are truncated to integers.
-fn shown(value: &Value) -> Option<String> {
+fn claim_to_string(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Bool(flag) => Some(flag.to_string()),
@@ -495,10 +500,10 @@ fn shown(value: &Value) -> Option<String> {
             reason = "truncating the fraction is intended"
         )]
         Value::Number(number) => {
-            let whole = number
+            let integer = number
                 .as_i64()
                 .or_else(|| number.as_f64().map(|number| number as i64));
-            whole.map(|whole| whole.to_string())
+            integer.map(|integer| integer.to_string())
         }
         _ => None,
     }

@@ -20,9 +20,9 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 /// How long fetched keys stay valid in the cache.
-const KEPT: Duration = Duration::from_secs(60);
+const CACHE_TTL: Duration = Duration::from_secs(60);
 /// Minimum interval between fetches from one key source.
-const AGAIN: Duration = Duration::from_secs(1);
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of cached key sources; the cache is cleared at this limit. Sources come from auth methods,
 /// so there are usually few.
 const SOURCES_MAX: usize = 256;
@@ -60,11 +60,11 @@ impl Key {
     }
 
     /// Parses one key of a JWKS. Returns `None` unless it is a public key for signatures.
-    fn of_set(value: Value) -> Option<Self> {
+    fn from_jwk(value: Value) -> Option<Self> {
         let jwk: Jwk = serde_json::from_value(value).ok()?;
-        let is_to_sign = matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
+        let is_signing_key = matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
         let key = DecodingKey::from_jwk(&jwk).ok()?;
-        (is_to_sign && key.family() != AlgorithmFamily::Hmac).then(|| Self {
+        (is_signing_key && key.family() != AlgorithmFamily::Hmac).then(|| Self {
             algorithm: jwk.common.key_algorithm.and_then(|named| named.try_into().ok()),
             id: jwk.common.key_id.unwrap_or_default(),
             public: key,
@@ -84,7 +84,7 @@ pub(super) fn claims(token: &str, keys: &[Key], allowed: &[Algorithm]) -> Option
     static PROVIDER: CryptoProvider = CryptoProvider {
         signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
         verifier_factory: |algorithm, key| {
-            Ok(Box::new(Signed {
+            Ok(Box::new(RingVerifier {
                 algorithm: *algorithm,
                 key: key.clone(),
             }))
@@ -102,31 +102,31 @@ pub(super) fn claims(token: &str, keys: &[Key], allowed: &[Algorithm]) -> Option
         return None;
     }
     // Verify only the signature here. The caller validates the time and audience claims.
-    let mut signed = Validation::new(header.alg);
-    signed.required_spec_claims.clear();
-    (signed.validate_exp, signed.validate_aud) = (false, false);
-    let named = header.kid.unwrap_or_default();
+    let mut validation = Validation::new(header.alg);
+    validation.required_spec_claims.clear();
+    (validation.validate_exp, validation.validate_aud) = (false, false);
+    let key_id = header.kid.unwrap_or_default();
     keys.iter()
-        .filter(|key| named.is_empty() || key.id.is_empty() || key.id == named)
+        .filter(|key| key_id.is_empty() || key.id.is_empty() || key.id == key_id)
         .filter(|key| key.algorithm.is_none_or(|algorithm| algorithm == header.alg))
         .filter(|key| key.public.family() == header.alg.family())
-        .find_map(|key| jsonwebtoken::decode(token, &key.public, &signed).ok())
+        .find_map(|key| jsonwebtoken::decode(token, &key.public, &validation).ok())
         .map(|token| token.claims)
 }
 
 /// Verifies signatures with `ring`, the library that Lictor also uses for TLS.
-struct Signed {
+struct RingVerifier {
     algorithm: Algorithm,
     key: DecodingKey,
 }
 
-impl JwtVerifier for Signed {
+impl JwtVerifier for RingVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 }
 
-impl Verifier<Vec<u8>> for Signed {
+impl Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         let rsa = match self.algorithm {
             Algorithm::RS256 => &ring::RSA_PKCS1_2048_8192_SHA256,
@@ -165,10 +165,10 @@ impl Verifier<Vec<u8>> for Signed {
 
 /// A URL from which signing keys are fetched.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Source {
+pub(super) struct KeySource {
     pub(super) url: String,
     /// CA certificates in PEM format. If empty, the system's trust store is used.
-    pub(super) authorities: String,
+    pub(super) ca_certs: String,
     /// Whether `url` is an OIDC issuer, whose discovery document gives the JWKS URL, rather than the JWKS URL
     /// itself.
     pub(super) is_issuer: bool,
@@ -177,7 +177,7 @@ pub(super) struct Source {
 /// An issuer's OIDC discovery document.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Issuer {
+pub(super) struct DiscoveryDocument {
     #[serde(rename = "issuer")]
     url: String,
     jwks_uri: String,
@@ -189,50 +189,61 @@ pub(super) struct Issuer {
 
 /// The keys fetched from a source, with the discovery document if the source is an issuer.
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    pub(super) issuer: Issuer,
+pub(super) struct FetchedKeys {
+    pub(super) issuer: DiscoveryDocument,
     pub(super) keys: Vec<Key>,
 }
 
 /// The cached fetch results for one key source.
 #[derive(Default)]
-struct Known {
+struct KeyCache {
     /// Time and result of the last successful fetch.
-    found: Option<(Instant, Arc<Found>)>,
+    last_success: Option<(Instant, Arc<FetchedKeys>)>,
     /// Time of the last fetch attempt and its error, which is empty on success.
-    asked: Option<(Instant, String)>,
+    last_attempt: Option<(Instant, String)>,
 }
 
-impl Known {
+impl KeyCache {
     /// Returns the cached keys or error, or `None` if the source should be fetched again.
-    fn answer(&self, knows: impl Fn(&Found) -> bool) -> Option<Result<Arc<Found>, String>> {
-        let asked = self.asked.as_ref().filter(|(at, _)| at.elapsed() < AGAIN);
-        match &self.found {
-            Some((at, found)) if at.elapsed() < KEPT && (asked.is_some() || knows(found)) => {
+    fn cached(
+        &self,
+        is_sufficient: impl Fn(&FetchedKeys) -> bool,
+    ) -> Option<Result<Arc<FetchedKeys>, String>> {
+        let recent_attempt = self
+            .last_attempt
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < FETCH_INTERVAL_MIN);
+        match &self.last_success {
+            Some((at, found))
+                if at.elapsed() < CACHE_TTL && (recent_attempt.is_some() || is_sufficient(found)) =>
+            {
                 Some(Ok(Arc::clone(found)))
             }
-            _ => asked.map(|(_, why)| Err(why.clone())),
+            _ => recent_attempt.map(|(_, cause)| Err(cause.clone())),
         }
     }
 }
 
 /// The cache for one key source, with a lock that allows one fetch at a time.
 #[derive(Default)]
-struct Asked {
-    known: Mutex<Known>,
-    turn: tokio::sync::Mutex<()>,
+struct KeySourceState {
+    cache: Mutex<KeyCache>,
+    fetch_lock: tokio::sync::Mutex<()>,
 }
 
-static SOURCES: LazyLock<Mutex<HashMap<Source, Arc<Asked>>>> = LazyLock::new(Mutex::default);
+static SOURCES: LazyLock<Mutex<HashMap<KeySource, Arc<KeySourceState>>>> = LazyLock::new(Mutex::default);
 
-impl Source {
+impl KeySource {
     /// Returns the source's keys, at most one minute old. Fetches them again if `is_sufficient` rejects the
     /// cached keys. Concurrent callers share one fetch.
     ///
     /// # Errors
     ///
     /// Fails if the fetch fails. Logins that the cached keys cannot verify then fail too.
-    pub(super) async fn find(&self, knows: impl Fn(&Found) -> bool) -> Result<Arc<Found>, String> {
+    pub(super) async fn find(
+        &self,
+        is_sufficient: impl Fn(&FetchedKeys) -> bool,
+    ) -> Result<Arc<FetchedKeys>, String> {
         let source = {
             let mut sources = SOURCES.lock();
             if sources.len() >= SOURCES_MAX && !sources.contains_key(self) {
@@ -240,20 +251,20 @@ impl Source {
             }
             Arc::clone(sources.entry(self.clone()).or_default())
         };
-        let answer = || source.known.lock().answer(&knows);
+        let cached = || source.cache.lock().cached(&is_sufficient);
         // If the cached keys suffice, do not wait for a fetch in progress.
-        if let Some(answer) = answer() {
-            return answer;
+        if let Some(cached) = cached() {
+            return cached;
         }
-        let _turn = source.turn.lock().await;
-        if let Some(answer) = answer() {
-            return answer;
+        let _fetch_guard = source.fetch_lock.lock().await;
+        if let Some(cached) = cached() {
+            return cached;
         }
         let found = self.fetch().await.map(Arc::new);
-        let (now, mut known) = (Instant::now(), source.known.lock());
-        known.asked = Some((now, found.as_ref().err().cloned().unwrap_or_default()));
+        let (now, mut cache) = (Instant::now(), source.cache.lock());
+        cache.last_attempt = Some((now, found.as_ref().err().cloned().unwrap_or_default()));
         if let Ok(found) = &found {
-            known.found = Some((now, Arc::clone(found)));
+            cache.last_success = Some((now, Arc::clone(found)));
         }
         found
     }
@@ -263,15 +274,15 @@ impl Source {
     /// # Errors
     ///
     /// Returns Consul's error text if discovery or the JWKS request fails.
-    pub(super) async fn fetch(&self) -> Result<Found, String> {
-        let mut found = Found::default();
+    pub(super) async fn fetch(&self) -> Result<FetchedKeys, String> {
+        let mut found = FetchedKeys::default();
         let mut keys = self.url.clone();
         if self.is_issuer {
-            let about = format!(
+            let discovery_url = format!(
                 "{}/.well-known/openid-configuration",
                 self.url.trim_end_matches('/')
             );
-            found.issuer = super::json(&super::get(about), &self.authorities).await?;
+            found.issuer = super::json(&super::get(discovery_url), &self.ca_certs).await?;
             if found.issuer.url != self.url {
                 return Err(format!(
                     "oidc: issuer did not match the issuer returned by provider, expected {:?} got {:?}",
@@ -280,11 +291,11 @@ impl Source {
             }
             keys.clone_from(&found.issuer.jwks_uri);
         }
-        let mut set: Value = super::json(&super::get(keys), &self.authorities)
+        let mut set: Value = super::json(&super::get(keys), &self.ca_certs)
             .await
-            .map_err(|why| format!("fetching keys oidc: get keys failed {why}"))?;
+            .map_err(|cause| format!("fetching keys oidc: get keys failed {cause}"))?;
         if let Value::Array(keys) = set["keys"].take() {
-            found.keys = keys.into_iter().filter_map(Key::of_set).collect();
+            found.keys = keys.into_iter().filter_map(Key::from_jwk).collect();
         }
         Ok(found)
     }

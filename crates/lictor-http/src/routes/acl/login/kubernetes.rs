@@ -12,9 +12,9 @@ const SERVICE_NAME: &str = "consul.hashicorp.com/service-name";
 const FIELDS: [&str; 3] = ["namespace", "name", "uid"];
 
 /// The configuration of a `kubernetes` auth method.
-pub(in crate::routes::acl) struct Settings {
+pub(in crate::routes::acl) struct KubernetesConfig {
     host: String,
-    authorities: String,
+    ca_certs: String,
     /// The service account JWT with which this server authenticates to the Kubernetes API server.
     token: String,
 }
@@ -22,7 +22,7 @@ pub(in crate::routes::acl) struct Settings {
 /// The `status` object of a `TokenReview` response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Review {
+struct TokenReviewStatus {
     error: String,
     authenticated: bool,
     user: User,
@@ -36,40 +36,40 @@ struct User {
 }
 
 /// Checks that `token` has the three parts of a compact JWS.
-fn check_form(token: &str) -> Result<(), &'static str> {
+fn check_jws_format(token: &str) -> Result<(), &'static str> {
     match token.split('.').count() {
         3 => Ok(()),
         _ => Err("compact JWS format must have three parts"),
     }
 }
 
-impl Settings {
+impl KubernetesConfig {
     /// Parses and validates the `Config` object of an auth method.
     ///
     /// # Errors
     ///
     /// Returns Consul's error text if the configuration is invalid.
-    pub(super) fn read(mut from: Object) -> Result<Self, String> {
-        let mut text = |name| from.text(name).map_err(|why| super::undecoded(&why));
+    pub(super) fn read(mut object: Object) -> Result<Self, String> {
+        let mut text = |name| object.string(name).map_err(|cause| super::config_error(&cause));
         let settings = Self {
             host: text("Host")?,
-            authorities: text("CACert")?,
+            ca_certs: text("CACert")?,
             token: text("ServiceAccountJWT")?,
         };
-        from.finish().map_err(|why| super::undecoded(&why))?;
-        for (name, value) in [("Host", &settings.host), ("CACert", &settings.authorities)] {
+        object.finish().map_err(|cause| super::config_error(&cause))?;
+        for (name, value) in [("Host", &settings.host), ("CACert", &settings.ca_certs)] {
             if value.is_empty() {
                 return Err(format!("Config.{name} is required"));
             }
         }
-        lictor_agent::check_authorities(&settings.authorities).map_err(
+        lictor_agent::validate_ca_pem(&settings.ca_certs).map_err(
             |_| "error parsing kubernetes ca cert: data does not contain any valid RSA or ECDSA certificates",
         )?;
         if settings.token.is_empty() {
             return Err("Config.ServiceAccountJWT is required".to_owned());
         }
-        check_form(&settings.token)
-            .map_err(|why| format!("Config.ServiceAccountJWT is not a valid JWT: {why}"))?;
+        check_jws_format(&settings.token)
+            .map_err(|cause| format!("Config.ServiceAccountJWT is not a valid JWT: {cause}"))?;
         Ok(settings)
     }
 
@@ -85,14 +85,15 @@ impl Settings {
     }
 
     pub(super) async fn identify(&self, token: &str) -> Result<Identity, String> {
-        check_form(token).map_err(|why| format!("failed to parse and validate JWT: {why}"))?;
+        check_jws_format(token).map_err(|cause| format!("failed to parse and validate JWT: {cause}"))?;
         let review = json!({
             "kind": "TokenReview", "apiVersion": "authentication.k8s.io/v1", "spec": { "token": token },
         });
-        let answer = self
-            .ask("/apis/authentication.k8s.io/v1/tokenreviews", Some(&review))
+        let response = self
+            .call_api("/apis/authentication.k8s.io/v1/tokenreviews", Some(&review))
             .await?;
-        let review: Review = serde_json::from_value(answer["status"].clone()).unwrap_or_default();
+        let review: TokenReviewStatus =
+            serde_json::from_value(response["status"].clone()).unwrap_or_default();
         if !review.error.is_empty() {
             return Err(format!("lookup failed: {}", review.error));
         }
@@ -114,8 +115,8 @@ impl Settings {
             return Err("lookup failed: username returned is not a service account".to_owned());
         }
         let account = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{name}");
-        let account = self.ask(&account, None).await;
-        let account = account.map_err(|why| format!("annotation lookup failed: {why}"))?;
+        let account = self.call_api(&account, None).await;
+        let account = account.map_err(|cause| format!("annotation lookup failed: {cause}"))?;
         let name = account["metadata"]["annotations"][SERVICE_NAME]
             .as_str()
             .unwrap_or(name);
@@ -128,7 +129,7 @@ impl Settings {
         })
     }
 
-    async fn ask(&self, path: &str, body: Option<&Value>) -> Result<Value, String> {
+    async fn call_api(&self, path: &str, body: Option<&Value>) -> Result<Value, String> {
         let mut request = HttpRequest {
             // Following a redirect would send this server's token to an arbitrary host.
             disable_redirects: true,
@@ -141,12 +142,12 @@ impl Settings {
             "POST".clone_into(&mut request.method);
             request.body = body.to_string();
         }
-        let (status, answer) = super::ask(&request, &self.authorities).await?;
-        let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
+        let (status, response) = super::send(&request, &self.ca_certs).await?;
+        let response: Value = serde_json::from_slice(&response).unwrap_or_default();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        Err(answer["message"]
+        Err(response["message"]
             .as_str()
             .map_or_else(|| status.to_string(), str::to_owned))
     }

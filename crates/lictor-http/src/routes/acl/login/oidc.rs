@@ -19,19 +19,19 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::jwt::{Client, Settings, now};
-use super::keys::{Issuer, Source};
-use super::{LOGIN_MAX, Method, Proof, grant, method};
-use crate::answer::error::ApiError;
-use crate::answer::reply::Reply;
+use super::jwt::{JwtConfig, OidcClient, now};
+use super::keys::{DiscoveryDocument, KeySource};
+use super::{Authenticator, LOGIN_TIMEOUT, VerifiedIdentity, issue_token, method};
 use crate::request::ctx::Ctx;
-use crate::routes::acl::check_on;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
+use crate::routes::acl::check_enabled;
 
 /// Time allowed for logging in at the provider, in seconds.
-const STATE_KEPT: i64 = 600;
+const STATE_TTL_SECS: i64 = 600;
 
 /// Characters to percent-encode in a form: all except the unreserved characters of RFC 3986.
-const FORM: &AsciiSet = &NON_ALPHANUMERIC
+const FORM_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -39,7 +39,7 @@ const FORM: &AsciiSet = &NON_ALPHANUMERIC
 
 /// A pending login, carried in the OAuth `state` parameter.
 #[derive(Debug, Serialize, Deserialize)]
-struct State {
+struct LoginState {
     method: String,
     redirect: String,
     /// Nonce that the provider copies into the ID token, which ties that token to this login.
@@ -55,13 +55,13 @@ fn digest(nonce: &str) -> String {
 }
 
 /// Returns the HMAC of `text`, keyed with the OIDC client secret.
-fn tag(text: &str, client: &Client) -> String {
+fn tag(text: &str, client: &OidcClient) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, client.secret.as_bytes());
     URL_SAFE_NO_PAD.encode(hmac::sign(&key, text.as_bytes()))
 }
 
-impl State {
-    fn sign(&self, client: &Client) -> String {
+impl LoginState {
+    fn sign(&self, client: &OidcClient) -> String {
         let state = URL_SAFE_NO_PAD.encode(json!(self).to_string());
         let tag = tag(&state, client);
         format!("{state}.{tag}")
@@ -69,11 +69,11 @@ impl State {
 
     /// Returns the PKCE code verifier (RFC 7636). The provider received its hash when the login started, and
     /// redeems the code only together with the verifier.
-    fn verifier(&self, client: &Client) -> String {
+    fn verifier(&self, client: &OidcClient) -> String {
         tag(&format!("verifier {}", self.nonce), client)
     }
 
-    fn read(text: &str, client: &Client) -> Option<Self> {
+    fn read(text: &str, client: &OidcClient) -> Option<Self> {
         let (state, tag) = text.split_once('.')?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, client.secret.as_bytes());
         hmac::verify(&key, state.as_bytes(), &URL_SAFE_NO_PAD.decode(tag).ok()?).ok()?;
@@ -84,7 +84,8 @@ impl State {
 
 /// Encodes fields as `NAME=VALUE&...`.
 fn form(fields: &[(&str, &str)]) -> String {
-    let field = |(name, value): &(&str, &str)| format!("{name}={}", utf8_percent_encode(value, FORM));
+    let field =
+        |(name, value): &(&str, &str)| format!("{name}={}", utf8_percent_encode(value, FORM_ENCODE_SET));
     fields.iter().map(field).collect::<Vec<_>>().join("&")
 }
 
@@ -92,20 +93,32 @@ fn form(fields: &[(&str, &str)]) -> String {
 /// command-line clients listen on any free port.
 fn may_redirect(to: &str, allowed: &[String]) -> bool {
     /// Splits a URI into scheme, authority and path, dropping the port of a loopback host.
-    fn plain(uri: &str) -> Option<(String, String, String)> {
+    fn normalize(uri: &str) -> Option<(String, String, String)> {
         let uri: http::Uri = uri.parse().ok()?;
         let host = uri.host()?;
-        let is_here = ["localhost", "127.0.0.1", "[::1]"].contains(&host);
-        let place = if is_here { host } else { uri.authority()?.as_str() };
+        let is_loopback = ["localhost", "127.0.0.1", "[::1]"].contains(&host);
+        let authority = if is_loopback {
+            host
+        } else {
+            uri.authority()?.as_str()
+        };
         let path = uri.path_and_query().map_or("", |path| path.as_str());
-        Some((uri.scheme_str()?.to_owned(), place.to_owned(), path.to_owned()))
+        Some((
+            uri.scheme_str()?.to_owned(),
+            authority.to_owned(),
+            path.to_owned(),
+        ))
     }
-    plain(to).is_some_and(|to| allowed.iter().any(|allowed| plain(allowed).as_ref() == Some(&to)))
+    normalize(to).is_some_and(|to| {
+        allowed
+            .iter()
+            .any(|allowed| normalize(allowed).as_ref() == Some(&to))
+    })
 }
 
 /// Returns the configuration, OAuth client and key source of an `oidc` auth method. Fails for other types.
-fn parts(method: &Method) -> Result<(&Settings, &Client, &Source), ApiError> {
-    if let Method::Jwt(settings) = method
+fn oidc_parts(method: &Authenticator) -> Result<(&JwtConfig, &OidcClient, &KeySource), ApiError> {
+    if let Authenticator::Jwt(settings) = method
         && let Some((client, source)) = settings.client.as_ref().zip(settings.source())
     {
         return Ok((settings, client, source));
@@ -117,20 +130,20 @@ fn parts(method: &Method) -> Result<(&Settings, &Client, &Source), ApiError> {
 
 /// Handles `POST /v1/acl/oidc/auth-url`: returns the provider URL for the browser to open.
 pub(crate) async fn auth_url(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
-    let mut from = super::body(&mut ctx).await?;
-    let undecoded = |why: DecodeError| super::no_request(&why);
+    check_enabled(&ctx)?;
+    let mut object = super::body(&mut ctx).await?;
+    let bad_body = |cause: DecodeError| super::body_error(&cause);
     let (name, redirect) = (
-        from.text("AuthMethod").map_err(undecoded)?,
-        from.text("RedirectURI").map_err(undecoded)?,
+        object.string("AuthMethod").map_err(bad_body)?,
+        object.string("RedirectURI").map_err(bad_body)?,
     );
-    let client_nonce = from.text("ClientNonce").map_err(undecoded)?;
-    let meta = from.text_map("Meta").map_err(undecoded)?.unwrap_or_default();
-    from.finish().map_err(undecoded)?;
+    let client_nonce = object.string("ClientNonce").map_err(bad_body)?;
+    let meta = object.string_map("Meta").map_err(bad_body)?.unwrap_or_default();
+    object.finish().map_err(bad_body)?;
     super::check_meta(&meta)?;
     ctx.check_datacenter()?;
     let (row, method) = method(&ctx, &name)?;
-    let (_, client, source) = parts(&method)?;
+    let (_, client, source) = oidc_parts(&method)?;
     if redirect.is_empty() {
         return Err(ApiError::internal("missing redirect_uri"));
     }
@@ -139,15 +152,15 @@ pub(crate) async fn auth_url(mut ctx: Ctx) -> Result<Reply, ApiError> {
             "unauthorized redirect_uri: {redirect}"
         )));
     }
-    let found = tokio::time::timeout(LOGIN_MAX, source.find(|_| true)).await;
+    let found = tokio::time::timeout(LOGIN_TIMEOUT, source.find(|_| true)).await;
     let found = found.unwrap_or_else(|_| Err("request to the OIDC provider timed out".to_owned()));
     let found = found.map_err(ApiError::internal)?;
-    let state = State {
+    let state = LoginState {
         method: row.name.clone(),
         redirect,
         nonce: Uuid::new_v4().to_string(),
         client: digest(&client_nonce),
-        until: now() + STATE_KEPT,
+        until: now() + STATE_TTL_SECS,
         meta,
     };
     let scopes: Vec<_> = std::iter::once("openid")
@@ -168,48 +181,48 @@ pub(crate) async fn auth_url(mut ctx: Ctx) -> Result<Reply, ApiError> {
     if !acr_values.is_empty() {
         fields.push(("acr_values", &acr_values));
     }
-    let page = &found.issuer.authorization_endpoint;
-    let sign = if page.contains('?') { '&' } else { '?' };
+    let endpoint = &found.issuer.authorization_endpoint;
+    let separator = if endpoint.contains('?') { '&' } else { '?' };
     Ok(Reply::json(
-        &json!({ "AuthURL": format!("{page}{sign}{}", form(&fields)) }),
+        &json!({ "AuthURL": format!("{endpoint}{separator}{}", form(&fields)) }),
     ))
 }
 
 /// Handles `POST /v1/acl/oidc/callback`: completes a login with the state and code from the browser's
 /// redirect.
 pub(crate) async fn callback(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    check_on(&ctx)?;
-    let mut from = super::body(&mut ctx).await?;
-    let undecoded = |why: DecodeError| super::no_request(&why);
+    check_enabled(&ctx)?;
+    let mut object = super::body(&mut ctx).await?;
+    let bad_body = |cause: DecodeError| super::body_error(&cause);
     let (name, state) = (
-        from.text("AuthMethod").map_err(undecoded)?,
-        from.text("State").map_err(undecoded)?,
+        object.string("AuthMethod").map_err(bad_body)?,
+        object.string("State").map_err(bad_body)?,
     );
     let (code, client_nonce) = (
-        from.text("Code").map_err(undecoded)?,
-        from.text("ClientNonce").map_err(undecoded)?,
+        object.string("Code").map_err(bad_body)?,
+        object.string("ClientNonce").map_err(bad_body)?,
     );
-    from.finish().map_err(undecoded)?;
+    object.finish().map_err(bad_body)?;
     ctx.check_datacenter()?;
     let (row, method) = method(&ctx, &name)?;
-    let (settings, client, source) = parts(&method)?;
-    let failed = |why: &str| ApiError::internal(format!("Provider login failed: {why}"));
+    let (settings, client, source) = oidc_parts(&method)?;
+    let failed = |cause: &str| ApiError::internal(format!("Provider login failed: {cause}"));
     if code.is_empty() {
         return Err(failed("OAuth code parameter not provided"));
     }
-    let state = State::read(&state, client)
+    let state = LoginState::read(&state, client)
         .filter(|state| state.method == row.name && state.client == digest(&client_nonce))
         .ok_or_else(|| failed("Expired or missing OAuth state."))?;
-    let claims = tokio::time::timeout(LOGIN_MAX, exchange(settings, client, source, &state, &code)).await;
+    let claims = tokio::time::timeout(LOGIN_TIMEOUT, exchange(settings, client, source, &state, &code)).await;
     let claims = claims.unwrap_or_else(|_| Err("request to the OIDC provider timed out".to_owned()));
-    let claims = claims.map_err(|why| failed(&why))?;
+    let claims = claims.map_err(|cause| failed(&cause))?;
     if client.is_verbose {
         tracing::debug!(method = row.name, %claims, "received claims from the OIDC provider");
     }
     let identity = settings.identity(&claims).map_err(ApiError::internal)?;
-    grant(
+    issue_token(
         &ctx,
-        &Proof {
+        &VerifiedIdentity {
             row,
             method: &method,
             identity,
@@ -222,20 +235,20 @@ pub(crate) async fn callback(mut ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Exchanges an authorization code for an ID token, and returns the verified claims.
 async fn exchange(
-    settings: &Settings,
-    client: &Client,
-    source: &Source,
-    state: &State,
+    settings: &JwtConfig,
+    client: &OidcClient,
+    source: &KeySource,
+    state: &LoginState,
     code: &str,
 ) -> Result<Value, String> {
     let found = source.find(|_| true).await?;
-    let answer: Value = super::json(
-        &redemption(&found.issuer, client, state, code),
-        &source.authorities,
+    let response: Value = super::json(
+        &token_request(&found.issuer, client, state, code),
+        &source.ca_certs,
     )
     .await
-    .map_err(|why| format!("Error exchanging oidc code: {why}"))?;
-    let token = answer["id_token"]
+    .map_err(|cause| format!("Error exchanging oidc code: {cause}"))?;
+    let token = response["id_token"]
         .as_str()
         .ok_or("No id_token found in response.")?;
     let mut claims = settings.claims(token).await?;
@@ -245,25 +258,30 @@ async fn exchange(
     // Some providers return most claims only from the userinfo endpoint.
     if let (false, Some(access)) = (
         found.issuer.userinfo_endpoint.is_empty(),
-        answer["access_token"].as_str(),
+        response["access_token"].as_str(),
     ) {
         let mut request = super::get(found.issuer.userinfo_endpoint.clone());
         request.disable_redirects = true;
         request
             .header
             .insert("Authorization".to_owned(), vec![format!("Bearer {access}")]);
-        let more: Result<Value, _> = super::json(&request, &source.authorities).await;
-        if let (Ok(Value::Object(more)), Value::Object(known)) = (more, &mut claims)
-            && more.get("sub") == known.get("sub")
+        let userinfo: Result<Value, _> = super::json(&request, &source.ca_certs).await;
+        if let (Ok(Value::Object(userinfo)), Value::Object(merged)) = (userinfo, &mut claims)
+            && userinfo.get("sub") == merged.get("sub")
         {
-            known.extend(more);
+            merged.extend(userinfo);
         }
     }
     Ok(claims)
 }
 
 /// Builds the token request that redeems an authorization code.
-fn redemption(issuer: &Issuer, client: &Client, state: &State, code: &str) -> HttpRequest {
+fn token_request(
+    issuer: &DiscoveryDocument,
+    client: &OidcClient,
+    state: &LoginState,
+    code: &str,
+) -> HttpRequest {
     let verifier = state.verifier(client);
     let mut fields = vec![
         ("grant_type", "authorization_code"),
@@ -271,8 +289,11 @@ fn redemption(issuer: &Issuer, client: &Client, state: &State, code: &str) -> Ht
         ("code_verifier", &verifier),
         ("redirect_uri", &state.redirect),
     ];
-    let ways = &issuer.token_endpoint_auth_methods_supported;
-    let is_in_body = !ways.is_empty() && !ways.iter().any(|way| way == "client_secret_basic");
+    let auth_methods = &issuer.token_endpoint_auth_methods_supported;
+    let is_in_body = !auth_methods.is_empty()
+        && !auth_methods
+            .iter()
+            .any(|auth_method| auth_method == "client_secret_basic");
     let mut request = HttpRequest {
         method: "POST".to_owned(),
         disable_redirects: true,
@@ -286,9 +307,9 @@ fn redemption(issuer: &Issuer, client: &Client, state: &State, code: &str) -> Ht
             ("client_secret", &client.secret),
         ]);
     } else {
-        let encoded = |text: &str| utf8_percent_encode(text, FORM).to_string();
-        let both = format!("{}:{}", encoded(&client.id), encoded(&client.secret));
-        header("Authorization", format!("Basic {}", STANDARD.encode(both)));
+        let encoded = |text: &str| utf8_percent_encode(text, FORM_ENCODE_SET).to_string();
+        let credentials = format!("{}:{}", encoded(&client.id), encoded(&client.secret));
+        header("Authorization", format!("Basic {}", STANDARD.encode(credentials)));
     }
     request.body = form(&fields);
     request
@@ -298,8 +319,8 @@ fn redemption(issuer: &Issuer, client: &Client, state: &State, code: &str) -> Ht
 mod tests {
     use super::*;
 
-    fn client() -> Client {
-        Client {
+    fn client() -> OidcClient {
+        OidcClient {
             id: "c".to_owned(),
             secret: "a secret".to_owned(),
             scopes: Vec::new(),
@@ -310,9 +331,9 @@ mod tests {
     }
 
     #[test]
-    fn a_state_holds_for_a_while_and_as_it_was_signed() {
+    fn expired_or_tampered_state_is_rejected() {
         let client = client();
-        let state = |until| State {
+        let state = |until| LoginState {
             method: "m".to_owned(),
             redirect: "http://localhost/x".to_owned(),
             nonce: "n".to_owned(),
@@ -323,22 +344,22 @@ mod tests {
         let signed = state(i64::MAX).sign(&client);
 
         assert_eq!(
-            State::read(&signed, &client)
+            LoginState::read(&signed, &client)
                 .expect("signed state should verify")
                 .method,
             "m"
         );
-        assert!(State::read(&state(0).sign(&client), &client).is_none());
-        assert!(State::read(&signed.replacen('e', "f", 1), &client).is_none());
-        let other = Client {
+        assert!(LoginState::read(&state(0).sign(&client), &client).is_none());
+        assert!(LoginState::read(&signed.replacen('e', "f", 1), &client).is_none());
+        let other = OidcClient {
             secret: "other".to_owned(),
             ..client
         };
-        assert!(State::read(&signed, &other).is_none());
+        assert!(LoginState::read(&signed, &other).is_none());
     }
 
     #[test]
-    fn browsers_are_sent_to_allowed_places_alone() {
+    fn only_allowed_redirect_uris_are_accepted() {
         let allowed = ["http://localhost:8550/oidc/callback", "https://ui.example/a?b=c"].map(str::to_owned);
 
         for to in [

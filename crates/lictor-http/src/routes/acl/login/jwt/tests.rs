@@ -24,8 +24,8 @@ impl Signer {
         }
     }
 
-    fn sign(&self, head: &Value, claims: &Value) -> String {
-        let message = message(head, claims);
+    fn sign(&self, header: &Value, claims: &Value) -> String {
+        let message = message(header, claims);
         let signature = self.key.sign(&SystemRandom::new(), message.as_bytes());
         format!("{message}.{}", encode(signature.expect("signing should succeed")))
     }
@@ -35,56 +35,56 @@ fn encode(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-fn message(head: &Value, claims: &Value) -> String {
-    format!("{}.{}", encode(head.to_string()), encode(claims.to_string()))
+fn message(header: &Value, claims: &Value) -> String {
+    format!("{}.{}", encode(header.to_string()), encode(claims.to_string()))
 }
 
-fn read(config: Value, is_oidc: bool) -> Result<Settings, String> {
-    Settings::read(
+fn read(config: Value, is_oidc: bool) -> Result<JwtConfig, String> {
+    JwtConfig::read(
         Object::new(config, "Config").expect("config should be a JSON object"),
         is_oidc,
     )
 }
 
-fn settings(more: Value) -> Settings {
-    let mut config = more;
+fn settings(extra: Value) -> JwtConfig {
+    let mut config = extra;
     config["JWTValidationPubKeys"] = json!([Signer::new().pem]);
     read(config, false).expect("config should be valid")
 }
 
 #[test]
-fn only_what_the_key_has_signed_counts() {
+fn only_valid_signatures_are_accepted() {
     let (signer, other) = (Signer::new(), Signer::new());
     let keys = [Key::read(&signer.pem).expect("public key should parse")];
-    let (head, claims) = (json!({ "alg": "ES256", "kid": "any" }), json!({ "sub": "bob" }));
-    let token = signer.sign(&head, &claims);
-    let known = |token: &str| keys::claims(token, &keys, &[]);
+    let (header, claims) = (json!({ "alg": "ES256", "kid": "any" }), json!({ "sub": "bob" }));
+    let token = signer.sign(&header, &claims);
+    let verify = |token: &str| keys::claims(token, &keys, &[]);
 
-    assert_eq!(known(&token), Some(claims.clone()));
-    assert_eq!(known(&other.sign(&head, &claims)), None);
+    assert_eq!(verify(&token), Some(claims.clone()));
+    assert_eq!(verify(&other.sign(&header, &claims)), None);
     let signature = token.rsplit('.').next().expect("JWT should have a signature");
-    let other_claims = message(&head, &json!({ "sub": "root" }));
-    assert_eq!(known(&format!("{other_claims}.{signature}")), None);
+    let other_claims = message(&header, &json!({ "sub": "root" }));
+    assert_eq!(verify(&format!("{other_claims}.{signature}")), None);
     for unsigned in ["none", "None", "NONE"] {
         let message = message(&json!({ "alg": unsigned }), &claims);
-        assert_eq!(known(&format!("{message}.")), None);
-        assert_eq!(known(&format!("{message}.{signature}")), None);
+        assert_eq!(verify(&format!("{message}.")), None);
+        assert_eq!(verify(&format!("{message}.{signature}")), None);
     }
     // Algorithm confusion attack: if the public key were accepted as an HMAC secret, anyone could forge a
     // JWT.
     let message = message(&json!({ "alg": "HS256" }), &claims);
     let secret = hmac::Key::new(hmac::HMAC_SHA256, signer.pem.as_bytes());
     let tag = encode(hmac::sign(&secret, message.as_bytes()));
-    assert_eq!(known(&format!("{message}.{tag}")), None);
+    assert_eq!(verify(&format!("{message}.{tag}")), None);
     let unknown = json!({ "alg": "ES256", "crit": ["x"], "x": 1 });
-    assert_eq!(known(&signer.sign(&unknown, &claims)), None);
+    assert_eq!(verify(&signer.sign(&unknown, &claims)), None);
     for broken in ["", "a", "a.b.c", "..", &token[1..]] {
-        assert_eq!(known(broken), None, "{broken:?}");
+        assert_eq!(verify(broken), None, "{broken:?}");
     }
 }
 
 #[test]
-fn an_algorithm_that_is_not_named_counts_not() {
+fn unlisted_algorithm_is_rejected() {
     let signer = Signer::new();
     let keys = [Key::read(&signer.pem).expect("public key should parse")];
     let token = signer.sign(&json!({ "alg": "ES256" }), &json!({}));
@@ -94,15 +94,15 @@ fn an_algorithm_that_is_not_named_counts_not() {
 }
 
 #[test]
-fn a_token_holds_for_its_time_and_a_little_more() {
+fn time_claims_are_validated_with_leeway() {
     let settings = settings(json!({}));
     let strict = super::tests::settings(json!({
         "ClockSkewLeeway": "-1s", "ExpirationLeeway": 10_000_000_000_i64, "NotBeforeLeeway": "10s",
     }));
-    let refusal =
-        |settings: &Settings, claims: Value| settings.check_claims(&claims, 1000).err().unwrap_or_default();
+    let error_for =
+        |settings: &JwtConfig, claims: Value| settings.check_claims(&claims, 1000).err().unwrap_or_default();
 
-    for (claims, usual, strictly) in [
+    for (claims, default_error, strict_error) in [
         (json!({ "exp": 1500, "nbf": 900 }), "", ""),
         (json!({ "exp": 1500.5, "iat": 900 }), "", ""),
         (json!({ "exp": 950, "nbf": 900 }), "", "is expired"),
@@ -132,47 +132,48 @@ fn a_token_holds_for_its_time_and_a_little_more() {
             "exp is not a numeric date",
         ),
     ] {
-        for (settings, why) in [(&settings, usual), (&strict, strictly)] {
-            let refused = refusal(settings, claims.clone());
+        for (settings, expected) in [(&settings, default_error), (&strict, strict_error)] {
+            let error = error_for(settings, claims.clone());
             assert!(
-                refused.contains(why) && refused.is_empty() == why.is_empty(),
-                "{claims}: {refused:?}"
+                error.contains(expected) && error.is_empty() == expected.is_empty(),
+                "{claims}: {error:?}"
             );
         }
     }
 }
 
 #[test]
-fn a_token_must_be_of_the_issuer_and_for_this_cluster() {
+fn issuer_and_audience_must_match() {
     let bound = settings(json!({ "BoundIssuer": "i", "BoundAudiences": ["a", "b"] }));
     let open = settings(json!({}));
-    let refusal = |settings: &Settings, more: Value| {
+    let error_for = |settings: &JwtConfig, extra: Value| {
         let mut claims = json!({ "exp": 1500, "nbf": 900 });
         claims
             .as_object_mut()
             .expect("claims should be a JSON object")
             .extend(
-                more.as_object()
+                extra
+                    .as_object()
                     .expect("extra claims should be a JSON object")
                     .clone(),
             );
         settings.check_claims(&claims, 1000).err().unwrap_or_default()
     };
 
-    assert_eq!(refusal(&bound, json!({ "iss": "i", "aud": "b" })), "");
-    assert_eq!(refusal(&bound, json!({ "iss": "i", "aud": ["x", "a"] })), "");
-    assert!(refusal(&bound, json!({ "aud": "a" })).contains("issuer"));
-    assert!(refusal(&bound, json!({ "iss": "i2", "aud": "a" })).contains("issuer"));
+    assert_eq!(error_for(&bound, json!({ "iss": "i", "aud": "b" })), "");
+    assert_eq!(error_for(&bound, json!({ "iss": "i", "aud": ["x", "a"] })), "");
+    assert!(error_for(&bound, json!({ "aud": "a" })).contains("issuer"));
+    assert!(error_for(&bound, json!({ "iss": "i2", "aud": "a" })).contains("issuer"));
     for audience in [json!("x"), json!(["x"]), json!([]), json!(null), json!(5)] {
-        let refused = refusal(&bound, json!({ "iss": "i", "aud": audience }));
-        assert!(refused.contains("aud"), "{audience}: {refused:?}");
+        let error = error_for(&bound, json!({ "iss": "i", "aud": audience }));
+        assert!(error.contains("aud"), "{audience}: {error:?}");
     }
-    assert_eq!(refusal(&open, json!({ "iss": "any" })), "");
-    assert!(refusal(&open, json!({ "aud": "x" })).contains("no audiences are bound"));
+    assert_eq!(error_for(&open, json!({ "iss": "any" })), "");
+    assert!(error_for(&open, json!({ "aud": "x" })).contains("no audiences are bound"));
 }
 
 #[test]
-fn claims_get_the_names_that_the_auth_method_has_for_them() {
+fn claims_are_mapped_to_configured_names() {
     let settings = settings(json!({
         "ClaimMappings": { "sub": "user", "/org/unit": "unit", "/org/ids/1": "second", "a/b": "slash", "no": "no" },
         "ListClaimMappings": { "groups": "groups", "one": "one", "no": "none" },
@@ -202,12 +203,12 @@ fn claims_get_the_names_that_the_auth_method_has_for_them() {
 }
 
 #[test]
-fn a_configuration_that_is_unsafe_or_unclear_is_refused() {
+fn invalid_config_is_rejected() {
     let pem = Signer::new().pem;
     let url = "https://issuer.example";
     let client = json!({ "OIDCDiscoveryURL": url, "OIDCClientID": "c", "OIDCClientSecret": "s", "AllowedRedirectURIs": "x" });
     assert!(read(client.clone(), true).is_ok());
-    for (config, why) in [
+    for (config, expected) in [
         (json!({}), "exactly one of"),
         (
             json!({ "JWTValidationPubKeys": [pem], "JWKSURL": url }),
@@ -235,8 +236,8 @@ fn a_configuration_that_is_unsafe_or_unclear_is_refused() {
         ),
         (client.clone(), "'' has invalid keys: OIDCClientID"),
     ] {
-        let refused = read(config.clone(), false).expect_err("config should be rejected");
-        assert!(refused.contains(why), "{config}: {refused}");
+        let error = read(config.clone(), false).expect_err("config should be rejected");
+        assert!(error.contains(expected), "{config}: {error}");
     }
     for missing in [
         "OIDCDiscoveryURL",
@@ -249,7 +250,7 @@ fn a_configuration_that_is_unsafe_or_unclear_is_refused() {
             .as_object_mut()
             .expect("config should be a JSON object")
             .remove(missing);
-        let refused = read(config, true).expect_err("config should be rejected");
-        assert_eq!(refused, format!("'{missing}' must be set for type \"oidc\""));
+        let error = read(config, true).expect_err("config should be rejected");
+        assert_eq!(error, format!("'{missing}' must be set for type \"oidc\""));
     }
 }

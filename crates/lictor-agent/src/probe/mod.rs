@@ -1,0 +1,150 @@
+//! Executes health checks. Each run is a short-lived task; no connection or state is kept between runs.
+
+mod grpc;
+mod h2ping;
+pub(crate) mod http;
+mod script;
+mod tls;
+
+use std::future::Future;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use tokio::net::{TcpStream, UdpSocket};
+
+use crate::definition::{CheckDefinition, CheckKind, CheckTarget, Health};
+
+/// The result of one check run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CheckResult {
+    pub(crate) health: Health,
+    pub(crate) output: String,
+}
+
+impl CheckResult {
+    pub(crate) fn new(health: Health, output: impl Into<String>) -> Self {
+        Self {
+            health,
+            output: output.into(),
+        }
+    }
+}
+
+/// Runs a check once, within its timeout. The output is limited to `output_max_bytes`, or to the check's own
+/// limit if that is lower. Dropping the future cancels the run.
+pub(crate) async fn run(definition: &CheckDefinition, output_max_bytes: usize) -> CheckResult {
+    let timeout = definition.run_timeout();
+    let max_bytes = definition.output_max_bytes(output_max_bytes);
+    match &definition.kind {
+        CheckKind::Http(request) => {
+            let timeout_message =
+                "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
+            let timeout_message = || {
+                format!(
+                    "{} {:?}: {timeout_message}",
+                    http::go_method_name(request),
+                    request.url
+                )
+            };
+            with_timeout(timeout, http::check(request, max_bytes), timeout_message).await
+        }
+        CheckKind::Tcp(target) => {
+            let timeout_message = || format!("dial tcp {}: i/o timeout", target.address);
+            with_timeout(timeout, tcp(target), timeout_message).await
+        }
+        CheckKind::Udp(address) => udp(address, timeout).await,
+        CheckKind::Grpc(target) => {
+            with_timeout(timeout, Box::pin(grpc::check(target)), grpc::timeout_message).await
+        }
+        CheckKind::H2ping(target) => {
+            let timeout_message = || "HTTP2 ping failed: context deadline exceeded".to_owned();
+            with_timeout(timeout, Box::pin(h2ping::ping(target)), timeout_message).await
+        }
+        CheckKind::Script(args) => script::run(args, timeout, max_bytes).await,
+        CheckKind::Ttl(_) | CheckKind::Fixed | CheckKind::Alias(_) => CheckResult::new(
+            Health::Critical,
+            "TTL, alias and maintenance checks cannot be executed",
+        ),
+    }
+}
+
+async fn with_timeout(
+    timeout: Duration,
+    run: impl Future<Output = CheckResult>,
+    timeout_message: impl FnOnce() -> String,
+) -> CheckResult {
+    match tokio::time::timeout(timeout, run).await {
+        Ok(result) => result,
+        Err(_) => CheckResult::new(Health::Critical, timeout_message()),
+    }
+}
+
+async fn tcp(target: &CheckTarget) -> CheckResult {
+    let address = &target.address;
+    let connect = async {
+        let stream = dial(address).await?;
+        if !target.use_tls {
+            return Ok("TCP");
+        }
+        let name = target.server_name(address);
+        tls::connect(stream, name, target.tls_skip_verify, tls::Protocol::Unspecified).await?;
+        Ok::<_, String>("TCP+TLS")
+    };
+    match connect.await {
+        Ok(kind) => CheckResult::new(Health::Passing, format!("{kind} connect {address}: Success")),
+        Err(reason) => CheckResult::new(Health::Critical, reason),
+    }
+}
+
+/// Sends an empty datagram. A reply or a timeout counts as passing; only a socket error, such as a refused
+/// connection, is critical.
+async fn udp(address: &str, timeout: Duration) -> CheckResult {
+    let probe = async {
+        let target = tokio::net::lookup_host(address).await?.next();
+        let target = target.ok_or(std::io::ErrorKind::AddrNotAvailable)?;
+        let local_ip: IpAddr = match target {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let socket = UdpSocket::bind((local_ip, 0)).await?;
+        socket.connect(target).await?;
+        socket.send(b"").await?;
+        socket.recv(&mut [0; 1]).await.map(drop)
+    };
+    match tokio::time::timeout(timeout, probe).await {
+        Ok(Err(error)) => {
+            let reason = go_error_message(&error)
+                .map_or_else(|| error.to_string(), |reason| format!("read: {reason}"));
+            CheckResult::new(Health::Critical, format!("read udp {address}: {reason}"))
+        }
+        Ok(Ok(())) | Err(_) => CheckResult::new(Health::Passing, format!("UDP connect {address}: Success")),
+    }
+}
+
+/// Opens a TCP connection to `HOST:PORT`.
+///
+/// # Errors
+///
+/// Returns a message in the format of Go's `net` package, as Consul reports it.
+async fn dial(address: &str) -> Result<TcpStream, String> {
+    TcpStream::connect(address)
+        .await
+        .map_err(|error| match go_error_message(&error) {
+            Some(reason) => format!("dial tcp {address}: connect: {reason}"),
+            None => format!("dial tcp {address}: {error}"),
+        })
+}
+
+/// Returns Go's message for a common network error.
+fn go_error_message(error: &std::io::Error) -> Option<&'static str> {
+    Some(match error.kind() {
+        std::io::ErrorKind::ConnectionRefused => "connection refused",
+        std::io::ErrorKind::TimedOut => "connection timed out",
+        std::io::ErrorKind::HostUnreachable => "no route to host",
+        std::io::ErrorKind::NetworkUnreachable => "network is unreachable",
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests;

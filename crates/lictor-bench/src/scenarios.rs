@@ -1,0 +1,424 @@
+//! The benchmark scenarios and their performance targets, most of them relative to Consul on the same
+//! machine.
+
+use crate::metrics::Metric::{self, BaselineRatio, Cpu, IdleCpu, Memory, P50, Rate, Time, Written};
+use crate::metrics::Target::{self, AtMost, Fraction, Multiple, Unchanged};
+
+/// A group of scenarios that share servers and data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// 10,000 keys. Both servers keep running and are measured alternately, scenario by scenario.
+    Small,
+    /// 100,000 keys under 1,000 prefixes. Both servers keep running and are measured alternately.
+    Tree,
+    /// 10,000 watchers. Each round starts new servers.
+    Watch,
+    /// One million keys. Each round starts new servers.
+    Million,
+    /// Startup with no data. Each round starts new servers.
+    Startup,
+    /// 10,000 services with 20,000 checks. Each round starts new servers.
+    Services,
+    /// 10,000 keys, 10,000 tokens and 1,000 policies. Each round starts new servers, including a baseline
+    /// server without ACLs.
+    Acl,
+    /// A three-server cluster with 10,000 keys. Each round starts a new cluster.
+    Cluster,
+    /// A three-server cluster with one million keys. Each round starts a new cluster.
+    ClusterMillion,
+    /// Ten million keys, on Lictor only. Each round starts a new server.
+    Large,
+    /// A three-server cluster with ten million keys, on Lictor only.
+    ClusterLarge,
+}
+
+/// A workload and its performance targets.
+#[derive(Debug)]
+pub(crate) struct Scenario {
+    /// The ID that `--only` matches.
+    pub(crate) id: &'static str,
+    pub(crate) title: &'static str,
+    pub(crate) phase: Phase,
+    pub(crate) targets: &'static [(Metric, Target)],
+}
+
+const fn scenario(
+    id: &'static str,
+    title: &'static str,
+    phase: Phase,
+    targets: &'static [(Metric, Target)],
+) -> Scenario {
+    Scenario {
+        id,
+        title,
+        phase,
+        targets,
+    }
+}
+
+const fn times(goal: f64, floor: f64) -> Target {
+    Multiple { goal, floor }
+}
+
+const fn at_most(goal: f64, floor: f64) -> Target {
+    AtMost { goal, floor }
+}
+
+const fn fraction(goal: f64, floor: f64) -> Target {
+    Fraction { goal, floor }
+}
+
+/// The `floor` value of a target that has a goal but no floor.
+const NO_FLOOR: f64 = 0.0;
+
+const PUT_MANY: &[(Metric, Target)] = &[
+    (Rate, times(6.0, 3.6)),
+    (Cpu, fraction(8.0, 5.0)),
+    (Written, fraction(5.0, NO_FLOOR)),
+];
+
+const SAME_CPU: Target = Unchanged {
+    goal: 0.03,
+    floor: 0.07,
+};
+
+/// All scenarios, in the order of the report.
+pub(crate) static SCENARIOS: &[Scenario] = &[
+    scenario(
+        "put-1",
+        "durable PUT 100 B, 1 client",
+        Phase::Small,
+        &[(Rate, times(2.0, 1.5))],
+    ),
+    scenario(
+        "put-8",
+        "durable PUT 100 B, 8 clients",
+        Phase::Small,
+        &[(Rate, times(4.5, 2.7))],
+    ),
+    scenario("put-64", "durable PUT 100 B, 64 clients", Phase::Small, PUT_MANY),
+    scenario(
+        "put-256",
+        "durable PUT 100 B, 256 clients",
+        Phase::Small,
+        PUT_MANY,
+    ),
+    scenario(
+        "get-1",
+        "GET, 1 client, 10 k keys",
+        Phase::Small,
+        &[(Rate, times(2.6, 2.0))],
+    ),
+    scenario(
+        "get-64",
+        "GET, 64 clients, 10 k keys",
+        Phase::Small,
+        &[(Rate, times(3.8, 2.5)), (Cpu, fraction(6.0, NO_FLOOR))],
+    ),
+    scenario(
+        "get-consistent",
+        "GET ?consistent, 64 clients",
+        Phase::Small,
+        &[(Rate, times(4.5, 2.7))],
+    ),
+    scenario(
+        "recurse",
+        "?recurse of 1,000 keys, 8 clients",
+        Phase::Small,
+        &[(Rate, times(2.4, 1.8)), (Cpu, fraction(4.0, NO_FLOOR))],
+    ),
+    scenario(
+        "keys-separator",
+        "?keys&separator=/ over 100,000 keys with 1,000 results",
+        Phase::Tree,
+        &[(Rate, times(20.0, 12.0))],
+    ),
+    scenario(
+        "renew-beside-plain",
+        "slowest session renewal and list rate while 6 clients ?recurse 100,000 keys",
+        Phase::Tree,
+        &[(Time, at_most(0.02, 0.1)), (Rate, times(4.0, 2.5))],
+    ),
+    scenario(
+        "renew-beside-6",
+        "slowest session renewal and list rate while 6 clients ?recurse 100,000 keys with gzip",
+        Phase::Tree,
+        &[(Time, at_most(0.02, 0.1)), (Rate, times(4.0, 2.5))],
+    ),
+    scenario(
+        "renew-beside-30",
+        "slowest session renewal and list rate while 30 clients ?recurse 100,000 keys with gzip",
+        Phase::Tree,
+        &[(Time, at_most(0.05, 0.25)), (Rate, times(4.0, 2.5))],
+    ),
+    scenario(
+        "session-cycle",
+        "session create + renew + destroy, 64 clients",
+        Phase::Small,
+        &[(Rate, times(6.0, 3.6))],
+    ),
+    scenario(
+        "lock-cycle",
+        "lock acquire + release, 64 clients",
+        Phase::Small,
+        &[(Rate, times(6.0, 3.6))],
+    ),
+    scenario(
+        "handoff-2",
+        "lock handoff, 2 contenders",
+        Phase::Small,
+        &[(P50, fraction(3.0, 2.0))],
+    ),
+    scenario(
+        "handoff-100",
+        "lock handoff, 100 contenders",
+        Phase::Small,
+        &[(P50, fraction(3.0, 2.0))],
+    ),
+    scenario(
+        "txn-64",
+        "txn of 64 sets, 64 clients (CPU per key)",
+        Phase::Small,
+        &[(Rate, times(6.0, 3.6))],
+    ),
+    scenario(
+        "mixed",
+        "90 % GET 10 % PUT, 64 clients",
+        Phase::Small,
+        &[(Rate, times(4.0, 2.5))],
+    ),
+    scenario(
+        "watch-memory",
+        "memory per idle watcher, 10,000 watchers on distinct keys",
+        Phase::Watch,
+        &[(
+            Memory,
+            AtMost {
+                goal: 10_240.0,
+                floor: 16_384.0,
+            },
+        )],
+    ),
+    scenario(
+        "watch-put",
+        "PUT to unwatched keys with 10,000 idle watchers, 64 clients",
+        Phase::Watch,
+        &[(
+            BaselineRatio,
+            Unchanged {
+                goal: 0.05,
+                floor: 0.15,
+            },
+        )],
+    ),
+    scenario(
+        "watch-wake-one",
+        "wake-up latency of one watcher among 10,000",
+        Phase::Watch,
+        &[(P50, fraction(3.5, 2.0))],
+    ),
+    scenario(
+        "watch-wake-all",
+        "one PUT wakes 10,000 watchers of one key, time to the last response",
+        Phase::Watch,
+        &[(Time, fraction(8.0, 5.0))],
+    ),
+    scenario(
+        "million-load",
+        "1 M keys of 100 B: load in txns of 64 (rate in keys)",
+        Phase::Million,
+        &[(Rate, times(5.5, 3.0))],
+    ),
+    scenario(
+        "million-memory",
+        "1 M keys: resident memory",
+        Phase::Million,
+        &[(Memory, fraction(6.0, 4.0))],
+    ),
+    scenario(
+        "million-get",
+        "GET, 64 clients, 1 M keys",
+        Phase::Million,
+        &[(Rate, times(5.0, 3.0))],
+    ),
+    scenario(
+        "million-restart",
+        "1 M keys: kill -9 to first consistent read",
+        Phase::Million,
+        &[(Time, fraction(17.0, 10.0))],
+    ),
+    scenario(
+        "empty-memory",
+        "empty server: resident memory",
+        Phase::Startup,
+        &[(Memory, fraction(5.0, 3.0))],
+    ),
+    scenario(
+        "start-dev",
+        "-dev start to first acknowledged write",
+        Phase::Startup,
+        &[(
+            Time,
+            AtMost {
+                goal: 0.1,
+                floor: 0.3,
+            },
+        )],
+    ),
+    scenario(
+        "start-durable",
+        "durable server start to first acknowledged write",
+        Phase::Startup,
+        &[(
+            Time,
+            AtMost {
+                goal: 0.2,
+                floor: 0.6,
+            },
+        )],
+    ),
+    scenario(
+        "services-health",
+        "10,000 services: /v1/health/service/NAME of 100 instances with 2 checks each, 8 clients",
+        Phase::Services,
+        &[(Rate, times(3.0, 3.0))],
+    ),
+    scenario(
+        "services-idle",
+        "idle CPU with 10,000 services and 20,000 TTL checks registered with the server's agent",
+        Phase::Services,
+        &[(IdleCpu, at_most(0.05, 0.05))],
+    ),
+    scenario(
+        "access-get",
+        "ACLs: GET with a 50-rule token among 10,000 tokens, 64 clients (baseline: CPU without ACLs)",
+        Phase::Acl,
+        &[(BaselineRatio, SAME_CPU), (Cpu, fraction(5.0, 4.0))],
+    ),
+    scenario(
+        "access-put",
+        "ACLs: PUT with a 50-rule token among 10,000 tokens, 64 clients (baseline: CPU without ACLs)",
+        Phase::Acl,
+        &[(BaselineRatio, SAME_CPU), (Cpu, fraction(6.0, 4.0))],
+    ),
+    scenario(
+        "access-recurse",
+        "ACLs: ?recurse of 1,000 keys of which half are readable, 8 clients",
+        Phase::Acl,
+        &[(Cpu, fraction(5.0, 3.0))],
+    ),
+    scenario(
+        "access-memory",
+        "ACLs: memory per token, 100,000 tokens",
+        Phase::Acl,
+        &[(Memory, at_most(500.0, 1_000.0))],
+    ),
+    scenario(
+        "access-change",
+        "ACLs: first request after a policy update, 100,000 tokens",
+        Phase::Acl,
+        &[(P50, at_most(0.001, 0.005))],
+    ),
+    scenario(
+        "cluster-put-64",
+        "three servers: durable PUT through the leader, 64 clients (CPU of all servers)",
+        Phase::Cluster,
+        &[(Rate, times(7.0, 5.5)), (Cpu, fraction(7.0, NO_FLOOR))],
+    ),
+    scenario(
+        "cluster-put-followers",
+        "three servers: durable PUT through the followers, 64 clients",
+        Phase::Cluster,
+        &[(Rate, times(6.0, 4.5))],
+    ),
+    scenario(
+        "cluster-put-1",
+        "three servers: durable PUT through the leader, 1 client",
+        Phase::Cluster,
+        &[(Rate, times(2.5, 1.7))],
+    ),
+    scenario(
+        "cluster-get-default",
+        "three servers: GET on a follower, 64 clients",
+        Phase::Cluster,
+        &[(Rate, times(5.0, 3.0))],
+    ),
+    scenario(
+        "cluster-get-stale",
+        "three servers: GET ?stale on a follower, 64 clients",
+        Phase::Cluster,
+        &[(Rate, times(5.0, 3.0))],
+    ),
+    scenario(
+        "cluster-get-consistent",
+        "three servers: GET ?consistent on a follower, 64 clients",
+        Phase::Cluster,
+        &[(Rate, times(9.0, 5.0))],
+    ),
+    scenario(
+        "cluster-watch-memory",
+        "three servers: memory per idle watcher, 10,000 watchers across all servers",
+        Phase::Cluster,
+        &[(Memory, at_most(10_240.0, 16_384.0))],
+    ),
+    scenario(
+        "cluster-transfer",
+        "three servers: longest write stall during a leadership transfer",
+        Phase::Cluster,
+        &[(Time, at_most(0.2, 0.5))],
+    ),
+    scenario(
+        "cluster-pause",
+        "three servers: leader paused, time to the first write through another server",
+        Phase::Cluster,
+        &[(P50, at_most(1.0, 1.5))],
+    ),
+    scenario(
+        "cluster-kill",
+        "three servers: leader killed, time to the first write through another server",
+        Phase::Cluster,
+        &[(P50, at_most(0.6, 1.0))],
+    ),
+    scenario(
+        "cluster-snapshot-save",
+        "three servers, 1 M keys: snapshot save",
+        Phase::ClusterMillion,
+        &[(Time, at_most(0.5, 1.0))],
+    ),
+    scenario(
+        "cluster-catch-up",
+        "three servers, 1 M keys: a new fourth server catches up while 64 clients write",
+        Phase::ClusterMillion,
+        &[(Time, at_most(10.0, 20.0))],
+    ),
+    scenario(
+        "cluster-snapshot-restore",
+        "three servers, 1 M keys: snapshot restore",
+        Phase::ClusterMillion,
+        &[(Time, at_most(4.0, 8.0))],
+    ),
+    scenario(
+        "large-restart",
+        "10 M keys: kill -9 to first consistent read",
+        Phase::Large,
+        &[(Time, at_most(2.5, 4.0))],
+    ),
+    scenario(
+        "large-memory",
+        "10 M keys: resident memory after a restart",
+        Phase::Large,
+        &[(Memory, at_most(1.5e9, 1.8e9))],
+    ),
+    scenario(
+        "large-save",
+        "10 M keys: snapshot save",
+        Phase::Large,
+        &[(Time, at_most(5.0, 10.0))],
+    ),
+    scenario(
+        "large-catch-up",
+        "three servers, 10 M keys: a new fourth server catches up while 64 clients write",
+        Phase::ClusterLarge,
+        &[(Time, at_most(60.0, 120.0))],
+    ),
+];

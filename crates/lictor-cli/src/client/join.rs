@@ -1,0 +1,67 @@
+//! Joins a Raft-KV-Demo node to a cluster by sending `GET /join` to any member, which redirects to the
+//! leader.
+
+use http_body_util::Empty;
+use hyper::client::conn::http1;
+use hyper::{Request, StatusCode, Uri, header};
+use hyper_util::rt::TokioIo;
+use lictor_proto::HostPort;
+use percent_encoding::utf8_percent_encode;
+use tokio::net::TcpStream;
+
+use super::{PERCENT_ENCODED, os_error};
+
+/// A follower redirects once, but more redirects are possible during a leadership change.
+const REDIRECTS_MAX: usize = 5;
+
+/// Sends a join request for the node `name` with Raft address `raddr` to `member`, following redirects.
+/// Returns once the node is a voter. The caller must apply a timeout.
+///
+/// # Errors
+///
+/// Returns a one-line description if the request fails or is rejected.
+pub async fn request_join(member: &HostPort, name: &str, raddr: &HostPort) -> Result<(), String> {
+    let mut target = format!(
+        "http://{member}/join?id={}&addr={}",
+        utf8_percent_encode(name, PERCENT_ENCODED),
+        utf8_percent_encode(&raddr.to_string(), PERCENT_ENCODED)
+    );
+    for _ in 0..=REDIRECTS_MAX {
+        let uri: Uri = target.parse().map_err(|_| format!("invalid join URL {target}"))?;
+        let response = get(&uri).await.map_err(|reason| format!("{target}: {reason}"))?;
+        let text = |name: &str| {
+            let value = response.headers().get(name)?;
+            Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
+        };
+        match response.status() {
+            StatusCode::OK => return Ok(()),
+            StatusCode::TEMPORARY_REDIRECT => target = text("location").unwrap_or_default(),
+            status => {
+                let reason = text("x-lictor-reason").unwrap_or_default();
+                return Err(format!("{target} responded with status {status} {reason}"));
+            }
+        }
+    }
+    Err(format!("too many redirects; the last was to {target}"))
+}
+
+async fn get(uri: &Uri) -> Result<hyper::Response<hyper::body::Incoming>, String> {
+    let authority = uri.authority().ok_or("URL has no host")?;
+    let address = authority.as_str();
+    let stream = TcpStream::connect(address).await;
+    let stream = stream.map_err(|error| os_error(&error))?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(|error| error.to_string())?;
+    // Connection errors are reported by the request, and the task ends with the request.
+    tokio::spawn(connection);
+    let target = uri.path_and_query().map_or("/", |target| target.as_str());
+    let request = Request::get(target).header(header::HOST, address);
+    let request = request
+        .body(Empty::<bytes::Bytes>::new())
+        .map_err(|error| error.to_string())?;
+    sender
+        .send_request(request)
+        .await
+        .map_err(|error| error.to_string())
+}

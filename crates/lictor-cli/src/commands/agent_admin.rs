@@ -1,0 +1,88 @@
+//! Implements the `info` and `reload` commands, and a stub for the unsupported `exec` command.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::{CommandError, CommandResult, Ui};
+use crate::args::node::ClientOnlyArgs;
+use crate::client::ApiRequest;
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct AgentSelf {
+    #[serde(default)]
+    stats: BTreeMap<String, BTreeMap<String, String>>,
+}
+
+pub(crate) async fn info(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let agent_info: Result<AgentSelf, _> = ui
+        .client(&args.client)?
+        .fetch(ApiRequest::get("agent/self"))
+        .await;
+    let agent_info = agent_info.map_err(|error| CommandError(format!("Error querying agent: {error}")))?;
+    for (group, values) in &agent_info.stats {
+        ui.line(format_args!("{group}:"))?;
+        for (name, value) in values {
+            ui.line(format_args!("\t{name} = {value}"))?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn reload(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let mut client = ui.client(&args.client)?;
+    let reloaded = client.send(ApiRequest::put("agent/reload", "")).await;
+    reloaded.map_err(|error| CommandError(format!("Error reloading: {error}")))?;
+    ui.line("Configuration reload triggered")?;
+    Ok(())
+}
+
+/// Always fails. Lictor deliberately does not support remote command execution.
+pub(crate) fn exec() -> CommandResult {
+    Err(CommandError(
+        "exec is not supported: Lictor does not run commands on other hosts".to_owned(),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::run;
+
+    #[test]
+    fn info_prints_sorted_sections() {
+        let agent_info =
+            r#"{"Config":{},"Stats":{"raft":{"term":"2","state":"Leader"},"agent":{"checks":"0"}}}"#;
+        let result = run("lictor info", "", &[(200, agent_info)]);
+
+        assert_eq!(result.requests, ["GET /v1/agent/self"]);
+        assert_eq!(
+            result.out,
+            "agent:\n\tchecks = 0\nraft:\n\tstate = Leader\n\tterm = 2\n"
+        );
+    }
+
+    #[test]
+    fn reload_reports_the_agent_response() {
+        let result = run("lictor reload", "", &[(200, "")]);
+        assert_eq!(result.requests, ["PUT /v1/agent/reload"]);
+        assert_eq!(result.out, "Configuration reload triggered\n");
+
+        let result = run("lictor reload", "", &[(500, "bad file")]);
+        assert_eq!(
+            result.failure.as_deref(),
+            Some("Error reloading: Unexpected response code: 500 (bad file)")
+        );
+    }
+
+    #[test]
+    fn exec_fails_with_a_one_line_message() {
+        let result = run("lictor exec -node=a uptime", "", &[]);
+
+        let error = result.failure.expect("the command should fail");
+        assert!(
+            error.starts_with("exec is not supported") && !error.contains('\n'),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,107 @@
+//! Common interface for contending for a mutex (one holder) or a semaphore (several holders).
+
+use std::time::Duration;
+
+use super::mutex::Mutex;
+use super::semaphore::Semaphore;
+use super::{LockError, LockOptions, LossMonitor};
+use crate::client::{Client, ClientError};
+
+/// The `wait` parameter of the blocking queries that wait for the lock to be released.
+pub(super) const BLOCKING_WAIT: &str = "15000ms";
+/// Delay before retrying when acquisition failed although the lock is free, which means that a lock-delay is
+/// in effect.
+pub(super) const LOCK_DELAY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before retrying a request after a transient error.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Result of trying to delete the lock key after releasing the lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cleanup {
+    /// The key was deleted or did not exist.
+    Done,
+    /// The key was kept because another client is using it.
+    InUse,
+}
+
+/// This process's handle on a mutex or semaphore.
+#[derive(Debug)]
+pub(super) enum Contender {
+    Mutex(Mutex),
+    Semaphore(Semaphore),
+}
+
+impl Contender {
+    pub(super) fn new(options: &LockOptions, client: Client, session: String) -> Self {
+        if options.limit == 1 {
+            Self::Mutex(Mutex::new(client, &options.key(), session))
+        } else {
+            Self::Semaphore(Semaphore::new(
+                client,
+                &options.normalized_prefix(),
+                session,
+                options.limit,
+            ))
+        }
+    }
+
+    /// Waits until the lock is acquired. If this future is cancelled, the lock may or may not be held.
+    pub(super) async fn acquire(&mut self) -> Result<(), LockError> {
+        match self {
+            Self::Mutex(mutex) => mutex.acquire().await,
+            Self::Semaphore(semaphore) => semaphore.acquire().await,
+        }
+    }
+
+    /// Spawns a task that detects the loss of the lock.
+    pub(super) fn watch(&self, client: Client, retries: u32) -> LossMonitor {
+        match self {
+            Self::Mutex(mutex) => LossMonitor::new(mutex.with_client(client).watch(retries)),
+            Self::Semaphore(semaphore) => LossMonitor::new(semaphore.with_client(client).watch(retries)),
+        }
+    }
+
+    /// Releases the lock. Does nothing if this session does not hold it.
+    pub(super) async fn release(&mut self) -> Result<(), LockError> {
+        match self {
+            Self::Mutex(mutex) => mutex.release().await,
+            Self::Semaphore(semaphore) => semaphore.release().await,
+        }
+    }
+
+    /// Deletes the lock key unless another session holds the lock.
+    pub(super) async fn clean_up(&mut self) -> Result<Cleanup, LockError> {
+        match self {
+            Self::Mutex(mutex) => mutex.clean_up().await,
+            Self::Semaphore(semaphore) => semaphore.clean_up().await,
+        }
+    }
+}
+
+/// Number of consecutive transient errors that the lock monitor tolerates before it considers the lock lost.
+#[derive(Debug)]
+pub(super) struct RetryBudget {
+    max: u32,
+    remaining: u32,
+}
+
+impl RetryBudget {
+    pub(super) fn new(max: u32) -> Self {
+        Self { max, remaining: max }
+    }
+
+    /// Restores the full budget after a successful request.
+    pub(super) fn reset(&mut self) {
+        self.remaining = self.max;
+    }
+
+    /// Returns `true`, after a delay, if the error is transient and a retry remains.
+    pub(super) async fn should_retry(&mut self, error: &ClientError) -> bool {
+        if !error.is_retryable() || self.remaining == 0 {
+            return false;
+        }
+        self.remaining -= 1;
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        true
+    }
+}

@@ -1,0 +1,330 @@
+//! The cutover (`mirror -switch`): copies the final changes and marks the target as independent of the
+//! source.
+//!
+//! A mirror that proxies clients must perform the cutover itself, so that it can pause them. The `-switch`
+//! command sends its request and receives the result through a key on the target.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::key_sync::FULL_SYNC_MAX_KEYS;
+use super::proxy::Proxy;
+use super::remote_store::MirrorError;
+use super::txn_writer::MirrorState;
+use super::write_tracker::WriteTracker;
+use super::{CommandError, CommandResult, ExitCodeResult, Mirror, VERIFY_LABELS};
+use crate::client::{ApiRequest, Client};
+use crate::commands::Ui;
+use crate::commands::process::ShutdownSignals;
+
+/// Maximum time for which clients are paused. A slower cutover is aborted, and the clients continue on the
+/// source.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Wait time of the blocking queries on the cutover request key.
+const BLOCKING_WAIT: Duration = Duration::from_secs(30);
+/// Maximum time for the proxying mirror to acknowledge a cutover request.
+const ACK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay before retrying after an error.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Value of the key through which `mirror -switch` requests a cutover from the proxying mirror.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct CutoverRequest {
+    /// Whether the proxying mirror has started the cutover.
+    #[serde(rename = "IsHeard")]
+    is_acknowledged: bool,
+    /// Message that describes the result. Empty until the cutover has succeeded or failed.
+    #[serde(rename = "Answer")]
+    message: String,
+    is_done: bool,
+}
+
+impl Mirror {
+    /// Performs a cutover without a proxy. Returns exit code 1 if the source changed during the cutover and
+    /// now differs from the target.
+    pub(super) async fn cut_over_without_proxy(&mut self, ui: &mut Ui<'_>) -> ExitCodeResult {
+        let elapsed = self.cut_over(ui, None).await?;
+        self.report_key_count(ui)?;
+        self.report_progress(ui).await?;
+        let text = format!(
+            "Cutover complete at index {}: the target is now independent of the source",
+            self.synced_index
+        );
+        self.print_status(ui, &text)?;
+        self.print_status(
+            ui,
+            &format!("Copying the final changes took {} ms", elapsed.as_millis()),
+        )?;
+        if self.source.list_keys("", None).await?.index <= self.synced_index {
+            return Ok(0);
+        }
+        let differ = self.print_differences(ui, VERIFY_LABELS).await?;
+        if differ {
+            self.print_status(
+                ui,
+                "The source or the target was written to during the cutover; see the differences above",
+            )?;
+        }
+        Ok(u8::from(differ))
+    }
+
+    /// Runs the proxy until a shutdown signal arrives. Requests go to the source while it is being mirrored,
+    /// and to the target after the cutover.
+    pub(super) async fn serve(
+        &mut self,
+        address: &str,
+        resume_state: Option<MirrorState>,
+        is_cut_over: bool,
+        ui: &mut Ui<'_>,
+    ) -> ExitCodeResult {
+        let mut signals = ShutdownSignals::new()?;
+        let write_tracker = Arc::<WriteTracker>::default();
+        let proxy = Proxy::new(
+            &self.source.client,
+            &self.target.client,
+            &write_tracker,
+            is_cut_over,
+        );
+        self.write_tracker = Some(write_tracker);
+        let local_addr = proxy.start(address).await?;
+        self.writer.state.proxy_addr = local_addr.to_string();
+        let upstream = if is_cut_over { "target" } else { "source" };
+        self.print_status(
+            ui,
+            &format!("Proxying client requests on http://{local_addr} to the {upstream}"),
+        )?;
+        let serve = async {
+            if !is_cut_over {
+                self.replicate_until_cutover(&proxy, resume_state, ui).await?;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = serve => result,
+            _ = signals.next() => Ok(0),
+        }
+    }
+
+    /// Replicates until a cutover succeeds or replication fails permanently.
+    async fn replicate_until_cutover(
+        &mut self,
+        proxy: &Proxy,
+        resume_state: Option<MirrorState>,
+        ui: &mut Ui<'_>,
+    ) -> CommandResult {
+        self.claim_target(resume_state, ui).await?;
+        self.watch_for_cutover_request().await?;
+        loop {
+            let followed = self.follow(ui).await;
+            self.metrics.following.set(0);
+            if let Err(CommandError(reason)) = followed {
+                let text = format!(
+                    "{reason}. Replication has stopped; client requests are still proxied to the source"
+                );
+                return self.print_status(ui, &text);
+            }
+            if self.handle_cutover_request(proxy, ui).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Performs a requested cutover and publishes the result. Returns `true` if the cutover succeeded.
+    async fn handle_cutover_request(&mut self, proxy: &Proxy, ui: &mut Ui<'_>) -> Result<bool, CommandError> {
+        let acknowledged = CutoverRequest {
+            is_acknowledged: true,
+            ..CutoverRequest::default()
+        };
+        self.publish_status(&acknowledged).await;
+        let result = self.cut_over(ui, Some(proxy)).await;
+        let is_done = result.is_ok();
+        let message = match result {
+            Ok(elapsed) => format!(
+                "Cutover complete at index {}: client requests now go to the target. Clients were \
+                 paused for {} ms",
+                self.synced_index,
+                elapsed.as_millis()
+            ),
+            Err(MirrorError::Transient(reason) | MirrorError::Permanent(reason)) => {
+                format!("Cutover failed; client requests still go to the source: {reason}")
+            }
+        };
+        self.print_status(ui, &message)?;
+        let status = CutoverRequest {
+            is_acknowledged: true,
+            message,
+            is_done,
+        };
+        self.publish_status(&status).await;
+        Ok(is_done)
+    }
+
+    async fn publish_status(&mut self, status: &CutoverRequest) {
+        let key = format!("kv/{}", self.cutover_request_key());
+        let body = serde_json::to_vec(status).unwrap_or_default();
+        // Ignore errors: the cutover does not depend on the requester seeing the result.
+        let _ = self.target.client.send(ApiRequest::put(&key, body)).await;
+    }
+
+    /// Catches up with the source, pauses the clients, copies the final changes, and resumes the clients on
+    /// the target. Returns the duration of the final phase. On error, the clients resume on the source.
+    async fn cut_over(&mut self, ui: &mut Ui<'_>, proxy: Option<&Proxy>) -> Result<Duration, MirrorError> {
+        self.sync_keys().await?;
+        self.copy_resources(ui).await?;
+        // Sync again, because the first pass may have been slow.
+        self.sync_keys().await?;
+        if self.source_is_empty
+            && (self.resources.is_empty() || !self.target.list_keys("", None).await?.names.is_empty())
+        {
+            let text = "The source has no keys, so the cutover was not performed";
+            return Err(MirrorError::Permanent(text.to_owned()));
+        }
+        let started = Instant::now();
+        let paused = match proxy {
+            Some(proxy) => Some((proxy, proxy.pause().await?)),
+            None => None,
+        };
+        let limit = if paused.is_some() {
+            PAUSE_MAX
+        } else {
+            Duration::MAX
+        };
+        let timed_out = || {
+            MirrorError::Transient(format!(
+                "copying the final changes timed out after {} s",
+                PAUSE_MAX.as_secs()
+            ))
+        };
+        let result = timeout(limit, self.copy_final_changes(ui)).await;
+        if let Err(error) = result.unwrap_or_else(|_| Err(timed_out())) {
+            drop(paused);
+            self.writer.state.is_switched = false;
+            self.step_in_progress = true;
+            self.destroy_imported_sessions().await;
+            return Err(error);
+        }
+        if let Some((proxy, paused)) = paused {
+            proxy.cut_over(paused);
+        }
+        Ok(started.elapsed())
+    }
+
+    async fn copy_final_changes(&mut self, ui: &mut Ui<'_>) -> Result<(), MirrorError> {
+        if self.write_tracker.is_some() && self.key_count >= FULL_SYNC_MAX_KEYS {
+            // Clients are paused, and the proxy has tracked all of their earlier writes.
+            let index = self.source.index().await?;
+            self.sync_proxied_writes().await?;
+            self.synced_index = index;
+        } else {
+            self.sync_keys().await?;
+        }
+        self.copy_resources(ui).await?;
+        self.import_sessions().await?;
+        if self.resources.with_sessions {
+            // Prepared queries that are bound to a session can be copied only after the session.
+            self.copy_resources(ui).await?;
+        }
+        self.writer.state.is_switched = true;
+        self.writer.state.index = self.synced_index;
+        self.writer.save_state().await
+    }
+
+    /// Returns the key on the target through which a cutover is requested.
+    fn cutover_request_key(&self) -> String {
+        format!("{}?switch", self.writer.state_key)
+    }
+
+    /// Deletes any stale request and spawns a task that notifies `cutover_requested` when a new request
+    /// arrives.
+    async fn watch_for_cutover_request(&mut self) -> CommandResult {
+        let key = format!("kv/{}", self.cutover_request_key());
+        let old = self.target.client.send(ApiRequest::delete(&key)).await;
+        old.map_err(MirrorError::from)?;
+        tokio::spawn(watch_request_key(
+            self.target.client.with_new_connection(),
+            key,
+            Arc::clone(&self.cutover_requested),
+        ));
+        Ok(())
+    }
+
+    /// Requests a cutover from the proxying mirror, waits for the result, and prints it.
+    pub(super) async fn request_cutover(&mut self, proxy_addr: &str, ui: &mut Ui<'_>) -> ExitCodeResult {
+        let key = format!("kv/{}", self.cutover_request_key());
+        let body = serde_json::to_vec(&CutoverRequest::default()).map_err(CommandError::error)?;
+        let client = &mut self.target.client;
+        client
+            .send(ApiRequest::put(&key, body))
+            .await
+            .map_err(MirrorError::from)?;
+        let (started, mut index) = (Instant::now(), None);
+        let reply = loop {
+            let (request, next) = read_request_key(client, &key, index).await?;
+            let request = request.unwrap_or_default();
+            if !request.message.is_empty() {
+                break Some(request);
+            }
+            if !request.is_acknowledged && started.elapsed() >= ACK_TIMEOUT {
+                break None;
+            }
+            index = next;
+        };
+        client
+            .send(ApiRequest::delete(&key))
+            .await
+            .map_err(MirrorError::from)?;
+        let Some(CutoverRequest {
+            message: answer,
+            is_done,
+            ..
+        }) = reply
+        else {
+            return Err(CommandError(format!(
+                "Error! Timed out waiting for the mirror at {proxy_addr} to start the cutover. Check \
+                 that it is running and has finished the initial copy. If not, restart it with \
+                 -listen, adding -force if it has stopped replicating"
+            )));
+        };
+        self.print_status(ui, &answer)?;
+        Ok(u8::from(!is_done))
+    }
+}
+
+async fn watch_request_key(mut client: Client, path: String, cutover_requested: Arc<Notify>) {
+    let mut index = None;
+    loop {
+        match read_request_key(&mut client, &path, index).await {
+            Ok((found, next)) => {
+                if found.is_some_and(|request| !request.is_acknowledged) && index != next {
+                    cutover_requested.notify_one();
+                }
+                index = next;
+            }
+            Err(_) => sleep(RETRY_INTERVAL).await,
+        }
+    }
+}
+
+/// Reads the cutover request key, as a blocking query if `index` is set. Returns the value and the new index.
+async fn read_request_key(
+    client: &mut Client,
+    path: &str,
+    index: Option<u64>,
+) -> Result<(Option<CutoverRequest>, Option<u64>), MirrorError> {
+    let query = ApiRequest::get(path)
+        .with("raw", "")
+        .with("wait", format!("{}s", BLOCKING_WAIT.as_secs()));
+    let query = query.with_optional("index", index.map(|index| index.to_string()));
+    let message = client.send(query).await?;
+    let request = match message.status {
+        StatusCode::OK => message.json().ok(),
+        _ => None,
+    };
+    Ok((request, message.index))
+}

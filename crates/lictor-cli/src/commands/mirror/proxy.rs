@@ -1,0 +1,256 @@
+//! HTTP proxy that serves clients during a migration. It forwards to the source until the cutover, and to the
+//! target afterwards.
+//!
+//! ```text
+//! clients ──> proxy ──before cutover──> source ──keys──> target
+//!               └──────after cutover────────────────────────^
+//! ```
+//!
+//! No write through the proxy is lost. The cutover waits for in-flight writes and blocks new requests, so
+//! these clients cannot change the source while the final changes are copied. Reads are safe to repeat: a
+//! blocking query that is still waiting on the source at cutover is reissued to the target.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt as _, Either, Full, Limited};
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderName};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{HeaderMap, Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock, watch};
+use tokio::time::timeout;
+
+use super::CommandError;
+use super::remote_store::MirrorError;
+use super::write_tracker::WriteTracker;
+use crate::client::{Client, os_error};
+
+/// Maximum time that the cutover waits for in-flight writes.
+const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum request body size. By default only snapshot restores are larger, and they should not go through
+/// the proxy.
+const BODY_MAX_BYTES: usize = 4 << 20;
+/// Maximum number of idle connections kept per upstream.
+const IDLE_CONNS_MAX: usize = 64;
+/// Delay before retrying after `accept` fails.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Hop-by-hop headers, which the proxy must not forward.
+const HOP_BY_HOP_HEADERS: [HeaderName; 6] = [
+    header::CONNECTION,
+    header::TRANSFER_ENCODING,
+    header::TE,
+    header::TRAILER,
+    header::UPGRADE,
+    header::EXPECT,
+];
+
+type ProxyResponse = Response<Either<BoxBody<Bytes, hyper::Error>, Full<Bytes>>>;
+
+#[derive(Debug)]
+pub(super) struct Proxy {
+    source: Arc<ConnPool>,
+    target: Arc<ConnPool>,
+    /// Whether the cutover has completed. Each write holds the read lock until the upstream responds, and the
+    /// cutover takes the write lock.
+    is_cut_over: Arc<RwLock<bool>>,
+    /// Notifies reads that are in flight on the source when the cutover completes.
+    cutover: watch::Sender<()>,
+    write_tracker: Arc<WriteTracker>,
+}
+
+/// Blocks new client requests for as long as it is held.
+#[derive(Debug)]
+pub(super) struct PauseGuard(OwnedRwLockWriteGuard<bool>);
+
+/// A pool of connections to the source or the target. Clients share the pool, because servers limit the
+/// number of connections per client address.
+#[derive(Debug)]
+struct ConnPool {
+    upstream: Client,
+    idle: Mutex<Vec<Client>>,
+}
+
+/// A connection that returns to its pool when dropped.
+struct PooledConn(Arc<ConnPool>, Option<Client>);
+
+impl ConnPool {
+    fn new(upstream: &Client) -> Arc<Self> {
+        Arc::new(Self {
+            upstream: upstream.with_new_connection(),
+            idle: Mutex::default(),
+        })
+    }
+
+    async fn forward(self: &Arc<Self>, head: &Parts, body: &Bytes) -> ProxyResponse {
+        let idle = self.idle.lock().ok().and_then(|mut idle| idle.pop());
+        let mut client = idle.unwrap_or_else(|| self.upstream.with_new_connection());
+        let mut response = match client.forward(build_request(head, body)).await {
+            Ok(response) => response,
+            Err(reason) => return error_response(StatusCode::BAD_GATEWAY, &reason),
+        };
+        strip_hop_by_hop_headers(response.headers_mut());
+        let conn = PooledConn(Arc::clone(self), Some(client));
+        let hold_conn = move |frame| {
+            // Capture the connection, so that it returns to the pool only when the response body is dropped.
+            let _ = &conn;
+            frame
+        };
+        response.map(|body| Either::Left(body.map_frame(hold_conn).boxed()))
+    }
+}
+
+impl Drop for PooledConn {
+    fn drop(&mut self) {
+        if let Ok(mut idle) = self.0.idle.lock()
+            && idle.len() < IDLE_CONNS_MAX
+        {
+            idle.extend(self.1.take());
+        }
+    }
+}
+
+impl Proxy {
+    pub(super) fn new(
+        source: &Client,
+        target: &Client,
+        write_tracker: &Arc<WriteTracker>,
+        is_cut_over: bool,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            source: ConnPool::new(source),
+            target: ConnPool::new(target),
+            is_cut_over: Arc::new(RwLock::new(is_cut_over)),
+            cutover: watch::Sender::new(()),
+            write_tracker: Arc::clone(write_tracker),
+        })
+    }
+
+    /// Starts serving on `address` and returns the bound address.
+    pub(super) async fn start(self: &Arc<Self>, address: &str) -> Result<SocketAddr, CommandError> {
+        let proxy = Arc::clone(self);
+        listen(address, move |stream| Arc::clone(&proxy).serve(stream)).await
+    }
+
+    async fn serve(self: Arc<Self>, stream: TcpStream) {
+        // Ignore errors: `TCP_NODELAY` affects only latency.
+        let _ = stream.set_nodelay(true);
+        let service = service_fn(async |request| {
+            Ok::<_, std::convert::Infallible>(Arc::clone(&self).handle(request).await)
+        });
+        let mut server = http1::Builder::new();
+        // Use title-case header names, as Go's HTTP server does.
+        server.timer(TokioTimer::new()).title_case_headers(true);
+        // A connection error usually means that the client disconnected, and needs no handling.
+        let _ = server.serve_connection(TokioIo::new(stream), service).await;
+    }
+
+    async fn handle(self: Arc<Self>, request: Request<Incoming>) -> ProxyResponse {
+        let (head, body) = request.into_parts();
+        let Ok(body) = Limited::new(body, BODY_MAX_BYTES).collect().await else {
+            return error_response(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "Request body is too large for the mirror proxy",
+            );
+        };
+        let body = body.to_bytes();
+        if [Method::GET, Method::HEAD, Method::OPTIONS].contains(&head.method) {
+            return self.forward_read(&head, &body).await;
+        }
+        // Spawn the write so that it completes and is tracked even if the client disconnects.
+        let writing = tokio::spawn(async move {
+            let is_cut_over = self.is_cut_over.read().await;
+            let response = self.active_pool(*is_cut_over).forward(&head, &body).await;
+            if !*is_cut_over {
+                self.write_tracker.record_request(&head, &body);
+            }
+            response
+        });
+        writing
+            .await
+            .unwrap_or_else(|error| error_response(StatusCode::BAD_GATEWAY, &error.to_string()))
+    }
+
+    fn active_pool(&self, is_cut_over: bool) -> &Arc<ConnPool> {
+        if is_cut_over { &self.target } else { &self.source }
+    }
+
+    async fn forward_read(&self, head: &Parts, body: &Bytes) -> ProxyResponse {
+        loop {
+            let mut cutover = self.cutover.subscribe();
+            let is_cut_over = *self.is_cut_over.read().await;
+            tokio::select! {
+                response = self.active_pool(is_cut_over).forward(head, body) => return response,
+                _ = cutover.changed() => {}
+            }
+        }
+    }
+
+    /// Waits for in-flight writes to complete, then blocks new requests until the returned guard is dropped.
+    pub(super) async fn pause(&self) -> Result<PauseGuard, MirrorError> {
+        let guard = timeout(WRITE_DRAIN_TIMEOUT, Arc::clone(&self.is_cut_over).write_owned()).await;
+        let timed_out = || {
+            MirrorError::Transient("Timed out waiting for in-flight client writes to the source".to_owned())
+        };
+        guard.map(PauseGuard).map_err(|_| timed_out())
+    }
+
+    /// Routes all further requests to the target and unblocks the clients.
+    pub(super) fn cut_over(&self, mut guard: PauseGuard) {
+        *guard.0 = true;
+        self.cutover.send_replace(());
+    }
+}
+
+/// Listens on `address` and spawns `serve` for each connection. Returns the bound address.
+pub(super) async fn listen<F: Future<Output = ()> + Send + 'static>(
+    address: &str,
+    serve: impl Fn(TcpStream) -> F + Send + 'static,
+) -> Result<SocketAddr, CommandError> {
+    let failed = |error: std::io::Error| {
+        CommandError(format!(
+            "Error! Failed to listen on {address}: {}",
+            os_error(&error)
+        ))
+    };
+    let listener = TcpListener::bind(address).await.map_err(failed)?;
+    let local_addr = listener.local_addr().map_err(failed)?;
+    tokio::spawn(async move {
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => drop(tokio::spawn(serve(stream))),
+                Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
+            }
+        }
+    });
+    Ok(local_addr)
+}
+
+fn strip_hop_by_hop_headers(headers: &mut HeaderMap) {
+    for name in &HOP_BY_HOP_HEADERS {
+        headers.remove(name);
+    }
+}
+
+fn build_request(head: &Parts, body: &Bytes) -> Request<crate::client::body::RequestBody> {
+    let mut request = Request::new(body.clone().into());
+    request.method_mut().clone_from(&head.method);
+    request.uri_mut().clone_from(&head.uri);
+    request.headers_mut().clone_from(&head.headers);
+    strip_hop_by_hop_headers(request.headers_mut());
+    request
+}
+
+fn error_response(status: StatusCode, reason: &str) -> ProxyResponse {
+    let mut response = Response::new(Either::Right(Full::from(reason.to_owned())));
+    *response.status_mut() = status;
+    response
+}

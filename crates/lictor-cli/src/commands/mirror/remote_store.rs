@@ -1,0 +1,407 @@
+//! Read access to the source or target cluster, using only Consul's HTTP API.
+
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use hyper::StatusCode;
+use lictor_proto::{JsonArraySplitter, go_compat};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use crate::client::{ApiRequest, ApiResponse, Client, ClientError, ResponseStream};
+use crate::commands::kv::KvEntry;
+
+/// Prefix of the keys in which mirrors store their state. These keys are never copied.
+pub(super) const STATE_PREFIX: &str = "lictor-mirror/";
+/// Timeout for the start of a response, and for each subsequent chunk of a streamed response.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum size of one entry in a listing, in bytes. Generous, because Consul's value size limit is
+/// configurable.
+const ENTRY_MAX_BYTES: usize = 64 << 20;
+
+/// The reason a mirror step failed.
+#[derive(Debug)]
+pub(super) enum MirrorError {
+    /// A retry may succeed.
+    Transient(String),
+    /// The error persists until an operator intervenes.
+    Permanent(String),
+}
+
+impl From<ClientError> for MirrorError {
+    fn from(error: ClientError) -> Self {
+        let is_permanent = match &error {
+            ClientError::Setup(_) => true,
+            ClientError::Status { status, .. } => {
+                let is_retryable =
+                    [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(status);
+                status.is_client_error() && !is_retryable
+            }
+            // An undecodable response may be a proxy's error page, so treat it as transient.
+            ClientError::Transport { .. } | ClientError::InvalidResponse(_) => false,
+        };
+        let text = error.to_string();
+        if is_permanent {
+            Self::Permanent(text)
+        } else {
+            Self::Transient(text)
+        }
+    }
+}
+
+/// The direct children of a key prefix. Each child prefix appears once, with a trailing slash.
+#[derive(Debug)]
+pub(super) struct KeyListing {
+    /// Child names, relative to the mirrored prefix.
+    pub(super) names: Vec<String>,
+    /// An index at or after the last change under the listed prefix.
+    pub(super) index: u64,
+}
+
+/// The mirrored key range of the source or the target. Key names are relative to `prefix`.
+#[derive(Debug)]
+pub(super) struct RemoteStore {
+    pub(super) client: Client,
+    prefix: String,
+    /// Prefixes that are not mirrored, relative to `prefix`.
+    excluded: Vec<String>,
+}
+
+impl RemoteStore {
+    pub(super) fn new(client: Client, prefix: &str, excluded: &[String]) -> Self {
+        Self {
+            client,
+            prefix: prefix.to_owned(),
+            excluded: excluded.to_vec(),
+        }
+    }
+
+    /// Converts a relative name to the full key in this cluster.
+    pub(super) fn full_key(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
+    }
+
+    /// Returns a copy that uses its own connection.
+    pub(super) fn with_new_connection(&self) -> Self {
+        Self::new(self.client.with_new_connection(), &self.prefix, &self.excluded)
+    }
+
+    /// Converts a full key to a relative name. Returns `None` if the key is not mirrored.
+    pub(super) fn relative_name<'a>(&self, full: &'a str) -> Option<&'a str> {
+        full.strip_prefix(&self.prefix)
+            .filter(|name| !self.is_excluded(name))
+    }
+
+    /// Returns the part of the mirrored range that the full key prefix covers, as a relative prefix. Returns
+    /// `None` if the two do not overlap.
+    pub(super) fn relative_prefix<'a>(&self, full: &'a str) -> Option<&'a str> {
+        if self.prefix.starts_with(full) {
+            return Some("");
+        }
+        full.strip_prefix(&self.prefix)
+    }
+
+    fn is_excluded(&self, name: &str) -> bool {
+        self.excluded.iter().any(|excluded| name.starts_with(excluded))
+    }
+
+    /// Sends a KV read and returns the response with its index. Fails if ACLs filtered the result.
+    async fn read_kv(
+        &mut self,
+        request: ApiRequest<'_>,
+        limit: Duration,
+    ) -> Result<(ApiResponse, u64), MirrorError> {
+        let response = self.send(request, limit).await??;
+        self.ensure_unfiltered(response.is_filtered)?;
+        self.with_index(response)
+    }
+
+    /// Sends a request in `consistent` mode, because a server that has just started could otherwise return
+    /// stale or empty data.
+    async fn send(
+        &mut self,
+        request: ApiRequest<'_>,
+        limit: Duration,
+    ) -> Result<Result<ApiResponse, ClientError>, MirrorError> {
+        let response = timeout(limit, self.client.send(request.with("consistent", ""))).await;
+        response
+            .map_err(|_| MirrorError::Transient(format!("Request to {} timed out", self.client.address())))
+    }
+
+    /// Fetches a non-KV API path and returns the JSON body with its index. `resource` names the kind of
+    /// object in error messages. Returns `None` if ACLs are disabled, in which case ACL objects do not exist.
+    pub(super) async fn list(
+        &mut self,
+        path: &str,
+        resource: &str,
+    ) -> Result<Option<(Value, u64)>, MirrorError> {
+        let permission_error = |store: &Self| {
+            MirrorError::Permanent(format!(
+                "The token for {} cannot read every {resource}; use a token that can, or remove this \
+                 resource from -include",
+                store.client.address()
+            ))
+        };
+        let response = match self.send(ApiRequest::get(path), RESPONSE_TIMEOUT).await? {
+            Ok(response) if response.is_filtered => return Err(permission_error(self)),
+            Ok(response) => response,
+            Err(ClientError::Status {
+                status: StatusCode::UNAUTHORIZED,
+                ..
+            }) => return Ok(None),
+            Err(ClientError::Status {
+                status: StatusCode::FORBIDDEN,
+                body,
+            }) if !body.contains("not found") => {
+                return Err(permission_error(self));
+            }
+            Err(error) => return Err(MirrorError::Transient(format!("{path}: {error}"))),
+        };
+        let (response, index) = self.with_index(response)?;
+        Ok(Some((response.require_found()?.json()?, index)))
+    }
+
+    fn with_index(&self, response: ApiResponse) -> Result<(ApiResponse, u64), MirrorError> {
+        match response.index {
+            Some(index) => Ok((response, index)),
+            None => Err(MirrorError::Transient(format!(
+                "The response from {} has no X-Consul-Index header; check that the address is a \
+                 Consul HTTP API",
+                self.client.address()
+            ))),
+        }
+    }
+
+    /// Fails if ACLs are enabled and no valid token is configured, because Consul silently filters keys for
+    /// anonymous readers.
+    pub(super) async fn check_token(&mut self) -> Result<(), MirrorError> {
+        let is_unauthenticated = match self
+            .send(ApiRequest::get("acl/token/self"), RESPONSE_TIMEOUT)
+            .await?
+        {
+            Ok(response) => response
+                .json::<Value>()
+                .is_ok_and(|token| token["SecretID"] == "anonymous"),
+            Err(ClientError::Status { status, .. }) if status.is_client_error() => {
+                status == StatusCode::FORBIDDEN
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if is_unauthenticated {
+            return Err(MirrorError::Permanent(format!(
+                "{} has ACLs enabled; use -from-token to provide a valid token that can read all keys",
+                self.client.address()
+            )));
+        }
+        Ok(())
+    }
+
+    fn ensure_unfiltered(&self, is_filtered: bool) -> Result<(), MirrorError> {
+        if !is_filtered {
+            return Ok(());
+        }
+        Err(MirrorError::Permanent(format!(
+            "The token for {} cannot read all keys under {:?}; use a token that can, or narrow \
+             -from-prefix",
+            self.client.address(),
+            self.prefix
+        )))
+    }
+
+    /// Lists the direct children of `subtree`, where `""` is the whole mirrored range. If `blocking` has an
+    /// index and a wait time, this is a blocking query.
+    pub(super) async fn list_keys(
+        &mut self,
+        subtree: &str,
+        blocking: Option<(u64, Duration)>,
+    ) -> Result<KeyListing, MirrorError> {
+        let path = format!("kv/{}", self.full_key(subtree));
+        let mut request = ApiRequest::get(&path).with("keys", "").with("separator", "/");
+        let mut limit = RESPONSE_TIMEOUT;
+        if let Some((index, wait)) = blocking {
+            request = request.with("index", index.to_string());
+            request = request.with("wait", format!("{}ms", wait.as_millis()));
+            // The server adds up to `wait / 16` of jitter.
+            limit = wait + wait / 16 + Duration::from_secs(15);
+        }
+        let (response, index) = self.read_kv(request, limit).await?;
+        let mut names: Vec<String> = match response.status {
+            StatusCode::NOT_FOUND => Vec::new(),
+            _ => response.json()?,
+        };
+        names.retain_mut(|name| {
+            let is_in_range = name.starts_with(&self.prefix);
+            if is_in_range {
+                name.drain(..self.prefix.len());
+            }
+            is_in_range && !self.is_excluded(name)
+        });
+        Ok(KeyListing { names, index })
+    }
+
+    /// Reads one key by its relative name.
+    pub(super) async fn entry(&mut self, name: &str) -> Result<Option<KvEntry>, MirrorError> {
+        let key = self.full_key(name);
+        let found = if is_url_safe(&key) {
+            let (response, _) = self
+                .read_kv(ApiRequest::get(&format!("kv/{key}")), RESPONSE_TIMEOUT)
+                .await?;
+            if response.status == StatusCode::NOT_FOUND {
+                return Ok(None);
+            }
+            response.json::<Vec<KvEntry>>()?.pop()
+        } else {
+            self.entry_by_txn(&key).await?
+        };
+        Ok(found.map(|entry| KvEntry {
+            key: name.to_owned(),
+            ..entry
+        }))
+    }
+
+    /// Reads a key through the transaction endpoint, for keys that a URL path cannot address.
+    async fn entry_by_txn(&mut self, key: &str) -> Result<Option<KvEntry>, MirrorError> {
+        let get = json!([{"KV": {"Verb": "get", "Key": key}}]);
+        let result: Value = match self
+            .send(ApiRequest::put("txn", get.to_string()), RESPONSE_TIMEOUT)
+            .await?
+        {
+            Err(ClientError::Status { body, .. }) if body.contains("doesn't exist") => return Ok(None),
+            response => response?.json()?,
+        };
+        let entry = serde_json::from_value(result["Results"][0]["KV"].clone());
+        entry.map(Some).map_err(|_| {
+            MirrorError::Transient(format!(
+                "{} returned no valid entry for key {key:?}",
+                self.client.address()
+            ))
+        })
+    }
+
+    /// Returns the index of the whole KV store. This index decreases only if the cluster is restored or
+    /// replaced, whereas the index of a prefix can also decrease when its tombstones are garbage-collected.
+    pub(super) async fn index(&mut self) -> Result<u64, MirrorError> {
+        // A read of a nonexistent key returns the index of the whole KV store.
+        let path = format!("kv/{}{STATE_PREFIX}none", self.prefix);
+        Ok(self.read_kv(ApiRequest::get(&path), RESPONSE_TIMEOUT).await?.1)
+    }
+
+    /// Streams all entries under `subtree` in key order.
+    pub(super) async fn stream_entries(&mut self, subtree: &str) -> Result<EntryStream, MirrorError> {
+        let path = format!("kv/{}", self.full_key(subtree));
+        let request = ApiRequest::get(&path).with("recurse", "").with("consistent", "");
+        let mut client = self.client.with_new_connection();
+        let stream = match timeout(RESPONSE_TIMEOUT, client.stream(request)).await {
+            Ok(Ok(stream)) => Some(stream),
+            Ok(Err(ClientError::Status {
+                status: StatusCode::NOT_FOUND,
+                ..
+            })) => None,
+            Ok(Err(error)) => return Err(error.into()),
+            Err(_) => {
+                return Err(MirrorError::Transient(format!(
+                    "Request to {} timed out",
+                    client.address()
+                )));
+            }
+        };
+        self.ensure_unfiltered(stream.as_ref().is_some_and(|stream| stream.is_filtered))?;
+        Ok(EntryStream {
+            store: Self::new(client, &self.prefix, &self.excluded),
+            stream,
+            objects: JsonArraySplitter::new(ENTRY_MAX_BYTES),
+            chunk: Bytes::new(),
+        })
+    }
+}
+
+/// A streamed recursive KV listing.
+#[derive(Debug)]
+pub(super) struct EntryStream {
+    store: RemoteStore,
+    /// The response body, or `None` once it is exhausted.
+    stream: Option<ResponseStream>,
+    objects: JsonArraySplitter,
+    chunk: Bytes,
+}
+
+impl EntryStream {
+    /// Returns the next mirrored entry, or `None` at the end of the listing.
+    pub(super) async fn next(&mut self) -> Result<Option<KvEntry>, MirrorError> {
+        let stream_error = |store: &RemoteStore, reason: &dyn std::fmt::Display| {
+            MirrorError::Transient(format!(
+                "Failed to read the key listing from {}: {reason}",
+                store.client.address()
+            ))
+        };
+        while let Some(stream) = &mut self.stream {
+            let mut rest = &self.chunk[..];
+            let object = self.objects.next(&mut rest);
+            let read = self.chunk.len() - rest.len();
+            self.chunk.advance(read);
+            if let Some(object) = object.map_err(|reason| stream_error(&self.store, &reason.trim_end()))? {
+                let mut entry: KvEntry =
+                    serde_json::from_slice(&object).map_err(|error| stream_error(&self.store, &error))?;
+                if !entry.key.starts_with(&self.store.prefix) {
+                    return Err(stream_error(
+                        &self.store,
+                        &"the response has keys outside the requested prefix",
+                    ));
+                }
+                entry.key.drain(..self.store.prefix.len());
+                // Skip keys that are not valid UTF-8, because their real bytes are lost. The server writes
+                // invalid bytes as the escape `\ufffd`, but writes a real U+FFFD unescaped.
+                let is_invalid_utf8 = entry.key.contains(char::REPLACEMENT_CHARACTER)
+                    && String::from_utf8_lossy(&object).contains("\\ufffd");
+                if !is_invalid_utf8 && !self.store.is_excluded(&entry.key) {
+                    return Ok(Some(entry));
+                }
+                continue;
+            }
+            match timeout(RESPONSE_TIMEOUT, stream.next()).await {
+                Ok(Ok(Some(chunk))) => self.chunk = chunk,
+                Ok(Ok(None)) => {
+                    self.objects
+                        .finish()
+                        .map_err(|reason| stream_error(&self.store, &reason.trim_end()))?;
+                    self.stream = None;
+                }
+                Ok(Err(error)) => return Err(stream_error(&self.store, &error)),
+                Err(_) => return Err(stream_error(&self.store, &"timed out waiting for more data")),
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns `true` if a URL path can address `key`. Servers normalize paths such as `a//b`, `a/./b` and
+/// `a/../b`, and reject non-printable characters.
+pub(super) fn is_url_safe(key: &str) -> bool {
+    let mut parts = key.split('/').rev();
+    let last = parts.next().unwrap_or_default();
+    // Quoting expands non-printable characters, which the length reveals. A replacement character may stand
+    // for invalid UTF-8 in the real key.
+    let is_printable =
+        go_compat::quote(key.as_bytes()).len() == key.len() + 2 + key.matches(['"', '\\']).count();
+    is_printable
+        && !key.contains(char::REPLACEMENT_CHARACTER)
+        && ![".", ".."].contains(&last)
+        && parts.all(|part| !["", ".", ".."].contains(&part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_servers_normalize_are_not_url_safe() {
+        for key in ["a", "a/", "a/b", "a/.b", "a/b..", "", "\u{fc} \"\\"] {
+            assert!(is_url_safe(key), "{key:?}");
+        }
+        for key in [
+            "/", "/a", "a//b", "a//", "./a", "a/./b", "a/../b", "a/..", ".", "a\tb",
+        ] {
+            assert!(!is_url_safe(key), "{key:?}");
+        }
+    }
+}

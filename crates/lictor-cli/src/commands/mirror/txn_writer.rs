@@ -1,0 +1,334 @@
+//! Writes keys to the target in batched, concurrent transactions.
+//!
+//! Each transaction starts with a `check-index` on the mirror's state key. Rewriting that key therefore
+//! fences off all earlier transactions that are still in flight, whether they come from another mirror or
+//! from before a connection failure.
+
+use std::collections::BTreeSet;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::remote_store::{MirrorError, RESPONSE_TIMEOUT, RemoteStore, is_url_safe};
+use crate::args::mirror::MirrorDataKind;
+use crate::client::{ApiRequest, ApiResponse, Client, ClientError};
+use crate::commands::kv::KvEntry;
+
+/// Maximum number of operations per transaction, including the fencing check. Every Consul version accepts
+/// this many.
+const OPS_MAX: usize = 64;
+/// Size at which a batch is sent, in bytes. Half of the server's default transaction size limit.
+const BATCH_BYTES: usize = 256 << 10;
+/// Maximum number of transactions in flight.
+const INFLIGHT_TXNS_MAX: usize = 32;
+
+/// The mirror's persistent state, stored as JSON in its state key on the target.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct MirrorState {
+    /// Address of the source. `from_prefix` is the mirrored prefix on the source.
+    pub(super) from: String,
+    pub(super) from_prefix: String,
+    /// The `-exclude` and `-include` settings, which later runs into the same prefix inherit.
+    #[serde(default)]
+    pub(super) exclude: BTreeSet<String>,
+    #[serde(default)]
+    pub(super) include: BTreeSet<MirrorDataKind>,
+    /// Set if the source's index was ever seen to go backwards. The source then counts as a different
+    /// cluster, even after its index catches up.
+    #[serde(default, rename = "FellTo")]
+    pub(super) regressed_to_index: Option<u64>,
+    /// Source index up to which all keys have been copied.
+    pub(super) index: u64,
+    /// Index above which the target's indexes were rebased, or 0 if they were not rebased.
+    #[serde(default)]
+    pub(super) index_above: u64,
+    /// Address on which the mirror proxies clients. Empty if it runs without a proxy.
+    #[serde(default, rename = "Serves")]
+    pub(super) proxy_addr: String,
+    /// Whether the cutover has completed, making the target independent of the source.
+    pub(super) is_switched: bool,
+    /// Random ID of the mirror process that owns the target. `turn` counts how often that process has started
+    /// a new fencing epoch.
+    pub(super) run: String,
+    pub(super) turn: u64,
+}
+
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct KvTxnOp<'a> {
+    verb: &'a str,
+    key: &'a str,
+    value: &'a str,
+    flags: u64,
+    index: u64,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct TxnError {
+    op_index: usize,
+    what: String,
+}
+
+#[derive(Debug)]
+pub(super) struct TxnWriter {
+    client: Client,
+    /// Name of the mirror's state key. `modify_index` is its last known `ModifyIndex`.
+    pub(super) state_key: String,
+    modify_index: u64,
+    pub(super) state: MirrorState,
+    /// JSON-encoded operations of the pending batch, each preceded by a comma.
+    batch: Vec<u8>,
+    count: usize,
+    in_flight: JoinSet<Result<Client, MirrorError>>,
+    idle: Vec<Client>,
+}
+
+impl TxnWriter {
+    pub(super) fn new(client: Client, state_key: String, state: MirrorState) -> Self {
+        Self {
+            client,
+            state_key,
+            modify_index: 0,
+            state,
+            batch: Vec::new(),
+            count: 0,
+            in_flight: JoinSet::new(),
+            idle: Vec::new(),
+        }
+    }
+
+    /// Reads the state key and remembers its `ModifyIndex`. Returns `None` if the key does not exist.
+    pub(super) async fn load_state(&mut self) -> Result<Option<MirrorState>, MirrorError> {
+        let entry = RemoteStore::new(self.client.with_new_connection(), "", &[])
+            .entry(&self.state_key)
+            .await?;
+        self.modify_index = entry.as_ref().map_or(0, |entry| entry.modify_index);
+        let Some(entry) = entry else {
+            return Ok(None);
+        };
+        let state = entry.bytes().ok();
+        let state = state.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        state.map(Some).ok_or_else(|| {
+            let text = format!(
+                "Key {} on the target does not contain valid mirror state; delete it and restart the mirror",
+                self.state_key
+            );
+            MirrorError::Permanent(text)
+        })
+    }
+
+    /// Discards pending writes and rewrites the state key, which makes the target reject all earlier
+    /// in-flight transactions. Call it after [`Self::load_state`] or after a failure.
+    pub(super) async fn fence(&mut self) -> Result<(), MirrorError> {
+        self.in_flight = JoinSet::new();
+        self.batch.clear();
+        self.count = 0;
+        if self.state.turn > 0
+            && self
+                .load_state()
+                .await?
+                .is_none_or(|saved| saved.run != self.state.run)
+        {
+            return Err(takeover_error());
+        }
+        self.state.turn += 1;
+        self.save_state().await
+    }
+
+    /// Saves the mirror's state to the state key with check-and-set.
+    pub(super) async fn save_state(&mut self) -> Result<(), MirrorError> {
+        let value =
+            serde_json::to_vec(&self.state).map_err(|error| MirrorError::Permanent(error.to_string()))?;
+        let op = KvTxnOp {
+            verb: "cas",
+            key: &self.state_key,
+            value: &STANDARD.encode(value),
+            index: self.modify_index,
+            ..KvTxnOp::default()
+        };
+        let mut body = b"[".to_vec();
+        encode_op(&mut body, &op)?;
+        body.push(b']');
+        let result: serde_json::Value = send_txn(&mut self.client, body).await?.json()?;
+        let index = result["Results"][0]["KV"]["ModifyIndex"].as_u64();
+        self.modify_index = index.ok_or_else(|| {
+            MirrorError::Transient(format!(
+                "Unexpected transaction response from the target: {result}"
+            ))
+        })?;
+        Ok(())
+    }
+
+    /// Deletes the mirror's state key.
+    pub(super) async fn delete_state(&mut self) -> Result<(), MirrorError> {
+        self.client
+            .send(ApiRequest::delete(&format!("kv/{}", self.state_key)))
+            .await?;
+        Ok(())
+    }
+
+    pub(super) async fn set(&mut self, target: &RemoteStore, entry: &KvEntry) -> Result<(), MirrorError> {
+        let key = target.full_key(&entry.key);
+        let value = entry.value.as_deref().unwrap_or_default();
+        if value.len() > BATCH_BYTES && is_url_safe(&key) {
+            return self.set_large_value(&key, entry).await;
+        }
+        let op = KvTxnOp {
+            verb: "set",
+            key: &key,
+            value,
+            flags: entry.flags,
+            index: 0,
+        };
+        self.add(&op).await
+    }
+
+    pub(super) async fn delete(&mut self, target: &RemoteStore, name: &str) -> Result<(), MirrorError> {
+        let op = KvTxnOp {
+            verb: "delete",
+            key: &target.full_key(name),
+            ..KvTxnOp::default()
+        };
+        self.add(&op).await
+    }
+
+    /// Writes a value that is too large for a transaction with a plain `PUT`. The fencing check is sent first
+    /// as a separate request, so the two are not atomic.
+    async fn set_large_value(&mut self, key: &str, entry: &KvEntry) -> Result<(), MirrorError> {
+        let value = entry
+            .bytes()
+            .map_err(|failure| MirrorError::Permanent(failure.0))?;
+        let check = self.fenced_txn_body(b"")?;
+        send_txn(&mut self.client, check).await?;
+        let path = format!("kv/{key}");
+        let request = ApiRequest::put(&path, value).with("flags", entry.flags.to_string());
+        self.client.send(request).await?;
+        Ok(())
+    }
+
+    async fn add(&mut self, op: &KvTxnOp<'_>) -> Result<(), MirrorError> {
+        if self.batch.len() + op.key.len() + op.value.len() > BATCH_BYTES {
+            self.flush().await?;
+        }
+        self.batch.push(b',');
+        encode_op(&mut self.batch, op)?;
+        self.count += 1;
+        if self.count + 1 == OPS_MAX {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Builds a transaction body from the fencing check and `ops`, in which each operation is preceded by a
+    /// comma.
+    fn fenced_txn_body(&self, ops: &[u8]) -> Result<Vec<u8>, MirrorError> {
+        let check = KvTxnOp {
+            verb: "check-index",
+            key: &self.state_key,
+            index: self.modify_index,
+            ..KvTxnOp::default()
+        };
+        let mut body = b"[".to_vec();
+        encode_op(&mut body, &check)?;
+        body.extend_from_slice(ops);
+        body.push(b']');
+        Ok(body)
+    }
+
+    async fn flush(&mut self) -> Result<(), MirrorError> {
+        if self.count == 0 {
+            return Ok(());
+        }
+        let body = self.fenced_txn_body(&self.batch)?;
+        self.batch.clear();
+        self.count = 0;
+        if self.in_flight.len() == INFLIGHT_TXNS_MAX {
+            self.wait_for_one().await?;
+        }
+        let mut client = self
+            .idle
+            .pop()
+            .unwrap_or_else(|| self.client.with_new_connection());
+        self.in_flight
+            .spawn(async move { send_txn(&mut client, body).await.map(|_| client) });
+        Ok(())
+    }
+
+    async fn wait_for_one(&mut self) -> Result<(), MirrorError> {
+        if let Some(result) = self.in_flight.join_next().await {
+            let client = result.map_err(|error| MirrorError::Transient(error.to_string()))??;
+            self.idle.push(client);
+        }
+        Ok(())
+    }
+
+    /// Sends the pending batch and waits for all in-flight transactions.
+    pub(super) async fn drain(&mut self) -> Result<(), MirrorError> {
+        self.flush().await?;
+        while !self.in_flight.is_empty() {
+            self.wait_for_one().await?;
+        }
+        Ok(())
+    }
+}
+
+fn takeover_error() -> MirrorError {
+    MirrorError::Permanent(
+        "Another mirror has taken over the target prefix or cut it over, so this mirror is stopping"
+            .to_owned(),
+    )
+}
+
+fn encode_op(body: &mut Vec<u8>, op: &KvTxnOp<'_>) -> Result<(), MirrorError> {
+    body.extend_from_slice(b"{\"KV\":");
+    serde_json::to_writer(&mut *body, op).map_err(|error| MirrorError::Permanent(error.to_string()))?;
+    body.push(b'}');
+    Ok(())
+}
+
+/// Sends a transaction. Its first operation must be on the state key, because a failure of that operation is
+/// reported as a takeover.
+async fn send_txn(client: &mut Client, body: Vec<u8>) -> Result<ApiResponse, MirrorError> {
+    let sent = timeout(RESPONSE_TIMEOUT, client.send(ApiRequest::put("txn", body))).await;
+    match sent.map_err(|_| MirrorError::Transient("Transaction on the target timed out".to_owned()))? {
+        // A proxy's own 200 response would lack `Results`. Check only the start of the body, because parsing
+        // all results would cost more than the copy itself.
+        Ok(response)
+            if String::from_utf8_lossy(&response.body[..response.body.len().min(32)])
+                .contains("\"Results\"") =>
+        {
+            Ok(response)
+        }
+        Ok(_) => Err(MirrorError::Transient(
+            "The target's transaction response has no results".to_owned(),
+        )),
+        Err(ClientError::Status {
+            status: StatusCode::CONFLICT,
+            body,
+        }) => {
+            let errors: Option<Vec<TxnError>> =
+                serde_json::from_str(&body)
+                    .ok()
+                    .and_then(|response: serde_json::Value| {
+                        serde_json::from_value(response["Errors"].clone()).ok()
+                    });
+            match errors.unwrap_or_default().first() {
+                Some(txn_error) if txn_error.op_index == 0 => Err(takeover_error()),
+                Some(txn_error) => Err(MirrorError::Permanent(format!(
+                    "The target rejected a key: {}",
+                    txn_error.what
+                ))),
+                None => Err(MirrorError::Permanent(format!(
+                    "The target rejected a transaction: {body}"
+                ))),
+            }
+        }
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,155 @@
+//! Resolves the `acl` block and the legacy `acl_*` keys.
+
+use std::time::Duration;
+
+use super::merged::MergedConfig;
+use super::resolve::{Result, invalid};
+use super::runtime::{AclConfig, DownPolicy};
+
+/// Returns the ACL settings, or `None` if ACLs are disabled.
+pub(super) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
+    // As in Consul, setting `acl_datacenter` enables ACLs by default.
+    let has_acl_datacenter = merged.text("acl_datacenter").is_some();
+    if !merged.flag("acl.enabled").unwrap_or(has_acl_datacenter) {
+        return Ok(None);
+    }
+    let text = |new: &str, old: &str| {
+        merged
+            .text(new)
+            .or(merged.text(old))
+            .unwrap_or_default()
+            .to_owned()
+    };
+    reject_remote_primary(merged)?;
+    let allows_by_default = match &*text("acl.default_policy", "acl_default_policy") {
+        "" | "allow" => true,
+        "deny" => false,
+        other => {
+            return invalid(format!(
+                "acl.default_policy: invalid value {other:?}; expected \"allow\" or \"deny\""
+            ));
+        }
+    };
+    let management = match text("acl.tokens.initial_management", "acl.tokens.master") {
+        none if none.is_empty() => text("acl_master_token", "acl_master_token"),
+        some => some,
+    };
+    let key_list_policy = merged.flag("acl.enable_key_list_policy");
+    Ok(Some(AclConfig {
+        default_allow: allows_by_default,
+        enable_key_list_policy: key_list_policy
+            .or(merged.flag("acl_enable_key_list_policy"))
+            .unwrap_or(false),
+        initial_management: management,
+        tokens: [
+            ("agent", text("acl.tokens.agent", "acl_agent_token")),
+            (
+                "agent_recovery",
+                match text("acl.tokens.agent_recovery", "acl.tokens.agent_master") {
+                    none if none.is_empty() => text("acl_agent_master_token", "acl_agent_master_token"),
+                    some => some,
+                },
+            ),
+            (
+                "config_file_service_registration",
+                text(
+                    "acl.tokens.config_file_service_registration",
+                    "acl.tokens.config_file_service_registration",
+                ),
+            ),
+            ("default", text("acl.tokens.default", "acl_token")),
+        ]
+        .into_iter()
+        .filter(|(_, token)| !token.is_empty())
+        .collect(),
+        persist_tokens: merged.is_enabled("acl.enable_token_persistence"),
+        cache_ttl: cache_ttl(merged)?,
+        down_policy: match &*text("acl.down_policy", "acl_down_policy") {
+            "allow" => DownPolicy::Allow,
+            "deny" => DownPolicy::Deny,
+            "" | "extend-cache" => DownPolicy::ExtendCache,
+            "async-cache" => DownPolicy::AsyncCache,
+            other => {
+                return invalid(format!(
+                    "acl.down_policy: invalid value {other:?}; expected allow, deny, extend-cache or \
+                     async-cache"
+                ));
+            }
+        },
+    }))
+}
+
+/// Rejects a primary datacenter other than the local one. ACLs are not replicated, so the primary's tokens
+/// would be unknown here, and any client could bootstrap a management token.
+fn reject_remote_primary(merged: &MergedConfig) -> Result<()> {
+    let Some(primary) = merged
+        .text("primary_datacenter")
+        .or(merged.text("acl_datacenter"))
+    else {
+        return Ok(());
+    };
+    let local = merged.text("datacenter").unwrap_or_default();
+    if local.eq_ignore_ascii_case(primary) {
+        return Ok(());
+    }
+    invalid(format!(
+        "primary_datacenter: ACL replication from datacenter {primary:?} is not supported; remove \
+         this key and create separate tokens and policies in {local:?}"
+    ))
+}
+
+/// Returns how long a client agent caches a resolved token. A token is cached together with its policies and
+/// roles, so the shortest configured TTL applies.
+fn cache_ttl(merged: &MergedConfig) -> Result<Duration> {
+    let token_ttl = match merged.text("acl_ttl") {
+        Some(_) => "acl_ttl",
+        None => "acl.token_ttl",
+    };
+    let mut shortest = merged.duration(token_ttl)?;
+    for name in ["acl.policy_ttl", "acl.role_ttl"] {
+        if merged.text(name).is_some() {
+            shortest = shortest.min(merged.duration(name)?);
+        }
+    }
+    Ok(shortest)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn read(merged: &Value) -> std::result::Result<AclConfig, String> {
+        let merged = MergedConfig::new(
+            merged
+                .as_object()
+                .expect("configuration should be a JSON object")
+                .clone(),
+        );
+        let acl_config = resolve_acl(&merged).map_err(|error| error.to_string());
+        acl_config.map(|acl_config| acl_config.expect("ACLs should be enabled"))
+    }
+
+    #[test]
+    fn cache_ttl_is_shortest_configured_ttl() {
+        for (acl, seconds) in [
+            (json!({"enabled": true}), 30),
+            (json!({"enabled": true, "token_ttl": "60s"}), 60),
+            (json!({"enabled": true, "policy_ttl": "5s"}), 5),
+            (json!({"enabled": true, "policy_ttl": "60s", "role_ttl": "7s"}), 7),
+        ] {
+            let acl_config = read(&json!({ "acl": acl })).expect("configuration should be valid");
+            assert_eq!(acl_config.cache_ttl, Duration::from_secs(seconds), "{acl}");
+        }
+    }
+
+    #[test]
+    fn remote_primary_datacenter_is_rejected() {
+        let of = |primary: &str| json!({"acl": {"enabled": true}, "datacenter": "dc2", "primary_datacenter": primary});
+
+        assert!(read(&of("DC2")).is_ok());
+        let error = read(&of("dc1")).expect_err("a remote primary datacenter should be rejected");
+        assert!(error.starts_with("primary_datacenter: "), "{error}");
+    }
+}

@@ -1,0 +1,86 @@
+//! Sets up logging as text or JSON to stderr, to an optional file and to `/v1/agent/monitor` clients. The log
+//! level can be changed at runtime, and each monitor client has its own level.
+
+use std::io;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::fmt::format::JsonFields;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
+use tracing_subscriber::{Layer, Registry, reload};
+
+use super::log_format::LogFormatter;
+use super::{LogFile, Monitors};
+use crate::config::{ConfigError, LogSettings};
+
+/// A handle for changing the log level at runtime.
+#[derive(Debug, Clone)]
+pub struct LogLevelHandle(reload::Handle<LevelFilter, Registry>);
+
+impl LogLevelHandle {
+    /// Sets the minimum level of the messages that are logged.
+    pub fn set(&self, level: LevelFilter) {
+        // This fails only if the subscriber has been dropped, at process exit.
+        let _ = self.0.modify(|current| *current = level);
+    }
+}
+
+/// Installs the global tracing subscriber.
+///
+/// # Errors
+///
+/// Returns [`ConfigError::Invalid`] if the log file cannot be opened or a subscriber is already installed.
+pub(crate) fn start(settings: &LogSettings, monitors: &Monitors) -> Result<LogLevelHandle, ConfigError> {
+    let (level, handle) = reload::Layer::new(settings.level);
+    let file = match settings.file.clone() {
+        None => None,
+        Some(file) => {
+            let path = file.path.clone();
+            let file = LogFile::open(file).map_err(|error| {
+                ConfigError::Invalid(format!(
+                    "log_file: failed to open {} for writing: {error}",
+                    path.display()
+                ))
+            })?;
+            let file = Arc::new(Mutex::new(file));
+            Some(format_layer(settings.json, move || {
+                LogFileWriter(Arc::clone(&file))
+            }))
+        }
+    };
+    let mut outputs = vec![format_layer(settings.json, std::io::stderr)];
+    outputs.extend(file);
+    tracing_subscriber::registry()
+        .with(vec![outputs.with_filter(level).boxed(), monitors.layer()])
+        .try_init()
+        .map_err(|error: TryInitError| {
+            ConfigError::Invalid(format!("failed to initialize logging: {error}"))
+        })?;
+    Ok(LogLevelHandle(handle))
+}
+
+/// Adapts the shared `LogFile` to `io::Write`. Each write is one line.
+struct LogFileWriter(Arc<Mutex<LogFile>>);
+
+impl io::Write for LogFileWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.lock().write(line).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn format_layer<W>(is_json: bool, writer: W) -> Box<dyn Layer<Registry> + Send + Sync>
+where
+    W: for<'a> tracing_subscriber::fmt::MakeWriter<'a> + Send + Sync + 'static,
+{
+    let layer = tracing_subscriber::fmt::layer()
+        .with_writer(writer)
+        .with_ansi(false);
+    let layer = layer.fmt_fields(JsonFields::new());
+    layer.event_format(LogFormatter { is_json }).boxed()
+}

@@ -1,0 +1,81 @@
+//! Stdout handling of the client commands, including readers that exit early (`| head`), and the program name
+//! used in output.
+
+use std::cell::Cell;
+use std::io::{self, ErrorKind, Write};
+
+/// Exit code if stdout is closed early. It is the shell's code for a process killed by SIGPIPE, as Consul
+/// would be.
+pub(crate) const EXIT_BROKEN_PIPE: u8 = 141;
+
+/// Returns the name by which the binary was invoked, for use in example commands.
+pub(crate) fn program_name() -> String {
+    let program = std::env::args_os().next();
+    program.map_or_else(
+        || "lictor".to_owned(),
+        |program| program.to_string_lossy().into_owned(),
+    )
+}
+
+/// A writer that records a broken pipe in a flag. The command fails and cleans up as for any other error; the
+/// caller then checks the flag and suppresses the error message.
+pub(crate) struct PipeWriter<'a, W> {
+    inner: W,
+    broken_pipe: &'a Cell<bool>,
+}
+
+impl<'a, W: Write> PipeWriter<'a, W> {
+    pub(crate) fn new(inner: W, broken_pipe: &'a Cell<bool>) -> Self {
+        Self { inner, broken_pipe }
+    }
+
+    fn record_broken_pipe<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        if let Err(error) = &result
+            && error.kind() == ErrorKind::BrokenPipe
+        {
+            self.broken_pipe.set(true);
+        }
+        result
+    }
+}
+
+impl<W: Write> Write for PipeWriter<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.inner.write(bytes);
+        self.record_broken_pipe(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let flushed = self.inner.flush();
+        self.record_broken_pipe(flushed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct FailingWriter(ErrorKind);
+
+    impl Write for FailingWriter {
+        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
+            Err(self.0.into())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn only_broken_pipe_errors_set_the_flag() {
+        for (kind, expected) in [(ErrorKind::BrokenPipe, true), (ErrorKind::StorageFull, false)] {
+            let broken_pipe = Cell::new(false);
+
+            let written = PipeWriter::new(FailingWriter(kind), &broken_pipe).write_all(b"x");
+
+            assert_eq!(written.map_err(|error| error.kind()), Err(kind));
+            assert_eq!(broken_pipe.get(), expected);
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Checks repository-wide rules automatically: file and line lengths, layering, and the dependencies allowed
+//! for each crate. The tests cover the whole workspace, and live in this crate because it builds without
+//! RocksDB.
+
+#![expect(
+    clippy::expect_used,
+    reason = "a rule that cannot be checked must fail the test"
+)]
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+const FILE_LINES_MAX: usize = 900;
+const LINE_CHARS_MAX: usize = 130;
+
+/// The workspace crates that each crate may depend on. Every crate must be listed.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
+    ("lictor-proto", &[]),
+    ("lictor-hcl", &[]),
+    ("lictor-acl", &["lictor-hcl"]),
+    ("lictor-state", &["lictor-proto"]),
+    ("lictor-raft", &["lictor-proto"]),
+    ("lictor-session", &["lictor-proto", "lictor-state"]),
+    (
+        "lictor-core",
+        &["lictor-proto", "lictor-state", "lictor-raft", "lictor-session"],
+    ),
+    ("lictor-peer", &["lictor-proto"]),
+    ("lictor-archive", &["lictor-acl", "lictor-proto", "lictor-state"]),
+    ("lictor-watch", &["lictor-state"]),
+    ("lictor-telemetry", &[]),
+    (
+        "lictor-sim",
+        &[
+            "lictor-proto",
+            "lictor-state",
+            "lictor-raft",
+            "lictor-peer",
+            "lictor-node",
+        ],
+    ),
+    (
+        "lictor-node",
+        &[
+            "lictor-proto",
+            "lictor-state",
+            "lictor-raft",
+            "lictor-session",
+            "lictor-core",
+            "lictor-watch",
+            "lictor-peer",
+            "lictor-archive",
+            "lictor-telemetry",
+        ],
+    ),
+    (
+        "lictor-store",
+        &["lictor-proto", "lictor-state", "lictor-raft", "lictor-node"],
+    ),
+    (
+        "lictor-agent",
+        &["lictor-proto", "lictor-state", "lictor-peer", "lictor-node"],
+    ),
+    (
+        "lictor-http",
+        &[
+            "lictor-acl",
+            "lictor-proto",
+            "lictor-state",
+            "lictor-archive",
+            "lictor-node",
+            "lictor-agent",
+            "lictor-telemetry",
+        ],
+    ),
+    (
+        "lictor-cli",
+        &["lictor-proto", "lictor-archive", "lictor-hcl", "lictor-peer"],
+    ),
+    ("lictor-bench", &[]),
+    (
+        "lictor",
+        &[
+            "lictor-proto",
+            "lictor-state",
+            "lictor-raft",
+            "lictor-peer",
+            "lictor-node",
+            "lictor-store",
+            "lictor-agent",
+            "lictor-http",
+            "lictor-cli",
+        ],
+    ),
+];
+
+/// Third-party crates that only one workspace crate may depend on, so that each can be replaced in one place.
+const EXCLUSIVE_DEPENDENCIES: &[(&str, &str)] = &[
+    ("raft", "lictor-raft"),
+    ("raft-proto", "lictor-raft"),
+    ("slog", "lictor-raft"),
+    ("rocksdb", "lictor-store"),
+];
+
+/// The layers of `lictor-http`, lowest first. Each is a directory whose files must not use a higher layer.
+const HTTP_LAYERS: [&str; 5] = ["wire", "response", "request", "routes", "server"];
+
+/// The deterministic crates, which must not use an async runtime, sockets, clocks or randomness.
+const PURE: &[&str] = &[
+    "lictor-proto",
+    "lictor-hcl",
+    "lictor-acl",
+    "lictor-state",
+    "lictor-raft",
+    "lictor-session",
+    "lictor-core",
+];
+const IMPURE: &[&str] = &["tokio", "hyper", "rand", "rustls", "socket2"];
+
+fn root() -> PathBuf {
+    // Read the variable at run time, because the test binary may have been built in another clone that shares
+    // the target directory.
+    PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR"))
+        .join("../..")
+}
+
+fn files(dir: &Path, filter: &dyn Fn(&Path) -> bool, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(dir).expect("failed to read a repository directory") {
+        let path = entry.expect("failed to read a directory entry").path();
+        let name = path
+            .file_name()
+            .and_then(|name| name.to_str())
+            .unwrap_or_default();
+        if path.is_dir() {
+            if !name.starts_with('.') && name != "target" && name != "generated" {
+                files(&path, filter, found);
+            }
+        } else if filter(&path) {
+            found.push(path);
+        }
+    }
+}
+
+fn sources() -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    for dir in ["crates", "examples", "tests"] {
+        files(
+            &root().join(dir),
+            &|path| path.extension().is_some_and(|end| end == "rs"),
+            &mut found,
+        );
+    }
+    let read = |path: PathBuf| {
+        let text = std::fs::read_to_string(&path).expect("failed to read a source file");
+        let name = path
+            .strip_prefix(root())
+            .expect("source file should be under the repository root")
+            .display()
+            .to_string();
+        (name, text)
+    };
+    found.into_iter().map(read).collect()
+}
+
+/// Returns the `[dependencies]` of each crate, by crate name.
+fn dependencies() -> BTreeMap<String, Vec<String>> {
+    let mut manifests = Vec::new();
+    files(
+        &root().join("crates"),
+        &|path| path.ends_with("Cargo.toml"),
+        &mut manifests,
+    );
+    manifests
+        .iter()
+        .map(|path| {
+            let text = std::fs::read_to_string(path).expect("failed to read a Cargo.toml");
+            let name = text
+                .lines()
+                .find_map(|line| line.strip_prefix("name = \"")?.strip_suffix('"'));
+            let section = text.split("\n[dependencies]\n").nth(1).unwrap_or_default();
+            let section = section.split("\n[").next().unwrap_or_default();
+            let names = section
+                .lines()
+                .filter_map(|line| line.split(['.', ' ', '=']).next());
+            let names = names.filter(|name| !name.is_empty()).map(str::to_owned).collect();
+            (
+                name.expect("Cargo.toml should have a package name").to_owned(),
+                names,
+            )
+        })
+        .collect()
+}
+
+/// Applies `rule` to every source file and returns the violations, one per line.
+fn violations(rule: impl Fn(&str, &str) -> Option<String>) -> String {
+    let found: Vec<_> = sources()
+        .iter()
+        .filter_map(|(name, text)| Some(format!("{name}: {}", rule(name, text)?)))
+        .collect();
+    found.join("\n")
+}
+
+#[test]
+fn sources_and_manifests_are_found() {
+    assert!(sources().len() > 100);
+    assert!(dependencies()["lictor-http"].contains(&"hyper".to_owned()));
+}
+
+#[test]
+fn files_are_within_length_limit() {
+    let long = violations(|_, text| {
+        let lines = text.lines().count();
+        (lines > FILE_LINES_MAX).then(|| format!("{lines} lines"))
+    });
+    assert_eq!(long, "");
+}
+
+#[test]
+fn lines_are_within_length_limit_and_have_no_tabs() {
+    let bad = violations(|name, text| {
+        let bad = |line: &str| {
+            line.contains('\t') || (line.chars().count() > LINE_CHARS_MAX && !is_data(name, line))
+        };
+        text.lines().position(bad).map(|at| format!("line {}", at + 1))
+    });
+    assert_eq!(bad, "");
+}
+
+/// Returns whether a line is exempt from the length limit, because it is test code or contains a string or
+/// URL that wrapping would not improve.
+fn is_data(name: &str, line: &str) -> bool {
+    line.contains('"') || line.contains("http") || name.contains("tests")
+}
+
+#[test]
+fn no_todo_dbg_or_ignored_tests() {
+    let this = "crates/lictor-cli/tests/repository_rules.rs";
+    let left = violations(|name, text| {
+        let patterns = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
+        let found = patterns
+            .into_iter()
+            .find(|pattern| name != this && text.contains(pattern))?;
+        Some(found.to_owned())
+    });
+    assert_eq!(left, "");
+}
+
+#[test]
+fn every_crate_has_crate_level_docs() {
+    let undocumented = violations(|name, text| {
+        let opens = name.ends_with("src/lib.rs") || name.ends_with("src/main.rs");
+        (opens && !text.starts_with("//!")).then(|| "missing crate-level //! comment".to_owned())
+    });
+    assert_eq!(undocumented, "");
+}
+
+#[test]
+fn dependencies_point_in_one_direction() {
+    for (name, uses) in dependencies() {
+        let (_, allowed) = ALLOWED_DEPENDENCIES
+            .iter()
+            .find(|(layer, _)| *layer == name)
+            .unwrap_or_else(|| panic!("crate {name} is not listed in ALLOWED_DEPENDENCIES"));
+        for used in uses.iter().filter(|used| used.starts_with("lictor")) {
+            assert!(
+                allowed.contains(&used.as_str()),
+                "{name} must not depend on {used}"
+            );
+        }
+    }
+}
+
+#[test]
+fn http_layers_use_only_lower_layers() {
+    let mut seen = [0; HTTP_LAYERS.len()];
+    for (name, text) in sources() {
+        let Some(relative) = name.strip_prefix("crates/lictor-http/src/") else {
+            continue;
+        };
+        let dir = relative.split('/').next().unwrap_or_default();
+        if matches!(dir, "lib.rs" | "tests") {
+            continue;
+        }
+        let layer = HTTP_LAYERS.iter().position(|layer| *layer == dir);
+        let layer = layer.unwrap_or_else(|| panic!("{name} is not in the directory of any layer"));
+        seen[layer] += 1;
+        for higher in &HTTP_LAYERS[layer + 1..] {
+            assert!(
+                !text.contains(&format!("crate::{higher}")),
+                "{name} must not use the higher layer {higher}"
+            );
+        }
+        assert!(
+            !text.contains("use crate::{"),
+            "{name}: write a separate `use crate::...` for each layer"
+        );
+    }
+    assert!(
+        seen.iter().all(|files| *files > 2),
+        "each layer should have more than two files: {seen:?}"
+    );
+}
+
+#[test]
+fn exclusive_dependencies_are_used_by_one_crate() {
+    for (name, uses) in dependencies() {
+        for (owned, owner) in EXCLUSIVE_DEPENDENCIES {
+            assert!(
+                name == *owner || !uses.iter().any(|used| used == owned),
+                "{name} must not depend on {owned}"
+            );
+        }
+    }
+}
+
+#[test]
+fn deterministic_crates_have_no_io_or_clock() {
+    for (name, uses) in dependencies() {
+        if PURE.contains(&name.as_str()) {
+            let impure: Vec<_> = uses
+                .iter()
+                .filter(|used| IMPURE.contains(&used.as_str()))
+                .collect();
+            assert!(
+                impure.is_empty(),
+                "deterministic crate {name} must not depend on {impure:?}"
+            );
+        }
+    }
+    let clocks = violations(|name, text| {
+        let pure = PURE
+            .iter()
+            .any(|pure| name.starts_with(&format!("crates/{pure}/src/")));
+        let patterns = [
+            "std::net",
+            "std::fs",
+            "Instant::now",
+            "SystemTime::now",
+            "thread::sleep",
+        ];
+        patterns
+            .into_iter()
+            .find(|pattern| pure && text.contains(pattern))
+            .map(str::to_owned)
+    });
+    assert_eq!(clocks, "");
+}
+
+/// The simulator must drive consensus only through the real node. Without these types, it cannot implement a
+/// server of its own.
+#[test]
+fn simulator_does_not_drive_raft_directly() {
+    let found = violations(|name, text| {
+        let mut words = text.split(|letter: char| !letter.is_alphanumeric());
+        let word = words.find(|word| ["Core", "Input", "MemberChange", "Proposal"].contains(word))?;
+        name.starts_with("crates/lictor-sim/").then(|| word.to_owned())
+    });
+
+    assert_eq!(found, "");
+}
+
+/// If `lictor-node` drove Raft or expiry directly, that logic would exist in two places.
+#[test]
+fn node_does_not_drive_raft_or_expiry_directly() {
+    let found = violations(|name, text| {
+        let patterns = [
+            "Core<",
+            "Input::Tick",
+            "Input::Propose",
+            "Input::ReadIndex",
+            "manager.next_deadline(",
+        ];
+        let pattern = patterns.into_iter().find(|pattern| text.contains(pattern))?;
+        name.starts_with("crates/lictor-node/")
+            .then(|| pattern.to_owned())
+    });
+
+    assert_eq!(found, "");
+}

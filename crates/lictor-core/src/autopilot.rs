@@ -1,0 +1,462 @@
+//! Autopilot: the leader's automatic management of members. It adds learners, promotes them once they have
+//! caught up, removes replaced servers, and maintains the `serfHealth` check of every server and client
+//! agent.
+//!
+//! All changes go through the Raft log, so a deposed leader cannot make any.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lictor_proto::v1::{AutopilotRow, CheckRow, Deregister, MembersContext, NodeRow, Register, ServerRow};
+use lictor_proto::{Command, RaftId};
+use lictor_raft::{MemberChange, PeerProgress};
+
+use crate::health::NodeKind;
+use crate::{ALIVE_WITHIN, AutopilotInput, ClusterHealth, ClusterMembership, DEAD_AFTER, LastContacts};
+
+/// A gap this long between autopilot runs means that the leader stalled. Heartbeats missed during a stall are
+/// not evidence that a peer has failed.
+const STALL_THRESHOLD: Duration = Duration::from_secs(2);
+/// Grace period before the catalog node of a non-member server is marked as failed. The server may be about
+/// to join.
+const FORMER_SERVER_DEAD_AFTER: Duration = Duration::from_secs(30);
+/// Time without a heartbeat after which a client agent is considered dead. It is longer than for servers,
+/// because an agent needs a few seconds to find a new upstream server, and its sessions must survive that.
+const AGENT_DEAD_AFTER: Duration = Duration::from_secs(10);
+/// A client agent is considered alive if its last heartbeat is more recent than this.
+pub(crate) const AGENT_ALIVE_WITHIN: Duration = Duration::from_secs(3);
+/// Time without a heartbeat after which a client agent's node is deregistered (Consul: `reconnect_timeout`).
+const AGENT_REAP_AFTER: Duration = Duration::from_secs(72 * 60 * 60);
+/// Rejection sent to a server that tries to rejoin after an operator removed it. The receiver compares this
+/// text, so it is part of the wire protocol.
+pub const REMOVED_BY_OPERATOR: &str = "this server was taken out of its cluster (leave, force-leave, remove-peer, or a new server of its \
+                         name) and stays out; to bring it back, stop it, empty its data directory and start it again";
+/// Maximum number of health updates that one autopilot run proposes. Later runs propose the rest.
+const HEALTH_UPDATES_MAX: usize = 1024;
+
+/// Autopilot settings, as in Consul.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AutopilotConfig {
+    /// Whether a dead voter is removed when a new server is promoted to replace it.
+    pub cleanup_dead_servers: bool,
+    /// Maximum time since the last contact with the leader for a server to count as healthy.
+    pub last_contact_threshold: Duration,
+    /// Maximum number of entries by which a healthy server may trail the commit index.
+    pub max_trailing_logs: u64,
+    /// Minimum number of voters that must remain after a dead server is removed; 0 means no minimum.
+    pub min_quorum: u32,
+    /// Time that a learner must stay healthy before it is promoted to voter.
+    pub server_stabilization_time: Duration,
+}
+
+impl Default for AutopilotConfig {
+    fn default() -> Self {
+        Self {
+            cleanup_dead_servers: true,
+            last_contact_threshold: Duration::from_millis(200),
+            max_trailing_logs: 250,
+            min_quorum: 0,
+            server_stabilization_time: Duration::from_secs(10),
+        }
+    }
+}
+
+impl From<&AutopilotRow> for AutopilotConfig {
+    fn from(row: &AutopilotRow) -> Self {
+        Self {
+            cleanup_dead_servers: row.cleanup_dead_servers,
+            last_contact_threshold: Duration::from_nanos(row.last_contact_threshold_nanos),
+            max_trailing_logs: row.max_trailing_logs,
+            min_quorum: row.min_quorum,
+            server_stabilization_time: Duration::from_nanos(row.server_stabilization_time_nanos),
+        }
+    }
+}
+
+impl From<&AutopilotConfig> for AutopilotRow {
+    fn from(config: &AutopilotConfig) -> Self {
+        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        Self {
+            cleanup_dead_servers: config.cleanup_dead_servers,
+            last_contact_threshold_nanos: nanos(config.last_contact_threshold),
+            max_trailing_logs: config.max_trailing_logs,
+            min_quorum: config.min_quorum,
+            server_stabilization_time_nanos: nanos(config.server_stabilization_time),
+            create_index: 0,
+            modify_index: 0,
+        }
+    }
+}
+
+/// A request to add a server as a learner, or to update the address of an existing member.
+#[derive(Debug)]
+pub struct AddMemberRequest {
+    /// The name, address and version that the server advertises.
+    pub server: ServerRow,
+    /// Whether an operator made the request. Only such a request can readmit a server that an operator
+    /// removed.
+    pub is_operator_request: bool,
+    /// Last contact times, used to check whether a member with the same name is still alive.
+    pub last_contacts: LastContacts,
+}
+
+/// Changes that autopilot proposes: commands, followed by at most one membership change.
+#[derive(Debug, Default)]
+pub(crate) struct AutopilotPlan {
+    pub(crate) commands: Vec<Command>,
+    pub(crate) changes: Vec<MemberChange>,
+    pub(crate) context: MembersContext,
+}
+
+/// The failure detector's verdict on a server or client agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Liveness {
+    Alive,
+    /// Not heard from recently, but not yet for long enough to be considered dead.
+    Suspect,
+    Dead,
+}
+
+/// State that the leader keeps between autopilot runs.
+#[derive(Debug, Default)]
+pub(crate) struct Autopilot {
+    /// For each healthy server, the time since which it has been continuously healthy.
+    healthy_since: BTreeMap<RaftId, Duration>,
+    /// For each non-member server in the catalog, the time since which it has shown no activity.
+    former_since: BTreeMap<String, Duration>,
+    /// How long this server has been running autopilot without a stall.
+    pub(crate) observed_for: Duration,
+    last_run: Option<Duration>,
+}
+
+impl Autopilot {
+    /// See [`ClusterHealth::healthy_for`].
+    pub(crate) fn healthy_for(&self, now: Duration) -> BTreeMap<RaftId, Duration> {
+        let healthy = self.healthy_since.iter();
+        healthy
+            .map(|(id, since)| (*id, now.saturating_sub(*since)))
+            .collect()
+    }
+
+    /// Records that autopilot is running, and resets its state after a stall. Called at the start and end of
+    /// each run.
+    pub(crate) fn record_run(&mut self, now: Duration) {
+        match self.last_run.map(|last_run| now.saturating_sub(last_run)) {
+            Some(pause) if pause <= STALL_THRESHOLD => self.observed_for += pause,
+            _ => *self = Self::default(),
+        }
+        self.last_run = Some(now);
+    }
+
+    /// Runs autopilot once and returns the changes to propose.
+    pub(crate) fn run(
+        &mut self,
+        health: &ClusterHealth,
+        input: &AutopilotInput,
+        now: Duration,
+    ) -> AutopilotPlan {
+        self.record_run(now);
+        let healthy = health
+            .peers
+            .iter()
+            .filter(|peer| health.is_healthy(peer, &input.autopilot));
+        let healthy = healthy.map(|peer| peer.id).chain(health.status.leader);
+        self.healthy_since = track_since(&self.healthy_since, healthy, now);
+        let former = input
+            .nodes
+            .0
+            .iter()
+            .filter(|(kind, ..)| matches!(kind, NodeKind::FormerServer));
+        self.former_since = track_since(
+            &self.former_since,
+            former.map(|(_, node, _)| node.node.clone()),
+            now,
+        );
+        let updates = input.nodes.0.iter().filter_map(|(kind, node, check)| {
+            let liveness = match *kind {
+                NodeKind::Member(id) => self.member_liveness(health.peer(id)?, health, input),
+                NodeKind::FormerServer
+                    if now > *self.former_since.get(&node.node)? + FORMER_SERVER_DEAD_AFTER =>
+                {
+                    Liveness::Dead
+                }
+                NodeKind::FormerServer => Liveness::Suspect,
+                NodeKind::Agent(since_contact) if self.observed_silence(since_contact) > AGENT_REAP_AFTER => {
+                    return Some(deregister_command(&node.node));
+                }
+                NodeKind::Agent(since_contact) => {
+                    self.liveness(since_contact, AGENT_ALIVE_WITHIN, AGENT_DEAD_AFTER)
+                }
+            };
+            health_change(node, check.as_deref()?, liveness)
+        });
+        AutopilotPlan {
+            commands: updates.take(HEALTH_UPDATES_MAX).collect(),
+            ..self
+                .next_membership_change(health, input, now)
+                .unwrap_or_default()
+        }
+    }
+
+    /// Returns the time since the last contact, capped at the time for which this leader has been observing.
+    fn observed_silence(&self, since_contact: Option<Duration>) -> Duration {
+        since_contact.map_or(self.observed_for, |since_contact| {
+            since_contact.min(self.observed_for)
+        })
+    }
+
+    fn liveness(
+        &self,
+        since_contact: Option<Duration>,
+        alive_within: Duration,
+        dead_after: Duration,
+    ) -> Liveness {
+        match since_contact {
+            Some(since_contact) if since_contact < alive_within => Liveness::Alive,
+            _ if self.observed_silence(since_contact) > dead_after => Liveness::Dead,
+            _ => Liveness::Suspect,
+        }
+    }
+
+    fn member_liveness(
+        &self,
+        peer: &PeerProgress,
+        health: &ClusterHealth,
+        input: &AutopilotInput,
+    ) -> Liveness {
+        self.liveness(
+            health.since_any_contact(peer, &input.last_contacts),
+            ALIVE_WITHIN,
+            DEAD_AFTER,
+        )
+    }
+
+    /// Returns the next membership change, if one is needed. The following run sees its result.
+    fn next_membership_change(
+        &self,
+        health: &ClusterHealth,
+        input: &AutopilotInput,
+        now: Duration,
+    ) -> Option<AutopilotPlan> {
+        let AutopilotInput {
+            membership,
+            autopilot: config,
+            ..
+        } = input;
+        let plan = |changes, reason: &str| {
+            tracing::info!(change = ?changes, reason = reason, "autopilot is changing the cluster membership");
+            AutopilotPlan {
+                changes,
+                ..AutopilotPlan::default()
+            }
+        };
+        // Ignore reports from unreachable servers: they may since have restarted with another version and
+        // reported that to other members.
+        let is_reachable = |id| {
+            health.status.leader == Some(id)
+                || input
+                    .last_contacts
+                    .get(&id)
+                    .is_some_and(|ago| *ago < ALIVE_WITHIN)
+        };
+        let mut reports = input.updated_members.iter();
+        if let Some(new) =
+            reports.find(|new| is_reachable(RaftId(new.raft_id)) && !has_name_conflict(membership, new))
+        {
+            let noop = vec![noop_change(membership, RaftId(new.raft_id))];
+            let mut plan = plan(noop, "member changed its address, name or version");
+            // Include all other members again: a server that ran an older build for a while has lost their
+            // cluster versions.
+            let others = membership.servers().filter(|other| other.raft_id != new.raft_id);
+            plan.context.servers = others.chain([new]).cloned().collect();
+            return Some(plan);
+        }
+        let voters: Vec<RaftId> = membership.members().voters().collect();
+        if let Some(old) = health.peers.iter().find(|peer| peer.is_log_reverted) {
+            let others = voters.iter().filter(|voter| **voter != old.id);
+            let healthy = others.clone().filter(|id| self.healthy_since.contains_key(id));
+            // Demote it only if the remaining voters have a healthy majority of at least two servers.
+            if healthy.count() > (others.count() / 2).max(1) {
+                let reason =
+                    "member has a stale data directory; demoting it to learner until it has caught up";
+                return Some(plan(vec![MemberChange::AddLearner(old.id)], reason));
+            }
+        }
+        let is_stable = |since: &Duration| now.saturating_sub(*since) >= config.server_stabilization_time;
+        let mut learners = health.peers.iter().filter(|peer| peer.is_learner);
+        let new = learners.find(|peer| self.healthy_since.get(&peer.id).is_some_and(is_stable))?;
+        let new = MemberChange::AddVoter(new.id);
+        // A dead voter is removed only when a learner is promoted in its place. A voter that is stopped
+        // temporarily, for example for an upgrade, therefore keeps its seat.
+        if config.cleanup_dead_servers && voters.len() >= config.min_quorum as usize {
+            let voter = |liveness| {
+                let mut peers = health.peers.iter();
+                peers.find(|peer| !peer.is_learner && self.member_liveness(peer, health, input) == liveness)
+            };
+            if let Some(dead) = voter(Liveness::Dead) {
+                let reason = "learner has caught up and replaces a dead voter";
+                return Some(plan(vec![new, MemberChange::Remove(dead.id)], reason));
+            }
+            if voter(Liveness::Suspect).is_some() {
+                // Wait: a later run will find that voter either alive or dead.
+                return None;
+            }
+        }
+        Some(plan(vec![new], "learner has caught up"))
+    }
+}
+
+/// Returns the time since which each key in `current` has been continuously present.
+fn track_since<K: Ord>(
+    before: &BTreeMap<K, Duration>,
+    current: impl Iterator<Item = K>,
+    now: Duration,
+) -> BTreeMap<K, Duration> {
+    let with_time = |key| {
+        let since = before.get(&key).copied();
+        (key, since.unwrap_or(now))
+    };
+    current.map(with_time).collect()
+}
+
+/// Plans the addition of a server as a learner, or updates the address of an existing member. Returns the
+/// reason for a rejection as the error.
+pub(crate) fn plan_add_member(
+    request: AddMemberRequest,
+    membership: &ClusterMembership,
+    health: &ClusterHealth,
+) -> Result<AutopilotPlan, String> {
+    let AddMemberRequest {
+        server,
+        last_contacts,
+        ..
+    } = request;
+    if !request.is_operator_request && membership.was_removed_by_operator(RaftId(server.raft_id)) {
+        return Err(REMOVED_BY_OPERATOR.to_owned());
+    }
+    membership.check_cluster_version(&server.name, server.max_cluster_version)?;
+    let (id, mut plan) = (RaftId(server.raft_id), AutopilotPlan::default());
+    let server = if membership.members().contains(id) {
+        let new = membership
+            .get(id)
+            .and_then(|current| updated_member(current, &server));
+        let Some(new) = new.filter(|new| !has_name_conflict(membership, new)) else {
+            return Ok(plan);
+        };
+        plan.changes.push(noop_change(membership, id));
+        new
+    } else {
+        if let Some(old) = predecessor(&server, membership, health, &last_contacts)? {
+            plan.changes.push(MemberChange::Remove(RaftId(old.raft_id)));
+            // If the old server is still running, it must not rejoin while the new one restarts.
+            plan.context.removed_by_operator.push(old.raft_id);
+            // Otherwise the old catalog node would block the name, and the new server's health would keep the
+            // old sessions alive.
+            if old.node_id != server.node_id {
+                plan.commands.push(deregister_command(&old.name));
+            }
+        }
+        plan.changes.push(MemberChange::AddLearner(id));
+        server
+    };
+    tracing::info!(server = server.name, changes = ?plan.changes, "adding or updating a cluster member");
+    plan.context.servers.push(server);
+    Ok(plan)
+}
+
+/// Returns the member that a new server replaces: an unreachable one with the same name or node ID, as after
+/// a wiped data directory. Rejects the join if that member is still alive.
+fn predecessor<'a>(
+    new: &ServerRow,
+    membership: &'a ClusterMembership,
+    health: &ClusterHealth,
+    last_contacts: &LastContacts,
+) -> Result<Option<&'a ServerRow>, String> {
+    let same = |old: &&ServerRow| old.name == new.name || old.node_id == new.node_id;
+    let Some(old) = membership.servers().find(same) else {
+        return Ok(None);
+    };
+    let id = RaftId(old.raft_id);
+    // A member at a different address may only be restarting, so wait longer for it.
+    let is_same_address = (&old.address, old.port) == (&new.address, new.port);
+    let dead_after = if is_same_address { ALIVE_WITHIN } else { DEAD_AFTER };
+    let since_contact = health
+        .peer(id)
+        .and_then(|peer| health.since_any_contact(peer, last_contacts));
+    if health.status.leader == Some(id)
+        || since_contact.is_some_and(|since_contact| since_contact < dead_after)
+    {
+        let attribute = if old.name == new.name { "name" } else { "node ID" };
+        return Err(format!(
+            "a live member ({}) already has this {attribute}; choose a different one for this \
+             server, or stop that member",
+            old.name
+        ));
+    }
+    Ok(Some(old))
+}
+
+/// Returns whether a member has restarted under another member's name. The two would then share one health
+/// check.
+fn has_name_conflict(membership: &ClusterMembership, new: &ServerRow) -> bool {
+    let old = membership.get(RaftId(new.raft_id));
+    old.is_some_and(|old| !old.name.eq_ignore_ascii_case(&new.name)) && membership.has_name(&new.name)
+}
+
+/// Returns the no-op membership change that keeps a member's current voter or learner status.
+fn noop_change(membership: &ClusterMembership, id: RaftId) -> MemberChange {
+    if membership.members().voters().any(|voter| voter == id) {
+        MemberChange::AddVoter(id)
+    } else {
+        MemberChange::AddLearner(id)
+    }
+}
+
+/// Returns the membership record `current` updated with the server's own report, or `None` if nothing
+/// changed.
+pub fn updated_member(current: &ServerRow, reported: &ServerRow) -> Option<ServerRow> {
+    let mut new = ServerRow {
+        name: reported.name.clone(),
+        address: reported.address.clone(),
+        port: reported.port,
+        version: reported.version.clone(),
+        max_cluster_version: reported.max_cluster_version,
+        ..current.clone()
+    };
+    if reported.http_address_pinned || !current.http_address_pinned {
+        new.http_address.clone_from(&reported.http_address);
+        new.http_address_pinned = reported.http_address_pinned;
+    }
+    (new != *current).then_some(new)
+}
+
+/// Returns the command that updates a node's health check, or `None` if no update is needed.
+fn health_change(node: &NodeRow, check: &CheckRow, liveness: Liveness) -> Option<Command> {
+    let (status, output) = match (check.status.as_str(), liveness) {
+        ("passing", Liveness::Dead) => ("critical", "Agent not live or unreachable"),
+        ("critical", Liveness::Alive) => ("passing", "Agent alive and reachable"),
+        _ => return None,
+    };
+    let check = CheckRow {
+        status: status.to_owned(),
+        output: output.to_owned(),
+        ..check.clone()
+    };
+    Some(Command::Register(Register {
+        node: Some(node.clone()),
+        checks: vec![check],
+        skip_node_update: true,
+        ..Register::default()
+    }))
+}
+
+/// Returns the command that removes a node from the catalog, which also invalidates its sessions.
+pub fn deregister_command(node: &str) -> Command {
+    Command::Deregister(Deregister {
+        node: node.to_owned(),
+        ..Deregister::default()
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,190 @@
+//! The inputs ([`Event`]) and outputs ([`Action`]) of the server core.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_proto::{LogIndex, RaftId, Term};
+use lictor_raft::{Input, LogPosition, Membership, Output, Proposal, ProposalId, ReadId};
+use lictor_session::SessionManager;
+
+use crate::{AddMemberRequest, AutopilotInput, ClusterHealth, ClusterMembership, ReadPolicy};
+
+/// An input to [`crate::Server::step`].
+#[derive(Debug)]
+pub enum Event {
+    /// An input that is passed unchanged to Raft, such as a peer message, a completed fsync or an applied
+    /// index.
+    Raft(Input),
+    /// A client command. It is completed exactly once: by the apply stage, or by
+    /// [`Action::CompleteProposal`].
+    Propose(Proposal),
+    /// A command that the leader derived from its state in the given term. It is rejected in any other term.
+    ProposeInTerm(Term, Proposal),
+    /// A request to add a server as a learner, or to update a member's address. It is completed like a
+    /// command.
+    AddMember(ProposalId, Box<AddMemberRequest>),
+    /// Reads are waiting for a ReadIndex request; see [`Action::ReadIndexStarted`].
+    Read(ReadPolicy),
+    /// The apply stage has applied a membership change. Sent before the entry is reported as applied.
+    MembershipChanged(Arc<ClusterMembership>),
+    /// [`Action::ArmTimers`] has completed.
+    TimersArmed(LeadershipEpoch),
+    /// A timer deadline has moved earlier.
+    TimerDue,
+    /// The result of [`Action::CollectHealth`].
+    HealthCollected(LeadershipEpoch, Box<AutopilotInput>),
+    /// The result of [`Action::PinSnapshot`]: the snapshot's ID, its last log position and its Raft
+    /// membership.
+    SnapshotPinned(u64, LogPosition, Membership),
+    /// The follower has started to fetch the Raft snapshot with this ID.
+    SnapshotFetchStarted(u64),
+    /// The transfer of the Raft snapshot with this ID has ended; `true` means success. Also sent, with
+    /// `false`, if [`Action::PinSnapshot`] fails.
+    SnapshotFetchFinished(u64, bool),
+    /// The consistency check found that the local state differs from that of a quorum.
+    StateMismatch,
+    /// The local state has been replaced with the state of another server.
+    Resynced,
+    /// A request to transfer leadership to the given server, or to the most up-to-date voter if `None`.
+    TransferLeadership(Option<RaftId>),
+    /// A request for this server's view of cluster health.
+    QueryHealth(HealthCallback),
+    /// Starts a graceful shutdown: the server transfers leadership, finishes in-flight proposals and rejects
+    /// new ones. See [`crate::Server::is_stopped`].
+    Stop,
+}
+
+impl From<Input> for Event {
+    fn from(input: Input) -> Self {
+        Self::Raft(input)
+    }
+}
+
+/// An output of [`crate::Server::step`]. The runtime must execute actions in order.
+#[derive(Debug)]
+pub enum Action {
+    /// A Raft output that the core neither handles itself nor maps to another action.
+    Raft(Output),
+    /// Publish the role by which requests are routed from now on.
+    SetRole(Role),
+    /// Complete a proposal that will not reach the apply stage on this server.
+    CompleteProposal(ProposalId, Result<(), ProposeError>),
+    /// Assign all reads that are waiting with this policy to this ReadIndex request. No message for the
+    /// request has been sent yet.
+    ReadIndexStarted(ReadId, ReadPolicy),
+    /// Complete a ReadIndex request. Its reads may be served once the index is applied; `None` means that the
+    /// request failed.
+    ReadIndexFinished(ReadId, Option<LogIndex>),
+    /// After the work already queued for the apply stage, call [`crate::Timers::arm`], then send
+    /// [`Event::TimersArmed`].
+    ArmTimers(LeadershipEpoch),
+    /// Collect an [`AutopilotInput`], then send [`Event::HealthCollected`].
+    CollectHealth(LeadershipEpoch),
+    /// After the work already queued for the apply stage, pin the state as a Raft snapshot with this ID for
+    /// this follower.
+    PinSnapshot(u64, RaftId),
+    /// Release the pinned Raft snapshot with this ID.
+    UnpinSnapshot(u64),
+    /// Stop applying entries, fetch the state from another server, then send [`Event::Resynced`].
+    Resync,
+    /// Respond to [`Event::QueryHealth`].
+    ReportHealth(HealthCallback, Box<ClusterHealth>),
+    /// Drop the timers of an ended leadership epoch, on a thread where that does not delay requests.
+    DropTimers(Arc<SessionManager>),
+    /// Log the nodes whose health is about to change, each with its new status, without blocking the Raft
+    /// thread.
+    LogHealthChanges(Vec<(String, String)>),
+    /// Record in the metrics that this many commands were proposed as one batch.
+    Proposed(usize),
+    /// Record in the metrics that the leader proposed to expire this many sessions.
+    SessionsExpired(usize),
+}
+
+/// The environment of one call to [`crate::Server::step`].
+#[derive(Clone, Copy)]
+pub struct StepContext<'a> {
+    /// Time since startup, read after all events of the step have arrived. It includes time that the machine
+    /// spent suspended.
+    pub now: Duration,
+    /// Whether the disk is too full to accept more entries.
+    pub is_disk_full: bool,
+    /// Returns whether a client of this server is waiting on the lock queue entry with the given index.
+    pub has_local_waiter: &'a dyn Fn(u64) -> bool,
+}
+
+/// Identifies one period of leadership of this server. It is a local counter, not the Raft term. Results of
+/// work started in an earlier epoch are discarded.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LeadershipEpoch(pub(crate) u64);
+
+/// Callback that receives the result of [`Event::QueryHealth`].
+pub struct HealthCallback(pub Box<dyn FnOnce(ClusterHealth) + Send>);
+
+impl fmt::Debug for HealthCallback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("HealthCallback")
+    }
+}
+
+/// The role of this server, which determines where requests are routed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// No leader is known, or this server was elected but has not yet applied the first entry of its term.
+    NoLeader,
+    /// The given server is the leader.
+    Follower(RaftId),
+    /// This server is the leader and has applied an entry of its term.
+    Leader,
+    /// The server is shutting down or has stopped.
+    Stopping,
+}
+
+/// The reason why a proposal did not return the result of an applied entry.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum ProposeError {
+    /// No leader became available before the timeout.
+    #[error("No cluster leader")]
+    NoLeader,
+    /// The proposal queue is full. Nothing was proposed.
+    #[error("too many proposals in flight")]
+    Overloaded,
+    /// The entry may or may not be committed. The server never retries it on the caller's behalf.
+    #[error("outcome unknown: leadership changed")]
+    OutcomeUnknown,
+    /// The disk is full or failing. Nothing was proposed.
+    #[error("{0}")]
+    Storage(String),
+    /// The encoded command, of this many bytes, exceeds the entry size limit.
+    #[error("command of {0} bytes exceeds the Raft entry size limit")]
+    TooLarge(usize),
+    /// The transaction was applied, but its results, of about this many bytes, are too large for the leader
+    /// to return to this server.
+    #[error(
+        "transaction was applied, but its results ({0} bytes) are too large to forward from the \
+         leader; read the keys separately"
+    )]
+    ResultsTooLarge(usize),
+    /// The leader rejected the command, with Consul's error text where Consul has one. Nothing was proposed.
+    #[error("{0}")]
+    Refused(String),
+    /// A lock-delay blocked a lock operation. Nothing was proposed. For a transaction, holds the indexes of
+    /// the failed operations.
+    #[error("key is under a lock-delay")]
+    LockDelay(Vec<usize>),
+    /// Another membership change is in progress. Nothing was proposed.
+    #[error("another membership change is in progress; try again")]
+    ChangePending,
+    /// The server is shutting down.
+    #[error("the server is shutting down")]
+    Stopping,
+}
+
+impl ProposeError {
+    /// Returns the error for a proposal that is rejected because the disk is nearly full. Proposals are
+    /// rejected before disk writes start to fail.
+    pub fn disk_full() -> Self {
+        let text = "the disk of the data directory is nearly full; writes are rejected until space is freed";
+        Self::Storage(text.to_owned())
+    }
+}

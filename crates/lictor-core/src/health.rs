@@ -1,0 +1,160 @@
+//! Inputs for failure detection: the health of servers and client agents according to Raft, the transport and
+//! the catalog.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
+use lictor_proto::{MonoTime, RaftId};
+use lictor_raft::{PeerProgress, Status};
+use lictor_state::State;
+
+use crate::autopilot::AGENT_ALIVE_WITHIN;
+use crate::{AutopilotConfig, ClusterMembership};
+
+/// Time without contact after which a server is considered dead. It is far above the election timeout,
+/// because the server's sessions are invalidated with it, and a brief partial outage must not cause that.
+pub const DEAD_AFTER: Duration = Duration::from_secs(5);
+/// A server is considered alive if its last contact is more recent than this.
+pub const ALIVE_WITHIN: Duration = Duration::from_secs(1);
+/// ID of the check that reports whether a node is alive. In Consul, the gossip layer maintains it.
+pub const HEALTH_CHECK: &str = "serfHealth";
+
+/// Time since the transport last heard from each server. Servers that it has never heard from are absent.
+pub type LastContacts = BTreeMap<RaftId, Duration>;
+
+/// One server's view of the other members at a point in time.
+#[derive(Debug, Clone)]
+pub struct ClusterHealth {
+    /// Raft status of this server.
+    pub status: Status,
+    /// Time of the observation, on the same clock as the contact times in `peers`.
+    pub now: MonoTime,
+    /// Replication progress of all other members. Empty unless this server is the leader.
+    pub peers: Vec<PeerProgress>,
+    /// How long each healthy server, including this one, has been continuously healthy.
+    pub healthy_for: BTreeMap<RaftId, Duration>,
+}
+
+impl ClusterHealth {
+    /// Returns the replication progress of another member.
+    pub fn peer(&self, id: RaftId) -> Option<&PeerProgress> {
+        self.peers.iter().find(|peer| peer.id == id)
+    }
+
+    /// Returns the time since Raft last heard from `peer`, or `None` if it has not since this server became
+    /// leader.
+    pub fn since_raft_contact(&self, peer: &PeerProgress) -> Option<Duration> {
+        Some(Duration::from_millis(self.now.ms_since(peer.last_contact?)))
+    }
+
+    /// Returns the time since either Raft or the transport last heard from `peer`. The transport also hears
+    /// from a server whose Raft thread or disk is busy.
+    pub fn since_any_contact(&self, peer: &PeerProgress, last_contacts: &LastContacts) -> Option<Duration> {
+        self.since_raft_contact(peer)
+            .into_iter()
+            .chain(last_contacts.get(&peer.id).copied())
+            .min()
+    }
+
+    /// Returns whether `peer` is within autopilot's limits for last contact and trailing logs.
+    pub fn is_healthy(&self, peer: &PeerProgress, autopilot: &AutopilotConfig) -> bool {
+        self.since_raft_contact(peer)
+            .is_some_and(|elapsed| elapsed <= autopilot.last_contact_threshold)
+            && self.status.commit.0.saturating_sub(peer.matched.0) <= autopilot.max_trailing_logs
+    }
+}
+
+/// The data that an autopilot run needs in addition to [`ClusterHealth`].
+#[derive(Debug)]
+pub struct AutopilotInput {
+    /// The membership for which this input was collected. Autopilot ignores the input if the membership has
+    /// changed since.
+    pub membership: Arc<ClusterMembership>,
+    /// The effective autopilot settings.
+    pub autopilot: Arc<AutopilotConfig>,
+    /// Time since the transport last heard from each server.
+    pub last_contacts: LastContacts,
+    /// Updated records of the members that reported a new name, address or version.
+    pub updated_members: Vec<ServerRow>,
+    /// The catalog nodes whose health may need an update.
+    pub nodes: MonitoredNodes,
+}
+
+/// The catalog nodes whose health the leader maintains, each with its [`HEALTH_CHECK`].
+#[derive(Debug, Default)]
+pub struct MonitoredNodes(pub(crate) Vec<(NodeKind, Arc<NodeRow>, Option<Arc<CheckRow>>)>);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum NodeKind {
+    Member(RaftId),
+    /// A server that is no longer a member. Unless the leader marks it as failed, its sessions hold their
+    /// locks forever.
+    FormerServer,
+    /// A client agent, with the time since its last heartbeat if this leader has received one.
+    Agent(Option<Duration>),
+}
+
+impl MonitoredNodes {
+    /// Scans the whole catalog. `since_heartbeat` returns the time since this leader last heard from the
+    /// named client agent.
+    pub fn collect(
+        state: &State,
+        membership: &ClusterMembership,
+        since_heartbeat: impl Fn(&str) -> Option<Duration>,
+    ) -> Self {
+        let members = membership.servers();
+        let members = members.filter_map(|server| {
+            Some((
+                NodeKind::Member(RaftId(server.raft_id)),
+                state.node(&server.name)?,
+            ))
+        });
+        // Skip a node that still has a TTL session: its clients have moved to this cluster and are renewing
+        // the session.
+        let former = former_servers(state, membership)
+            .filter(|node| {
+                !state
+                    .sessions_of_node(&node.node)
+                    .any(|session| session.ttl_ms > 0)
+            })
+            .map(|node| (NodeKind::FormerServer, node));
+        let agents =
+            client_agents(state, membership).map(|node| (NodeKind::Agent(since_heartbeat(&node.node)), node));
+        let monitored = members.chain(former).chain(agents).filter_map(|(kind, node)| {
+            let check = state.check(&node.node, HEALTH_CHECK);
+            // Skip healthy agents: they are the common case, and there may be thousands.
+            let is_healthy = matches!(kind, NodeKind::Agent(Some(elapsed)) if elapsed < AGENT_ALIVE_WITHIN)
+                && check.is_some_and(|check| check.status == "passing");
+            (!is_healthy).then(|| (kind, Arc::clone(node), check.cloned()))
+        });
+        Self(monitored.collect())
+    }
+}
+
+/// Returns the servers in the catalog that are not members, because they were replaced or were restored from
+/// a snapshot.
+pub fn former_servers<'a>(
+    state: &'a State,
+    membership: &ClusterMembership,
+) -> impl Iterator<Item = &'a Arc<NodeRow>> {
+    let nodes = state
+        .services_named("consul")
+        .filter_map(|service| state.node(&service.node));
+    nodes.filter(|node| {
+        node.client.is_none()
+            && state.check(&node.node, HEALTH_CHECK).is_some()
+            && !membership.has_name(&node.node)
+    })
+}
+
+/// Returns the client agents in the catalog.
+pub fn client_agents<'a>(
+    state: &'a State,
+    membership: &ClusterMembership,
+) -> impl Iterator<Item = &'a Arc<NodeRow>> {
+    state
+        .nodes()
+        .filter(|node| node.client.is_some() && !membership.has_name(&node.node))
+}

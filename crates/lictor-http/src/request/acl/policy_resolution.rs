@@ -1,0 +1,228 @@
+//! Resolves a token to its rules and records where each rule comes from. This is computed on demand for the
+//! explain endpoint; the token cache stores only the compiled authorizer.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lictor_acl::{
+    Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Resource as Kind, Rule, Template,
+};
+use lictor_proto::v1::{AclIdentity, AclPolicyRow, AclRoleRow, AclTemplate, AclTokenRow};
+use lictor_state::State;
+
+use super::{ANONYMOUS, RequestAuthorizer, TokenError, TokenResolver, is_expired};
+use crate::response::error::ApiError;
+
+/// The source of a set of rules attached to a token or role.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum RuleSource<'s> {
+    Policy(&'s AclPolicyRow),
+    Service(&'s AclIdentity),
+    Node(&'s AclIdentity),
+    Template(&'s AclTemplate),
+}
+
+impl<'s> RuleSource<'s> {
+    /// Returns the identities and templated policies attached directly to a token.
+    pub(crate) fn attached_to(token: &'s AclTokenRow) -> impl Iterator<Item = Self> {
+        let services = token.service_identities.iter().map(Self::Service);
+        services
+            .chain(token.node_identities.iter().map(Self::Node))
+            .chain(token.templates.iter().map(Self::Template))
+    }
+
+    /// Returns the template, the name to instantiate it with, and the datacenters in which it applies.
+    /// Returns `None` for a regular policy.
+    pub(crate) fn template(self) -> Option<(Template, &'s str, &'s [String])> {
+        match self {
+            Self::Policy(_) => None,
+            Self::Service(entry) => Some((Template::Service, &entry.name, &entry.datacenters)),
+            Self::Node(entry) => Some((Template::Node, &entry.name, &entry.datacenters)),
+            Self::Template(entry) => Some((
+                Template::from_name(&entry.template)?,
+                &entry.name,
+                &entry.datacenters,
+            )),
+        }
+    }
+}
+
+impl fmt::Display for RuleSource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Policy(policy) => write!(f, "policy {:?}", policy.name),
+            Self::Service(service) => write!(f, "service identity {:?}", service.name),
+            Self::Node(node) => write!(f, "node identity {:?}", node.name),
+            Self::Template(template) if template.name.is_empty() => {
+                write!(f, "templated policy {:?}", template.template)
+            }
+            Self::Template(template) => {
+                write!(
+                    f,
+                    "templated policy {:?} for {:?}",
+                    template.template, template.name
+                )
+            }
+        }
+    }
+}
+
+/// A set of rules attached to a token, with its source.
+struct AttachedRules<'s> {
+    rules: Arc<Rules>,
+    source: RuleSource<'s>,
+    /// The role through which the token has the rules. `None` if they are attached directly.
+    role: Option<&'s AclRoleRow>,
+}
+
+/// A rule and the path by which a token obtains it.
+pub(crate) struct SourcedRule<'s> {
+    /// The rule in policy syntax.
+    pub(crate) rule: String,
+    pub(crate) source: RuleSource<'s>,
+    pub(crate) role: Option<&'s AclRoleRow>,
+}
+
+/// All of a token's rules, with their sources.
+pub(crate) struct TokenPermissions<'s> {
+    /// `None` if ACLs are disabled, or for an anonymous request when the anonymous token does not exist.
+    pub(crate) token: Option<&'s AclTokenRow>,
+    attached: Vec<AttachedRules<'s>>,
+    default_policy: DefaultPolicy,
+}
+
+impl<'s> TokenPermissions<'s> {
+    /// Returns whether access to `name` (or to the whole prefix) is allowed, and the deciding rule. No rule
+    /// means that the default policy decided.
+    pub(crate) fn explain(
+        &self,
+        (kind, is_prefix, name): (Kind, bool, &[u8]),
+        level: Level,
+    ) -> (bool, Option<SourcedRule<'s>>) {
+        let rules = self.attached.iter().map(|attached| &*attached.rules);
+        let authorizer = Authorizer::new(rules, self.default_policy);
+        let decision = if is_prefix {
+            authorizer.explain_prefix(kind, level, name)
+        } else {
+            authorizer.explain(kind, level, name)
+        };
+        let rule = decision.rule.map(|id| {
+            let attached = &self.attached[id.policy];
+            attached.sourced_rule(&attached.rules.rules[id.rule])
+        });
+        (decision.is_allowed, rule)
+    }
+
+    pub(crate) fn rules(&self) -> impl Iterator<Item = SourcedRule<'s>> {
+        self.attached.iter().flat_map(|attached| {
+            attached
+                .rules
+                .rules
+                .iter()
+                .map(|rule| attached.sourced_rule(rule))
+        })
+    }
+}
+
+impl<'s> AttachedRules<'s> {
+    fn sourced_rule(&self, rule: &Rule) -> SourcedRule<'s> {
+        SourcedRule {
+            rule: rule.to_string(),
+            source: self.source,
+            role: self.role,
+        }
+    }
+}
+
+impl TokenResolver {
+    /// Returns the policy that applies when no rule matches.
+    pub(super) fn default_policy(&self) -> DefaultPolicy {
+        if self.settings.default_allow {
+            DefaultPolicy::Allow
+        } else {
+            DefaultPolicy::Deny
+        }
+    }
+
+    /// Returns the rules of an identity or templated policy, if it applies in the local datacenter.
+    pub(super) fn templated_rules(&self, source: RuleSource<'_>) -> Option<Arc<Rules>> {
+        let (template, name, datacenters) = source.template()?;
+        self.applies_to_local_dc(datacenters)
+            .then(|| Arc::new(template.policy(name)))
+    }
+
+    /// Returns all rule sets attached to a token, directly or through its roles.
+    fn attached_rules<'s>(
+        &self,
+        state: &'s State,
+        token: &'s AclTokenRow,
+    ) -> Result<Vec<AttachedRules<'s>>, TokenError> {
+        let policies = |ids: &'s [Bytes]| {
+            let rows = ids.iter().filter_map(|id| state.acl_policy(id));
+            rows.map(|policy| RuleSource::Policy(policy))
+        };
+        let direct = policies(&token.policies).chain(RuleSource::attached_to(token));
+        let roles = token.roles.iter().filter_map(|id| state.acl_role(id));
+        let via_roles = roles.flat_map(|role| {
+            policies(&role.policies)
+                .chain(role.service_identities.iter().map(RuleSource::Service))
+                .chain(role.node_identities.iter().map(RuleSource::Node))
+                .chain(role.templates.iter().map(RuleSource::Template))
+                .map(|source| (source, Some(&**role)))
+        });
+        let mut attached = Vec::new();
+        for (source, role) in direct.map(|source| (source, None)).chain(via_roles) {
+            let mut rules = Vec::new();
+            if let RuleSource::Policy(policy) = source {
+                self.add_policies([policy], &mut rules)?;
+            }
+            rules.extend(self.templated_rules(source));
+            attached.extend(
+                rules
+                    .into_iter()
+                    .map(|rules| AttachedRules { rules, source, role }),
+            );
+        }
+        Ok(attached)
+    }
+}
+
+impl RequestAuthorizer {
+    /// Returns the permissions of the token with this accessor ID, or of the request's token if `accessor` is
+    /// `None`.
+    ///
+    /// # Errors
+    ///
+    /// Returns 403 if the token does not exist, or 500 if one of its policies cannot be parsed.
+    pub(crate) fn permissions<'s>(
+        &self,
+        state: &'s State,
+        accessor: Option<&[u8]>,
+    ) -> Result<TokenPermissions<'s>, ApiError> {
+        let Some(inner) = &self.0 else {
+            return Ok(TokenPermissions {
+                token: None,
+                attached: Vec::new(),
+                default_policy: DefaultPolicy::Manage,
+            });
+        };
+        let secret = Some(self.secret()).filter(|secret| !secret.is_empty());
+        let token = match accessor {
+            Some(accessor) => state.acl_token(accessor),
+            None => state.acl_token_by_secret(secret.unwrap_or(ANONYMOUS)),
+        };
+        let token = token.filter(|token| !is_expired(token)).map(|token| &**token);
+        if token.is_none() && (accessor.is_some() || secret.is_some()) {
+            return Err((&TokenError::NotFound).into());
+        }
+        let attached = token.map_or(Ok(Vec::new()), |token| {
+            inner.resolver.attached_rules(state, token)
+        });
+        Ok(TokenPermissions {
+            token,
+            attached: attached.map_err(|error| ApiError::from(&error))?,
+            default_policy: inner.resolver.default_policy(),
+        })
+    }
+}

@@ -1,0 +1,56 @@
+//! Response cache for blocking queries. When a change wakes ten thousand identical queries, their response is
+//! encoded only once.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::response::reply::{BodyFormat, Reply};
+
+/// The most recent responses to blocking queries.
+#[derive(Debug, Default)]
+pub(crate) struct ResponseCache {
+    /// Ordered from oldest to newest. Locked only to compare keys and to clone or insert an entry.
+    entries: Mutex<Vec<(ResponseCacheKey, Reply)>>,
+}
+
+/// The request properties that determine the response bytes.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ResponseCacheKey {
+    pub(crate) route: &'static str,
+    /// The path parameter and raw query.
+    pub(crate) target: Arc<[u8]>,
+    pub(crate) format: BodyFormat,
+    /// Identifies the token's permissions. `None` when ACLs are disabled.
+    pub(crate) permissions: Option<String>,
+    /// For an event stream, the last index that its client has seen.
+    pub(crate) stream_index: Option<u64>,
+    pub(crate) index: u64,
+}
+
+impl ResponseCache {
+    /// Maximum number of cached responses. A few are enough, because the queries woken by one change arrive
+    /// together.
+    const ENTRIES_MAX: usize = 8;
+    /// Larger responses are not cached.
+    const BODY_MAX_BYTES: usize = 1024 * 1024;
+
+    /// Returns the cached reply for `key`, or else renders, formats and caches a new one.
+    pub(crate) fn get_or_render(&self, key: ResponseCacheKey, render: impl FnOnce() -> Reply) -> Reply {
+        let entries = self.entries.lock();
+        if let Some((_, reply)) = entries.iter().rev().find(|(cached_key, _)| *cached_key == key) {
+            return reply.clone();
+        }
+        drop(entries);
+        let reply = render().formatted(key.format);
+        if reply.body_len() > Self::BODY_MAX_BYTES {
+            return reply;
+        }
+        let mut entries = self.entries.lock();
+        if entries.len() == Self::ENTRIES_MAX {
+            entries.remove(0);
+        }
+        entries.push((key, reply.clone()));
+        reply
+    }
+}

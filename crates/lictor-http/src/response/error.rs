@@ -1,0 +1,130 @@
+//! API errors. Maps internal errors to HTTP status codes and Consul-compatible messages in one place.
+
+use std::borrow::Cow;
+
+use hyper::StatusCode;
+use lictor_node::{ProposeError, ReadError, TooManyWaiters};
+use lictor_state::ApplyError;
+
+use crate::response::reply::{QueryHeaders, Reply};
+
+/// An error response: a status code and a plain-text message for the client.
+#[derive(Debug)]
+pub(crate) struct ApiError {
+    status: StatusCode,
+    text: Cow<'static, str>,
+    /// Query metadata headers, which Consul sends even on some failed reads.
+    meta: Option<QueryHeaders>,
+}
+
+impl ApiError {
+    pub(crate) fn new(status: StatusCode, text: impl Into<Cow<'static, str>>) -> Self {
+        Self {
+            status,
+            text: text.into(),
+            meta: None,
+        }
+    }
+
+    /// Creates a 400 Bad Request error.
+    pub(crate) fn bad_request(text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, text)
+    }
+
+    /// Creates a 400 error for a request body that cannot be decoded.
+    pub(crate) fn decode(reason: &str) -> Self {
+        Self::bad_request(format!("Request decode failed: {reason}"))
+    }
+
+    /// Creates a 403 Forbidden error.
+    pub(crate) fn forbidden(text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, text)
+    }
+
+    /// Creates a 404 Not Found error.
+    pub(crate) fn not_found(text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, text)
+    }
+
+    /// Creates a 413 Payload Too Large error.
+    pub(crate) fn too_large(text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
+    }
+
+    /// Creates a 500 error. Consul uses this status for most rejected operations.
+    pub(crate) fn internal(text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+    }
+
+    /// Creates the 500 error for a request that targets another datacenter.
+    pub(crate) fn no_path_to_datacenter() -> Self {
+        Self::internal("No path to datacenter")
+    }
+
+    /// Adds the index headers that Consul sends with a failed session, catalog or health read.
+    pub(crate) fn with_failed_read_headers(mut self) -> Self {
+        self.meta = Some(QueryHeaders::failed_read());
+        self
+    }
+
+    /// Prepends `prefix` to the error message.
+    pub(crate) fn prefixed(mut self, prefix: std::fmt::Arguments<'_>) -> Self {
+        self.text = format!("{prefix}{}", self.text).into();
+        self
+    }
+
+    pub(crate) fn into_text(self) -> String {
+        self.text.into_owned()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn text(&self) -> &str {
+        &self.text
+    }
+
+    pub(crate) fn into_reply(self) -> Reply {
+        let mut reply = Reply::text(self.status, self.text.into_owned());
+        if self.status == StatusCode::TOO_MANY_REQUESTS {
+            reply = reply.with_header(
+                hyper::header::RETRY_AFTER,
+                hyper::header::HeaderValue::from_static("1"),
+            );
+        }
+        match self.meta {
+            Some(meta) => reply.with_meta(meta),
+            None => reply,
+        }
+    }
+}
+
+impl From<ProposeError> for ApiError {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::Overloaded => Self::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()),
+            ProposeError::Stopping => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            ProposeError::TooLarge(_) => Self::too_large(error.to_string()),
+            _ => Self::internal(error.to_string()),
+        }
+    }
+}
+
+impl From<ReadError> for ApiError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Stopping => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            _ => Self::internal(error.to_string()),
+        }
+    }
+}
+
+impl From<TooManyWaiters> for ApiError {
+    fn from(error: TooManyWaiters) -> Self {
+        Self::new(StatusCode::TOO_MANY_REQUESTS, error.to_string())
+    }
+}
+
+impl From<ApplyError> for ApiError {
+    fn from(error: ApplyError) -> Self {
+        Self::internal(error.to_string())
+    }
+}

@@ -1,0 +1,180 @@
+//! Handlers for `/v1/acl/auth-method`. An auth method configures an external identity provider for logins.
+
+use lictor_agent::decode::DecodeError;
+use lictor_proto::go_compat;
+use lictor_proto::v1::{AclAuthMethodRow, acl_delete, acl_set};
+use lictor_state::{State, WatchScope};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::login::{Authenticator, TYPES, check_token_name};
+use super::tokens::{TTL_MAX, TTL_MIN};
+use super::{authorize_write, body, check_enabled, delete, read, roles, set};
+use crate::request::ctx::{Ctx, Verb};
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
+
+const OBJECT_KIND: &str = "AuthMethod";
+
+/// An auth method as returned by the API. Lists omit `Config`.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct AuthMethod {
+    #[serde(rename = "MaxTokenTTL", skip_serializing_if = "String::is_empty")]
+    max_token_ttl: String,
+    name: String,
+    r#type: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    display_name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    description: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    token_locality: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    token_name_format: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    config: Option<Value>,
+    create_index: u64,
+    modify_index: u64,
+}
+
+fn to_response(row: &AclAuthMethodRow, with_config: bool) -> AuthMethod {
+    let ttl = i64::try_from(row.max_token_ttl_ns).unwrap_or(i64::MAX);
+    AuthMethod {
+        max_token_ttl: if ttl == 0 {
+            String::new()
+        } else {
+            go_compat::format_duration(ttl)
+        },
+        name: row.name.clone(),
+        r#type: row.r#type.clone(),
+        display_name: row.display_name.clone(),
+        description: row.description.clone(),
+        token_locality: row.token_locality.clone(),
+        token_name_format: row.token_name_format.clone(),
+        config: with_config.then(|| serde_json::from_str(&row.config).unwrap_or_default()),
+        create_index: row.create_index,
+        modify_index: row.modify_index,
+    }
+}
+
+fn not_found() -> ApiError {
+    ApiError::not_found("")
+}
+
+/// Handles `GET /v1/acl/auth-methods`.
+pub(crate) async fn list_auth_methods(ctx: Ctx) -> Result<Reply, ApiError> {
+    check_enabled(&ctx)?;
+    let all = |state: &State| {
+        let rows = state.acl_auth_methods().map(|row| to_response(row, false));
+        Some(rows.collect::<Vec<_>>())
+    };
+    read(&ctx, WatchScope::AclMethods, not_found, all).await
+}
+
+/// Handles `PUT /v1/acl/auth-method`: creates an auth method.
+pub(crate) async fn create_auth_method(ctx: Ctx) -> Result<Reply, ApiError> {
+    check_enabled(&ctx)?;
+    write(ctx, "").await
+}
+
+/// Handles `/v1/acl/auth-method/:name`: reads, updates or deletes an auth method.
+pub(crate) async fn auth_method(ctx: Ctx) -> Result<Reply, ApiError> {
+    check_enabled(&ctx)?;
+    let name = ctx.param_text().into_owned();
+    if name.is_empty() {
+        return Err(ApiError::bad_request("Missing auth method name"));
+    }
+    match ctx.verb {
+        Verb::Get => {
+            let find = |state: &State| state.acl_auth_method(&name).map(|row| to_response(row, true));
+            read(&ctx, WatchScope::AclMethods, not_found, find).await
+        }
+        Verb::Delete => {
+            authorize_write(&ctx)?;
+            delete(&ctx, acl_delete::Row::AuthMethod(name)).await?;
+            Ok(Reply::bool(true))
+        }
+        _ => write(ctx, &name).await,
+    }
+}
+
+/// Creates or updates an auth method. `name` comes from the URL and is empty if the URL has none.
+async fn write(mut ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
+    let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
+    let mut object = body(&mut ctx, OBJECT_KIND).await?;
+    let mut row = AclAuthMethodRow {
+        name: object.string("Name").map_err(bad_body)?,
+        r#type: object.string("Type").map_err(bad_body)?,
+        display_name: object.string("DisplayName").map_err(bad_body)?,
+        description: object.string("Description").map_err(bad_body)?,
+        token_locality: object.string("TokenLocality").map_err(bad_body)?,
+        token_name_format: object.string("TokenNameFormat").map_err(bad_body)?,
+        ..AclAuthMethodRow::default()
+    };
+    let ttl_ns = object.duration("MaxTokenTTL").map_err(bad_body)?;
+    let mut config = object.take("Config").unwrap_or_default();
+    object.skip(&["CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
+    object.finish().map_err(bad_body)?;
+    if row.name.is_empty() {
+        name.clone_into(&mut row.name);
+    } else if !name.is_empty() && name != row.name {
+        return Err(ApiError::bad_request(
+            "AuthMethod Name in URL and payload do not match",
+        ));
+    }
+    authorize_write(&ctx)?;
+    config.sort_all_objects();
+    row.config = config.to_string();
+    let old = ctx.shared.node.view().acl_auth_method(&row.name).cloned();
+    if let Some(old) = old.as_ref().filter(|_| row.r#type.is_empty()) {
+        row.r#type.clone_from(&old.r#type);
+    }
+    check(&row, old.as_deref(), ttl_ns)?;
+    row.max_token_ttl_ns = ttl_ns.unsigned_abs();
+    let invalid = |cause: String| ApiError::internal(format!("Invalid Auth Method: {cause}"));
+    let method = Authenticator::read(&row).map_err(invalid)?;
+    check_token_name(&row, &method).map_err(invalid)?;
+    method.check().await.map_err(invalid)?;
+    let name = row.name.clone();
+    set(&ctx, acl_set::Row::AuthMethod(row), old.is_none()).await?;
+    let view = ctx.shared.node.view();
+    let written = view.acl_auth_method(&name);
+    let written = written
+        .ok_or_else(|| ApiError::internal("the auth method was deleted immediately after it was written"))?;
+    Ok(Reply::json(&to_response(written, true)))
+}
+
+fn check(row: &AclAuthMethodRow, old: Option<&AclAuthMethodRow>, ttl_ns: i64) -> Result<(), ApiError> {
+    let reject = |text: String| Err(ApiError::internal(text));
+    if row.name.is_empty() {
+        return reject("Invalid Auth Method: no Name is set".to_owned());
+    }
+    if row.name.len() > 128 || !roles::is_valid_name(&row.name) {
+        return reject(
+            "Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed"
+                .to_owned(),
+        );
+    }
+    if old.is_some_and(|old| old.r#type != row.r#type) {
+        return reject("the Type field of an Auth Method is immutable".to_owned());
+    }
+    if !TYPES.contains(&row.r#type.as_str()) {
+        let types = TYPES.join(" ");
+        return reject(format!("Invalid Auth Method: Type should be one of: [{types}]"));
+    }
+    let [min, max] = [TTL_MIN, TTL_MAX].map(|ttl| i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));
+    for (is_out_of_range, comparison, bound) in [
+        (ttl_ns > max, "more", max),
+        (ttl_ns != 0 && ttl_ns < min, "less", min),
+    ] {
+        if is_out_of_range {
+            let [ttl, bound] = [ttl_ns, bound].map(go_compat::format_duration);
+            return reject(format!("MaxTokenTTL {ttl} cannot be {comparison} than {bound}"));
+        }
+    }
+    if !["", "local", "global"].contains(&row.token_locality.as_str()) {
+        return reject("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'".to_owned());
+    }
+    Ok(())
+}

@@ -1,0 +1,40 @@
+//! ACL checks for catalog writes. Overwriting a row requires write permission on both the new row and the row
+//! that it replaces.
+
+use crate::request::acl::{Access, Resource};
+use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+
+/// Authorizes writing a node. If another node has the same `id`, the write replaces that node and needs
+/// permission on it too.
+pub(super) fn authorize_node(ctx: &Ctx, name: &str, id: &str) -> Result<(), ApiError> {
+    let view = ctx.shared.node.view();
+    let authorize = |name| ctx.authorize(Resource::Node(name), Access::Write);
+    // ACL rules are case-sensitive but node names are not, so check the stored spelling.
+    authorize(view.node(name).map_or(name, |existing| &existing.node))?;
+    match view.node_by_id(id).filter(|_| !id.is_empty()) {
+        Some(other) => authorize(&other.node),
+        None => Ok(()),
+    }
+}
+
+/// Authorizes writing a service instance, including any existing instance with the same ID.
+pub(super) fn authorize_service(ctx: &Ctx, node: &str, id: &str, name: &str) -> Result<(), ApiError> {
+    let view = ctx.shared.node.view();
+    let authorize = |name| ctx.authorize(Resource::Service(name), Access::Write);
+    authorize(name)?;
+    view.service(node, id)
+        .map_or(Ok(()), |existing| authorize(&existing.service))
+}
+
+/// Authorizes writing a service check or, if `service` is empty, a node check.
+pub(super) fn authorize_check(ctx: &Ctx, node: &str, id: &str, service: &str) -> Result<(), ApiError> {
+    let view = ctx.shared.node.view();
+    let authorize = |service: &str| match service {
+        "" => self::authorize_node(ctx, node, ""),
+        service => ctx.authorize(Resource::Service(service), Access::Write),
+    };
+    authorize(service)?;
+    view.check(node, id)
+        .map_or(Ok(()), |existing| authorize(&existing.service_name))
+}

@@ -1,0 +1,46 @@
+//! Handlers for `/mod/v2/leader/NAME`. A leader election is the fair lock of the same name, with the
+//! candidate's name as the lock's value.
+
+use bytes::Bytes;
+
+use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result, lock};
+use crate::request::acl::Access;
+use crate::request::ctx::{Ctx, Verb};
+use crate::response::reply::Reply;
+use crate::routes::table::HandlerFuture;
+
+/// Dispatches a leader election request by method.
+pub(crate) fn serve(ctx: Ctx) -> HandlerFuture {
+    match ctx.verb {
+        Verb::Put => Box::pin(async move { into_api_result(set(ctx).await) }),
+        Verb::Delete => Box::pin(async move { into_api_result(delete(&ctx).await) }),
+        _ => Box::pin(async move { into_api_result(get(&ctx).await) }),
+    }
+}
+
+async fn set(mut ctx: Ctx) -> Result<Reply, ModuleError> {
+    let form = form(&mut ctx).await?;
+    let params = Params {
+        query: ctx.query(),
+        form,
+    };
+    let candidate = candidate(&params, "Set")?;
+    let name = lock::authorized_name(&ctx, "Set", Access::Write)?;
+    lock::enqueue(&ctx, name, Some(candidate), &params).await
+}
+
+async fn delete(ctx: &Ctx) -> Result<Reply, ModuleError> {
+    let candidate = candidate(&Params::from_query(ctx), "Delete")?;
+    let name = lock::authorized_name(ctx, "Delete", Access::Write)?;
+    lock::remove_entry(ctx, name, None, Some(candidate)).await
+}
+
+async fn get(ctx: &Ctx) -> Result<Reply, ModuleError> {
+    let name = lock::authorized_name(ctx, "Get", Access::Read)?;
+    lock::holder(ctx, &name, b"value").await
+}
+
+fn candidate(params: &Params<'_>, cause: &'static str) -> Result<Bytes, EtcdError> {
+    let missing = || EtcdError::new(EtcdErrorCode::NameIsRequired, cause);
+    params.bytes("name").ok_or_else(missing)
+}

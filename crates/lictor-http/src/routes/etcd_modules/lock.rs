@@ -1,0 +1,217 @@
+//! Handlers for `/mod/v2/lock/NAME`: acquiring, renewing, releasing and reading fair locks.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use lictor_node::{Consistency, LockRequest, ProposeError};
+use lictor_proto::Command;
+use lictor_proto::v1::{FairLockAcquire, FairLockRelease, FairLockRenew};
+use lictor_state::{Outcome, QueueOutcome};
+use tokio::time::Instant;
+
+use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result, plain_text};
+use crate::request::acl::{Access, Resource};
+use crate::request::ctx::{Ctx, Verb};
+use crate::response::reply::Reply;
+use crate::routes::lock_queue;
+use crate::routes::table::HandlerFuture;
+
+/// A timeout of this length or more is treated as infinite and needs no timer.
+const TIMEOUT_MAX_SECONDS: u64 = 10 * 365 * 24 * 60 * 60;
+/// The value returned for a lock holder that has no value.
+const NO_VALUE: &[u8] = b"-";
+
+/// Dispatches a fair lock request by method.
+pub(crate) fn serve(ctx: Ctx) -> HandlerFuture {
+    match ctx.verb {
+        Verb::Post => Box::pin(async move { into_api_result(acquire(ctx).await) }),
+        Verb::Put => Box::pin(async move { into_api_result(renew(ctx).await) }),
+        Verb::Delete => Box::pin(async move { into_api_result(release(&ctx).await) }),
+        Verb::Get => Box::pin(async move { into_api_result(get(&ctx).await) }),
+    }
+}
+
+async fn acquire(mut ctx: Ctx) -> Result<Reply, ModuleError> {
+    let name = authorized_name(&ctx, "Acquire", Access::Write)?;
+    let form = form(&mut ctx).await?;
+    let params = Params {
+        query: ctx.query(),
+        form,
+    };
+    let value = params.bytes("value");
+    enqueue(&ctx, name, value, &params).await
+}
+
+async fn renew(mut ctx: Ctx) -> Result<Reply, ModuleError> {
+    const CAUSE: &str = "Renew";
+    let name = authorized_name(&ctx, CAUSE, Access::Write)?;
+    let form = form(&mut ctx).await?;
+    let params = Params {
+        query: ctx.query(),
+        form,
+    };
+    let ttl_ms = params.ttl_ms(CAUSE)?;
+    let (index, value) = (index(&params), params.bytes("value"));
+    if index.is_none() && value.is_none() {
+        return Err(EtcdError::new(EtcdErrorCode::IndexOrValueIsRequired, CAUSE).into());
+    }
+    let command = Command::FairLockRenew(FairLockRenew {
+        name: name.clone(),
+        index,
+        value,
+        ttl_ms,
+    });
+    propose_for_entry(&ctx, command, CAUSE, &name, index.is_some()).await
+}
+
+async fn release(ctx: &Ctx) -> Result<Reply, ModuleError> {
+    const CAUSE: &str = "Release";
+    let name = authorized_name(ctx, CAUSE, Access::Write)?;
+    let params = Params::from_query(ctx);
+    match (index(&params), params.bytes("value")) {
+        (None, None) => Err(EtcdError::new(EtcdErrorCode::IndexOrValueIsRequired, CAUSE).into()),
+        (Some(_), Some(_)) => Err(EtcdError::new(EtcdErrorCode::IndexAndValue, CAUSE).into()),
+        (index, value) => remove_entry(ctx, name, index, value).await,
+    }
+}
+
+async fn get(ctx: &Ctx) -> Result<Reply, ModuleError> {
+    let name = authorized_name(ctx, "Get", Access::Read)?;
+    let params = Params::from_query(ctx);
+    let field = params.get("field").unwrap_or(Cow::Borrowed(b"value"));
+    holder(ctx, &name, &field).await
+}
+
+/// Returns the lock name from the path, after authorizing `access` to the key of that name.
+pub(super) fn authorized_name(ctx: &Ctx, cause: &'static str, access: Access) -> Result<Bytes, ModuleError> {
+    if ctx.param().is_empty() {
+        return Err(EtcdError::new(EtcdErrorCode::NameIsRequired, cause).into());
+    }
+    ctx.authorize(Resource::Key(ctx.param()), access)?;
+    Ok(Bytes::copy_from_slice(ctx.param()))
+}
+
+/// Parses the `index` parameter. An invalid value becomes 0, which matches no entry.
+fn index(params: &Params<'_>) -> Option<u64> {
+    let number = params.number("index")?;
+    Some(
+        number
+            .ok()
+            .and_then(|index| u64::try_from(index).ok())
+            .unwrap_or(0),
+    )
+}
+
+/// Joins the lock's queue and waits until the lock is granted or the client's timeout expires.
+pub(super) async fn enqueue(
+    ctx: &Ctx,
+    name: Bytes,
+    value: Option<Bytes>,
+    params: &Params<'_>,
+) -> Result<Reply, ModuleError> {
+    const CAUSE: &str = "Acquire";
+    let timeout = match params.number("timeout") {
+        None => None,
+        Some(Ok(seconds)) => u64::try_from(seconds).ok(),
+        Some(Err(_)) => return Err(EtcdError::new(EtcdErrorCode::TimeoutNotANumber, CAUSE).into()),
+    };
+    let bounded = timeout.filter(|seconds| (1..TIMEOUT_MAX_SECONDS).contains(seconds));
+    let until = bounded.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let request = LockRequest::Fair(FairLockAcquire {
+        name,
+        value,
+        ttl_ms: params.ttl_ms(CAUSE)?,
+        no_wait: timeout == Some(0),
+        ..FairLockAcquire::default()
+    });
+    let attempt = tokio::select! {
+        biased;
+        attempt = ctx.shared.node.acquire_or_wait(request) => attempt?,
+        () = lock_queue::sleep_until(until) => return Ok(watch_closed()),
+    };
+    match lock_queue::wait_for_lock::<ModuleError>(ctx, attempt, until).await? {
+        Outcome::Queue(QueueOutcome::Granted { index } | QueueOutcome::AlreadyHeld { index }) => {
+            Ok(plain_text(index.to_string()))
+        }
+        Outcome::Queue(QueueOutcome::Busy) => Ok(acquire_failed("failed to acquire lock\n")),
+        _ => Ok(watch_closed()),
+    }
+}
+
+/// Removes a holder or waiter, identified by its index or its value.
+pub(super) async fn remove_entry(
+    ctx: &Ctx,
+    name: Bytes,
+    index: Option<u64>,
+    value: Option<Bytes>,
+) -> Result<Reply, ModuleError> {
+    let command = Command::FairLockRelease(FairLockRelease {
+        name: name.clone(),
+        index,
+        value,
+    });
+    propose_for_entry(ctx, command, "Release", &name, index.is_some()).await
+}
+
+/// Responds with the lock holder's value or index, as selected by `field`.
+pub(super) async fn holder(ctx: &Ctx, name: &[u8], field: &[u8]) -> Result<Reply, ModuleError> {
+    let node = &ctx.shared.node;
+    if node.try_read(Consistency::Default).is_none() {
+        let read = node.read(Consistency::Default).await;
+        read.map_err(|_| EtcdError::new(EtcdErrorCode::DuringElection, ""))?;
+    }
+    let state = node.view();
+    match state.fair_lock_holder(name) {
+        Some(entry) => match field {
+            b"value" => Ok(plain_text(
+                entry.value.clone().unwrap_or(Bytes::from_static(NO_VALUE)),
+            )),
+            b"index" => Ok(plain_text(entry.index.to_string())),
+            _ => Err(EtcdError::new(EtcdErrorCode::InvalidField, "Get").into()),
+        },
+        None if state.is_fair_lock_known(name) => Ok(plain_text("")),
+        None => Err(lock_not_found(ctx, name).into()),
+    }
+}
+
+/// Proposes a command on one queue entry and builds the response. As in etcd, a missing entry that was named
+/// by index is reported with the lock's path and the store's index.
+async fn propose_for_entry(
+    ctx: &Ctx,
+    command: Command,
+    cause: &'static str,
+    name: &[u8],
+    is_by_index: bool,
+) -> Result<Reply, ModuleError> {
+    let Outcome::Queue(result) = ctx.shared.node.propose(command).await? else {
+        return Err(ProposeError::OutcomeUnknown.into());
+    };
+    match result {
+        QueueOutcome::EntryNotFound if !is_by_index => {
+            Err(EtcdError::new(EtcdErrorCode::KeyNotFound, cause).into())
+        }
+        QueueOutcome::EntryNotFound | QueueOutcome::LockNotFound => Err(lock_not_found(ctx, name).into()),
+        QueueOutcome::ValueTaken => Err(EtcdError::new(EtcdErrorCode::KeyExists, cause).into()),
+        _ => Ok(plain_text("")),
+    }
+}
+
+fn lock_not_found(ctx: &Ctx, name: &[u8]) -> EtcdError {
+    let state = ctx.shared.node.view();
+    let path = format!("/mod/v2/lock/{}", String::from_utf8_lossy(name));
+    EtcdError {
+        index: state.consul_index(state.applied().0).0,
+        ..EtcdError::new(EtcdErrorCode::KeyNotFound, path)
+    }
+}
+
+fn watch_closed() -> Reply {
+    acquire_failed("lock watch closed\n")
+}
+
+/// Builds a 500 response, which etcd uses for a failure to acquire the lock.
+fn acquire_failed(text: &'static str) -> Reply {
+    Reply::text(StatusCode::INTERNAL_SERVER_ERROR, text)
+}

@@ -1,0 +1,84 @@
+//! Holds a request open while it waits in the queue of a KV lock or a fair lock.
+
+use lictor_node::{LockAttempt, ProposeError, TooManyWaiters, Topic, Waiter};
+use lictor_state::{Outcome, WatchScope};
+use lictor_telemetry::request_trace;
+use tokio::time::Instant;
+
+use crate::request::acl::{Access, Resource};
+use crate::request::ctx::Ctx;
+use crate::response::error::ApiError;
+
+/// Waits for the outcome of a lock attempt. Removes the waiter from the queue if `until` passes or the token
+/// loses write permission.
+pub(super) async fn wait_for_lock<E>(
+    ctx: &Ctx,
+    mut attempt: LockAttempt,
+    until: Option<Instant>,
+) -> Result<Outcome, E>
+where
+    E: From<ProposeError> + From<ApiError>,
+{
+    let timeout = sleep_until(until);
+    tokio::pin!(timeout);
+    let mut acl_watch = watch_acls(ctx).map_err(ApiError::from)?;
+    let reauthorize = || {
+        ctx.authz().refresh()?;
+        ctx.authorize(Resource::Key(ctx.param()), Access::Write)
+    };
+    // The ACL watch does not report changes made before it was registered, so check once now.
+    if let Err(error) = reauthorize() {
+        attempt.leave().await?;
+        return Err(error.into());
+    }
+    loop {
+        if let Some(outcome) = attempt.outcome()? {
+            return Ok(outcome);
+        }
+        if ctx.shared.is_stopping() {
+            attempt.detach();
+            return Err(ProposeError::Stopping.into());
+        }
+        let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);
+        tokio::select! {
+            biased;
+            result = attempt.changed() => result.map_err(ApiError::from)?,
+            () = timeout.as_mut() => return Ok(attempt.leave().await?),
+            () = acls_changed(&mut acl_watch) => {
+                if let Err(error) = reauthorize() {
+                    attempt.leave().await?;
+                    return Err(error.into());
+                }
+            }
+        }
+    }
+}
+
+/// Registers a watch on ACL tokens and policies, or returns `None` if ACLs are disabled.
+fn watch_acls(ctx: &Ctx) -> Result<Option<Waiter>, TooManyWaiters> {
+    let topics = [
+        Topic::Row(WatchScope::AclTokens, b""),
+        Topic::Row(WatchScope::AclPolicies, b""),
+    ];
+    let watches = ctx.shared.node.watches();
+    ctx.shared
+        .acl
+        .is_enabled()
+        .then(|| watches.register(&topics))
+        .transpose()
+}
+
+async fn acls_changed(acl_watch: &mut Option<Waiter>) {
+    match acl_watch {
+        Some(acl_watch) => acl_watch.changed().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Sleeps until `until`, or forever if it is `None`.
+pub(super) async fn sleep_until(until: Option<Instant>) {
+    match until {
+        Some(until) => tokio::time::sleep_until(until).await,
+        None => std::future::pending().await,
+    }
+}

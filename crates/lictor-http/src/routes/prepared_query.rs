@@ -1,0 +1,250 @@
+//! Handlers for `/v1/query`. A prepared query resolves a name to the healthy instances of a service.
+//!
+//! Queries run only in the local datacenter. Failover settings are stored and returned, but never used.
+
+mod definition;
+mod execute;
+mod template;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use lictor_node::Topic;
+use lictor_proto::v1::{PreparedQueryDelete, PreparedQueryRow, PreparedQuerySet};
+use lictor_proto::{Command, go_compat};
+use lictor_state::{Outcome, State, WatchScope};
+use serde_json::json;
+use uuid::Uuid;
+
+use crate::request::acl::{Access, Resource};
+use crate::request::ctx::{Ctx, ReadOptions, Verb};
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
+use crate::routes::blocking::{self, FnView};
+use crate::wire::decode;
+
+use definition::{Definition, PreparedQueryRequest, PreparedQueryResponse};
+
+/// Maximum body size of a prepared query definition.
+const BODY_MAX_BYTES: usize = 512 * 1024;
+
+/// Handles `GET` and `POST /v1/query`: lists or creates prepared queries.
+pub(crate) async fn collection(ctx: Ctx) -> Result<Reply, ApiError> {
+    match ctx.verb {
+        Verb::Post => create(ctx).await,
+        _ => list(ctx).await,
+    }
+}
+
+/// Handles `GET`, `PUT` and `DELETE /v1/query/:id`, and the `/execute` and `/explain` subpaths.
+pub(crate) async fn item(ctx: Ctx) -> Result<Reply, ApiError> {
+    let path = ctx.param_text().into_owned();
+    if let Some(name) = path.strip_suffix("/execute") {
+        require_get(&ctx)?;
+        return execute::execute(ctx, name).await;
+    }
+    if let Some(name) = path.strip_suffix("/explain") {
+        require_get(&ctx)?;
+        return execute::explain(ctx, name).await;
+    }
+    match ctx.verb {
+        Verb::Put => update(ctx, path).await,
+        Verb::Delete => delete(ctx, path).await,
+        _ => get(ctx, path).await,
+    }
+}
+
+/// Rejects methods other than `GET`, which is the only method of `/execute` and `/explain`.
+fn require_get(ctx: &Ctx) -> Result<(), ApiError> {
+    if ctx.verb == Verb::Get {
+        return Ok(());
+    }
+    let text = format!("method {} not allowed", ctx.verb.name());
+    Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, text))
+}
+
+async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
+    ctx.read_options()?;
+    let request = read_body(&mut ctx).await?;
+    ctx.check_datacenter()?;
+    if !request.id.is_empty() {
+        let text = "ID must be empty when creating a new prepared query";
+        return Err(ApiError::internal(text));
+    }
+    let id = Uuid::new_v4();
+    set(&ctx, id, request).await?;
+    Ok(Reply::json(&json!({"ID": id.to_string()})))
+}
+
+async fn update(mut ctx: Ctx, id: String) -> Result<Reply, ApiError> {
+    ctx.read_options()?;
+    let request = read_body(&mut ctx).await?;
+    ctx.check_datacenter()?;
+    let id = match parse_id(&id) {
+        Ok(new)
+            if ctx.query().has("create")
+                && ctx.shared.node.view().prepared_query(new.as_bytes()).is_none() =>
+        {
+            new
+        }
+        _ => authorize_existing(&ctx, &id).await?,
+    };
+    set(&ctx, id, request).await?;
+    Ok(Reply::empty_json())
+}
+
+async fn delete(ctx: Ctx, id: String) -> Result<Reply, ApiError> {
+    ctx.read_options()?;
+    ctx.check_datacenter()?;
+    let id = authorize_existing(&ctx, &id).await?;
+    propose(
+        &ctx,
+        Command::PreparedQueryDelete(PreparedQueryDelete { id: bytes(id) }),
+    )
+    .await?;
+    Ok(Reply::empty_json())
+}
+
+async fn read_body(ctx: &mut Ctx) -> Result<PreparedQueryRequest, ApiError> {
+    let body = ctx.body(BODY_MAX_BYTES).await?;
+    let value = decode::value(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    PreparedQueryRequest::read(value).map_err(|error| ApiError::decode(&error.to_string()))
+}
+
+async fn set(ctx: &Ctx, id: Uuid, request: PreparedQueryRequest) -> Result<(), ApiError> {
+    ctx.authorize(Resource::Query(&request.name), Access::Write)?;
+    request
+        .check()
+        .map_err(|cause| ApiError::internal(format!("Invalid prepared query: {cause}")))?;
+    let PreparedQueryRequest {
+        name,
+        session,
+        definition,
+        ..
+    } = request;
+    if definition.is_template() {
+        template::check(&definition).map_err(|cause| {
+            ApiError::internal(format!("raft apply failed: failed compiling template: {cause}"))
+        })?;
+    }
+    let query = PreparedQueryRow {
+        id: bytes(id),
+        name,
+        session,
+        is_template: definition.is_template(),
+        definition_json: definition.to_json(),
+        ..PreparedQueryRow::default()
+    };
+    propose(
+        ctx,
+        Command::PreparedQuerySet(PreparedQuerySet { query: Some(query) }),
+    )
+    .await
+}
+
+async fn propose(ctx: &Ctx, command: Command) -> Result<(), ApiError> {
+    match ctx.shared.node.propose(command).await? {
+        Outcome::Failed(error) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the ID of an existing prepared query, after authorizing write access to it.
+async fn authorize_existing(ctx: &Ctx, id: &str) -> Result<Uuid, ApiError> {
+    let parsed =
+        parse_id(id).map_err(|cause| ApiError::internal(format!("Prepared Query lookup failed: {cause}")))?;
+    ctx.read_barrier(lictor_node::Consistency::Default).await?;
+    let view = ctx.shared.node.view();
+    let Some(row) = view.prepared_query(parsed.as_bytes()) else {
+        let text = format!("Cannot modify non-existent prepared query: '{id}'");
+        return Err(ApiError::internal(text));
+    };
+    ctx.authorize(Resource::Query(&row.name), Access::Write)?;
+    Ok(parsed)
+}
+
+fn bytes(id: Uuid) -> Bytes {
+    Bytes::copy_from_slice(id.as_bytes())
+}
+
+/// Parses a UUID in its 36-character form.
+fn parse_id(id: &str) -> Result<Uuid, String> {
+    let uuid = Some(id).filter(|id| id.len() == 36).map(Uuid::try_parse);
+    match uuid {
+        Some(Ok(uuid)) => Ok(uuid),
+        Some(Err(_)) => Err(format!(
+            "failed prepared query lookup: index error: Invalid UUID: {}",
+            go_compat::quote(id.as_bytes())
+        )),
+        None => Err("failed prepared query lookup: index error: UUID must be 36 characters".to_owned()),
+    }
+}
+
+fn not_found() -> ApiError {
+    ApiError::not_found("Query not found").with_failed_read_headers()
+}
+
+async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
+    let options = ctx.read_options()?;
+    ctx.check_datacenter()
+        .map_err(ApiError::with_failed_read_headers)?;
+    read(&ctx, options, |state| {
+        let readable = state
+            .prepared_queries()
+            .filter(|row| ctx.authz().can_read(Resource::Query(&row.name)));
+        list_response(&ctx, readable)
+    })
+    .await
+}
+
+async fn get(ctx: Ctx, id: String) -> Result<Reply, ApiError> {
+    let options = ctx.read_options()?;
+    ctx.check_datacenter()
+        .map_err(ApiError::with_failed_read_headers)?;
+    let id = parse_id(&id).map_err(|cause| ApiError::internal(cause).with_failed_read_headers())?;
+    ctx.read_barrier(options.consistency).await?;
+    let find = |state: &State| state.prepared_query(id.as_bytes()).cloned();
+    let row = find(&ctx.shared.node.view()).ok_or_else(not_found)?;
+    ctx.authorize(Resource::Query(&row.name), Access::Read)?;
+    read(&ctx, options, |state| match find(state) {
+        // The query may have been deleted, or become unreadable, while the request was blocked.
+        Some(row) if ctx.authz().can_read(Resource::Query(&row.name)) => {
+            list_response(&ctx, [&row].into_iter())
+        }
+        _ => Reply::text(StatusCode::NOT_FOUND, "Query not found"),
+    })
+    .await
+}
+
+/// Serves a blocking read that is woken by a change to any prepared query.
+async fn read(
+    ctx: &Ctx,
+    options: ReadOptions,
+    render: impl Fn(&Arc<State>) -> Reply,
+) -> Result<Reply, ApiError> {
+    let view = FnView {
+        index: |state: &State| state.scope_index(WatchScope::PreparedQueries).0,
+        render,
+    };
+    let reply = blocking::read(
+        ctx,
+        options,
+        &[Topic::Row(WatchScope::PreparedQueries, b"")],
+        &view,
+    )
+    .await?;
+    Ok(reply.with_effective_consistency(options.effective_consistency()))
+}
+
+fn list_response<'a>(ctx: &Ctx, rows: impl Iterator<Item = &'a Arc<PreparedQueryRow>>) -> Reply {
+    let can_read_tokens = ctx.authz().can_read_secrets();
+    let rows: Vec<_> = rows
+        .map(|row| (row, Definition::for_response(row, can_read_tokens)))
+        .collect();
+    let responses: Vec<_> = rows
+        .iter()
+        .map(|(row, definition)| PreparedQueryResponse::new(row, definition))
+        .collect();
+    Reply::json(&responses)
+}

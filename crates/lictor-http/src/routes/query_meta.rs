@@ -1,0 +1,35 @@
+//! Consul's `QueryMeta`, which some endpoints include in the response body as well as in headers.
+
+use lictor_node::ReadMeta;
+use serde::Serialize;
+
+use crate::request::ctx::ReadOptions;
+
+/// The metadata of a read, with fields in Consul's order.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct QueryMeta {
+    index: u64,
+    last_contact: u64,
+    known_leader: bool,
+    consistency_level: &'static str,
+    not_modified: bool,
+    backend: u8,
+    #[serde(rename = "ResultsFilteredByACLs")]
+    results_filtered: bool,
+}
+
+impl QueryMeta {
+    /// Builds the metadata for a read at `index`, including this server's last contact with the leader.
+    pub(super) fn new(index: u64, options: ReadOptions, read: ReadMeta) -> Self {
+        Self {
+            index,
+            last_contact: read.last_contact_ms,
+            known_leader: read.known_leader,
+            consistency_level: options.effective_consistency(),
+            not_modified: false,
+            backend: 0,
+            results_filtered: false,
+        }
+    }
+}

@@ -1,0 +1,474 @@
+//! The Raft-KV-Demo API: `/key`, `/join` and `/remove`. It exposes the same keys and cluster members as
+//! `/v1`, but redirects clients to the leader instead of forwarding requests.
+//!
+//! ```text
+//! request ──parameters──> is this server the leader? ──no──> 307 to the leader's HTTP address, or 503 without a leader
+//!                              │ yes, or level=stale
+//!                              └──> the same reads, commands and membership changes as under /v1
+//! ```
+//! Only a successful read has a response body. The reason for a failure is in the `X-Lictor-Reason` header.
+
+mod entry;
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::{Method, StatusCode};
+use lictor_node::{AddMemberError, Consistency, NewMember, Node, ProposeError, ReadMeta};
+use lictor_proto::{Command, HostPort, RaftId, v1};
+use lictor_state::Outcome;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use self::entry::Entry;
+use crate::request::acl::{Access, RequiredPermission, Resource};
+use crate::request::ctx::Ctx;
+use crate::request::ctx::Verb::{self, Delete, Get, Post};
+use crate::request::query::Query;
+use crate::response::error::ApiError;
+use crate::response::reply::{QueryHeaders, Reply};
+use crate::routes::table::{FIRST_DEMO_NUMBER, HandlerFuture, Route};
+
+/// Timeout for finding a leader, and separately for the read or write itself.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Retry interval while the leader is known but its HTTP address is not.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// HTTP port assumed for a server that has not advertised an HTTP address. Raft-KV-Demo hard-codes this port.
+const HTTP_PORT: u16 = 8079;
+/// Maximum length of a node name, in bytes.
+const NAME_MAX_BYTES: usize = 512;
+/// Maximum size of one byte after JSON escaping (`\u0041`).
+const JSON_ESCAPE_BYTES: usize = 6;
+
+/// Response header that gives the reason for a failure.
+const X_REASON: HeaderName = HeaderName::from_static("x-lictor-reason");
+
+/// The Raft-KV-Demo routes. A trailing slash matches only that exact path. `/join` and `/remove` accept any
+/// method, regardless of their `verbs`.
+static ROUTES: [Route; ROUTES_LEN] = [
+    route(0, "/key", key),
+    route(1, "/key/", key),
+    route(2, JOIN, |ctx| Box::pin(join(ctx))),
+    route(3, REMOVE, |ctx| Box::pin(remove(ctx))),
+];
+
+/// Number of Raft-KV-Demo routes.
+pub(crate) const ROUTES_LEN: usize = 4;
+
+const JOIN: &str = "/join";
+const REMOVE: &str = "/remove";
+
+const fn route(number: u16, path: &'static str, run: fn(Ctx) -> HandlerFuture) -> Route {
+    Route {
+        number: FIRST_DEMO_NUMBER + number,
+        path,
+        verbs: &[Get, Post, Delete],
+        permission: RequiredPermission::Dynamic,
+        run,
+    }
+}
+
+/// Returns the route for a percent-decoded path.
+pub(crate) fn find(path: &[u8]) -> Option<&'static Route> {
+    ROUTES.iter().find(|route| route.path.as_bytes() == path)
+}
+
+/// Returns the path of the route with this number, for use as a metric label.
+pub(crate) fn label(number: usize) -> &'static str {
+    ROUTES.get(number).map_or("other", |route| route.path)
+}
+
+/// Maps an HTTP method to a verb. Returns `None` if the route does not support the method.
+pub(crate) fn verb(route: &Route, method: &Method) -> Option<Verb> {
+    let accepts_any_method = [JOIN, REMOVE].contains(&route.path) && *method != Method::OPTIONS;
+    if accepts_any_method || *method == Method::HEAD {
+        return Some(Get);
+    }
+    Verb::parse(method).filter(|verb| route.verbs.contains(verb))
+}
+
+/// Returns whether a request modifies state. `/join` and `/remove` do so with any method.
+pub(crate) fn writes(route: &Route, verb: Verb) -> bool {
+    verb != Get || [JOIN, REMOVE].contains(&route.path)
+}
+
+fn key(ctx: Ctx) -> HandlerFuture {
+    match ctx.verb {
+        Post => Box::pin(post(ctx)),
+        Delete => Box::pin(delete(ctx)),
+        _ => Box::pin(get(ctx)),
+    }
+}
+
+async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
+    let query = ctx.query();
+    let Some(level) = level(query) else {
+        return Ok(error_response(
+            StatusCode::BAD_REQUEST,
+            "level must be default, stale or consistent",
+        ));
+    };
+    let Some(key) = text(query, "key") else {
+        return Ok(missing("key"));
+    };
+    ctx.authorize(Resource::Key(&key), Access::Read)?;
+    if level != Consistency::Stale
+        && let Err(response) = ensure_leader(&ctx).await
+    {
+        return Ok(response);
+    }
+    // A node that is still waiting to join a cluster has no keys, so respond with 404.
+    let awaits_join = ctx.shared.node.membership().members().voters().next().is_none();
+    if awaits_join && level == Consistency::Stale {
+        return Ok(Reply::empty(StatusCode::NOT_FOUND));
+    }
+    let read_meta = match timeout(REQUEST_TIMEOUT, ctx.shared.node.read(level)).await {
+        Ok(Ok(read_meta)) => read_meta,
+        Ok(Err(error)) => return Ok(error_response(StatusCode::SERVICE_UNAVAILABLE, error)),
+        Err(_) => {
+            return Ok(error_response(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "timed out confirming leadership",
+            ));
+        }
+    };
+    let state = ctx.shared.node.view();
+    let reply = match state.kv_get(&key) {
+        Some(row) => Reply::text(StatusCode::OK, Bytes::copy_from_slice(row.value())).with_header(
+            header::X_CONTENT_TYPE_OPTIONS,
+            HeaderValue::from_static("nosniff"),
+        ),
+        None => Reply::empty(StatusCode::NOT_FOUND),
+    };
+    Ok(reply.with_meta(meta(read_meta)))
+}
+
+fn meta(read_meta: ReadMeta) -> QueryHeaders {
+    QueryHeaders {
+        index: None,
+        query_backend: false,
+        ..QueryHeaders::new(0, read_meta)
+    }
+}
+
+async fn post(mut ctx: Ctx) -> Result<Reply, ApiError> {
+    let limits = &ctx.shared.limits;
+    let (value_max_bytes, key_max_bytes) = (limits.kv_value_max_bytes, limits.header_max_bytes);
+    let body = ctx
+        .body(JSON_ESCAPE_BYTES * (value_max_bytes + key_max_bytes))
+        .await?;
+    let Some(Entry { key, value }) = Entry::read(&body) else {
+        return Ok(error_response(
+            StatusCode::BAD_REQUEST,
+            "the body must have the form {\"key\":\"K\",\"value\":\"V\"}",
+        ));
+    };
+    if key.is_empty() {
+        return Ok(missing("key"));
+    }
+    if value.len() > value_max_bytes || key.len() > key_max_bytes {
+        let text = format!("keys are limited to {key_max_bytes} bytes and values to {value_max_bytes} bytes");
+        return Ok(error_response(StatusCode::PAYLOAD_TOO_LARGE, text));
+    }
+    ctx.authorize(Resource::Key(key.as_bytes()), Access::Write)?;
+    let set = v1::KvSet {
+        key: key.into(),
+        value: value.into(),
+        flags: 0,
+        cas: None,
+        author: None,
+    };
+    Ok(write(&ctx, Command::KvSet(set)).await)
+}
+
+async fn delete(ctx: Ctx) -> Result<Reply, ApiError> {
+    let Some(key) = text(ctx.query(), "key") else {
+        return Ok(missing("key"));
+    };
+    ctx.authorize(Resource::Key(&key), Access::Write)?;
+    let delete = v1::KvDelete {
+        key: key.into(),
+        cas: None,
+    };
+    Ok(write(&ctx, Command::KvDelete(delete)).await)
+}
+
+async fn write(ctx: &Ctx, command: Command) -> Reply {
+    if let Err(response) = ensure_leader(ctx).await {
+        return response;
+    }
+    match timeout(REQUEST_TIMEOUT, ctx.shared.node.propose(ctx.with_author(command))).await {
+        Ok(Ok(Outcome::Failed(error))) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
+        Ok(Ok(_)) => Reply::empty(StatusCode::OK),
+        Ok(Err(error @ ProposeError::TooLarge(_))) => error_response(StatusCode::PAYLOAD_TOO_LARGE, error),
+        Ok(Err(error)) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
+        Err(_) => error_response(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "timed out waiting for the write to commit; it may still be applied",
+        ),
+    }
+}
+
+async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
+    let query = ctx.query();
+    let new_member = match parse_new_member(query) {
+        Ok(new_member) => new_member,
+        Err(cause) => return Ok(error_response(StatusCode::BAD_REQUEST, cause)),
+    };
+    ctx.authorize(Resource::Operator, Access::Write)?;
+    if let Err(response) = ensure_leader(&ctx).await {
+        return Ok(response);
+    }
+    let node = ctx.shared.node.clone();
+    // Run in a separate task, so that a client disconnect does not leave the membership change half done.
+    let added = tokio::spawn(async move { node.add_member(&new_member).await }).await;
+    let error = match added {
+        Ok(Ok(())) => return Ok(Reply::empty(StatusCode::OK)),
+        Ok(Err(error)) => error,
+        Err(error) => return Err(ApiError::internal(error.to_string())),
+    };
+    tracing::info!(%error, "failed to add server to the cluster");
+    Ok(match error {
+        // Leadership changed. Redirect the client, so that the new leader completes the join.
+        AddMemberError::NotLeader => match ensure_leader(&ctx).await {
+            Err(response) => response,
+            Ok(()) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
+        },
+        AddMemberError::CatchUpTimeout | AddMemberError::Propose(_) => {
+            error_response(StatusCode::SERVICE_UNAVAILABLE, error)
+        }
+        _ => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
+    })
+}
+
+fn parse_new_member(query: Query<'_>) -> Result<NewMember, &'static str> {
+    let host_port = |name: &str| query.non_empty(name).map(|text| text.parse::<HostPort>());
+    Ok(NewMember {
+        name: name(query)?,
+        address: match host_port("addr") {
+            Some(Ok(address)) if !address.is_wildcard() => address,
+            _ => return Err("addr must be the HOST:PORT at which other nodes can reach the new node"),
+        },
+        http_address: match host_port("http") {
+            None => None,
+            Some(Ok(address)) if !address.is_wildcard() => Some(address),
+            Some(_) => return Err("http must be the HOST:PORT at which clients can reach the new node"),
+        },
+    })
+}
+
+async fn remove(ctx: Ctx) -> Result<Reply, ApiError> {
+    let name = match name(ctx.query()) {
+        Ok(name) => name,
+        Err(cause) => return Ok(error_response(StatusCode::BAD_REQUEST, cause)),
+    };
+    ctx.authorize(Resource::Operator, Access::Write)?;
+    if let Err(response) = ensure_leader(&ctx).await {
+        return Ok(response);
+    }
+    let node = &ctx.shared.node;
+    let Some(id) = node
+        .membership()
+        .by_name(&name)
+        .map(|server| RaftId(server.raft_id))
+    else {
+        return Ok(Reply::empty(StatusCode::OK));
+    };
+    Ok(match node.remove_member(id).await {
+        Ok(()) => Reply::empty(StatusCode::OK),
+        Err(error @ ProposeError::Storage(_)) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
+        Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
+    })
+}
+
+fn name(query: Query<'_>) -> Result<String, &'static str> {
+    let name = query.non_empty("id").filter(|name| {
+        query.is_valid() && name.len() <= NAME_MAX_BYTES && !name.chars().any(char::is_control)
+    });
+    name.map(std::borrow::Cow::into_owned)
+        .ok_or("id must be a valid node name")
+}
+
+/// Parses the consistency mode from `?level`. Returns `None` for an unknown value.
+fn level(query: Query<'_>) -> Option<Consistency> {
+    match query.non_empty("level").as_deref() {
+        None | Some("default") => Some(Consistency::Default),
+        Some("stale") => Some(Consistency::Stale),
+        Some("consistent") => Some(Consistency::Consistent),
+        Some(_) => None,
+    }
+}
+
+/// Returns a required query parameter, or `None` if it is missing or empty, or the query is malformed.
+fn text(query: Query<'_>, name: &str) -> Option<Vec<u8>> {
+    let text = query
+        .get(name)
+        .filter(|text| !text.is_empty() && query.is_valid());
+    text.map(std::borrow::Cow::into_owned)
+}
+
+fn missing(name: &str) -> Reply {
+    error_response(StatusCode::BAD_REQUEST, format!("{name} is missing"))
+}
+
+fn error_response(status: StatusCode, cause: impl Display) -> Reply {
+    let mut reply = Reply::empty(status);
+    let cause: String = cause.to_string().chars().filter(|c| !c.is_control()).collect();
+    if let Ok(cause) = HeaderValue::from_bytes(cause.as_bytes()) {
+        reply = reply.with_header(X_REASON, cause);
+    }
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        reply = reply.with_header(header::RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    reply
+}
+
+/// Waits for a leader and succeeds if it is this server. Otherwise returns a redirect to the leader, or 503
+/// if there is none.
+async fn ensure_leader(ctx: &Ctx) -> Result<(), Reply> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let node = &ctx.shared.node;
+    loop {
+        let leader = node.leader();
+        match leader {
+            Some(leader) if leader == node.raft_id() => return Ok(()),
+            Some(leader) if !node.was_removed() => {
+                if let Some(to) = http_address(node, leader) {
+                    return Err(redirect(ctx, &to));
+                }
+            }
+            _ => {}
+        }
+        if node.was_removed() || Instant::now() >= deadline {
+            return Err(no_leader());
+        }
+        let pause = if leader.is_some() {
+            LEADER_POLL_INTERVAL
+        } else {
+            REQUEST_TIMEOUT
+        };
+        let until = deadline.min(Instant::now() + pause);
+        // Ignore the result: the loop checks the leader again after a change or a timeout.
+        let _ = timeout_at(until, node.leader_changed(leader)).await;
+    }
+}
+
+fn no_leader() -> Reply {
+    error_response(StatusCode::SERVICE_UNAVAILABLE, "no leader is known")
+}
+
+/// Returns another server's HTTP address, or `None` if the server is unknown or the address is this server's
+/// own.
+fn http_address(node: &Node, id: RaftId) -> Option<String> {
+    let membership = node.membership();
+    let server = membership.get(id)?;
+    let address = if server.http_address.is_empty() {
+        let host = server.address.clone();
+        HostPort {
+            host,
+            port: HTTP_PORT,
+        }
+        .to_string()
+    } else {
+        server.http_address.clone()
+    };
+    (address != node.identity().http_address).then_some(address)
+}
+
+/// Builds a 307 redirect, so that the client repeats the request at the leader with the same method, body,
+/// path and query.
+fn redirect(ctx: &Ctx, to: &str) -> Reply {
+    let mut target = format!("http://{to}{}", ctx.route).into_bytes();
+    // These routes have no path parameter, so the target holds only the query.
+    let (query, _) = ctx.shared_target();
+    if !query.is_empty() {
+        target.push(b'?');
+        target.extend_from_slice(&query);
+    }
+    match HeaderValue::from_bytes(&target) {
+        Ok(location) => Reply::empty(StatusCode::TEMPORARY_REDIRECT).with_header(header::LOCATION, location),
+        Err(_) => error_response(
+            StatusCode::BAD_REQUEST,
+            "the query string is not valid in a redirect",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse_join(query: &'static str) -> Option<(String, String, Option<String>)> {
+        let new_member = parse_new_member(Query::new(query.as_bytes())).ok()?;
+        let http = new_member.http_address.map(|http| http.to_string());
+        Some((new_member.name, new_member.address.to_string(), http))
+    }
+
+    #[test]
+    fn level_accepts_three_lowercase_values() {
+        let level = |query: &'static str| level(Query::new(query.as_bytes()));
+
+        assert_eq!(level("key=a&level=stale"), Some(Consistency::Stale));
+        assert_eq!(level("level=consistent"), Some(Consistency::Consistent));
+        for default in ["", "key=a", "level=", "level=default"] {
+            assert_eq!(level(default), Some(Consistency::Default), "{default}");
+        }
+        for invalid in ["level=Stale", "level=STALE", "level=strong", "level=stale%20"] {
+            assert_eq!(level(invalid), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn join_requires_name_and_address() {
+        assert_eq!(
+            parse_join("id=node2&addr=cluster-host2:8080"),
+            Some(("node2".to_owned(), "cluster-host2:8080".to_owned(), None))
+        );
+        assert_eq!(
+            parse_join("addr=[::1]:80&id=a%20b&http=h:81"),
+            Some(("a b".to_owned(), "[::1]:80".to_owned(), Some("h:81".to_owned())))
+        );
+        for invalid in [
+            "",
+            "id=a",
+            "id=&addr=a:1",
+            "id=a&addr=",
+            "id=a&addr=a",
+            "id=a&addr=a:0",
+            "id=a&addr=0.0.0.0:1",
+            "id=a%0Ab&addr=a:1",
+            "id=a&addr=a:1&http=b",
+            "id=a&addr=a:1&http=:1",
+        ] {
+            assert_eq!(parse_join(invalid), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn only_exact_paths_match() {
+        for path in ["/key", "/key/", "/join", "/remove"] {
+            assert_eq!(find(path.as_bytes()).map(|route| route.path), Some(path));
+        }
+        for path in ["/", "/keys", "/key/a", "/join/", "/v1/key"] {
+            assert!(find(path.as_bytes()).is_none(), "{path}");
+        }
+    }
+
+    #[test]
+    fn membership_routes_accept_any_method() {
+        let verb = |path: &str, method: Method| verb(find(path.as_bytes()).unwrap(), &method);
+
+        assert_eq!(verb("/key", Method::HEAD), Some(Get));
+        assert_eq!(verb("/key/", Method::DELETE), Some(Delete));
+        assert_eq!(verb("/key", Method::PUT), None);
+        assert_eq!(verb("/key", Method::PATCH), None);
+        assert_eq!(verb("/join", Method::PATCH), Some(Get));
+        assert_eq!(verb("/remove", Method::PUT), Some(Get));
+        assert_eq!(
+            verb("/remove", Method::OPTIONS),
+            None,
+            "OPTIONS must not change the membership"
+        );
+    }
+}

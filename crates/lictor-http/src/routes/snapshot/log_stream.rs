@@ -1,0 +1,78 @@
+//! Handler for `GET /v1/snapshot?log`, which streams committed log entries until the client disconnects.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use lictor_node::{LogTail, Waiter};
+use lictor_proto::{LogIndex, go_compat};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::timeout;
+
+use crate::request::acl::RequestAuthorizer;
+use crate::request::ctx::Ctx;
+use crate::request::kv_extensions;
+use crate::request::shared::Shared;
+use crate::response::body::ChunkReceiver;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
+
+/// Streams the log from its current end, or from the entry after `?from`. Responds with 410 if the log cannot
+/// be resumed from that index.
+pub(super) async fn stream_log(ctx: &Ctx) -> Result<Reply, ApiError> {
+    let from = ctx.query().non_empty("from").map(|from| {
+        let index = go_compat::parse_uint(from.as_bytes());
+        index.map_err(|_| kv_extensions::invalid_param("from", from.as_bytes(), "not a valid index"))
+    });
+    let from = from.transpose()?.map(LogIndex);
+    // Catch up first, because the stream does not include entries committed before it starts.
+    ctx.read_barrier(ctx.read_options()?.consistency).await?;
+    let slot = ctx.shared.streams.acquire()?;
+    let shutdown = ctx.shared.node.watches().register(&[Shared::SHUTDOWN_TOPIC])?;
+    let node = ctx.shared.node.clone();
+    let tail = tokio::task::spawn_blocking(move || node.tail_log(from)).await;
+    let tail = tail.map_err(|error| ApiError::internal(error.to_string()))?;
+    let tail = tail.map_err(|cause| ApiError::new(StatusCode::GONE, cause.to_string()))?;
+    let (chunks, body) = mpsc::channel(1);
+    let sending = send_entries(
+        Arc::clone(&ctx.shared),
+        ctx.authz().clone(),
+        tail,
+        chunks,
+        shutdown,
+        slot,
+    );
+    tokio::spawn(sending);
+    let kind = HeaderValue::from_static("application/octet-stream");
+    Ok(Reply::stream(ChunkReceiver::new(body)).with_header(CONTENT_TYPE, kind))
+}
+
+async fn send_entries(
+    shared: Arc<Shared>,
+    reader: RequestAuthorizer,
+    mut tail: LogTail,
+    chunks: mpsc::Sender<io::Result<Bytes>>,
+    mut shutdown: Waiter,
+    _slot: OwnedSemaphorePermit,
+) {
+    let write_timeout = shared.limits.write_timeout;
+    let sending = async {
+        while let Some(records) = tail.next().await {
+            // End the stream if the token has been deleted since the request began.
+            if reader.refresh().is_err() {
+                return;
+            }
+            let sent = timeout(write_timeout, chunks.send(Ok(records.into()))).await;
+            if !matches!(sent, Ok(Ok(()))) {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = sending => {}
+        () = chunks.closed() => {}
+        () = async { while !shared.is_stopping() { shutdown.changed().await } } => {}
+    }
+}

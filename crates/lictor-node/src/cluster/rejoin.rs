@@ -1,0 +1,124 @@
+//! Reconnects a member that has lost contact with the leader, or detects that it was removed from the
+//! cluster.
+//!
+//! ```text
+//! no leader known ──hello to the configured servers──> both sides learn each other's current address
+//!     for longer than an election ──join──> leader: ── still a member: the leader resumes contact
+//!                                                   ├─ replaced by another server: added again as a learner
+//!                                                   └─ removed by an operator: logs a warning and stays out
+//! ```
+
+use std::time::{Duration, Instant};
+
+use lictor_core::REMOVED_BY_OPERATOR;
+use lictor_proto::RaftId;
+use lictor_proto::v1::{Join, JoinReply, join_reply::Outcome};
+
+use super::bootstrap::call_address;
+use super::{Bootstrapper, address, rpc_kind};
+use crate::Node;
+
+/// Interval between hellos to the configured servers.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
+/// Time without a leader after which a member sends a join request. It is far longer than an election takes.
+const REJOIN_AFTER: Duration = Duration::from_secs(2);
+/// Interval between join requests.
+const REJOIN_INTERVAL: Duration = Duration::from_secs(3);
+
+impl Node {
+    /// Restores contact with the leader whenever it is lost. Runs until the node stops.
+    ///
+    /// `contacts` are the configured servers, as `host:port`. They are needed because members' addresses may
+    /// have changed while this server was offline.
+    pub async fn run_rejoin_loop(&self, bootstrapper: &Bootstrapper, contacts: &[String]) {
+        let Some(peers) = self.peers() else { return };
+        let (mut lost_at, mut last_request) = (Instant::now(), None::<Instant>);
+        let mut last_warning = String::new();
+        while !self.shared().raft_status.is_stopping() {
+            let leader = self.leader();
+            // A leader that joined while this server was offline is unusable until its address is known.
+            if leader.is_some_and(|leader| self.membership().get(leader).is_some()) {
+                self.leader_changed(leader).await;
+                lost_at = Instant::now();
+                continue;
+            }
+            if !contacts.is_empty() {
+                bootstrapper.announce(peers, contacts).await;
+            }
+            if lost_at.elapsed() > REJOIN_AFTER
+                && last_request.is_none_or(|last_request| last_request.elapsed() > REJOIN_INTERVAL)
+            {
+                last_request = Some(Instant::now());
+                let warning = self.request_rejoin(contacts).await;
+                if let Some(warning) = warning.filter(|warning| *warning != last_warning) {
+                    tracing::warn!("{warning}");
+                    last_warning = warning;
+                }
+            }
+            // Wake early when a leader is found. A timeout just starts the next iteration.
+            let _ = tokio::time::timeout(ANNOUNCE_INTERVAL, self.leader_changed(leader)).await;
+        }
+    }
+
+    /// Asks the leader to add this server again if it is no longer a member. Returns the warning to log, if
+    /// any.
+    async fn request_rejoin(&self, contacts: &[String]) -> Option<String> {
+        let reply = self.request_join(contacts).await?;
+        if reply.outcome() == Outcome::Refused {
+            return Some(reply.text);
+        }
+        // The leader may be a server that this one does not know yet.
+        for server in &reply.servers {
+            self.shared()
+                .net
+                .get()?
+                .add_non_member(&self.membership(), server);
+        }
+        let warning = "this server was removed from the cluster and replaced while it was offline; rejoining as a \
+         learner until it has caught up";
+        reply.is_new.then(|| warning.to_owned())
+    }
+
+    /// Returns whether the members or the configured servers report, within one second, that this cluster has
+    /// another leader.
+    pub async fn has_other_leader(&self, contacts: &[String]) -> bool {
+        let reply = tokio::time::timeout(Duration::from_secs(1), self.request_join(contacts)).await;
+        let (Ok(Some(reply)), membership) = (reply, self.membership()) else {
+            return false;
+        };
+        // If the responder still lists servers that this server knows to be removed, the responder's
+        // membership is the outdated one.
+        let is_outdated = reply
+            .servers
+            .iter()
+            .any(|server| membership.was_removed_by_operator(RaftId(server.raft_id)));
+        reply.outcome() == Outcome::Joined && !is_outdated || reply.text == REMOVED_BY_OPERATOR
+    }
+
+    /// Sends join requests to the members and `contacts`. Returns the first response that accepts or rejects
+    /// this server.
+    async fn request_join(&self, contacts: &[String]) -> Option<JoinReply> {
+        let (peers, membership) = (self.peers()?, self.membership());
+        let others = membership
+            .servers()
+            .filter(|server| server.raft_id != self.raft_id().0);
+        let mut addresses: Vec<String> = others.map(address).chain(contacts.iter().cloned()).collect();
+        let join = Join {
+            server: Some(self.identity().to_member(self.raft_id())),
+        };
+        // A server may redirect to the leader, which is tried next.
+        let mut attempts_left = 2 * addresses.len();
+        while let (Some(next), 1..) = (addresses.pop(), attempts_left) {
+            attempts_left -= 1;
+            let Ok(reply) = call_address::<JoinReply>(peers, &next, rpc_kind::JOIN, &join).await else {
+                continue;
+            };
+            match reply.outcome() {
+                Outcome::Joined | Outcome::Refused => return Some(reply),
+                Outcome::NotLeader => addresses.extend(reply.leader.as_ref().map(address)),
+                Outcome::RetryLater | Outcome::Unspecified => {}
+            }
+        }
+        None
+    }
+}

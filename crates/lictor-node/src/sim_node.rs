@@ -1,0 +1,257 @@
+//! A node for the deterministic simulator, which steps each pipeline stage explicitly on tokio's paused clock
+//! instead of running threads. It runs the production code and controls only the scheduling.
+
+use std::fmt;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use lictor_core::Event;
+use lictor_peer::{Handler as _, Identity as PeerIdentity, RemotePeer, Role as PeerRole};
+use lictor_proto::v1::{BootstrapRecord, ServerRow};
+use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
+use lictor_raft::{LogStore, LogWriter as _, Status};
+use uuid::Uuid;
+
+use crate::cluster::{raft_snapshot, run_waiter_reporter};
+use crate::node::Pipeline;
+use crate::pipeline::{ApplyWork, Clock, LogWork, Worker as _, now};
+use crate::{
+    BootstrapStore, Bootstrapper, Checkpoint, InitialState, Node, NodeOptions, PeerHandler, PeerTransport,
+    ReadWatermark, StartError,
+};
+
+/// A server whose pipeline stages are stepped by the simulator.
+pub struct SimNode<S: LogStore, C> {
+    node: Node,
+    handler: PeerHandler,
+    stages: Pipeline<S, C>,
+    events: Vec<Event>,
+    /// Work that the simulated log thread (`writing`) and apply thread (`applying`) have started but not
+    /// finished.
+    writing: Vec<LogWork>,
+    applying: Vec<ApplyWork>,
+}
+
+impl<S: LogStore, C> fmt::Debug for SimNode<S, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SimNode").finish_non_exhaustive()
+    }
+}
+
+/// A bootstrap store that persists nothing. Simulated servers are initial members or are added explicitly.
+struct NullStore;
+
+impl BootstrapStore for NullStore {
+    fn load(&self) -> io::Result<Option<BootstrapRecord>> {
+        Ok(None)
+    }
+
+    fn save(&self, _: Option<&BootstrapRecord>) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
+    /// Starts a simulated server whose clock runs at `percent` of the simulated time (100 means no drift).
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`StartError`] if the log is unusable or inconsistent with the state.
+    pub fn start(
+        options: NodeOptions,
+        transport: Arc<dyn PeerTransport>,
+        percent: u32,
+        initial: InitialState,
+        log: S,
+        checkpoint: C,
+    ) -> Result<Self, StartError> {
+        let node = Node::with_clock(options, Clock::Simulated(now(), percent))?;
+        let shared = Arc::clone(node.shared());
+        let bootstrapper = Bootstrapper::new(node.identity().to_member(node.raft_id()), 0, NullStore);
+        // The node is new, so this cannot fail.
+        let _ = shared.transport.set(transport);
+        shared.spawn(run_waiter_reporter(Arc::downgrade(&shared)));
+        let mut stages = node.build_pipeline(initial, log, checkpoint)?;
+        stages.raft.start();
+        Ok(Self {
+            handler: PeerHandler {
+                shared: Arc::downgrade(&shared),
+                bootstrapper: Arc::new(bootstrapper.map_err(StartError::Thread)?),
+            },
+            node,
+            stages,
+            events: Vec::new(),
+            writing: Vec::new(),
+            applying: Vec::new(),
+        })
+    }
+
+    /// Returns the node handle that requests use.
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// Returns the status of the Raft core.
+    pub fn status(&self) -> Status {
+        self.stages.raft.server.raft().status()
+    }
+
+    /// Returns whether this server holds a valid leader lease.
+    pub fn has_lease(&self) -> bool {
+        let shared = self.node.shared();
+        shared.raft_status.has_lease(|| shared.clock.now())
+    }
+
+    /// Returns the read watermark that this server would load after a restart.
+    pub fn read_watermark(&self) -> ReadWatermark {
+        self.node
+            .shared()
+            .read_watermark
+            .get()
+            .map(ReadWatermark::after_restart)
+            .unwrap_or_default()
+    }
+
+    /// Returns when the Raft thread should step next, which is now if its mailbox is not empty.
+    pub fn next_step_at(&self) -> Option<Instant> {
+        match self.node.shared().raft.depth().0 {
+            0 => self.stages.raft.next_deadline(),
+            _ => Some(now()),
+        }
+    }
+
+    /// Runs one step of the Raft thread. Entries are applied inline where possible, unless `is_apply_busy` is
+    /// set. A follower writes its log inline if `is_disk_fast` is set.
+    pub fn step(&mut self, is_apply_busy: bool, is_disk_fast: bool) {
+        let mailbox = &self.node.shared().raft;
+        if mailbox.depth().0 > 0 {
+            mailbox.drain(&mut self.events, None);
+        }
+        if is_apply_busy {
+            self.stages.apply.mark_busy();
+        }
+        let raft = &mut self.stages.raft;
+        let mut inline_work = raft.step(&mut self.events);
+        match self.stages.log.idle_worker().filter(|_| is_disk_fast) {
+            Some(mut writer) => writer.work(&mut inline_work),
+            None => raft.send_to_log(inline_work),
+        }
+        if is_apply_busy {
+            self.stages.apply.unmark_busy();
+        }
+    }
+
+    /// Starts a batch on the log thread if it is idle and has queued work. Returns whether a batch was
+    /// started.
+    pub fn start_log_write(&mut self) -> bool {
+        let is_idle = self.writing.is_empty();
+        if is_idle {
+            self.writing = self.stages.log.take();
+        }
+        is_idle && !self.writing.is_empty()
+    }
+
+    /// Finishes the log thread's batch: writes and syncs it.
+    pub fn finish_log_write(&mut self) {
+        self.stages.log.work(&mut self.writing);
+    }
+
+    /// Starts a batch on the apply thread if it is idle and has queued work. Returns whether a batch was
+    /// started.
+    pub fn start_apply(&mut self) -> bool {
+        let is_idle = self.applying.is_empty();
+        if is_idle {
+            self.applying = self.stages.apply.take();
+        }
+        is_idle && !self.applying.is_empty()
+    }
+
+    /// Finishes the apply thread's batch: applies and publishes it.
+    pub fn finish_apply(&mut self) {
+        self.stages.apply.work(&mut self.applying);
+    }
+
+    /// Processes all queued checkpoint work and flushes the checkpoint.
+    pub fn checkpoint(&mut self) {
+        self.stages.checkpoint_thread.step();
+        self.stages.checkpoint_thread.flush();
+    }
+
+    /// Delivers a Raft message from `from`.
+    pub fn deliver_raft_message(&self, from: RaftId, message: Bytes) {
+        self.handler.on_raft_message(from, message);
+    }
+
+    /// Delivers an RPC from `from` and returns the response.
+    pub fn handle_rpc(&self, from: RaftId, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
+        let identity = PeerIdentity {
+            node_id: Uuid::from_u128(from.0.into()),
+            raft_id: from,
+            name: from.to_string(),
+            address: String::new(),
+            datacenter: self.node.identity().datacenter.clone(),
+            version: String::new(),
+        };
+        let remote = RemotePeer {
+            identity,
+            cluster: None,
+            role: PeerRole::Server,
+            max_cluster_version: CLUSTER_VERSION_MAX,
+            socket: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+        };
+        self.handler.on_rpc(&Arc::new(remote), kind, body)
+    }
+
+    /// Delivers a join request from `server` to this server, which should be the leader.
+    pub fn handle_join(&self, server: ServerRow) -> BoxFuture<'static, ()> {
+        let node = self.node.clone();
+        Box::pin(async move {
+            // Errors are ignored, because the joining server retries.
+            let _ = node.add_learner_on_leader(server, false).await;
+        })
+    }
+
+    /// Returns the ID and the encoded contents of the Raft snapshot that `to` requests, or `None` if it is no
+    /// longer pinned.
+    pub fn encode_snapshot(&self, to: RaftId, head: &[u8]) -> Option<(u64, Vec<u8>)> {
+        let (snapshot_id, state, members) = raft_snapshot::start_transfer(self.node.shared(), to, head)?;
+        let mut rows = Vec::new();
+        raft_snapshot::write(&state, members, &mut rows).ok()?;
+        Some((snapshot_id, rows))
+    }
+
+    /// Reports that the Raft snapshot with this ID was sent successfully.
+    pub fn snapshot_sent(&self, snapshot_id: u64) {
+        self.node
+            .shared()
+            .notify(Event::SnapshotFetchFinished(snapshot_id, true));
+    }
+
+    /// Simulates a process crash. The log thread's current batch is written but not synced.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the log cannot be written.
+    pub fn crash(mut self) -> Result<(), lictor_raft::LogError> {
+        let log = Arc::clone(&self.stages.log);
+        let Some(mut worker) = log.try_worker() else {
+            return Ok(());
+        };
+        for work in self.writing.drain(..) {
+            match work {
+                LogWork::Append(mut task) => {
+                    task.must_sync = false;
+                    worker.writer.append(&[task])?;
+                }
+                LogWork::Compact(to) => worker.writer.compact(to)?,
+                // A reset syncs by itself, so the crash happens before it.
+                LogWork::Reset(_) => break,
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,45 @@
+//! Groups expiry times into buckets, so that one log entry can reap everything up to an index.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lictor_proto::{ConsulIndex, MonoTime};
+
+/// The highest index in each bucket, keyed by the bucket's expiry time.
+#[derive(Debug)]
+pub(crate) struct ExpiryBuckets {
+    ttl_ms: u64,
+    granularity_ms: u64,
+    by_time: BTreeMap<MonoTime, ConsulIndex>,
+}
+
+impl ExpiryBuckets {
+    /// Creates buckets of width `granularity` for items that expire after `ttl`.
+    pub(crate) fn new(ttl: Duration, granularity: Duration) -> Self {
+        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        Self {
+            ttl_ms: ms(ttl),
+            granularity_ms: ms(granularity),
+            by_time: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn add(&mut self, index: ConsulIndex, now: MonoTime) {
+        let due = now
+            .plus_ms(self.ttl_ms)
+            .0
+            .checked_next_multiple_of(self.granularity_ms)
+            .unwrap_or(u64::MAX);
+        let highest = self.by_time.entry(MonoTime(due)).or_default();
+        *highest = index.max(*highest);
+    }
+
+    pub(crate) fn take_expired(&mut self, now: MonoTime) -> Option<ConsulIndex> {
+        let later = self.by_time.split_off(&now.plus_ms(1));
+        std::mem::replace(&mut self.by_time, later).into_values().max()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
+        self.by_time.keys().next().copied()
+    }
+}

@@ -1,0 +1,61 @@
+//! Per-key timers that cannot be renewed: lock-delays and key TTLs.
+
+use bytes::Bytes;
+use lictor_proto::{ConsulIndex, MonoTime};
+
+use crate::deadline_queue::DeadlineQueue;
+use crate::{NAMES_MAX_BYTES, PROPOSAL_RETRY_MS, round_up_deadline};
+
+/// Maps each key to the index of the write that set its timer, and to the deadline. An expired timer stays
+/// until its row is deleted.
+#[derive(Debug)]
+pub(crate) struct KeyTimers(DeadlineQueue<Bytes, (ConsulIndex, MonoTime)>);
+
+impl KeyTimers {
+    /// Creates timers from `(key, set_index, duration_ms)` rows. Each runs for its full duration, because its
+    /// start time is unknown.
+    pub(crate) fn from_rows(now: MonoTime, rows: impl Iterator<Item = (Bytes, u64, u64)>) -> Self {
+        Self(DeadlineQueue::from_items(rows.map(|(key, set_index, ms)| {
+            let deadline = now.plus_ms(ms);
+            (
+                key,
+                (round_up_deadline(deadline), (ConsulIndex(set_index), deadline)),
+            )
+        })))
+    }
+
+    pub(crate) fn set(&mut self, key: Bytes, set_index: ConsulIndex, deadline: MonoTime) {
+        self.0
+            .insert(key, round_up_deadline(deadline), (set_index, deadline));
+    }
+
+    /// Removes the key's timer, unless a write after `set_index` has replaced it.
+    pub(crate) fn remove(&mut self, key: &Bytes, set_index: ConsulIndex) {
+        if self.0.get(key).is_some_and(|(set, _)| *set <= set_index) {
+            self.0.remove(key);
+        }
+    }
+
+    /// Returns the milliseconds until the key's timer expires, or 0 if no timer is running.
+    pub(crate) fn remaining_ms(&self, key: &[u8], now: MonoTime) -> u64 {
+        self.0.get(key).map_or(0, |(_, deadline)| deadline.ms_since(now))
+    }
+
+    /// Returns up to `max` expired timers, each converted by `make_ref` from its key and index.
+    pub(crate) fn expired<T>(&mut self, now: MonoTime, max: usize, make_ref: fn(Bytes, u64) -> T) -> Vec<T> {
+        let (mut expired, mut names_bytes) = (Vec::new(), 0);
+        self.0.visit_due(now, |key, (set_index, _)| {
+            names_bytes += key.len();
+            if expired.len() == max || !expired.is_empty() && names_bytes > NAMES_MAX_BYTES {
+                return None;
+            }
+            expired.push(make_ref(key.clone(), set_index.0));
+            Some(round_up_deadline(now.plus_ms(PROPOSAL_RETRY_MS)))
+        });
+        expired
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
+        self.0.next_deadline()
+    }
+}

@@ -1,0 +1,156 @@
+//! Session TTL timers and renewals.
+
+use lictor_proto::limits::SESSION_TTL_MULTIPLIER;
+use lictor_proto::{MonoTime, SessionId};
+
+use crate::deadline_queue::DeadlineQueue;
+use crate::stall_detector::StallDetector;
+use crate::{PROPOSAL_RETRY_MS, round_up_deadline};
+
+/// The result of renewing a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RenewOutcome {
+    /// The session now expires after two more TTLs, or one if its TTL is exact.
+    Renewed,
+    /// The session has no timer, because it has no TTL or does not exist. The caller can check the state to
+    /// find out which.
+    NoTimer,
+    /// The session has expired and its destruction is being proposed. The caller should wait for that, and
+    /// then respond as for a missing session.
+    Expiring,
+}
+
+/// The TTL of a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SessionTtl {
+    /// The TTL in milliseconds, or 0 if the session never expires.
+    pub ms: u64,
+    /// Whether the session expires one TTL after its last renewal, instead of two as in Consul.
+    pub is_exact: bool,
+}
+
+impl From<u64> for SessionTtl {
+    /// Creates a TTL with Consul's semantics: the session expires after `2 * ms`.
+    fn from(ms: u64) -> Self {
+        Self { ms, is_exact: false }
+    }
+}
+
+impl SessionTtl {
+    /// Returns the deadline of a session that is renewed at `now`. Consul expires a session after two TTLs.
+    fn deadline_from(self, now: MonoTime) -> MonoTime {
+        let ttls = if self.is_exact { 1 } else { SESSION_TTL_MULTIPLIER };
+        now.plus_ms(self.ms.saturating_mul(u64::from(ttls)))
+    }
+}
+
+/// The timers of all sessions that have a TTL.
+#[derive(Debug)]
+pub(crate) struct SessionTimers {
+    /// The sessions by ID. Each is scheduled no later than its rounded deadline.
+    by_id: DeadlineQueue<SessionId, SessionTimer>,
+    stall: StallDetector,
+}
+
+#[derive(Debug)]
+struct SessionTimer {
+    ttl: SessionTtl,
+    /// When the session expires unless it is renewed.
+    deadline: MonoTime,
+    expiring: bool,
+}
+
+impl SessionTimers {
+    /// Creates timers as if every session had just been renewed, because the last renewal is unknown. One TTL
+    /// would be too short: clients that rely on two, such as Patroni with its defaults, may go longer than
+    /// one without renewing.
+    pub(crate) fn from_sessions(
+        now: MonoTime,
+        sessions: impl IntoIterator<Item = (SessionId, SessionTtl)>,
+    ) -> Self {
+        let timed = sessions.into_iter().filter(|(_, ttl)| ttl.ms > 0);
+        Self {
+            by_id: DeadlineQueue::from_items(timed.map(|(id, ttl)| {
+                (
+                    id,
+                    (
+                        round_up_deadline(ttl.deadline_from(now)),
+                        SessionTimer::new(ttl, now),
+                    ),
+                )
+            })),
+            stall: StallDetector::new(now),
+        }
+    }
+
+    pub(crate) fn insert(&mut self, id: SessionId, ttl: SessionTtl, now: MonoTime) {
+        if ttl.ms > 0 && self.by_id.get(&id).is_none() {
+            self.by_id.insert(
+                id,
+                round_up_deadline(ttl.deadline_from(now)),
+                SessionTimer::new(ttl, now),
+            );
+        }
+    }
+
+    pub(crate) fn remove(&mut self, id: SessionId) {
+        self.by_id.remove(&id);
+    }
+
+    pub(crate) fn renew(&mut self, id: SessionId, now: MonoTime) -> RenewOutcome {
+        match self.by_id.get_mut(&id) {
+            None => RenewOutcome::NoTimer,
+            Some(session) if session.expiring => RenewOutcome::Expiring,
+            Some(session) => {
+                session.deadline = session.deadline.max(session.ttl.deadline_from(now));
+                RenewOutcome::Renewed
+            }
+        }
+    }
+
+    pub(crate) fn record_activity(&mut self, now: MonoTime) {
+        self.stall.record_poll(self.by_id.next_deadline(), now);
+    }
+
+    pub(crate) fn expired(&mut self, now: MonoTime, max: usize) -> Vec<SessionId> {
+        let mut expired = Vec::new();
+        self.record_activity(now);
+        self.by_id.visit_due(now, |id, session| {
+            if self.stall.grace_until() > now || expired.len() == max {
+                return None;
+            }
+            if session.deadline > now {
+                return Some(round_up_deadline(session.deadline));
+            }
+            session.expiring = true;
+            expired.push(*id);
+            Some(round_up_deadline(now.plus_ms(PROPOSAL_RETRY_MS)))
+        });
+        expired
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
+        self.by_id
+            .next_deadline()
+            .map(|at| at.max(self.stall.grace_until()))
+    }
+
+    /// Returns the milliseconds until the session expires, 0 if it is overdue, or `None` if it has no timer.
+    pub(crate) fn remaining_ms(&self, id: SessionId, now: MonoTime) -> Option<u64> {
+        self.by_id.get(&id).map(|session| session.deadline.ms_since(now))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+}
+
+impl SessionTimer {
+    fn new(ttl: SessionTtl, now: MonoTime) -> Self {
+        Self {
+            ttl,
+            deadline: ttl.deadline_from(now),
+            expiring: false,
+        }
+    }
+}

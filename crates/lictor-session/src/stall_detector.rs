@@ -1,0 +1,57 @@
+//! Detects stalls of the process or machine, and delays expiries afterwards so that clients can renew first.
+
+use lictor_proto::MonoTime;
+
+/// A poll that is later than this indicates that the process stalled.
+const STALL_THRESHOLD_MS: u64 = 500;
+/// How long expiries are suspended after a stall, so that renewals waiting in socket buffers are processed
+/// first.
+const GRACE_MS: u64 = 500;
+/// Maximum number of consecutive grace periods, except for a stall more than twice as long as the earlier
+/// ones. Without this limit, a server that is always slow would never expire anything.
+const GRACE_PERIODS_MAX: u32 = 2;
+
+/// Detects stalls from how late the caller polls for expiries.
+#[derive(Debug)]
+pub(crate) struct StallDetector {
+    /// When the caller last polled.
+    last_poll: MonoTime,
+    grace_until: MonoTime,
+    /// The number of consecutive grace periods. `longest_ms` is the longest stall among them.
+    grace_periods: u32,
+    longest_ms: u64,
+}
+
+impl StallDetector {
+    pub(crate) fn new(now: MonoTime) -> Self {
+        Self {
+            last_poll: now,
+            grace_until: now,
+            grace_periods: 0,
+            longest_ms: 0,
+        }
+    }
+
+    /// Records a poll, and starts a grace period if it is late.
+    ///
+    /// The caller polls when a deadline is due, or immediately if the previous poll left items. A longer
+    /// delay means that clients could not reach the server either.
+    pub(crate) fn record_poll(&mut self, first_due: Option<MonoTime>, now: MonoTime) {
+        let late_ms = first_due.map_or(0, |due| now.ms_since(self.last_poll.max(due)));
+        if late_ms > STALL_THRESHOLD_MS
+            && (self.grace_periods < GRACE_PERIODS_MAX || late_ms > 2 * self.longest_ms)
+        {
+            self.grace_until = now.plus_ms(GRACE_MS);
+            self.grace_periods += 1;
+            self.longest_ms = self.longest_ms.max(late_ms);
+        } else if now >= self.grace_until {
+            (self.grace_periods, self.longest_ms) = (0, 0);
+        }
+        self.last_poll = now;
+    }
+
+    /// Returns the end of the grace period. No item may expire before then.
+    pub(crate) fn grace_until(&self) -> MonoTime {
+        self.grace_until
+    }
+}

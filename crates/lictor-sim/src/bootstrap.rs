@@ -1,0 +1,202 @@
+//! Simulates cluster bootstrap while RPCs are delayed or lost and processes crash.
+//!
+//! After the faults end, exactly one cluster must exist, and each of its initial members must have started as
+//! one. Otherwise the cluster would have a voter that never votes.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use lictor_node::{BootstrapOutcome, BootstrapStore, Bootstrapper, DiscoveryTransport, JoinRetry};
+use lictor_peer::{NotSentReason, ResponseLost, RpcError};
+use lictor_proto::CLUSTER_VERSION_MAX;
+use lictor_proto::v1::{BootstrapRecord, ServerRow};
+use lictor_raft::SplitMix;
+use parking_lot::Mutex;
+use tokio::time::{sleep, sleep_until, timeout};
+
+use crate::check::{CheckResult, InvariantViolation, ensure};
+use crate::server::member;
+
+/// Duration of the fault phase. The servers then have `RECOVERY_TIMEOUT` to bootstrap.
+const FAULT_DURATION: Duration = Duration::from_secs(8);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The bootstrap record, which survives a process crash.
+#[derive(Clone, Default)]
+struct Disk(Arc<Mutex<Option<BootstrapRecord>>>);
+
+impl BootstrapStore for Disk {
+    fn load(&self) -> io::Result<Option<BootstrapRecord>> {
+        Ok(self.0.lock().clone())
+    }
+
+    fn save(&self, record: Option<&BootstrapRecord>) -> io::Result<()> {
+        *self.0.lock() = record.cloned();
+        Ok(())
+    }
+}
+
+struct Machine {
+    server: ServerRow,
+    address: String,
+    disk: Disk,
+    process: Mutex<Option<Arc<Bootstrapper>>>,
+}
+
+struct BootstrapSim {
+    machines: Vec<Machine>,
+    expect: u32,
+    random: Mutex<SplitMix>,
+    heals_at: tokio::time::Instant,
+}
+
+/// Runs the bootstrap simulation for a seed. Requires tokio's clock to be paused.
+pub(crate) async fn simulate_bootstrap(seed: u64) -> CheckResult {
+    let mut random = SplitMix(seed);
+    let expect = if random.below(4) == 0 { 5 } else { 3 };
+    // Stay below twice the expected number of servers, which could legitimately form two clusters.
+    let count = u64::from(expect) + random.below(3);
+    let machine = |id| {
+        let server = ServerRow {
+            address: format!("10.0.0.{id}"),
+            ..member(id, CLUSTER_VERSION_MAX)
+        };
+        Machine {
+            address: format!("{}:{}", server.address, server.port),
+            server,
+            disk: Disk::default(),
+            process: Mutex::default(),
+        }
+    };
+    let sim = BootstrapSim {
+        machines: (1..=count).map(machine).collect(),
+        expect,
+        random: Mutex::new(random),
+        heals_at: tokio::time::Instant::now() + FAULT_DURATION,
+    };
+    tokio::select! {
+        biased;
+        _ = join_all(sim.machines.iter().map(|machine| sim.run(machine))) => {}
+        () = sleep(FAULT_DURATION + RECOVERY_TIMEOUT) => {}
+        () = sim.wait_for_bootstrap() => {}
+    }
+    sim.check_bootstrapped()
+}
+
+impl BootstrapSim {
+    fn random_delay(&self, millis: u64) -> Duration {
+        Duration::from_millis(self.random.lock().below(millis))
+    }
+
+    fn inject_fault(&self, one_in: u64) -> bool {
+        tokio::time::Instant::now() < self.heals_at && self.random.lock().below(one_in) == 0
+    }
+
+    /// Runs one server, restarting it after each crash, until it is a member.
+    async fn run(&self, machine: &Machine) {
+        let others = self
+            .machines
+            .iter()
+            .filter(|other| other.address != machine.address);
+        let contacts: Vec<String> = others.map(|other| other.address.clone()).collect();
+        loop {
+            sleep(self.random_delay(1000)).await;
+            let Ok(bootstrap) = Bootstrapper::new(machine.server.clone(), self.expect, machine.disk.clone())
+            else {
+                return;
+            };
+            let bootstrap = Arc::new(bootstrap);
+            *machine.process.lock() = Some(Arc::clone(&bootstrap));
+            let lifetime = if self.inject_fault(3) {
+                self.random_delay(3000)
+            } else {
+                FAULT_DURATION + RECOVERY_TIMEOUT
+            };
+            if timeout(lifetime, bootstrap.run(self, &contacts, JoinRetry::default()))
+                .await
+                .is_ok()
+            {
+                return;
+            }
+            *machine.process.lock() = None;
+        }
+    }
+
+    /// Simulates the delay or loss of one RPC request or response.
+    async fn transmit(&self, deadline: Instant) -> Result<(), RpcError> {
+        if self.inject_fault(30) {
+            sleep_until(deadline.into()).await;
+            return Err(ResponseLost::Timeout.into());
+        }
+        sleep(self.random_delay(if self.inject_fault(10) { 900 } else { 5 })).await;
+        Ok(())
+    }
+
+    async fn wait_for_bootstrap(&self) {
+        while self.check_bootstrapped().is_err() {
+            sleep(Duration::from_millis(500)).await;
+        }
+    }
+
+    fn check_bootstrapped(&self) -> CheckResult {
+        let mut started = Vec::new();
+        for machine in &self.machines {
+            let formed = machine
+                .process
+                .lock()
+                .as_ref()
+                .and_then(|bootstrap| bootstrap.outcome());
+            if let Some(BootstrapOutcome::InitialMember { cluster_id, servers }) = formed {
+                let initial_members: Vec<u64> = servers.iter().map(|server| server.raft_id).collect();
+                started.push((machine.server.raft_id, (cluster_id, initial_members)));
+            }
+        }
+        let (_, first) = started
+            .first()
+            .ok_or_else(|| InvariantViolation("no cluster was bootstrapped".to_owned()))?;
+        ensure(started.iter().all(|(_, cluster)| cluster == first), || {
+            "two different clusters were bootstrapped".to_owned()
+        })?;
+        let ids: Vec<u64> = started.iter().map(|(id, _)| *id).collect();
+        ensure(ids == first.1, || {
+            format!(
+                "the initial members are {:?}, but only {ids:?} started as initial members",
+                first.1
+            )
+        })
+    }
+}
+
+impl DiscoveryTransport for BootstrapSim {
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        kind: u16,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, RpcError>> {
+        Box::pin(async move {
+            self.transmit(deadline).await?;
+            let machine = self.machines.iter().find(|machine| machine.address == address);
+            let process = machine.and_then(|machine| machine.process.lock().clone());
+            let response = process
+                .ok_or(NotSentReason::Unreachable(String::new()))?
+                .handle_rpc(kind, body);
+            self.transmit(deadline).await?;
+            Ok(response)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[tokio::test(start_paused = true)]
+    async fn all_initial_members_start_in_one_cluster() {
+        for seed in 1..=300 {
+            assert_eq!(super::simulate_bootstrap(seed).await, Ok(()), "seed {seed}");
+        }
+    }
+}

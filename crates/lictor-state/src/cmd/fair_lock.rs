@@ -1,0 +1,286 @@
+//! Commands on fair locks, which are granted in log order.
+//!
+//! The entry with the lowest index in a queue holds the lock. An entry's index is that of the command that
+//! added it, so indexes are unique and never reused.
+//!
+//! Leases are numbered. A command that expires a lease names its number, so a renewal or grant that is
+//! committed first takes precedence. An entry also counts the requests that have used it, and is treated as
+//! abandoned only when all of them have left without being granted the lock.
+//!
+//! # Invariants
+//!
+//! * A lock has at most one holder. Only the first entry is granted the lock, when it is added to an empty
+//!   queue or by [`Apply::grant_first_entry`], and entries are only appended (test
+//!   `fair_locks_match_the_reference_model`).
+//! * A renewal changes neither the order nor the holder, and removing a waiting entry does not grant the lock
+//!   (test `renewal_or_waiter_removal_does_not_grant_the_lock`).
+//! * Applying an acquire command twice neither adds a second entry (test
+//!   `duplicate_request_creates_one_entry`) nor counts the request twice (test
+//!   `duplicate_join_is_counted_once`).
+//! * Entries that expire together are all removed before the lock is granted, so the lock never passes
+//!   through an expired entry (test `entries_that_expire_together_are_never_granted`).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lictor_proto::v1::{self, FairLockEntryRow};
+
+use super::Apply;
+use crate::composite_key::queue_entry_key;
+use crate::row::IndexedKey;
+use crate::{Effect, QueueLease, QueueOutcome, Table, TableRow, WatchScope};
+
+/// How many joined request IDs an entry remembers for deduplication. This exceeds the number of requests that
+/// are re-proposed at the same time.
+const JOINED_REQUESTS_MAX: usize = 8;
+
+impl Apply<'_> {
+    /// Adds an entry to the queue of a fair lock, or reuses the entry with the same request ID or value.
+    pub(super) fn fair_lock_acquire(&mut self, command: &v1::FairLockAcquire) -> QueueOutcome {
+        let queues = &self.state.fair_locks;
+        if let Some(existing) = queues
+            .entries
+            .by_request(&command.name, &command.request_id)
+            .cloned()
+        {
+            self.emit_lease(&existing);
+            return if existing.granted_index > 0 {
+                QueueOutcome::Granted {
+                    index: existing.index,
+                }
+            } else {
+                QueueOutcome::Waiting {
+                    index: existing.index,
+                }
+            };
+        }
+        let same_value = command.value.as_ref();
+        if let Some(same_value) = same_value
+            .and_then(|value| queues.by_value(&command.name, value))
+            .cloned()
+        {
+            return self.join(&same_value, command);
+        }
+        let is_first = queues.holder(&command.name).is_none();
+        if command.no_wait && !is_first {
+            return QueueOutcome::Busy;
+        }
+        // Copy the bytes, so that the row does not keep the whole log entry in memory.
+        let row = FairLockEntryRow {
+            name: Bytes::copy_from_slice(&command.name),
+            index: self.index,
+            value: command.value.as_deref().map(Bytes::copy_from_slice),
+            ttl_ms: command.ttl_ms,
+            lease: 1,
+            request_count: 1,
+            granted_index: if is_first { self.index } else { 0 },
+            request_id: Bytes::copy_from_slice(&command.request_id),
+            joined_request_ids: Vec::new(),
+        };
+        if is_first {
+            self.clear_idle_marker(&command.name);
+        }
+        self.put_entry(row);
+        let index = self.index;
+        if is_first {
+            // On a server that applies this command late, a client may already be waiting for the entry.
+            self.mark_entry_dirty(index);
+            QueueOutcome::Granted { index }
+        } else {
+            QueueOutcome::Waiting { index }
+        }
+    }
+
+    /// Joins the existing entry with the same value. Renews the entry if it holds the lock; otherwise the
+    /// request waits on it.
+    fn join(&mut self, same_value: &FairLockEntryRow, command: &v1::FairLockAcquire) -> QueueOutcome {
+        let index = same_value.index;
+        if same_value.granted_index > 0 {
+            self.renew(same_value, command.ttl_ms, same_value.value.clone());
+            return QueueOutcome::AlreadyHeld { index };
+        }
+        if command.no_wait {
+            return QueueOutcome::Busy;
+        }
+        if same_value.joined_request_ids.contains(&command.request_id) {
+            self.emit_lease(same_value);
+            return QueueOutcome::Waiting { index };
+        }
+        let mut row = FairLockEntryRow {
+            request_count: same_value.request_count + 1,
+            ..same_value.clone()
+        };
+        row.joined_request_ids
+            .push(Bytes::copy_from_slice(&command.request_id));
+        let excess = row.joined_request_ids.len().saturating_sub(JOINED_REQUESTS_MAX);
+        row.joined_request_ids.drain(..excess);
+        self.put_entry(row);
+        QueueOutcome::Waiting { index }
+    }
+
+    /// Restarts the lease of an entry, and optionally changes its value.
+    pub(super) fn fair_lock_renew(&mut self, renew: &v1::FairLockRenew) -> QueueOutcome {
+        let found = match self.find_entry(&renew.name, renew.index, renew.value.as_ref()) {
+            Ok(found) => found,
+            Err(missing) => return missing,
+        };
+        let value = match &renew.value {
+            None => found.value.clone(),
+            Some(value) => {
+                let other = self.state.fair_locks.by_value(&renew.name, value);
+                if other.is_some_and(|other| other.index != found.index) {
+                    return QueueOutcome::ValueTaken;
+                }
+                Some(Bytes::copy_from_slice(value))
+            }
+        };
+        self.renew(&found, renew.ttl_ms, value);
+        QueueOutcome::Done
+    }
+
+    /// Starts a new lease. Renewing a held lock also increments the request count: the renewing client knows
+    /// that it holds the lock, so the entry must not be evicted as abandoned when the other requests leave.
+    fn renew(&mut self, old: &FairLockEntryRow, ttl_ms: u64, value: Option<Bytes>) {
+        let row = FairLockEntryRow {
+            value,
+            ttl_ms,
+            lease: old.lease + 1,
+            request_count: old.request_count + u64::from(old.granted_index > 0),
+            ..old.clone()
+        };
+        self.put_entry(row);
+    }
+
+    /// Removes an entry, whether it holds the lock or is waiting.
+    pub(super) fn fair_lock_release(&mut self, release: &v1::FairLockRelease) -> QueueOutcome {
+        match self.find_entry(&release.name, release.index, release.value.as_ref()) {
+            Ok(found) => {
+                self.remove_entry(&found);
+                self.grant_first_entry(&found.name);
+                QueueOutcome::Done
+            }
+            Err(missing) => missing,
+        }
+    }
+
+    /// Removes the listed entries that have not changed since the leader saw them, then grants the affected
+    /// locks.
+    pub(super) fn evict_queue_entries(&mut self, command: &v1::EvictQueueEntries) -> QueueOutcome {
+        let mut affected = BTreeSet::new();
+        for entry in &command.entries {
+            let found = self.state.fair_locks.entries.entry_at(&entry.name, entry.index);
+            let unchanged = found.filter(|row| {
+                entry.lease.is_none_or(|lease| lease == row.lease)
+                    && entry
+                        .request_count
+                        .is_none_or(|callers| callers == row.request_count)
+            });
+            if let Some(row) = unchanged.cloned() {
+                self.remove_entry(&row);
+                affected.insert(row.name.clone());
+            } else {
+                self.evict_lock_waiter(entry);
+            }
+        }
+        for name in affected {
+            self.grant_first_entry(&name);
+        }
+        QueueOutcome::Done
+    }
+
+    /// Removes the names of fair locks that became idle at or before index `up_to`.
+    pub(super) fn reap_fair_locks(&mut self, up_to: u64) -> QueueOutcome {
+        let idle = self.state.fair_locks.idle.iter();
+        let due: Vec<Bytes> = idle
+            .filter(|name| name.index() <= up_to)
+            .map(|name| Bytes::copy_from_slice(name.key()))
+            .collect();
+        for name in due {
+            self.clear_idle_marker(&name);
+        }
+        QueueOutcome::Done
+    }
+
+    fn find_entry(
+        &self,
+        name: &[u8],
+        index: Option<u64>,
+        value: Option<&Bytes>,
+    ) -> Result<Arc<FairLockEntryRow>, QueueOutcome> {
+        let queues = &self.state.fair_locks;
+        let found = match (index, value) {
+            (Some(index), _) => queues.entries.entry_at(name, index),
+            (None, Some(value)) => queues.by_value(name, value),
+            (None, None) => None,
+        };
+        found.cloned().ok_or(if queues.is_known(name) {
+            QueueOutcome::EntryNotFound
+        } else {
+            QueueOutcome::LockNotFound
+        })
+    }
+
+    /// Grants the lock to the first entry in the queue, unless that entry already holds it. If the queue is
+    /// empty, marks the lock as idle.
+    fn grant_first_entry(&mut self, name: &Bytes) {
+        match self.state.fair_locks.holder(name).cloned() {
+            Some(first) if first.granted_index > 0 => {}
+            Some(first) => {
+                let row = FairLockEntryRow {
+                    granted_index: self.index,
+                    lease: first.lease + 1,
+                    ..(*first).clone()
+                };
+                self.mark_entry_dirty(first.index);
+                self.put_entry(row);
+            }
+            None => {
+                let idle = IndexedKey::new(name, self.index);
+                self.state.fair_locks.idle.insert(idle.clone());
+                self.record_put(TableRow::QueueFree(idle));
+                self.emit(Effect::FairLockIdle { index: self.index });
+            }
+        }
+    }
+
+    /// Removes the idle marker of a fair lock, because the lock is in use again or its name is being reaped.
+    fn clear_idle_marker(&mut self, name: &Bytes) {
+        if self.state.fair_locks.idle.remove(name).is_some() {
+            self.record_delete(Table::QueueFree, Bytes::copy_from_slice(name));
+        }
+    }
+
+    fn put_entry(&mut self, row: FairLockEntryRow) {
+        let row = Arc::new(row);
+        self.state.fair_locks.entries.add(&row);
+        self.emit_lease(&row);
+        self.fair_locks_changed();
+        self.record_put(TableRow::Queue(row));
+    }
+
+    fn remove_entry(&mut self, row: &FairLockEntryRow) {
+        let key = queue_entry_key(&row.name, row.index);
+        self.state.fair_locks.entries.remove(&key);
+        self.emit(Effect::QueueEntryRemoved { index: row.index });
+        self.mark_entry_dirty(row.index);
+        self.fair_locks_changed();
+        self.record_delete(Table::Queue, key.into_bytes());
+    }
+
+    fn emit_lease(&mut self, row: &FairLockEntryRow) {
+        self.emit(Effect::QueueLease(QueueLease::new(row)));
+    }
+
+    pub(super) fn mark_entry_dirty(&mut self, index: u64) {
+        self.mark_dirty(
+            WatchScope::QueueEntry,
+            Bytes::copy_from_slice(&index.to_be_bytes()),
+        );
+    }
+
+    fn fair_locks_changed(&mut self) {
+        self.state.indexes.fair_locks = self.index;
+        self.mark_dirty(WatchScope::FairLocks, Bytes::new());
+    }
+}

@@ -1,0 +1,417 @@
+//! The schema of the state: the list of tables, with the primary key and secondary indexes of each.
+//!
+//! To add a table, add a line to `tables!`, define its row in `command.proto`, and implement [`Keyed`] for
+//! the row.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lictor_proto::SessionId;
+use lictor_proto::v1::{
+    AclAuthMethodRow, AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTokenRow, CheckRow, FairLockEntryRow,
+    KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow, PreparedQueryRow, ServiceRow, SessionRow,
+};
+
+use crate::codec::{Stored, corrupt_row};
+use crate::composite_key::{Key, fold_name, queue_entry_key};
+use crate::indexed_table::{Keyed, SecondaryIndex};
+use crate::row::{IndexedKey, KvRow};
+use crate::snapshot::BASELINE_FORMAT;
+use crate::{CodecError, Loader, State};
+
+/// Declares the tables, in the order of [`State::dump`]. Each line has:
+///
+/// * the variant and its row type;
+/// * the table's number in snapshots and its name on disk, which must never change;
+/// * the snapshot format that introduced the table;
+/// * the path of the table's field in [`State`];
+/// * optionally, the function that loads a row, if a plain insert is not enough.
+macro_rules! tables {
+    ($($(#[doc = $doc:literal])+ $table:ident($row:ty): $number:literal, $name:literal, $format:literal,
+        $($place:ident).+ $(, $load:path)?;)+) => {
+        /// A table of the state, as stored in checkpoints and snapshots.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum Table {
+            $($(#[doc = $doc])+ $table,)+
+            /// The table with the single `MetaRow`, which the checkpoint store writes.
+            Meta,
+        }
+
+        /// A row of any table.
+        #[derive(Debug, Clone)]
+        pub enum TableRow {
+            $($(#[doc = $doc])+ $table($row),)+
+        }
+
+        impl Table {
+            const COUNT: usize = [$($number),+].len();
+
+            /// The tables that a snapshot contains, in the order of [`State::dump`].
+            pub(crate) const STATE_TABLES: [Self; Self::COUNT] = [$(Self::$table),+];
+
+            /// All tables, including the meta table.
+            pub const ALL: [Self; Self::COUNT + 1] = [$(Self::$table,)+ Self::Meta];
+
+            /// Returns the table's name on disk, which never changes.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$table => $name,)+
+                    Self::Meta => "meta",
+                }
+            }
+
+            /// Returns the table's number in snapshots, which is non-zero and never changes.
+            pub(crate) fn number(self) -> u32 {
+                match self {
+                    $(Self::$table => $number,)+
+                    Self::Meta => 9,
+                }
+            }
+
+            /// Returns the snapshot format that introduced the table.
+            pub(crate) fn format(self) -> u32 {
+                match self {
+                    $(Self::$table => $format,)+
+                    Self::Meta => 1,
+                }
+            }
+
+            /// Returns whether the table exists in cluster version 0. Other tables are created on disk only
+            /// when their first row is written, so that older builds can open a data directory that does not
+            /// use them.
+            pub fn is_baseline(self) -> bool {
+                self.format() <= BASELINE_FORMAT
+            }
+        }
+
+        impl TableRow {
+            /// Returns the table that the row belongs to.
+            pub fn table(&self) -> Table {
+                match self {
+                    $(Self::$table(_) => Table::$table,)+
+                }
+            }
+
+            /// Returns the row's key in [`Self::table`].
+            pub fn key_bytes(&self) -> Bytes {
+                match self {
+                    $(Self::$table(row) => row.key_bytes(),)+
+                }
+            }
+
+            /// Returns the row's encoded value.
+            pub fn value_bytes(&self) -> Vec<u8> {
+                match self {
+                    $(Self::$table(row) => row.value_bytes(),)+
+                }
+            }
+
+            /// Decodes a stored row.
+            ///
+            /// # Errors
+            ///
+            /// Returns [`CodecError::Corrupt`] if the value is not valid for the table, and
+            /// [`CodecError::KeyMismatch`] if the key does not match the row.
+            pub fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
+                match table {
+                    $(Table::$table => Stored::decode(table, key, value).map(Self::$table),)+
+                    Table::Meta => Err(corrupt_row(table, "the meta row cannot be decoded as a state row")),
+                }
+            }
+        }
+
+        impl State {
+            /// Returns all rows, ordered by table as in [`Table::ALL`] and then by key. Equal states return
+            /// equal rows.
+            pub fn dump(&self) -> impl Iterator<Item = TableRow> + '_ {
+                std::iter::empty()$(.chain(self.$($place).+.stored().map(TableRow::$table)))+
+            }
+        }
+
+        impl Loader {
+            /// Adds a row and returns whether it arrived in key order.
+            pub(crate) fn add(&mut self, row: TableRow) -> bool {
+                match row {
+                    $(TableRow::$table(row) => tables!(@load self, row, $($place).+ $(, $load)?),)+
+                }
+            }
+        }
+    };
+    (@load $loader:ident, $row:ident, $($place:ident).+, $load:path) => { $load($loader, $row) };
+    (@load $loader:ident, $row:ident, $($place:ident).+) => { $loader.state.$($place).+.add(&$row).is_none() };
+}
+
+tables! {
+    /// KV entries.
+    Kv(KvRow): 1, "kv", 1, kv.rows, Loader::add_kv;
+    /// Tombstones: a deleted key and the index of its deletion.
+    KvTomb(IndexedKey): 2, "kv_tomb", 1, kv.tombstones, Loader::add_tombstone;
+    /// Prefix tombstones: a recursively deleted prefix and the index of its deletion.
+    KvTree(IndexedKey): 3, "kv_tree", 1, kv.prefix_tombstones, Loader::add_prefix_tombstone;
+    /// Sessions, keyed by ID.
+    Session(Arc<SessionRow>): 4, "session", 1, sessions;
+    /// Active lock-delays, keyed by KV key.
+    LockDelay(Arc<LockDelayRow>): 5, "lock_delay", 1, kv.lock_delays;
+    /// Catalog nodes, keyed by name.
+    Node(Arc<NodeRow>): 6, "node", 1, catalog.nodes;
+    /// Service instances, keyed by node and service ID.
+    Service(Arc<ServiceRow>): 7, "service", 1, catalog.services;
+    /// Health checks, keyed by node and check ID.
+    Check(Arc<CheckRow>): 8, "check", 1, catalog.checks;
+    /// The entries of fair lock queues.
+    Queue(Arc<FairLockEntryRow>): 10, "queue", 2, fair_locks.entries;
+    /// Idle fair locks: the lock name and the index at which its queue became empty.
+    QueueFree(IndexedKey): 11, "queue_free", 2, fair_locks.idle, Loader::add_idle_fair_lock;
+    /// The TTLs of KV entries.
+    KvTtl(Arc<KvTtlRow>): 12, "kv_ttl", 2, kv.ttls;
+    /// Prepared queries, keyed by ID.
+    PreparedQuery(Arc<PreparedQueryRow>): 60, "prepared_query", 2, queries;
+    /// The waiters in KV lock queues.
+    LockWait(Arc<LockWaiterRow>): 61, "lock_wait", 3, kv.lock_waiters;
+    /// ACL tokens, keyed by accessor ID.
+    AclToken(Arc<AclTokenRow>): 80, "acl_token", 4, acl.tokens;
+    /// ACL policies, keyed by ID.
+    AclPolicy(Arc<AclPolicyRow>): 81, "acl_policy", 4, acl.policies;
+    /// ACL roles, keyed by ID.
+    AclRole(Arc<AclRoleRow>): 82, "acl_role", 4, acl.roles;
+    /// ACL auth methods, keyed by name.
+    AclAuthMethod(Arc<AclAuthMethodRow>): 83, "acl_auth_method", 4, acl.methods;
+    /// ACL binding rules, keyed by ID.
+    AclBindingRule(Arc<AclBindingRuleRow>): 84, "acl_binding_rule", 4, acl.bindings;
+}
+
+/// The position of each secondary index within its table. See [`Keyed::index_keys`].
+pub(crate) const SESSIONS_BY_NODE: usize = 0;
+pub(crate) const SESSIONS_BY_CHECK: usize = 1;
+pub(crate) const NODES_BY_ID: usize = 0;
+pub(crate) const SERVICES_BY_NAME: usize = 0;
+pub(crate) const CHECKS_BY_SERVICE: usize = 0;
+pub(crate) const QUERIES_BY_NAME: usize = 0;
+pub(crate) const QUERIES_BY_SESSION: usize = 1;
+pub(crate) const QUEUE_ROWS_BY_REQUEST: usize = 0;
+pub(crate) const ENTRIES_BY_VALUE: usize = 1;
+pub(crate) const WAITERS_BY_SESSION: usize = 1;
+pub(crate) const TOKENS_BY_SECRET: usize = 0;
+pub(crate) const TOKENS_BY_METHOD: usize = 1;
+pub(crate) const TOKENS_BY_EXPIRY: usize = 2;
+pub(crate) const ACL_BY_NAME: usize = 0;
+pub(crate) const BINDINGS_BY_METHOD: usize = 0;
+
+/// The index list of a table that has no secondary indexes.
+type NoIndexes<T> = [SecondaryIndex<T>; 0];
+
+const ID_BYTES: usize = size_of::<SessionId>();
+
+impl Keyed for SessionRow {
+    type Indexes = [SecondaryIndex<Self>; 2];
+    const KEY_BYTES: Option<usize> = Some(ID_BYTES);
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.id)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        each(SESSIONS_BY_NODE, Key::name(&self.node).and_bytes(&self.id));
+        for check in crate::table_groups::bound_checks(self) {
+            each(
+                SESSIONS_BY_CHECK,
+                Key::name(&self.node).and_name(check).and_bytes(&self.id),
+            );
+        }
+    }
+}
+
+impl Keyed for LockDelayRow {
+    type Indexes = NoIndexes<Self>;
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.key)
+    }
+
+    fn index_keys(&self, _: &mut dyn FnMut(usize, Key)) {}
+}
+
+impl Keyed for KvTtlRow {
+    type Indexes = NoIndexes<Self>;
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.key)
+    }
+
+    fn index_keys(&self, _: &mut dyn FnMut(usize, Key)) {}
+}
+
+impl Keyed for NodeRow {
+    type Indexes = [SecondaryIndex<Self>; 1];
+
+    fn key(&self) -> Key {
+        Key::name(&self.node)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        if !self.id.is_empty() {
+            each(NODES_BY_ID, Key::name(&self.id));
+        }
+    }
+}
+
+impl Keyed for ServiceRow {
+    type Indexes = [SecondaryIndex<Self>; 1];
+
+    fn key(&self) -> Key {
+        Key::name(&self.node).and_name(&self.id)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        let key = Key::name(&self.service).and_name(&self.node).and_name(&self.id);
+        each(SERVICES_BY_NAME, key);
+    }
+}
+
+impl Keyed for CheckRow {
+    type Indexes = [SecondaryIndex<Self>; 1];
+
+    fn key(&self) -> Key {
+        Key::name(&self.node).and_name(&self.check_id)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        let key = Key::name(&self.node)
+            .and_name(&self.service_id)
+            .and_name(&self.check_id);
+        each(CHECKS_BY_SERVICE, key);
+    }
+}
+
+impl Keyed for PreparedQueryRow {
+    type Indexes = [SecondaryIndex<Self>; 2];
+    const KEY_BYTES: Option<usize> = Some(ID_BYTES);
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.id)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        // A template is indexed even if its name is empty, in which case it matches every name.
+        if self.is_template || !self.name.is_empty() {
+            each(QUERIES_BY_NAME, Key::bytes(&fold_name(&self.name)));
+        }
+        if let Some(session) = SessionId::parse(&self.session) {
+            each(QUERIES_BY_SESSION, Key::session(session).and_bytes(&self.id));
+        }
+    }
+}
+
+impl Keyed for FairLockEntryRow {
+    type Indexes = [SecondaryIndex<Self>; 2];
+
+    fn key(&self) -> Key {
+        queue_entry_key(&self.name, self.index)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        each(
+            QUEUE_ROWS_BY_REQUEST,
+            Key::exact(&self.name).and_bytes(&self.request_id),
+        );
+        if let Some(value) = &self.value {
+            each(ENTRIES_BY_VALUE, Key::exact(&self.name).and_bytes(value));
+        }
+    }
+}
+
+impl Keyed for LockWaiterRow {
+    type Indexes = [SecondaryIndex<Self>; 2];
+
+    fn key(&self) -> Key {
+        queue_entry_key(&self.key, self.index)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        each(
+            QUEUE_ROWS_BY_REQUEST,
+            Key::exact(&self.key).and_bytes(&self.request_id),
+        );
+        if let Some(session) = SessionId::parse(&self.session) {
+            let waiter_key = queue_entry_key(&self.key, self.index);
+            each(WAITERS_BY_SESSION, Key::session(session).and_bytes(&waiter_key));
+        }
+    }
+}
+
+impl Keyed for AclTokenRow {
+    type Indexes = [SecondaryIndex<Self>; 3];
+    const KEY_BYTES: Option<usize> = Some(ID_BYTES);
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.accessor)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        each(TOKENS_BY_SECRET, crate::acl::secret_key(&self.secret));
+        if !self.auth_method.is_empty() {
+            each(
+                TOKENS_BY_METHOD,
+                Key::name(&self.auth_method).and_bytes(&self.accessor),
+            );
+        }
+        if self.expires_ns != 0 {
+            each(
+                TOKENS_BY_EXPIRY,
+                Key::index(self.expires_ns).and_bytes(&self.accessor),
+            );
+        }
+    }
+}
+
+impl Keyed for AclPolicyRow {
+    type Indexes = [SecondaryIndex<Self>; 1];
+    const KEY_BYTES: Option<usize> = Some(ID_BYTES);
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.id)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        each(ACL_BY_NAME, Key::name(&self.name));
+    }
+}
+
+impl Keyed for AclRoleRow {
+    type Indexes = [SecondaryIndex<Self>; 1];
+    const KEY_BYTES: Option<usize> = Some(ID_BYTES);
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.id)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        each(ACL_BY_NAME, Key::name(&self.name));
+    }
+}
+
+impl Keyed for AclAuthMethodRow {
+    type Indexes = NoIndexes<Self>;
+
+    fn key(&self) -> Key {
+        Key::name(&self.name)
+    }
+
+    fn index_keys(&self, _: &mut dyn FnMut(usize, Key)) {}
+}
+
+impl Keyed for AclBindingRuleRow {
+    type Indexes = [SecondaryIndex<Self>; 1];
+    const KEY_BYTES: Option<usize> = Some(ID_BYTES);
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.id)
+    }
+
+    fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
+        each(
+            BINDINGS_BY_METHOD,
+            Key::name(&self.auth_method).and_bytes(&self.id),
+        );
+    }
+}

@@ -1,0 +1,333 @@
+//! The checkpoint: a durable copy of the state in RocksDB, with one column family per table, no WAL and
+//! atomic flushes.
+//!
+//! The Raft log already holds every command, so a WAL would be redundant. The checkpoint is only read at
+//! startup, when the entire state is loaded into memory.
+//!
+//! Rows are written in the same batch as the applied index, and all column families are flushed atomically.
+//! After a crash, the checkpoint therefore matches exactly one applied index (test
+//! `crash_leaves_a_consistent_applied_index`). Log replay resumes right after that index, so no command is
+//! applied twice.
+
+mod current;
+mod load;
+mod open;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use bytes::Bytes;
+use lictor_node::{Checkpoint, CheckpointError, WriteSet};
+use lictor_proto::LogIndex;
+use lictor_proto::v1::MetaRow;
+use lictor_state::{RowWrite, State, Table, TableRow, prefix_end};
+use prost::Message;
+use rocksdb::{BoundColumnFamily, DBWithThreadMode, FlushOptions, MultiThreaded, WriteBatch, WriteOptions};
+
+use crate::StoreError;
+
+type Db = DBWithThreadMode<MultiThreaded>;
+
+/// The size of each write batch when a complete state is installed.
+const INSTALL_BATCH_BYTES: usize = 1 << 20;
+
+/// The checkpoint of the state in RocksDB. The checkpoint thread owns it.
+pub struct StateStore {
+    db: Db,
+    /// The path of the initial checkpoint directory, from which later directory names are derived. See
+    /// [`current`].
+    base_path: PathBuf,
+    /// The path of the current checkpoint directory.
+    path: PathBuf,
+    memtables_bytes: usize,
+    meta: MetaRow,
+    write_options: WriteOptions,
+}
+
+/// The data that [`StateStore::open`] loaded from the checkpoint.
+#[derive(Debug)]
+pub struct OpenedState {
+    /// The state as of the last flush; empty in a new directory.
+    pub state: State,
+    /// The encoded membership as of the last flush; `None` if none has been stored yet.
+    pub members: Option<Vec<u8>>,
+    /// Whether the state at the applied index was installed from a snapshot instead of built by applying
+    /// entries.
+    pub is_installed: bool,
+}
+
+impl StateStore {
+    /// Opens or creates the checkpoint and loads the state.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError::Io`] if the files cannot be accessed, [`StoreError::Corrupt`] if they are
+    /// invalid, and [`StoreError::UnsupportedFormat`] or [`StoreError::NewerVersion`] if an incompatible
+    /// build wrote them.
+    pub fn open(path: &Path) -> Result<(Self, OpenedState), StoreError> {
+        Self::open_with(path, open::MEMTABLES_BYTES)
+    }
+
+    /// Verifies all rows without modifying the checkpoint, and returns its meta row. Returns `None` if there
+    /// is no checkpoint.
+    pub(crate) fn inspect(base_path: &Path) -> Result<Option<MetaRow>, StoreError> {
+        let path = current::resolve(base_path)?;
+        if !open::has_current(&path)? {
+            return Ok(None);
+        }
+        let (meta, _) = load::load(&open::open_read_only(&path)?, &path)?;
+        Ok(Some(meta))
+    }
+
+    fn open_with(base_path: &Path, memtables_bytes: usize) -> Result<(Self, OpenedState), StoreError> {
+        let path = &current::resolve_and_clean_up(base_path)?;
+        let (db, existed) = open::open(path, memtables_bytes)?;
+        let (meta, state) = load::load(&db, path)?;
+        if existed {
+            open::start_compaction(&db, path)?;
+        }
+        let members = (!meta.conf_state.is_empty()).then(|| meta.conf_state.to_vec());
+        let is_installed = meta.installed_index != 0 && meta.installed_index == meta.applied_index;
+        let mut write_options = WriteOptions::default();
+        write_options.disable_wal(true);
+        let store = Self {
+            db,
+            base_path: base_path.to_owned(),
+            path: path.clone(),
+            memtables_bytes,
+            meta,
+            write_options,
+        };
+        let opened = OpenedState {
+            state,
+            members,
+            is_installed,
+        };
+        Ok((store, opened))
+    }
+
+    /// Durably records the initial membership of a new cluster.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CheckpointError`] if the write or [`Checkpoint::flush`] fails.
+    pub fn bootstrap(&mut self, state: &State, members: Vec<u8>) -> Result<(), CheckpointError> {
+        self.write(&WriteSet {
+            meta: state.meta(),
+            members: Some(members),
+            writes: Vec::new(),
+        })?;
+        self.flush().map(drop)
+    }
+
+    /// Writes a complete new checkpoint next to the current one, without activating it.
+    fn write_new_checkpoint(&self, state: &State, members: Option<&[u8]>) -> Result<Self, CheckpointError> {
+        let path = current::next_dir(&self.base_path, &self.path);
+        match fs::remove_dir_all(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(from_io_error(&error)),
+            _ => {}
+        }
+        let (db, _) =
+            open::open(&path, self.memtables_bytes).map_err(|error| from_error_text(&error.to_string()))?;
+        let mut write_options = WriteOptions::default();
+        write_options.disable_wal(true);
+        let mut meta = MetaRow {
+            cluster_id: self.meta.cluster_id.clone(),
+            ..state.meta()
+        };
+        meta.format = crate::data_dir::FORMAT;
+        meta.installed_index = meta.applied_index;
+        meta.conf_state = match members {
+            Some(members) => Bytes::copy_from_slice(members),
+            None => self.meta.conf_state.clone(),
+        };
+        let mut checkpoint = Self {
+            db,
+            base_path: self.base_path.clone(),
+            path,
+            memtables_bytes: self.memtables_bytes,
+            meta,
+            write_options,
+        };
+        checkpoint.write_all_rows(state)?;
+        checkpoint.flush()?;
+        Ok(checkpoint)
+    }
+
+    /// Writes all rows, followed by the meta row with the applied index.
+    fn write_all_rows(&mut self, state: &State) -> Result<(), CheckpointError> {
+        let mut batch = WriteBatch::default();
+        let mut column = self.column(Table::Kv)?;
+        let mut table = Table::Kv;
+        for row in state.dump() {
+            if row.table() != table {
+                table = row.table();
+                column = self.column(table)?;
+            }
+            batch.put_cf(&column, row.key_bytes(), row.value_bytes());
+            if batch.size_in_bytes() >= INSTALL_BATCH_BYTES {
+                self.db
+                    .write_opt(std::mem::take(&mut batch), &self.write_options)
+                    .map_err(from_rocksdb_error)?;
+            }
+        }
+        batch.put_cf(&self.column(Table::Meta)?, b"", self.meta.encode_to_vec());
+        self.db
+            .write_opt(batch, &self.write_options)
+            .map_err(from_rocksdb_error)
+    }
+
+    /// Returns the column family of a table, creating it if necessary.
+    fn column(&self, table: Table) -> Result<Arc<BoundColumnFamily<'_>>, CheckpointError> {
+        if let Some(column) = self.db.cf_handle(table.name()) {
+            return Ok(column);
+        }
+        open::create_table(&self.db, table, self.memtables_bytes).map_err(from_rocksdb_error)?;
+        let created = self.db.cf_handle(table.name());
+        created.ok_or_else(|| {
+            CheckpointError::Failed(format!(
+                "failed to create table {} in the checkpoint",
+                table.name()
+            ))
+        })
+    }
+}
+
+impl Checkpoint for StateStore {
+    fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
+        let mut meta = set.meta.clone();
+        meta.format = crate::data_dir::FORMAT;
+        meta.conf_state = match &set.members {
+            Some(members) => members.clone().into(),
+            None => self.meta.conf_state.clone(),
+        };
+        meta.cluster_id = self.meta.cluster_id.clone();
+        meta.installed_index = self.meta.installed_index;
+        let mut batch = WriteBatch::default();
+        let (mut table, mut column) = (Table::Kv, self.column(Table::Kv)?);
+        let writes = sort_and_deduplicate(&set.writes);
+        for (at, write) in writes.iter().enumerate() {
+            if write.table() != table {
+                table = write.table();
+                column = self.column(table)?;
+            }
+            let column = &column;
+            match write {
+                RowWrite::Put(row) => batch.put_cf(column, row.key_bytes(), row.value_bytes()),
+                RowWrite::Delete(_, key) => batch.delete_cf(column, key),
+                RowWrite::DeletePrefix(_, prefix) => {
+                    let end = prefix_end(prefix).unwrap_or_else(|| {
+                        let put_before = writes[..at].iter().filter_map(|write| match write {
+                            RowWrite::Put(row) if row.table() == table => Some(row.key_bytes()),
+                            _ => None,
+                        });
+                        key_after_last_row(&self.db, column, put_before.max())
+                    });
+                    if *prefix < end {
+                        batch.delete_range_cf(column, &prefix[..], &end[..]);
+                    }
+                }
+            }
+        }
+        batch.put_cf(&self.column(Table::Meta)?, b"", meta.encode_to_vec());
+        drop(column);
+        self.db
+            .write_opt(batch, &self.write_options)
+            .map_err(from_rocksdb_error)?;
+        self.meta = meta;
+        Ok(())
+    }
+
+    fn install(&mut self, state: &State, members: Option<&[u8]>) -> Result<LogIndex, CheckpointError> {
+        let checkpoint = self.write_new_checkpoint(state, members)?;
+        current::activate(&self.base_path, &checkpoint.path).map_err(|error| from_io_error(&error))?;
+        let replaced = std::mem::replace(self, checkpoint);
+        let old = replaced.path.clone();
+        drop(replaced);
+        if let Err(error) = fs::remove_dir_all(&old) {
+            tracing::warn!(path = %old.display(), %error, "failed to remove the previous checkpoint directory; will retry at the next startup");
+        }
+        Ok(LogIndex(self.meta.applied_index))
+    }
+
+    fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        let columns = Table::ALL
+            .into_iter()
+            .filter_map(|table| self.db.cf_handle(table.name()));
+        let columns: Vec<_> = columns.collect();
+        let columns: Vec<_> = columns.iter().collect();
+        self.db
+            .flush_cfs_opt(&columns, &options)
+            .map_err(from_rocksdb_error)?;
+        Ok(LogIndex(self.meta.applied_index))
+    }
+
+    fn disk_space(&self) -> Result<(u64, u64), String> {
+        let found = rustix::fs::statvfs(&self.path).map_err(|error| error.to_string())?;
+        Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
+    }
+}
+
+/// Returns an equivalent list of writes that RocksDB can apply faster: KV writes are sorted by key, and only
+/// the last write to each key is kept. No write is moved across a prefix delete.
+fn sort_and_deduplicate(writes: &[RowWrite]) -> Vec<&RowWrite> {
+    let mut ordered = Vec::with_capacity(writes.len());
+    for run in writes.split_inclusive(|write| matches!(write, RowWrite::DeletePrefix(..))) {
+        let (mut kv_writes, mut others) = (Vec::new(), Vec::new());
+        for write in run {
+            match write {
+                RowWrite::Put(TableRow::Kv(row)) => kv_writes.push((row.key(), write)),
+                RowWrite::Delete(Table::Kv, key) => kv_writes.push((key, write)),
+                _ => others.push(write),
+            }
+        }
+        kv_writes.sort_by_key(|(key, _)| *key);
+        let last = kv_writes
+            .chunk_by(|one, next| one.0 == next.0)
+            .filter_map(<[_]>::last);
+        ordered.extend(last.map(|(_, write)| *write).chain(others));
+    }
+    ordered
+}
+
+/// Returns an end key for deleting a prefix that has no upper bound because it is empty or consists of `0xff`
+/// bytes. The key sorts just after the last row in the column family and after `highest`, the greatest key
+/// that the current batch has written.
+fn key_after_last_row(db: &Db, column: &Arc<BoundColumnFamily<'_>>, highest: Option<Bytes>) -> Vec<u8> {
+    let mut rows = db.raw_iterator_cf(column);
+    rows.seek_to_last();
+    let mut end = rows
+        .key()
+        .unwrap_or_default()
+        .max(&highest.unwrap_or_default())
+        .to_vec();
+    end.push(0);
+    end
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "passed directly to map_err")]
+fn from_rocksdb_error(error: rocksdb::Error) -> CheckpointError {
+    from_error_text(error.as_ref())
+}
+
+fn from_io_error(error: &io::Error) -> CheckpointError {
+    match error.kind() {
+        io::ErrorKind::StorageFull => CheckpointError::Full(error.to_string()),
+        _ => CheckpointError::Failed(error.to_string()),
+    }
+}
+
+fn from_error_text(text: &str) -> CheckpointError {
+    let text = text.to_owned();
+    // RocksDB reports a full disk as a generic I/O error or, during automatic recovery, with the subcode
+    // `NoSpace`.
+    if text.contains("No space left") || text.contains("NoSpace") || text.contains("Space limit") {
+        return CheckpointError::Full(text);
+    }
+    CheckpointError::Failed(text)
+}

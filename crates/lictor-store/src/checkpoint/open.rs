@@ -1,0 +1,172 @@
+//! Opens the checkpoint database, sets its RocksDB options and classifies its errors.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use lictor_state::Table;
+use rocksdb::{
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DEFAULT_COLUMN_FAMILY_NAME,
+    ErrorKind, LogLevel, Options,
+};
+
+use super::Db;
+use crate::version_check::VERSION;
+use crate::{MANIFEST_PREALLOCATION_BYTES, StoreError};
+
+/// The total size of the memtables. The node normally flushes before this limit, so RocksDB rarely flushes on
+/// its own. After the disk has been full, RocksDB resumes only once this much space is free.
+pub(super) const MEMTABLES_BYTES: usize = 32 << 20;
+/// The block cache only holds index blocks during startup, because the checkpoint is not read afterwards.
+const BLOCK_CACHE_BYTES: usize = 4 << 20;
+/// Blocks are large because rows are only scanned sequentially. This means fewer index entries and longer
+/// reads.
+const BLOCK_BYTES: usize = 32 << 10;
+/// SST files are small enough that their boundaries split the keys into similar partitions for parallel
+/// loading.
+const FILE_BYTES: u64 = 16 << 20;
+
+/// Opens or creates the checkpoint database, and returns whether it already existed. If it did, compaction of
+/// the KV table is paused until [`start_compaction`], so that it does not slow down loading.
+pub(super) fn open(path: &Path, memtables_bytes: usize) -> Result<(Db, bool), StoreError> {
+    let exists = has_current(path)?;
+    let options = options(memtables_bytes);
+    if exists {
+        reject_unknown_tables(path, &options)?;
+    }
+    // The default column family is unused, but its options still affect the database.
+    let found = if exists {
+        Db::list_cf(&options, path).unwrap_or_default()
+    } else {
+        Vec::new()
+    };
+    let names = Table::ALL
+        .into_iter()
+        .filter(|table| table.is_baseline() || found.iter().any(|name| name == table.name()))
+        .map(Table::name)
+        .chain([DEFAULT_COLUMN_FAMILY_NAME]);
+    let columns = names.map(|name| {
+        let mut options = options.clone();
+        options.set_disable_auto_compactions(exists && name == Table::Kv.name());
+        ColumnFamilyDescriptor::new(name, options)
+    });
+    let db =
+        Db::open_cf_descriptors(&options, path, columns).map_err(|error| to_store_error(path, &error))?;
+    Ok((db, exists))
+}
+
+/// Creates the column family of a table, when its first row is written.
+pub(super) fn create_table(db: &Db, table: Table, memtables_bytes: usize) -> Result<(), rocksdb::Error> {
+    db.create_cf(table.name(), &options(memtables_bytes))
+}
+
+/// Opens an existing checkpoint database read-only.
+pub(super) fn open_read_only(path: &Path) -> Result<Db, StoreError> {
+    let options = options(MEMTABLES_BYTES);
+    reject_unknown_tables(path, &options)?;
+    Db::list_cf(&options, path)
+        .and_then(|tables| Db::open_cf_for_read_only(&options, path, tables, false))
+        .map_err(|error| to_store_error(path, &error))
+}
+
+/// Fails if the database has a table that this build does not know, which means that a newer build wrote it.
+/// The check runs before opening, because RocksDB modifies a database even if opening it fails.
+fn reject_unknown_tables(path: &Path, options: &Options) -> Result<(), StoreError> {
+    // Ignore read errors here; opening the database reports them.
+    let found = Db::list_cf(options, path).unwrap_or_default();
+    let is_known = |name: &&String| {
+        **name == DEFAULT_COLUMN_FAMILY_NAME || Table::ALL.iter().any(|table| table.name() == **name)
+    };
+    match found.iter().find(|name| !is_known(name)) {
+        None => Ok(()),
+        Some(name) => Err(StoreError::NewerVersion {
+            path: path.to_owned(),
+            found: format!("a newer version (found unknown table {name:?})"),
+            current: VERSION,
+        }),
+    }
+}
+
+/// Resumes automatic compaction of the KV table. This costs several fsyncs, so it is skipped for a new
+/// database.
+pub(super) fn start_compaction(db: &Db, path: &Path) -> Result<(), StoreError> {
+    let Some(column) = db.cf_handle(Table::Kv.name()) else {
+        return Ok(());
+    };
+    db.set_options_cf(&column, &[("disable_auto_compactions", "false")])
+        .map_err(|error| to_store_error(path, &error))
+}
+
+/// Returns whether the directory contains a database, as indicated by RocksDB's `CURRENT` file.
+///
+/// Data files without `CURRENT` are reported as corruption, because RocksDB would silently create an empty
+/// database next to them. `MANIFEST-000001` alone is only the leftover of an interrupted creation: RocksDB
+/// starts a second manifest as soon as the first is active.
+pub(super) fn has_current(path: &Path) -> Result<bool, StoreError> {
+    let io_error = |cause: io::Error| StoreError::Io {
+        path: path.to_owned(),
+        cause,
+    };
+    let entries = match fs::read_dir(path) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(io_error(error)),
+    };
+    let mut has_rows = false;
+    for entry in entries {
+        let name = entry.map_err(io_error)?.file_name();
+        let name = name.to_string_lossy();
+        if name == "CURRENT" {
+            return Ok(true);
+        }
+        has_rows |= name.ends_with(".sst") || (name.starts_with("MANIFEST") && name != "MANIFEST-000001");
+    }
+    if has_rows {
+        return Err(StoreError::Corrupt {
+            path: path.to_owned(),
+            detail: "RocksDB's CURRENT file is missing".to_owned(),
+        });
+    }
+    Ok(false)
+}
+
+fn options(memtables_bytes: usize) -> Options {
+    let mut table = BlockBasedOptions::default();
+    table.set_block_size(BLOCK_BYTES);
+    table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
+    table.set_cache_index_and_filter_blocks(true);
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    options.set_atomic_flush(true);
+    options.set_paranoid_checks(true);
+    options.set_block_based_table_factory(&table);
+    options.set_compression_type(DBCompressionType::Lz4);
+    options.set_write_buffer_size(memtables_bytes);
+    options.set_db_write_buffer_size(memtables_bytes);
+    options.set_target_file_size_base(FILE_BYTES);
+    options.set_skip_stats_update_on_db_open(true);
+    options.set_max_background_jobs(2);
+    options.set_max_open_files(256);
+    options.set_keep_log_file_num(2);
+    // The default preallocation of 4 MiB would use up the remaining space of a nearly full disk on every
+    // start.
+    options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
+    options.set_log_level(LogLevel::Warn);
+    options.set_stats_dump_period_sec(0);
+    options
+}
+
+pub(super) fn to_store_error(path: &Path, error: &rocksdb::Error) -> StoreError {
+    let detail = error.to_string();
+    match error.kind() {
+        ErrorKind::IOError if !detail.contains("No such file") => StoreError::Io {
+            path: path.to_owned(),
+            cause: io::Error::other(detail),
+        },
+        _ => StoreError::Corrupt {
+            path: path.to_owned(),
+            detail,
+        },
+    }
+}

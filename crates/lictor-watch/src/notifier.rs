@@ -1,0 +1,120 @@
+//! The watch thread, which wakes the waiters of spans that have too many for the apply thread to wake inline.
+//!
+//! Pending spans are kept in a set, so repeated changes to one key coalesce into one scan. The set is
+//! bounded. When it is full, the caller scans the span itself, which applies backpressure to writes.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use parking_lot::{Condvar, Mutex};
+
+use super::table::Span;
+use super::{Shared, TableId};
+
+/// Maximum number of spans queued for the watch thread.
+const PENDING_SPANS_MAX: usize = 4096;
+/// Number of waiter positions scanned before the table lock is released.
+const POSITIONS_PER_LOCK: usize = 512;
+
+/// Owns the watch thread and its work queue.
+#[derive(Debug)]
+pub(super) struct Notifier {
+    shared: Arc<Shared>,
+    queue: Arc<WorkQueue>,
+    thread: Option<JoinHandle<()>>,
+}
+
+#[derive(Debug, Default)]
+struct WorkQueue {
+    work: Mutex<PendingWork>,
+    work_available: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct PendingWork {
+    spans: BTreeSet<(TableId, Span)>,
+    stop: bool,
+}
+
+impl Notifier {
+    pub(super) fn start(shared: Arc<Shared>) -> io::Result<Self> {
+        let queue = Arc::<WorkQueue>::default();
+        let thread = {
+            let (shared, queue) = (Arc::clone(&shared), Arc::clone(&queue));
+            thread::Builder::new()
+                .name("watch".to_owned())
+                .spawn(move || run(&shared, &queue))?
+        };
+        Ok(Self {
+            shared,
+            queue,
+            thread: Some(thread),
+        })
+    }
+
+    pub(super) fn enqueue(&self, id: TableId, span: Span) {
+        let mut work = self.queue.work.lock();
+        if work.spans.len() < PENDING_SPANS_MAX {
+            work.spans.insert((id, span));
+            drop(work);
+            self.queue.work_available.notify_one();
+        } else {
+            drop(work);
+            wake_span(&self.shared, id, &span);
+        }
+    }
+}
+
+impl Drop for Notifier {
+    fn drop(&mut self) {
+        self.queue.work.lock().stop = true;
+        self.queue.work_available.notify_one();
+        // The watch thread cannot join itself. It runs this code if dropping a waker drops a task that was
+        // the last owner of the registry.
+        let thread = self
+            .thread
+            .take()
+            .filter(|thread| thread.thread().id() != thread::current().id());
+        if let Some(thread) = thread {
+            // The thread returns no value, and a panic was already reported when it occurred.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Runs the watch thread. Each iteration takes the whole queue, so that a span that is queued repeatedly
+/// cannot starve the others.
+fn run(shared: &Shared, queue: &WorkQueue) {
+    loop {
+        let spans = {
+            let mut work = queue.work.lock();
+            while work.spans.is_empty() && !work.stop {
+                queue.work_available.wait(&mut work);
+            }
+            std::mem::take(&mut work.spans)
+        };
+        if spans.is_empty() {
+            return;
+        }
+        for (id, span) in spans {
+            wake_span(shared, id, &span);
+        }
+    }
+}
+
+fn wake_span(shared: &Shared, id: TableId, span: &Span) {
+    let mut cursor = None;
+    loop {
+        let (wakers, next) = shared
+            .table(id)
+            .lock()
+            .signal_slice(span, cursor.as_ref(), POSITIONS_PER_LOCK);
+        shared.wake_all(wakers);
+        if next.is_none() {
+            return;
+        }
+        cursor = next;
+    }
+}

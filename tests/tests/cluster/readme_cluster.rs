@@ -1,0 +1,216 @@
+//! Runs the README's three-server commands verbatim.
+
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use anyhow::{Context, Result, ensure};
+use lictor_tests::{binary, wait_until};
+use tempfile::TempDir;
+
+use crate::{TIMEOUT, skip};
+
+/// A network namespace, in which the ports used by the README are free. Deleted on drop.
+struct Network(String);
+
+impl Network {
+    /// Creates the namespace. Returns `None` if network namespaces are not permitted.
+    fn new() -> Option<Self> {
+        // Concurrent tests in one process each need a unique name.
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+        let network = Self(format!("ltreadme{:x}-{number}", std::process::id()));
+        let added = ip(&["netns", "add", &network.0]) && ip(&["-n", &network.0, "link", "set", "lo", "up"]);
+        added.then_some(network)
+    }
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        ip(&["netns", "del", &self.0]);
+    }
+}
+
+fn ip(arguments: &[&str]) -> bool {
+    let output = Command::new("ip").args(arguments).output();
+    output.is_ok_and(|output| output.status.success())
+}
+
+/// A shell in its own network namespace, in which `lictor` is the binary under test.
+pub(crate) struct Shell {
+    network: Network,
+    pub(crate) dir: TempDir,
+}
+
+impl Shell {
+    /// Creates the shell. Returns `None` if network namespaces are not permitted.
+    pub(crate) fn open() -> Result<Option<Self>> {
+        let Some(network) = Network::new() else {
+            return Ok(None);
+        };
+        let dir = tempfile::tempdir()?;
+        symlink(binary()?, dir.path().join("lictor"))?;
+        Ok(Some(Self { network, dir }))
+    }
+
+    pub(crate) fn command(&self, line: &str) -> Result<Command> {
+        let path = std::env::var("PATH")?;
+        let mut command = Command::new("ip");
+        command
+            .args(["netns", "exec", &self.network.0, "sh", "-c"])
+            .arg(format!("exec {line}"))
+            .env("PATH", format!("{}:{path}", self.dir.path().display()))
+            .stdin(Stdio::null());
+        Ok(command)
+    }
+
+    fn run(&self, line: &str) -> Result<Output> {
+        Ok(self.command(line)?.output()?)
+    }
+
+    fn log(&self, number: usize) -> PathBuf {
+        self.dir.path().join(format!("log-{number}"))
+    }
+}
+
+/// Returns the README's three `lictor agent` commands, with the data directories under `dir` instead of
+/// `/tmp`.
+fn readme_commands(dir: &Path) -> Result<Vec<String>> {
+    let readme = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md"))?;
+    let lines = readme
+        .lines()
+        .filter(|line| line.starts_with("lictor agent") && line.contains("-bootstrap-expect=3"));
+    let data_dir_flag = format!("-data-dir={}/", dir.display());
+    let lines: Vec<_> = lines
+        .map(|line| line.replace("-data-dir=/tmp/", &data_dir_flag))
+        .collect();
+    ensure!(
+        lines.len() == 3,
+        "expected 3 server commands in the README, found {}",
+        lines.len()
+    );
+    Ok(lines)
+}
+
+/// A server started by a README command, killed on drop.
+struct ReadmeServer {
+    line: String,
+    port: String,
+    child: Child,
+}
+
+impl ReadmeServer {
+    fn start(shell: &Shell, number: usize, line: &str) -> Result<Self> {
+        let port = line
+            .split_whitespace()
+            .find_map(|word| word.strip_prefix("-http-port="))
+            .context("the README command has no -http-port flag")?;
+        let log = fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(shell.log(number))?;
+        let child = shell
+            .command(line)?
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .spawn()?;
+        Ok(Self {
+            line: line.to_owned(),
+            port: port.to_owned(),
+            child,
+        })
+    }
+
+    fn kill(&mut self) -> Result<()> {
+        self.child.kill()?;
+        self.child.wait()?;
+        Ok(())
+    }
+
+    fn kv(&self, shell: &Shell, args: &str) -> Result<Option<String>> {
+        let (verb, rest) = args
+            .split_once(' ')
+            .context("expected a kv subcommand followed by its arguments")?;
+        let output = shell.run(&format!(
+            "lictor kv {verb} -http-addr=127.0.0.1:{} {rest}",
+            self.port
+        ))?;
+        let text = String::from_utf8(output.stdout)?;
+        Ok(output.status.success().then(|| text.trim_end().to_owned()))
+    }
+
+    fn await_put(&self, shell: &Shell, key: &str) -> Result<()> {
+        wait_until(
+            &format!("a write of {key} to succeed on port {}", self.port),
+            TIMEOUT,
+            || Ok(self.kv(shell, &format!("put {key} {key}"))?.map(drop)),
+        )
+    }
+
+    fn await_get(&self, shell: &Shell, key: &str, flags: &str) -> Result<()> {
+        wait_until(
+            &format!("a read of {key} to succeed on port {}", self.port),
+            TIMEOUT,
+            || {
+                let value = self.kv(shell, &format!("get {flags} {key}"))?;
+                Ok(value.filter(|value| value == key).map(drop))
+            },
+        )
+    }
+}
+
+impl Drop for ReadmeServer {
+    fn drop(&mut self) {
+        // Ignore errors, because the process may have exited already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn kill_each_server(shell: &Shell) -> Result<()> {
+    let mut servers = readme_commands(shell.dir.path())?
+        .iter()
+        .enumerate()
+        .map(|(number, line)| ReadmeServer::start(shell, number, line))
+        .collect::<Result<Vec<_>>>()?;
+    for (number, server) in servers.iter().enumerate() {
+        server.await_put(shell, &format!("at-{number}"))?;
+    }
+    for victim in 0..servers.len() {
+        let (before, after) = (format!("before-{victim}"), format!("after-{victim}"));
+        servers[victim].await_put(shell, &before)?;
+        servers[victim].kill()?;
+        let survivors = servers.iter().enumerate().filter(|(number, _)| *number != victim);
+        for (number, survivor) in survivors {
+            survivor.await_get(shell, &before, "")?;
+            survivor.await_put(shell, &format!("{after}-{number}"))?;
+        }
+        servers[victim] = ReadmeServer::start(shell, victim, &servers[victim].line.clone())?;
+        // A stale read shows that the restarted server has the data locally.
+        servers[victim].await_get(shell, &before, "-stale")?;
+        for number in (0..servers.len()).filter(|number| *number != victim) {
+            servers[victim].await_get(shell, &format!("{after}-{number}"), "-stale")?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn readme_cluster_survives_crash_of_any_server() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("the README describes Lictor, not Consul");
+    }
+    let Some(shell) = Shell::open()? else {
+        return skip("network namespaces require root");
+    };
+    kill_each_server(&shell).inspect_err(|_| {
+        for number in 0..3 {
+            let log = fs::read_to_string(shell.log(number)).unwrap_or_default();
+            // Ignore errors, because the test is already failing.
+            let _ = writeln!(std::io::stderr(), "server {number}:\n{log}");
+        }
+    })
+}
