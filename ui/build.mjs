@@ -1,4 +1,4 @@
-// Builds the page into `dist/`, which is committed, so that a server is built without Node.
+// Builds the web UI into `dist/`. The output is committed so that building the server does not require Node.
 import { createHash } from "node:crypto";
 import { mkdir, readFile, writeFile } from "node:fs/promises";
 import { fileURLToPath } from "node:url";
@@ -6,12 +6,12 @@ import { build } from "esbuild";
 
 export const DIST = new URL("dist/", import.meta.url);
 
-/** The files of the page: names and bytes. */
-export async function files() {
-  const at = (path) => fileURLToPath(new URL(path, import.meta.url));
+/** Bundles the UI in memory and returns the contents of each output file by name. */
+export async function buildFiles() {
+  const resolve = (path) => fileURLToPath(new URL(path, import.meta.url));
   const { outputFiles } = await build({
-    entryPoints: { app: at("src/main.tsx") },
-    outdir: at("dist"),
+    entryPoints: { app: resolve("src/main.tsx") },
+    outdir: resolve("dist"),
     write: false,
     bundle: true,
     minify: true,
@@ -21,19 +21,19 @@ export async function files() {
     jsx: "automatic",
     jsxImportSource: "preact",
   });
-  const found = new Map(outputFiles.map(({ path, contents }) => [path.split("/").pop(), Buffer.from(contents)]));
-  found.set("icon.svg", await readFile(at("src/icon.svg")));
-  // The page asks for its parts by the hash of their content. The server, which counts the same hash, lets browsers
-  // keep such an answer for ever.
-  let page = await readFile(at("src/index.html"), "utf8");
-  for (const [name, content] of found) {
+  const assets = new Map(outputFiles.map(({ path, contents }) => [path.split("/").pop(), Buffer.from(contents)]));
+  assets.set("icon.svg", await readFile(resolve("src/icon.svg")));
+  // Add a content hash to each asset URL. The server computes the same hash and, if the two match, marks the response as
+  // immutable.
+  let html = await readFile(resolve("src/index.html"), "utf8");
+  for (const [name, content] of assets) {
     const version = createHash("sha256").update(content).digest("hex").slice(0, 12);
-    page = page.replace(`static/${name}`, `static/${name}?${version}`);
+    html = html.replace(`static/${name}`, `static/${name}?${version}`);
   }
-  return found.set("index.html", Buffer.from(page));
+  return assets.set("index.html", Buffer.from(html));
 }
 
 if (process.argv[1] === fileURLToPath(import.meta.url)) {
   await mkdir(DIST, { recursive: true });
-  for (const [name, content] of await files()) await writeFile(new URL(name, DIST), content);
+  for (const [name, content] of await buildFiles()) await writeFile(new URL(name, DIST), content);
 }

@@ -1,17 +1,17 @@
-// The one place that speaks HTTP: requests, errors in words, and reads that wait for changes.
+// HTTP client: requests, user-facing error messages, blocking queries and polling.
 import { useEffect, useState } from "preact/hooks";
-import { current, token } from "./settings";
+import { currentToken, getSettings } from "./settings";
 
-/** What went wrong, in words. `status` is 0 when there was no answer at all. */
-export class Failure extends Error {
-  constructor(words: string, readonly status: number) {
-    super(words);
+/** A failed request, with a message for the user. `status` is 0 if no response was received. */
+export class ApiError extends Error {
+  constructor(message: string, readonly status: number) {
+    super(message);
   }
 }
 
-export type Answer = {
+export type ApiResponse = {
   status: number;
-  /** X-Consul-Index; 0 where there is none, or where another server's may not be read. */
+  /** The value of `X-Consul-Index`, or 0 if the header is missing or CORS hides it. */
   index: number;
   text: string;
 };
@@ -23,38 +23,42 @@ type Options = {
   signal?: AbortSignal;
 };
 
-/** The newest index that any answer carried. */
-let newest = 0;
-const heard = new Set<(index: number) => void>();
+/** The highest `X-Consul-Index` seen in any response. */
+let latestIndex = 0;
+const indexListeners = new Set<(index: number) => void>();
 
-export function useNewestIndex(): number {
-  const [index, setIndex] = useState(newest);
+/** Returns the highest index seen in any response, and re-renders the component when it changes. */
+export function useLatestIndex(): number {
+  const [index, setIndex] = useState(latestIndex);
   useEffect(() => {
-    heard.add(setIndex);
-    return () => void heard.delete(setIndex);
+    indexListeners.add(setIndex);
+    return () => void indexListeners.delete(setIndex);
   }, []);
   return index;
 }
 
-export function forgetIndex(): void {
-  newest = 0;
-  heard.forEach((hear) => hear(0));
+/** Resets the highest index seen. Call it when the server or the token changes. */
+export function resetLatestIndex(): void {
+  latestIndex = 0;
+  indexListeners.forEach((listener) => listener(0));
 }
 
-/** Tells of the token in use. */
-export const SELF = "/v1/acl/token/self";
-/** The event of a request that was refused, with the server's words. */
-export const REFUSED = "lictor-refused";
+/** The endpoint that describes the request's own token. */
+export const TOKEN_SELF_PATH = "/v1/acl/token/self";
+/** The window event dispatched for a 403 response. Its `detail` is the response body. */
+export const FORBIDDEN_EVENT = "lictor-forbidden";
 
-/** Sends a request. 404 is an answer: of a key, it says that there is none.
- * @throws {Failure} */
-export async function call(path: string, options: Options = {}): Promise<Answer> {
+/**
+ * Sends a request to the current server. A 404 is returned, not thrown, because it is the normal response for a missing key.
+ * @throws {ApiError} on a network error or any other error status
+ */
+export async function request(path: string, options: Options = {}): Promise<ApiResponse> {
   const headers: Record<string, string> = {};
-  if (token()) headers["X-Consul-Token"] = token();
+  if (currentToken()) headers["X-Consul-Token"] = currentToken();
   let response: Response;
   let text: string;
   try {
-    response = await fetch(current().server + path + queryText(options.query), {
+    response = await fetch(getSettings().server + path + queryString(options.query), {
       method: options.method ?? "GET",
       body: options.body,
       headers,
@@ -65,175 +69,182 @@ export async function call(path: string, options: Options = {}): Promise<Answer>
     text = await response.text();
   } catch (error) {
     if (options.signal?.aborted) throw error;
-    throw new Failure(silence(), 0);
+    throw new ApiError(describeNetworkError(), 0);
   }
-  if (response.status === 403 && path !== SELF) dispatchEvent(new CustomEvent(REFUSED, { detail: text }));
-  if (!response.ok && response.status !== 404) throw new Failure(words(response.status, text), response.status);
+  if (response.status === 403 && path !== TOKEN_SELF_PATH) dispatchEvent(new CustomEvent(FORBIDDEN_EVENT, { detail: text }));
+  if (!response.ok && response.status !== 404) throw new ApiError(describeStatus(response.status, text), response.status);
   const index = Number(response.headers.get("X-Consul-Index") ?? 0);
-  if (index > newest) {
-    newest = index;
-    heard.forEach((hear) => hear(index));
+  if (index > latestIndex) {
+    latestIndex = index;
+    indexListeners.forEach((listener) => listener(index));
   }
   return { status: response.status, index, text };
 }
 
-/** The JSON of an answer.
- * @throws {Failure} */
-export function json<T>(answer: Answer): T {
-  if (answer.status === 404) throw new Failure(words(404, answer.text), 404);
+/**
+ * Parses the response body.
+ * @throws {ApiError} if the status is 404 or the body is not JSON
+ */
+export function parseJson<T>(response: ApiResponse): T {
+  if (response.status === 404) throw new ApiError(describeStatus(404, response.text), 404);
   try {
-    return JSON.parse(answer.text) as T;
+    return JSON.parse(response.text) as T;
   } catch {
-    throw new Failure("The answer is not JSON. Is this the address of a Lictor server?", answer.status);
+    throw new ApiError("Failed to parse the response as JSON. Check that the address belongs to a Lictor server.", response.status);
   }
 }
 
-function queryText(query: Options["query"] = {}): string {
+function queryString(query: Options["query"] = {}): string {
   const pairs = Object.entries(query).filter(([, value]) => value !== undefined);
   return pairs.length ? "?" + pairs.map(([name, value]) => `${name}=${encodeURIComponent(value!)}`).join("&") : "";
 }
 
-function silence(): string {
-  const { server } = current();
-  if (!server) return "The server does not answer.";
-  return `${server} does not answer. Either it is down, or it does not let this page in: start it with -cors='${location.origin}'.`;
+function describeNetworkError(): string {
+  const { server } = getSettings();
+  if (!server) return "Failed to connect to the server. Check that it is running and reachable.";
+  return `Failed to connect to ${server}. Check that it is running and was started with -cors='${location.origin}'.`;
 }
 
-function words(status: number, text: string): string {
-  const said = text.trim().slice(0, 300);
+function describeStatus(status: number, text: string): string {
+  const detail = text.trim().slice(0, 300);
   if (status === 401 || status === 403) {
-    return `The server refuses: ${said || "permission denied"}. Set a token that may do this under “Connection”.`;
+    return `The server rejected the request: ${detail || "permission denied"}. Set an ACL token with the required permission in the connection settings.`;
   }
-  if (/no cluster leader/i.test(said)) return "The cluster has no leader at the moment. It goes on when one is elected.";
-  if (status === 404) return said || "There is no such thing on this server.";
-  if (status === 501) return "This server does not have that.";
-  return said ? `The server says: ${said}` : `The server answered with status ${status}.`;
+  if (/no cluster leader/i.test(detail)) return "No cluster leader. Try again after a leader has been elected.";
+  if (status === 404) return detail || "The requested resource was not found (HTTP 404).";
+  if (status === 501) return "This server does not support the request (HTTP 501).";
+  return detail ? `Request failed: ${detail}` : `Request failed with HTTP status ${status}.`;
 }
 
-export function inWords(error: unknown): string {
+export function errorMessage(error: unknown): string {
   return error instanceof Error ? error.message : String(error);
 }
 
-/** How long one read waits for a change. */
-const WAIT = "55s";
-/** Changes that follow each other closely are seen together. */
+/** The `wait` parameter of a blocking query. */
+const BLOCKING_WAIT = "55s";
+/** The delay between blocking queries, which coalesces bursts of changes. */
 const PAUSE_MS = 150;
-/** Between reads where the server gives no index to wait for. */
+/** The delay between requests if the index did not change or there is no index to block on. */
 const POLL_MS = 2000;
 
-/** Reads a path again whenever it changes, until the signal ends it. A hidden page does not: the browser shares few
- * connections among all pages of a server. */
-export async function follow(
+/**
+ * Runs blocking queries on `path` until `signal` aborts, and calls `onResponse` for each change. Pauses while the tab is
+ * hidden, because all tabs share the browser's small connection limit per server.
+ */
+export async function watch(
   path: string,
   query: Options["query"],
   signal: AbortSignal,
-  onAnswer: (answer: Answer) => void,
-  onFailure: (words: string) => void,
+  onResponse: (response: ApiResponse) => void,
+  onError: (message: string) => void,
 ): Promise<void> {
   let index = 0;
   let failures = 0;
   while (!signal.aborted) {
-    await shown(signal);
+    await untilVisible(signal);
     const hidden = new AbortController();
-    const hide = () => document.hidden && hidden.abort();
-    document.addEventListener("visibilitychange", hide);
+    const abortIfHidden = () => document.hidden && hidden.abort();
+    document.addEventListener("visibilitychange", abortIfHidden);
     try {
-      const waiting = index ? { index, wait: WAIT } : {};
-      const either = AbortSignal.any([signal, hidden.signal]);
-      const answer = await call(path, { query: { ...query, ...waiting }, signal: either });
+      const blocking = index ? { index, wait: BLOCKING_WAIT } : {};
+      const combined = AbortSignal.any([signal, hidden.signal]);
+      const response = await request(path, { query: { ...query, ...blocking }, signal: combined });
       failures = 0;
-      const isNew = answer.index === 0 || answer.index !== index;
-      // An index that went back means another history, after a restore: read from the start.
-      index = answer.index < index ? 0 : answer.index;
-      if (isNew && !signal.aborted) onAnswer(answer);
+      const isNew = response.index === 0 || response.index !== index;
+      // The index can go backwards after a snapshot restore. Reset it so that the next query does not block.
+      index = response.index < index ? 0 : response.index;
+      if (isNew && !signal.aborted) onResponse(response);
       await sleep(!isNew || index <= 1 ? POLL_MS : PAUSE_MS, signal);
     } catch (error) {
       if (signal.aborted) return;
       if (hidden.signal.aborted) continue;
-      onFailure(inWords(error));
+      onError(errorMessage(error));
       index = 0;
       await sleep(Math.min(1000 * 2 ** failures++, 10_000), signal);
     } finally {
-      document.removeEventListener("visibilitychange", hide);
+      document.removeEventListener("visibilitychange", abortIfHidden);
     }
   }
 }
 
-/** Waits for so long, or until the signal ends it. */
+/** Resolves after `ms` milliseconds, or as soon as `signal` aborts. */
 export function sleep(ms: number, signal: AbortSignal): Promise<void> {
-  return new Promise((done) => {
-    const end = () => {
+  return new Promise((resolve) => {
+    const finish = () => {
       clearTimeout(timer);
-      signal.removeEventListener("abort", end);
-      done();
+      signal.removeEventListener("abort", finish);
+      resolve();
     };
-    const timer = setTimeout(end, ms);
-    signal.addEventListener("abort", end);
-    if (signal.aborted) end();
+    const timer = setTimeout(finish, ms);
+    signal.addEventListener("abort", finish);
+    if (signal.aborted) finish();
   });
 }
 
-/** Waits until the page is shown. */
-export function shown(signal: AbortSignal): Promise<void> {
+/** Resolves when the tab is visible, or as soon as `signal` aborts. */
+export function untilVisible(signal: AbortSignal): Promise<void> {
   if (!document.hidden) return Promise.resolve();
-  return new Promise((done) => {
-    const look = () => {
+  return new Promise((resolve) => {
+    const check = () => {
       if (document.hidden && !signal.aborted) return;
-      document.removeEventListener("visibilitychange", look);
-      done();
+      document.removeEventListener("visibilitychange", check);
+      resolve();
     };
-    document.addEventListener("visibilitychange", look);
-    signal.addEventListener("abort", look, { once: true });
+    document.addEventListener("visibilitychange", check);
+    signal.addEventListener("abort", check, { once: true });
   });
 }
 
-export type Watched<T> = {
-  /** Undefined until the first answer. */
+export type WatchResult<T> = {
+  /** Undefined until the first response. */
   data?: T;
   index: number;
-  failure?: string;
+  error?: string;
 };
 
-/** What a path shows, kept up to date by blocking queries. `path` null watches nothing. `read` must be a constant. */
-export function useWatch<T>(path: string | null, query: string, read: (answer: Answer) => T): Watched<T> {
-  const [seen, setSeen] = useState<Watched<T> & { of: string | null }>({ index: 0, of: null });
-  const of = path === null ? null : `${path}?${query}`;
+/**
+ * Returns the data at `path` and keeps it current with blocking queries. A null `path` disables the watch. `parse` must not
+ * change between renders.
+ */
+export function useWatch<T>(path: string | null, query: string, parse: (response: ApiResponse) => T): WatchResult<T> {
+  const [result, setResult] = useState<WatchResult<T> & { watchKey: string | null }>({ index: 0, watchKey: null });
+  const watchKey = path === null ? null : `${path}?${query}`;
   useEffect(() => {
     if (path === null) return;
-    const ended = new AbortController();
-    const onAnswer = (answer: Answer) => {
+    const controller = new AbortController();
+    const onResponse = (response: ApiResponse) => {
       try {
-        setSeen({ data: read(answer), index: answer.index, of });
+        setResult({ data: parse(response), index: response.index, watchKey });
       } catch (error) {
-        setSeen((old) => ({ ...(old.of === of ? old : { index: 0, of }), failure: inWords(error) }));
+        setResult((old) => ({ ...(old.watchKey === watchKey ? old : { index: 0, watchKey }), error: errorMessage(error) }));
       }
     };
-    const onFailure = (failure: string) => setSeen((old) => ({ ...(old.of === of ? old : { index: 0, of }), failure }));
-    void follow(path, Object.fromEntries(new URLSearchParams(query)), ended.signal, onAnswer, onFailure);
-    return () => ended.abort();
-  }, [of]);
-  return seen.of === of ? seen : { index: 0 };
+    const onError = (error: string) => setResult((old) => ({ ...(old.watchKey === watchKey ? old : { index: 0, watchKey }), error }));
+    void watch(path, Object.fromEntries(new URLSearchParams(query)), controller.signal, onResponse, onError);
+    return () => controller.abort();
+  }, [watchKey]);
+  return result.watchKey === watchKey ? result : { index: 0 };
 }
 
-/** Reads something every so often while the page is shown. */
-export function usePoll(read: (signal: AbortSignal) => Promise<void>, everyMs: number, keys: unknown[]): string | undefined {
-  const [failure, setFailure] = useState<string>();
+/** Calls `poll` periodically while the tab is visible, and returns the error message if the last call failed. */
+export function usePoll(poll: (signal: AbortSignal) => Promise<void>, intervalMs: number, deps: unknown[]): string | undefined {
+  const [error, setError] = useState<string>();
   useEffect(() => {
-    const ended = new AbortController();
-    const { signal } = ended;
+    const controller = new AbortController();
+    const { signal } = controller;
     void (async () => {
       while (!signal.aborted) {
-        await shown(signal);
+        await untilVisible(signal);
         try {
-          await read(signal);
-          if (!signal.aborted) setFailure(undefined);
+          await poll(signal);
+          if (!signal.aborted) setError(undefined);
         } catch (error) {
-          if (!signal.aborted) setFailure(inWords(error));
+          if (!signal.aborted) setError(errorMessage(error));
         }
-        await sleep(everyMs, signal);
+        await sleep(intervalMs, signal);
       }
     })();
-    return () => ended.abort();
-  }, keys);
-  return failure;
+    return () => controller.abort();
+  }, deps);
+  return error;
 }

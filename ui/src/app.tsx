@@ -1,161 +1,164 @@
-// The frame of the page: where one is, which server one talks to, and the keys that work everywhere.
+// The application shell: navigation, connection status, theme and global keyboard shortcuts.
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { Standing, useStanding } from "./access";
-import { call, type Failure, forgetIndex, json, useNewestIndex, usePoll } from "./api";
-import { Dialog, Told } from "./parts/dialog";
-import { Empty, Notice } from "./parts/bits";
-import { Icon, type IconName, Mark } from "./parts/icons";
-import { go, to, usePlace } from "./route";
-import { change, type Theme, token, useSettings } from "./settings";
-import { Access } from "./views/access";
-import { AskToken, Connection } from "./views/connection";
-import { Cluster } from "./views/cluster";
-import { Keys } from "./views/keys";
-import { Locks } from "./views/locks";
-import { Services } from "./views/services";
+import { AclContext, useAclStatus } from "./acl";
+import { type ApiError, parseJson, request, resetLatestIndex, useLatestIndex, usePoll } from "./api";
+import { Dialog, Toast } from "./components/dialog";
+import { EmptyState, Notice } from "./components/primitives";
+import { Icon, type IconName, Logo } from "./components/icons";
+import { navigate, useRoute, viewUrl } from "./route";
+import { currentToken, type Theme, updateSettings, useSettings } from "./settings";
+import { AclView } from "./views/acls";
+import { ConnectionDialog, LoginBar } from "./views/connection";
+import { ClusterView } from "./views/cluster";
+import { KeysView } from "./views/keys";
+import { LocksView } from "./views/locks";
+import { ServicesView } from "./views/services";
 
 const VIEWS = [
-  { view: "keys", name: "Keys", hotkey: "1" },
+  { view: "keys", name: "Key/Value", hotkey: "1" },
   { view: "locks", name: "Locks", hotkey: "2" },
   { view: "services", name: "Services", hotkey: "3" },
   { view: "cluster", name: "Cluster", hotkey: "4" },
-  { view: "access", name: "Access", hotkey: "5" },
+  { view: "access", name: "ACLs", hotkey: "5" },
 ];
 
 export function App(): JSX.Element {
-  const { view, query } = usePlace();
+  const { view, query } = useRoute();
   const settings = useSettings();
-  const [isConnecting, setConnecting] = useState(false);
-  const [isHelping, setHelping] = useState(false);
-  // Another server or token means other data everywhere: all is built anew.
-  const whom = `${settings.server} ${token()}`;
-  useEffect(forgetIndex, [whom]);
-  const standing = useStanding(whom);
-  /** Who may not ask a server about itself, which is all that the view of the cluster does. */
-  const [blind, setBlind] = useState<string>();
-  const views = VIEWS.filter((one) => one.view !== "cluster" || blind !== whom);
+  const [isConnectionOpen, setConnectionOpen] = useState(false);
+  const [isHelpOpen, setHelpOpen] = useState(false);
+  // All data depends on the server and the token, so the views are remounted when either changes.
+  const connectionKey = `${settings.server} ${currentToken()}`;
+  useEffect(resetLatestIndex, [connectionKey]);
+  const aclStatus = useAclStatus(connectionKey);
+  /** The connection whose token may not read `/v1/agent/self`. The Cluster view needs that endpoint, so its link is hidden. */
+  const [agentReadDeniedFor, setAgentReadDeniedFor] = useState<string>();
+  const views = VIEWS.filter((item) => item.view !== "cluster" || agentReadDeniedFor !== connectionKey);
   useEffect(() => {
-    const title = VIEWS.find((one) => one.view === view)?.name ?? "Not found";
+    const title = VIEWS.find((item) => item.view === view)?.name ?? "Not found";
     document.title = `${query.key ?? query.in ?? title} · Lictor`;
   }, [view, query]);
-  useHotkeys(() => setHelping(true));
+  useHotkeys(() => setHelpOpen(true));
   return (
     <>
-      <a class="skip" href="#main">Skip to the content</a>
-      <header class="top">
-        <a class="brand" href={to("keys")}><Mark />Lictor</a>
-        <nav aria-label="Views">
-          {views.map((one) => <a href={to(one.view)} aria-current={one.view === view ? "page" : undefined}>{one.name}</a>)}
+      <a class="skip" href="#main">Skip to content</a>
+      <header class="app-header">
+        <a class="brand" href={viewUrl("keys")}><Logo />Lictor</a>
+        <nav aria-label="Main">
+          {views.map((item) => <a href={viewUrl(item.view)} aria-current={item.view === view ? "page" : undefined}>{item.name}</a>)}
         </nav>
-        <Wire key={whom} onConnect={() => setConnecting(true)} onBlind={() => setBlind(whom)} />
-        <Look theme={settings.theme} />
-        <button type="button" class="quiet" aria-label="Keyboard" title="Keyboard (?)" onClick={() => setHelping(true)}>?</button>
+        <ConnectionStatus key={connectionKey} onConnect={() => setConnectionOpen(true)} onAgentReadDenied={() => setAgentReadDeniedFor(connectionKey)} />
+        <ThemeToggle theme={settings.theme} />
+        <button type="button" class="quiet" aria-label="Keyboard shortcuts" title="Keyboard shortcuts (?)" onClick={() => setHelpOpen(true)}>?</button>
       </header>
-      {standing?.isOn && !standing.token && <AskToken />}
-      <Standing.Provider value={standing}>
-        <main id="main" key={whom}>
-          {view === "keys" && <Keys query={query} />}
-          {view === "locks" && <Locks query={query} />}
-          {view === "services" && <Services query={query} />}
-          {view === "cluster" && <Cluster />}
-          {view === "access" && <Access query={query} />}
-          {view === "missing" && <Missing />}
+      {aclStatus?.isEnabled && !aclStatus.token && <LoginBar />}
+      <AclContext.Provider value={aclStatus}>
+        <main id="main" key={connectionKey}>
+          {view === "keys" && <KeysView query={query} />}
+          {view === "locks" && <LocksView query={query} />}
+          {view === "services" && <ServicesView query={query} />}
+          {view === "cluster" && <ClusterView />}
+          {view === "access" && <AclView query={query} />}
+          {view === "missing" && <NotFound />}
         </main>
-      </Standing.Provider>
-      {isConnecting && <Connection onClose={() => setConnecting(false)} />}
-      {isHelping && <Help onClose={() => setHelping(false)} />}
-      <Told />
+      </AclContext.Provider>
+      {isConnectionOpen && <ConnectionDialog onClose={() => setConnectionOpen(false)} />}
+      {isHelpOpen && <ShortcutsDialog onClose={() => setHelpOpen(false)} />}
+      <Toast />
     </>
   );
 }
 
-function Missing(): JSX.Element {
+function NotFound(): JSX.Element {
   return (
-    <Empty title="View not found.">
-      <p>There is nothing at <code>{location.pathname}</code>. See <a href={to("keys")}>the keys</a> or <a href={to("cluster")}>the cluster</a>.</p>
-    </Empty>
+    <EmptyState title="Page not found">
+      <p>There is no page at <code>{location.pathname}</code>. Go to <a href={viewUrl("keys")}>Key/Value</a> or <a href={viewUrl("cluster")}>Cluster</a>.</p>
+    </EmptyState>
   );
 }
 
-type About = { Config: { NodeName: string; Datacenter: string } };
+type AgentSelf = { Config: { NodeName: string; Datacenter: string } };
 
-/** Whether the server answers, and how far its state is. */
-function Wire({ onConnect, onBlind }: { onConnect: () => void; onBlind: () => void }): JSX.Element {
-  const [about, setAbout] = useState<About>();
+/** Shows whether the server is reachable and has a leader, its name, and the highest index seen. */
+function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => void; onAgentReadDenied: () => void }): JSX.Element {
+  const [agent, setAgent] = useState<AgentSelf>();
   const [hasLeader, setHasLeader] = useState(true);
-  const index = useNewestIndex();
+  const index = useLatestIndex();
   const { server } = useSettings();
-  const failure = usePoll(async (signal) => {
-    setHasLeader(json<string>(await call("/v1/status/leader", { signal })) !== "");
-    // A token may do without the right to read this.
-    if (!about) await call("/v1/agent/self", { signal }).then((answer) => setAbout(json<About>(answer)), ({ status }: Failure) => status === 403 && onBlind());
+  const error = usePoll(async (signal) => {
+    setHasLeader(parseJson<string>(await request("/v1/status/leader", { signal })) !== "");
+    // The token may lack `agent:read`, which is not a connection error.
+    if (!agent) await request("/v1/agent/self", { signal }).then((response) => setAgent(parseJson<AgentSelf>(response)), ({ status }: ApiError) => status === 403 && onAgentReadDenied());
   }, 5000, []);
-  const trouble = failure ?? (hasLeader ? undefined : "The cluster has no leader at the moment.");
+  const problem = error ?? (hasLeader ? undefined : "No cluster leader.");
   return (
     <>
-      <button type="button" class={`wire ${trouble ? "bad" : "good"}`} onClick={onConnect} title="Connection: server and token">
-        <span class="hidden">Connection {trouble ? "lost" : "live"}: </span>
+      <button type="button" class={`connection ${problem ? "bad" : "good"}`} onClick={onConnect} title="Connection settings: server address and ACL token">
+        <span class="hidden">Connection {problem ? "error" : "OK"}: </span>
         <span class="dot" aria-hidden="true" />
-        <span class="whom">{about ? `${about.Config.NodeName} · ${about.Config.Datacenter}` : server || location.host}</span>
-        {index > 1 && <span class="index" title="The newest index seen">{index.toLocaleString("en")}</span>}
+        <span class="server-name">{agent ? `${agent.Config.NodeName} · ${agent.Config.Datacenter}` : server || location.host}</span>
+        {index > 1 && <span class="index" title="Highest index seen in a response">{index.toLocaleString("en")}</span>}
       </button>
-      {trouble && <Notice tone="bad">{trouble}</Notice>}
+      {problem && <Notice tone="bad">{problem}</Notice>}
     </>
   );
 }
 
 const THEMES: Record<Theme, { next: Theme; icon: IconName; name: string }> = {
-  system: { next: "light", icon: "system", name: "as the system" },
+  system: { next: "light", icon: "system", name: "system" },
   light: { next: "dark", icon: "sun", name: "light" },
   dark: { next: "system", icon: "moon", name: "dark" },
 };
 
-function Look({ theme }: { theme: Theme }): JSX.Element {
+function ThemeToggle({ theme }: { theme: Theme }): JSX.Element {
   const { next, icon, name } = THEMES[theme];
-  const label = `Look: ${name}. Change to ${THEMES[next].name}.`;
-  return <button type="button" class="quiet" aria-label={label} title={label} onClick={() => change({ theme: next })}><Icon name={icon} /></button>;
+  const label = `Theme: ${name}. Switch to ${THEMES[next].name}.`;
+  return <button type="button" class="quiet" aria-label={label} title={label} onClick={() => updateSettings({ theme: next })}><Icon name={icon} /></button>;
 }
 
-/** Keys that work wherever nothing is being typed. Elements name theirs with `data-hotkey`. */
+/**
+ * Handles global shortcuts unless a form field or dialog has the focus. Elements declare their own shortcut with
+ * `data-hotkey`.
+ */
 function useHotkeys(onHelp: () => void): void {
   useEffect(() => {
-    const keyed = (event: KeyboardEvent) => {
-      const isTyped = (event.target as Element).closest("input, textarea, select, dialog");
-      if (event.key === "Escape" && isTyped?.matches("input[type=search]")) (isTyped as HTMLElement).blur();
-      if (isTyped || event.ctrlKey || event.metaKey || event.altKey || event.defaultPrevented) return;
+    const onKeyDown = (event: KeyboardEvent) => {
+      const field = (event.target as Element).closest("input, textarea, select, dialog");
+      if (event.key === "Escape" && field?.matches("input[type=search]")) (field as HTMLElement).blur();
+      if (field || event.ctrlKey || event.metaKey || event.altKey || event.defaultPrevented) return;
       const view = VIEWS.find(({ hotkey }) => hotkey === event.key);
-      const named = document.querySelector<HTMLElement>(`[data-hotkey="${CSS.escape(event.key)}"]`);
-      if (view) go(to(view.view));
+      const target = document.querySelector<HTMLElement>(`[data-hotkey="${CSS.escape(event.key)}"]`);
+      if (view) navigate(viewUrl(view.view));
       else if (event.key === "?") onHelp();
-      else if (event.key === "Escape") document.querySelector<HTMLElement>(".side .close")?.click();
-      else if (named) named instanceof HTMLInputElement ? named.focus() : named.click();
+      else if (event.key === "Escape") document.querySelector<HTMLElement>(".side-pane .close")?.click();
+      else if (target) target instanceof HTMLInputElement ? target.focus() : target.click();
       else return;
       event.preventDefault();
     };
-    addEventListener("keydown", keyed);
-    return () => removeEventListener("keydown", keyed);
+    addEventListener("keydown", onKeyDown);
+    return () => removeEventListener("keydown", onKeyDown);
   }, []);
 }
 
-const HELP: [string, string][] = [
-  ["1 2 3 4 5", "Keys, locks, services, cluster, access"],
-  ["/", "Filter, or go to a path"],
-  ["↑ ↓ or k j", "Move in a list"],
-  ["Enter or →", "Open"],
-  ["← or Backspace", "Up one folder"],
-  ["n", "New key"],
-  ["e", "Edit the key that is shown"],
-  ["Delete", "Delete the key or folder in the list"],
-  ["Ctrl+S", "Save the edit"],
-  ["Esc", "Close what is open"],
+const SHORTCUTS: [string, string][] = [
+  ["1 2 3 4 5", "Go to Key/Value, Locks, Services, Cluster or ACLs"],
+  ["/", "Filter the list, or go to a key"],
+  ["↑ ↓ or k j", "Select the previous or next row"],
+  ["Enter or →", "Open the selected row"],
+  ["← or Backspace", "Go to the parent prefix"],
+  ["n", "Create a key"],
+  ["e", "Edit the open key"],
+  ["Delete", "Delete the selected key or prefix"],
+  ["Ctrl+S", "Save changes to a key"],
+  ["Esc", "Close the dialog or side pane"],
 ];
 
-function Help({ onClose }: { onClose: () => void }): JSX.Element {
+function ShortcutsDialog({ onClose }: { onClose: () => void }): JSX.Element {
   return (
-    <Dialog title="Keyboard" onClose={onClose}>
-      <dl class="keys">
-        {HELP.map(([keys, what]) => <><dt><kbd>{keys}</kbd></dt><dd>{what}</dd></>)}
+    <Dialog title="Keyboard shortcuts" onClose={onClose}>
+      <dl class="shortcuts">
+        {SHORTCUTS.map(([keys, description]) => <><dt><kbd>{keys}</kbd></dt><dd>{description}</dd></>)}
       </dl>
       <form method="dialog" class="actions"><button class="primary">Close</button></form>
     </Dialog>

@@ -1,4 +1,4 @@
-// Values are bytes. This file turns them into what people read and write, and back, without losing any.
+// Lossless conversions between KV values, which are bytes, and text, hex and Base64.
 
 const DECODER = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const ENCODER = new TextEncoder();
@@ -18,7 +18,10 @@ export function fromText(text: string): Uint8Array {
   return ENCODER.encode(text);
 }
 
-/** The text, or null if it could not be edited as text: not UTF-8, control characters, bare carriage returns. */
+/**
+ * Decodes `bytes` as UTF-8. Returns null if a text area could not edit the value without loss: invalid UTF-8, control
+ * characters, a lone CR or mixed line endings.
+ */
 export function toText(bytes: Uint8Array): string | null {
   let text: string;
   try {
@@ -26,41 +29,45 @@ export function toText(bytes: Uint8Array): string | null {
   } catch {
     return null;
   }
-  // A text field turns CR LF into LF; that is undone when saving, which needs all line ends to be alike.
-  const returns = text.split("\r").length - 1;
-  const isAlike = returns === 0 || (text.split("\r\n").length - 1 === returns && text.split("\n").length - 1 === returns);
-  return isAlike && !/[\0-\x08\x0b\x0c\x0e-\x1f\x7f]/.test(text) ? text : null;
+  // A text area converts CRLF to LF. Saving can reverse that only if all line endings are the same.
+  const crCount = text.split("\r").length - 1;
+  const hasUniformEndings = crCount === 0 || (text.split("\r\n").length - 1 === crCount && text.split("\n").length - 1 === crCount);
+  return hasUniformEndings && !/[\0-\x08\x0b\x0c\x0e-\x1f\x7f]/.test(text) ? text : null;
 }
 
+/** Formats bytes as hex, 16 per line. */
 export function toHex(bytes: Uint8Array): string {
   const lines: string[] = [];
-  for (let at = 0; at < bytes.length; at += 16) {
-    lines.push(Array.from(bytes.subarray(at, at + 16), (byte) => byte.toString(16).padStart(2, "0")).join(" "));
+  for (let offset = 0; offset < bytes.length; offset += 16) {
+    lines.push(Array.from(bytes.subarray(offset, offset + 16), (byte) => byte.toString(16).padStart(2, "0")).join(" "));
   }
   return lines.join("\n");
 }
 
-/** The bytes that pairs of hexadecimal digits stand for.
- * @throws {Error} in words */
+/**
+ * Parses pairs of hexadecimal digits, ignoring whitespace.
+ * @throws {Error} with a message for the user if the text is not valid hex
+ */
 export function fromHex(text: string): Uint8Array {
   const digits = text.replace(/\s+/g, "");
-  const odd = /[^0-9a-fA-F]/.exec(digits);
-  if (odd) throw new Error(`“${odd[0]}” is no hexadecimal digit.`);
-  if (digits.length % 2) throw new Error("The last byte has one digit only.");
+  const invalid = /[^0-9a-fA-F]/.exec(digits);
+  if (invalid) throw new Error(`“${invalid[0]}” is not a hexadecimal digit.`);
+  if (digits.length % 2) throw new Error("The number of hex digits is odd. Each byte needs two digits.");
   return Uint8Array.from(digits.match(/../g) ?? [], (pair) => parseInt(pair, 16));
 }
 
-export type Kind = "empty" | "json" | "text" | "binary";
+export type ValueKind = "empty" | "json" | "text" | "binary";
 
-export function kindOf(bytes: Uint8Array): Kind {
+/** Classifies a value to decide how it is displayed. */
+export function valueKind(bytes: Uint8Array): ValueKind {
   if (bytes.length === 0) return "empty";
   const text = toText(bytes);
   if (text === null) return "binary";
-  // A bare word or number is JSON too, but nobody thinks of it so.
+  // Scalars such as `12` or `true` are valid JSON, but are treated as text.
   return /^\s*[[{]/.test(text) && jsonError(text) === null ? "json" : "text";
 }
 
-/** What is wrong with a JSON text, in words; null if nothing. */
+/** Returns the parser's error message, or null if `text` is valid JSON. */
 export function jsonError(text: string): string | null {
   try {
     JSON.parse(text);
@@ -70,15 +77,15 @@ export function jsonError(text: string): string | null {
   }
 }
 
-/** A row of text that stands for a value in a list. */
-export function preview(bytes: Uint8Array, kind: Kind): string {
-  const LENGTH = 160;
+/** Returns a one-line preview of a value for the key list. */
+export function preview(bytes: Uint8Array, kind: ValueKind): string {
+  const MAX_LENGTH = 160;
   if (kind === "binary") return toHex(bytes.subarray(0, 24)).replace(/\n/g, " ") + (bytes.length > 24 ? " …" : "");
-  const text = toText(bytes.subarray(0, LENGTH * 4)) ?? toText(bytes) ?? "";
-  return text.replace(/\s+/g, " ").slice(0, LENGTH);
+  const text = toText(bytes.subarray(0, MAX_LENGTH * 4)) ?? toText(bytes) ?? "";
+  return text.replace(/\s+/g, " ").slice(0, MAX_LENGTH);
 }
 
-export function sizeInWords(count: number): string {
+export function formatSize(count: number): string {
   if (count < 1024) return count === 1 ? "1 byte" : `${count} bytes`;
   if (count < 1024 * 1024) return `${(count / 1024).toFixed(1)} KiB`;
   return `${(count / 1024 / 1024).toFixed(1)} MiB`;

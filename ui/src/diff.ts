@@ -1,24 +1,25 @@
-// What differs between two texts, by lines.
+// Line-based diff of two texts.
 
-export type Side = { text: string; differs: boolean }[];
+export type DiffLines = { text: string; differs: boolean }[];
 
-/** Longer texts are shown whole: a table of every line against every line would cost too much. */
+/** Longer texts are returned without marked lines, because the algorithm needs quadratic time and memory. */
 const LINES_MAX = 1500;
 
-export function diff(left: string, right: string): [Side, Side] {
+/** Returns the lines of both texts, marking those that are not part of the longest common subsequence. */
+export function diff(left: string, right: string): [DiffLines, DiffLines] {
   const [a, b] = [left.split("\n"), right.split("\n")];
   if (a.length > LINES_MAX || b.length > LINES_MAX) {
-    const whole = (lines: string[]) => lines.map((text) => ({ text, differs: false }));
-    return [whole(a), whole(b)];
+    const unmarked = (lines: string[]) => lines.map((text) => ({ text, differs: false }));
+    return [unmarked(a), unmarked(b)];
   }
-  // common[i][j]: lines in common of a[i..] and b[j..].
+  // common[i][j] is the length of the longest common subsequence of a[i..] and b[j..].
   const common = Array.from({ length: a.length + 1 }, () => new Uint16Array(b.length + 1));
   for (let i = a.length - 1; i >= 0; i--) {
     for (let j = b.length - 1; j >= 0; j--) {
       common[i]![j] = a[i] === b[j] ? common[i + 1]![j + 1]! + 1 : Math.max(common[i + 1]![j]!, common[i]![j + 1]!);
     }
   }
-  const sides: [Side, Side] = [[], []];
+  const sides: [DiffLines, DiffLines] = [[], []];
   let [i, j] = [0, 0];
   while (i < a.length || j < b.length) {
     if (i < a.length && j < b.length && a[i] === b[j]) {

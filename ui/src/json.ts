@@ -1,44 +1,45 @@
-// JSON as it stands, laid out anew. Literals are copied, never converted: a parser would round long numbers.
+// JSON pretty-printer. It copies literals verbatim, because `JSON.parse` would round large numbers.
 
-export type Token = { kind: "key" | "string" | "number" | "word" | "mark"; text: string };
+export type Token = { kind: "key" | "string" | "number" | "literal" | "punctuation"; text: string };
 
-const TOKENS = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*|true|false|null|[{}[\],:]/g;
+const TOKEN_PATTERN = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*|true|false|null|[{}[\],:]/g;
 
-/** The tokens of a text that is known to be JSON. */
-export function tokens(text: string): Token[] {
-  const found = text.match(TOKENS) ?? [];
-  return found.map((text, at) => {
+/** Splits `text`, which must be valid JSON, into tokens. */
+export function tokenize(text: string): Token[] {
+  const matches = text.match(TOKEN_PATTERN) ?? [];
+  return matches.map((text, i) => {
     const first = text[0]!;
-    if (first === '"') return { kind: found[at + 1] === ":" ? "key" : "string", text };
+    if (first === '"') return { kind: matches[i + 1] === ":" ? "key" : "string", text };
     if (/[\d-]/.test(first)) return { kind: "number", text };
-    return { kind: /[a-z]/.test(first) ? "word" : "mark", text };
+    return { kind: /[a-z]/.test(first) ? "literal" : "punctuation", text };
   });
 }
 
-/** The same with blanks and line ends between them: two blanks a level. */
-export function laidOut(found: Token[]): Token[] {
+/** Inserts whitespace tokens that indent each level by two spaces. */
+export function indent(tokens: Token[]): Token[] {
   const out: Token[] = [];
   let depth = 0;
-  const blank = (text: string) => out.push({ kind: "mark", text });
-  const line = () => blank("\n" + "  ".repeat(depth));
-  found.forEach((token, at) => {
+  const whitespace = (text: string) => out.push({ kind: "punctuation", text });
+  const newline = () => whitespace("\n" + "  ".repeat(depth));
+  tokens.forEach((token, i) => {
     const closes = token.text === "}" || token.text === "]";
-    const before = found[at - 1]?.text;
+    const previous = tokens[i - 1]?.text;
     if (closes) {
       depth -= 1;
-      if (before !== "{" && before !== "[") line();
-    } else if (before === "{" || before === "[" || before === ",") {
-      line();
+      if (previous !== "{" && previous !== "[") newline();
+    } else if (previous === "{" || previous === "[" || previous === ",") {
+      newline();
     }
     out.push(token);
     if (token.kind !== "string" && token.kind !== "key") {
       if (token.text === "{" || token.text === "[") depth += 1;
-      if (token.text === ":") blank(" ");
+      if (token.text === ":") whitespace(" ");
     }
   });
   return out;
 }
 
-export function formatted(text: string): string {
-  return laidOut(tokens(text)).map((token) => token.text).join("");
+/** Pretty-prints `text`, which must be valid JSON. */
+export function formatJson(text: string): string {
+  return indent(tokenize(text)).map((token) => token.text).join("");
 }

@@ -1,21 +1,21 @@
-// Keys: their entries, and what can be done with them.
-import { type Answer, call, Failure, json } from "./api";
+// Client for the KV API.
+import { ApiError, type ApiResponse, parseJson, request } from "./api";
 import { fromBase64, toBase64 } from "./bytes";
 
 export type Entry = {
   key: string;
   value: Uint8Array;
-  /** An unsigned number of 64 bits, as text: JavaScript's numbers are shorter. */
+  /** An unsigned 64-bit integer. It is a string because a JavaScript number would lose precision. */
   flags: string;
   session: string | null;
   lockIndex: number;
   createIndex: number;
   modifyIndex: number;
-  /** When it was written last, and by which token, if the server takes note of it. */
+  /** The time and token of the last write, if the server records them. */
   modified?: string;
 };
 
-type Row = {
+type KvPair = {
   Key: string;
   Value: string | null;
   Flags: string;
@@ -28,124 +28,136 @@ type Row = {
   ModifiedByDescription?: string;
 };
 
-/** Quotes within JSON texts are escaped, so this can only be the field. */
-const FLAGS = /"Flags":\s*(\d+)/g;
+/** Matches the `Flags` field. It cannot match inside a JSON string, where quotes are escaped. */
+const FLAGS_PATTERN = /"Flags":\s*(\d+)/g;
 
-function entry(row: Row): Entry {
+function toEntry(pair: KvPair): Entry {
   return {
-    key: row.Key,
-    value: row.Value === null ? new Uint8Array() : fromBase64(row.Value),
-    flags: row.Flags,
-    session: row.Session || null,
-    lockIndex: row.LockIndex,
-    createIndex: row.CreateIndex,
-    modifyIndex: row.ModifyIndex,
-    modified: [row.ModifiedAt?.replace(/\.\d+/, ""), row.ModifiedByDescription ?? row.ModifiedBy].filter(Boolean).join(" by "),
+    key: pair.Key,
+    value: pair.Value === null ? new Uint8Array() : fromBase64(pair.Value),
+    flags: pair.Flags,
+    session: pair.Session || null,
+    lockIndex: pair.LockIndex,
+    createIndex: pair.CreateIndex,
+    modifyIndex: pair.ModifyIndex,
+    modified: [pair.ModifiedAt?.replace(/\.\d+/, ""), pair.ModifiedByDescription ?? pair.ModifiedBy].filter(Boolean).join(" by "),
   };
 }
 
-export function path(key: string): string {
+export function keyPath(key: string): string {
   return `/v1/kv/${encodeURIComponent(key)}`;
 }
 
-/** Whether a path can carry this key: not alone dots, which browsers resolve, nor characters that do not print, which
- * the server refuses. All others are reached by transactions. */
-export function isInPath(key: string): boolean {
+/**
+ * Returns whether `key` can be addressed in a URL path. The empty key cannot; neither can `.` and `..`, which browsers
+ * resolve, or keys with non-printable characters, which the server rejects. Such keys are accessed through transactions.
+ */
+export function isPathSafe(key: string): boolean {
   return key !== "" && key !== "." && key !== ".." && !/[\p{C}\p{Zl}\p{Zp}]/u.test(key);
 }
 
-export function readOne(answer: Answer): Entry | null {
-  if (answer.status === 404) return null;
-  const rows = json<Row[]>({ ...answer, text: answer.text.replace(FLAGS, '"Flags":"$1"') });
-  return rows[0] ? entry(rows[0]) : null;
+/** Parses the response to a single-key read. Returns null if the key does not exist. */
+export function parseEntry(response: ApiResponse): Entry | null {
+  if (response.status === 404) return null;
+  const pairs = parseJson<KvPair[]>({ ...response, text: response.text.replace(FLAGS_PATTERN, '"Flags":"$1"') });
+  return pairs[0] ? toEntry(pairs[0]) : null;
 }
 
-export function readNames(answer: Answer): string[] {
-  return answer.status === 404 ? [] : json<string[]>(answer);
+/** Parses the response to a `?keys` request. */
+export function parseKeys(response: ApiResponse): string[] {
+  return response.status === 404 ? [] : parseJson<string[]>(response);
 }
 
 type Operation = { Verb: string; Key: string; Value?: string; Flags?: string; Index?: number; Session?: string };
 
-/** The entries after the operations; null where there is none. A refused transaction answers null as a whole. */
+/**
+ * Runs a transaction and returns the resulting entries, with null for each missing key. Returns null if the transaction was
+ * rolled back.
+ */
 async function transact(operations: Operation[], signal?: AbortSignal): Promise<(Entry | null)[] | null> {
   const body = JSON.stringify(operations.map((KV) => ({ KV }))).replace(/"Flags":"(\d+)"/g, '"Flags":$1');
   try {
-    const answer = await call("/v1/txn", { method: "PUT", body, signal });
-    const text = answer.text.replace(FLAGS, '"Flags":"$1"');
-    const results = json<{ Results: { KV: Row }[] | null }>({ ...answer, text }).Results ?? [];
-    return results.map(({ KV }) => (KV.ModifyIndex ? entry(KV) : null));
+    const response = await request("/v1/txn", { method: "PUT", body, signal });
+    const text = response.text.replace(FLAGS_PATTERN, '"Flags":"$1"');
+    const results = parseJson<{ Results: { KV: KvPair }[] | null }>({ ...response, text }).Results ?? [];
+    return results.map(({ KV }) => (KV.ModifyIndex ? toEntry(KV) : null));
   } catch (error) {
-    if (error instanceof Failure && error.status === 409) return null;
+    if (error instanceof ApiError && error.status === 409) return null;
     throw error;
   }
 }
 
-/** Most operations of one transaction. */
-const BATCH = 64;
+/** The maximum number of operations sent in one transaction. */
+const BATCH_SIZE = 64;
 
-/** Entries by their keys; null where there is none. Many in one request where the server allows it. */
+/** Reads several keys, in batched transactions where possible. The result is null for a missing key. */
 export async function readMany(keys: string[], signal: AbortSignal): Promise<(Entry | null)[]> {
-  const found: (Entry | null)[] = [];
-  for (let at = 0; at < keys.length; at += BATCH) {
-    const batch = keys.slice(at, at + BATCH);
+  const result: (Entry | null)[] = [];
+  for (let offset = 0; offset < keys.length; offset += BATCH_SIZE) {
+    const batch = keys.slice(offset, offset + BATCH_SIZE);
     const entries = await transact(batch.map((Key) => ({ Verb: "get-or-empty", Key })), signal).catch(() => null);
-    found.push(...(entries ?? (await oneByOne(batch, signal))));
+    result.push(...(entries ?? (await readEach(batch, signal))));
   }
-  return found;
+  return result;
 }
 
-/** For servers that refuse the whole batch, because one of its keys may not be read or transactions are blocked. */
-async function oneByOne(keys: string[], signal: AbortSignal): Promise<(Entry | null)[]> {
-  const found: (Entry | null)[] = [];
-  for (const key of keys.filter(isInPath)) {
-    found.push(await call(path(key), { signal }).then(readOne).catch(() => null));
+/** The fallback for a failed batch, for example if the token may not read one of the keys or `/v1/txn` is blocked. */
+async function readEach(keys: string[], signal: AbortSignal): Promise<(Entry | null)[]> {
+  const result: (Entry | null)[] = [];
+  for (const key of keys.filter(isPathSafe)) {
+    result.push(await request(keyPath(key), { signal }).then(parseEntry).catch(() => null));
   }
-  return found;
+  return result;
 }
 
+/** Reads one key. Returns null if it does not exist. */
 export async function readEntry(key: string, signal?: AbortSignal): Promise<Entry | null> {
-  if (isInPath(key)) return readOne(await call(path(key), { query: { explain: "" }, signal }));
+  if (isPathSafe(key)) return parseEntry(await request(keyPath(key), { query: { explain: "" }, signal }));
   return (await transact([{ Verb: "get-or-empty", Key: key }], signal))?.[0] ?? null;
 }
 
-/** Writes if the entry is still the one with this ModifyIndex; 0: if there is none. False if it is not so. */
+/** Writes a key with check-and-set. A `cas` of 0 requires that the key does not exist. Returns false on a mismatch. */
 export async function write(key: string, value: Uint8Array, flags: string, cas: number): Promise<boolean> {
-  if (!isInPath(key)) {
+  if (!isPathSafe(key)) {
     const Value = toBase64(value);
     return (await transact([{ Verb: "cas", Key: key, Value, Flags: flags, Index: cas }])) !== null;
   }
   const query = { cas, flags: flags === "0" ? undefined : flags };
   const body = new Uint8Array(value);
-  return said(await call(path(key), { method: "PUT", query, body }));
+  return isTrue(await request(keyPath(key), { method: "PUT", query, body }));
 }
 
-/** Deletes if the entry is still the one with this ModifyIndex. */
+/** Deletes a key with check-and-set. Returns false on a mismatch. */
 export async function remove(key: string, cas: number): Promise<boolean> {
-  if (!isInPath(key)) return (await transact([{ Verb: "delete-cas", Key: key, Index: cas }])) !== null;
-  return said(await call(path(key), { method: "DELETE", query: { cas } }));
+  if (!isPathSafe(key)) return (await transact([{ Verb: "delete-cas", Key: key, Index: cas }])) !== null;
+  return isTrue(await request(keyPath(key), { method: "DELETE", query: { cas } }));
 }
 
-/** Deletes everything that begins with a prefix. */
+/** Deletes all keys that start with `prefix`. */
 export async function removeTree(prefix: string): Promise<void> {
-  if (isInPath(prefix)) await call(path(prefix), { method: "DELETE", query: { recurse: "" } });
+  if (isPathSafe(prefix)) await request(keyPath(prefix), { method: "DELETE", query: { recurse: "" } });
   else await transact([{ Verb: "delete-tree", Key: prefix }]);
 }
 
-export async function namesBelow(prefix: string): Promise<string[]> {
-  return readNames(await call(path(prefix), { query: { keys: "" } }));
+/** Returns all keys that start with `prefix`. */
+export async function listKeys(prefix: string): Promise<string[]> {
+  return parseKeys(await request(keyPath(prefix), { query: { keys: "" } }));
 }
 
-/** Gives a lock back in the name of its holder, if the entry is still as it was seen: a release writes the value too. */
+/**
+ * Releases a lock on behalf of its session. A release also writes the value, so it is conditional on `modifyIndex`. Returns
+ * false if the transaction was rolled back.
+ */
 export async function release({ key, value, flags, session, modifyIndex }: Entry): Promise<boolean> {
   const unlock = { Verb: "unlock", Key: key, Value: toBase64(value), Flags: flags, Session: session! };
   return (await transact([{ Verb: "check-index", Key: key, Index: modifyIndex }, unlock])) !== null;
 }
 
-function said(answer: Answer): boolean {
-  return answer.text.trim() === "true";
+function isTrue(response: ApiResponse): boolean {
+  return response.text.trim() === "true";
 }
 
-/** The folder that a key stands in: everything up to its last slash that does not end it. */
-export function folderOf(key: string): string {
+/** Returns `key` up to and including its last slash, ignoring a trailing slash: `a/` for both `a/b` and `a/b/`. */
+export function parentPrefix(key: string): string {
   return key.slice(0, key.lastIndexOf("/", key.length - 2) + 1);
 }

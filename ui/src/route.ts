@@ -1,11 +1,13 @@
-// The page's own addresses: a view, and what it shows. Keys stand in the query, since a path cannot carry them all.
+// Client-side routing. The URL path selects the view and the query holds its state. Keys go in the query, because not every
+// key is valid in a path.
 import { useEffect, useState } from "preact/hooks";
 
-// The first is where this script comes from: a server may serve the page somewhere else than at `/ui/`.
-const HOMES = [new URL("..", import.meta.url).pathname, "/mod/dashboard/"];
-export const HOME = HOMES.find((home) => location.pathname.startsWith(home)) ?? HOMES[0]!;
+// The first base path is derived from this script's URL, because the server can be configured to serve the UI at a path
+// other than `/ui/`.
+const BASE_PATHS = [new URL("..", import.meta.url).pathname, "/mod/dashboard/"];
+export const BASE_PATH = BASE_PATHS.find((path) => location.pathname.startsWith(path)) ?? BASE_PATHS[0]!;
 
-/** Views and the names under which they can be reached; the first is the one in use. */
+/** The path names of each view. The first is canonical and the others are aliases. */
 const VIEWS: Record<string, string[]> = {
   keys: ["keys", "", "browser", "kv"],
   locks: ["locks", "sessions"],
@@ -14,47 +16,49 @@ const VIEWS: Record<string, string[]> = {
   access: ["access", "acls"],
 };
 
-export type Place = { view: string; query: Record<string, string> };
+export type Route = { view: string; query: Record<string, string> };
 
-function here(): Place {
-  const name = location.pathname.slice(HOME.length).replace(/\/$/, "");
+function currentRoute(): Route {
+  const name = location.pathname.slice(BASE_PATH.length).replace(/\/$/, "");
   const view = Object.keys(VIEWS).find((view) => VIEWS[view]!.includes(name)) ?? "missing";
   return { view, query: Object.fromEntries(new URLSearchParams(location.search)) };
 }
 
-/** The address of a place. What is undefined or empty is left out. */
-export function to(view: string, query: Record<string, string | undefined> = {}): string {
+/** Returns the URL of a view. Undefined and empty query parameters are omitted. */
+export function viewUrl(view: string, query: Record<string, string | undefined> = {}): string {
   const pairs = Object.entries(query).filter(([, value]) => value);
   const text = pairs.map(([name, value]) => `${name}=${encodeURIComponent(value!).replace(/%2F/g, "/")}`).join("&");
-  return HOME + view + (text && `?${text}`);
+  return BASE_PATH + view + (text && `?${text}`);
 }
 
-export function go(address: string, how: "push" | "replace" = "push"): void {
-  if (address === location.pathname + location.search) return;
-  history[how === "push" ? "pushState" : "replaceState"](null, "", address);
+/** Navigates to a URL within the UI without reloading the page. */
+export function navigate(url: string, mode: "push" | "replace" = "push"): void {
+  if (url === location.pathname + location.search) return;
+  history[mode === "push" ? "pushState" : "replaceState"](null, "", url);
   dispatchEvent(new PopStateEvent("popstate"));
 }
 
-export function usePlace(): Place {
-  const [place, setPlace] = useState(here);
+/** Returns the current route, and intercepts clicks on internal links. */
+export function useRoute(): Route {
+  const [route, setRoute] = useState(currentRoute);
   useEffect(() => {
-    const moved = () => setPlace(here());
-    addEventListener("popstate", moved);
-    document.addEventListener("click", followed);
+    const onPopState = () => setRoute(currentRoute());
+    addEventListener("popstate", onPopState);
+    document.addEventListener("click", onLinkClick);
     return () => {
-      removeEventListener("popstate", moved);
-      document.removeEventListener("click", followed);
+      removeEventListener("popstate", onPopState);
+      document.removeEventListener("click", onLinkClick);
     };
   }, []);
-  return place;
+  return route;
 }
 
-/** Links within the page change the view without loading it again. */
-function followed(event: MouseEvent): void {
+/** Handles clicks on internal links without reloading the page. */
+function onLinkClick(event: MouseEvent): void {
   const link = (event.target as Element | null)?.closest?.("a");
   const isPlain = event.button === 0 && !event.metaKey && !event.ctrlKey && !event.shiftKey && !event.altKey;
   if (!link || !isPlain || event.defaultPrevented || link.hasAttribute("download") || link.target) return;
-  if (link.origin !== location.origin || !link.pathname.startsWith(HOME)) return;
+  if (link.origin !== location.origin || !link.pathname.startsWith(BASE_PATH)) return;
   event.preventDefault();
-  go(link.pathname + link.search);
+  navigate(link.pathname + link.search);
 }

@@ -1,14 +1,14 @@
-// Sessions, as every view that names a lock's holder needs them.
-import { type Answer, call, json, useWatch, type Watched } from "./api";
+// Client for sessions, locks and fair locks.
+import { type ApiResponse, parseJson, request, useWatch, type WatchResult } from "./api";
 
 export type Session = {
   ID: string;
   Name: string;
   Node: string;
-  /** Nanoseconds. */
+  /** In nanoseconds. */
   LockDelay: number;
   Behavior: "release" | "delete";
-  /** Empty: it does not end by itself. */
+  /** Empty if the session has no TTL. */
   TTL: string;
   NodeChecks: string[] | null;
   ServiceChecks: { ID: string }[] | null;
@@ -16,54 +16,57 @@ export type Session = {
   ModifyIndex: number;
 };
 
-function read(answer: Answer): Session[] {
-  return json<Session[]>(answer);
+function parseSessions(response: ApiResponse): Session[] {
+  return parseJson<Session[]>(response);
 }
 
-export function useSessions(): Watched<Session[]> {
-  return useWatch("/v1/session/list", "", read);
+export function useSessions(): WatchResult<Session[]> {
+  return useWatch("/v1/session/list", "", parseSessions);
 }
 
-/** A key that is held, or that its lock-delay keeps from being taken: then there is no session. */
+/** A key that is locked or in its lock-delay. `Session` is empty during a lock-delay. */
 export type Lock = {
   Key: string;
   Session: string;
   LockDelay: number;
   LockIndex: number;
   ModifyIndex: number;
-  /** The sessions in line for it, the next first. */
+  /** The IDs of the sessions that wait for the lock, in queue order. */
   Waiting?: string[];
 };
 
-/** Null where the server cannot tell, as a Consul. */
-function readLocks(answer: Answer): Lock[] | null {
-  return answer.status === 404 ? null : json<Lock[]>(answer);
+/** Returns null if the server does not have this endpoint (Consul does not). */
+function parseLocks(response: ApiResponse): Lock[] | null {
+  return response.status === 404 ? null : parseJson<Lock[]>(response);
 }
 
-export function useLocks(): Watched<Lock[] | null> {
-  return useWatch("/v1/locks", "", readLocks);
+/** Watches all keys that are locked or in their lock-delay. `data` is null if the server cannot list them. */
+export function useLocks(): WatchResult<Lock[] | null> {
+  return useWatch("/v1/locks", "", parseLocks);
 }
 
-/** A place in the line for a fair lock: the one who holds it, or one who waits. */
-export type Place = { Name: string; Index: number; Value: string | null; TTL: number; Holds: boolean };
+/** The holder of a fair lock, or one of its waiters. */
+export type FairLockEntry = { Name: string; Index: number; Value: string | null; TTL: number; Holds: boolean };
 
-function readPlaces(answer: Answer): Place[] | null {
-  return answer.status === 404 ? null : json<Place[]>(answer);
+function parseFairLocks(response: ApiResponse): FairLockEntry[] | null {
+  return response.status === 404 ? null : parseJson<FairLockEntry[]>(response);
 }
 
-export function usePlaces(): Watched<Place[] | null> {
-  return useWatch("/v1/fair-locks", "", readPlaces);
+/** Watches the holders and waiters of all fair locks. `data` is null if the server does not support fair locks. */
+export function useFairLocks(): WatchResult<FairLockEntry[] | null> {
+  return useWatch("/v1/fair-locks", "", parseFairLocks);
 }
 
-export function nameOf(id: string, sessions: Session[] = []): string {
+/** Returns the name of a session, or the start of its ID if the session is unnamed or unknown. */
+export function sessionName(id: string, sessions: Session[] = []): string {
   return sessions.find((session) => session.ID === id)?.Name || id.slice(0, 8);
 }
 
-export async function end(id: string): Promise<void> {
-  await call(`/v1/session/destroy/${encodeURIComponent(id)}`, { method: "PUT" });
+export async function destroySession(id: string): Promise<void> {
+  await request(`/v1/session/destroy/${encodeURIComponent(id)}`, { method: "PUT" });
 }
 
-/** Nanoseconds as people say them. */
-export function seconds(nanoseconds: number): string {
+/** Formats a lock-delay, given in nanoseconds, as seconds or "none". */
+export function formatLockDelay(nanoseconds: number): string {
   return nanoseconds === 0 ? "none" : `${nanoseconds / 1e9} s`;
 }

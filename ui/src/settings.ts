@@ -1,67 +1,69 @@
-// What this browser remembers: the look and the server that the page works against; and what this tab alone remembers, until
-// it is closed: a token for each server.
+// Persistent settings. The theme and the server address are in `localStorage`. ACL tokens are in `sessionStorage`, so they
+// are discarded when the tab closes.
 import { useEffect, useState } from "preact/hooks";
 
 export type Theme = "system" | "light" | "dark";
 
 type Settings = {
   theme: Theme;
-  /** Address of the server, such as `https://b.example:8501`; empty for the one that the page came from. */
+  /** The server's origin, such as `https://b.example:8501`. Empty for the server that served the UI. */
   server: string;
-  /** ACL tokens by server, so that none goes to a server that it was not given for. */
+  /** ACL tokens by server, so that a token is sent only to the server for which it was entered. */
   tokens: Record<string, string>;
 };
 
-const STORE = "lictor";
+const STORAGE_KEY = "lictor";
 let settings: Settings = { theme: "system", server: "", tokens: {} };
 try {
-  const kept = JSON.parse(localStorage.getItem(STORE) ?? "{}");
-  settings = { ...settings, ...kept, tokens: JSON.parse(sessionStorage.getItem(STORE) ?? "{}") };
-  // Earlier pages kept tokens for good.
-  if (kept.tokens) keep();
+  const stored = JSON.parse(localStorage.getItem(STORAGE_KEY) ?? "{}");
+  settings = { ...settings, ...stored, tokens: JSON.parse(sessionStorage.getItem(STORAGE_KEY) ?? "{}") };
+  // Tokens must not stay in `localStorage`. Saving again removes them.
+  if (stored.tokens) save();
 } catch {
-  // Nothing is kept, or what is kept is not ours: the defaults do.
+  // Storage is unavailable or holds invalid JSON. Use the defaults.
 }
 
-function keep(): void {
+function save(): void {
   const { tokens, ...others } = settings;
-  localStorage.setItem(STORE, JSON.stringify(others));
-  sessionStorage.setItem(STORE, JSON.stringify(tokens));
+  localStorage.setItem(STORAGE_KEY, JSON.stringify(others));
+  sessionStorage.setItem(STORAGE_KEY, JSON.stringify(tokens));
 }
 
-const heard = new Set<() => void>();
+const listeners = new Set<() => void>();
 
-export function current(): Settings {
+export function getSettings(): Settings {
   return settings;
 }
 
-export function token(): string {
+/** Returns the ACL token for the current server, or an empty string. */
+export function currentToken(): string {
   return settings.tokens[settings.server] ?? "";
 }
 
-export function change(part: Partial<Settings>): void {
-  settings = { ...settings, ...part };
+/** Applies and saves a settings change, and re-renders the components that use `useSettings`. */
+export function updateSettings(update: Partial<Settings>): void {
+  settings = { ...settings, ...update };
   try {
-    keep();
+    save();
   } catch {
-    // Kept until the page is closed.
+    // Storage is unavailable, so the change lasts only until the page is unloaded.
   }
   document.documentElement.dataset.theme = settings.theme;
-  heard.forEach((hear) => hear());
+  listeners.forEach((listener) => listener());
 }
 
-/** Works against a server from now on, with this token or with none. */
+/** Switches to `server` and stores its token. An empty `secret` removes the stored token. */
 export function connect(server: string, secret: string): void {
   const { [server]: _, ...others } = settings.tokens;
-  change({ server, tokens: secret ? { ...others, [server]: secret } : others });
+  updateSettings({ server, tokens: secret ? { ...others, [server]: secret } : others });
 }
 
 export function useSettings(): Settings {
-  const [, again] = useState({});
+  const [, rerender] = useState({});
   useEffect(() => {
-    const hear = () => again({});
-    heard.add(hear);
-    return () => void heard.delete(hear);
+    const listener = () => rerender({});
+    listeners.add(listener);
+    return () => void listeners.delete(listener);
   }, []);
   return settings;
 }

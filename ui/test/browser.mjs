@@ -1,22 +1,22 @@
-// A real browser, and what tests ask of it.
+// Launches Chromium and provides helpers for the browser tests.
 import assert from "node:assert/strict";
 import { chromium } from "playwright-core";
 
 const ARGS = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
   "--disable-component-update", "--disable-sync"];
 
-/** Machines that build beside are slow. What a test waits for comes sooner. */
-export const PATIENCE_MS = 120_000;
+/** The timeout is long because the tests may share the machine with a build. */
+export const TIMEOUT_MS = 120_000;
 
 export function launch() {
-  return chromium.launch({ executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium", args: ARGS, timeout: PATIENCE_MS });
+  return chromium.launch({ executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium", args: ARGS, timeout: TIMEOUT_MS });
 }
 
-/** A page in a browser that remembers nothing, with what went wrong in it and what it asked for. */
+/** Opens a page in a new browser context, and records its script errors, CSP violations and request URLs. */
 export async function freshPage(browser, options = {}) {
   const context = await browser.newContext({ viewport: { width: 1280, height: 800 }, ...options });
   const page = await context.newPage();
-  page.setDefaultTimeout(PATIENCE_MS);
+  page.setDefaultTimeout(TIMEOUT_MS);
   const [errors, requests] = [[], []];
   page.on("pageerror", (error) => errors.push(error.message));
   page.on("console", (message) => /content security policy/i.test(message.text()) && errors.push(message.text()));
@@ -24,11 +24,11 @@ export async function freshPage(browser, options = {}) {
   return { page, errors, requests };
 }
 
-/** Waits for what the page does not announce. */
-export async function until(isSo) {
-  const deadline = Date.now() + PATIENCE_MS;
-  while (!(await isSo())) {
-    assert.ok(Date.now() < deadline, `never: ${isSo}`);
-    await new Promise((done) => setTimeout(done, 100));
+/** Polls `condition` until it is true. Fails the test on timeout. */
+export async function waitUntil(condition) {
+  const deadline = Date.now() + TIMEOUT_MS;
+  while (!(await condition())) {
+    assert.ok(Date.now() < deadline, `timed out waiting for: ${condition}`);
+    await new Promise((resolve) => setTimeout(resolve, 100));
   }
 }

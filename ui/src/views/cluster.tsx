@@ -1,142 +1,142 @@
-// The servers: who leads, how far everybody is, and how that goes over time.
+// The Cluster view: the leader, server health, replication lag, and charts of the last two minutes.
 import type { JSX } from "preact";
 import { useRef, useState } from "preact/hooks";
-import { call, json, usePoll } from "../api";
-import { Chip, Empty, Notice, type Tone } from "../parts/bits";
-import { Chart } from "../parts/chart";
+import { parseJson, request, usePoll } from "../api";
+import { Chip, EmptyState, Notice, type Tone } from "../components/primitives";
+import { Chart } from "../components/chart";
 
 type Server = {
   ID: string; Name: string; Address: string; SerfStatus: string; Leader: boolean; LastContact: string; LastTerm: number;
   LastIndex: number; Healthy: boolean; Voter: boolean; StableSince: string;
 };
 type Health = { Healthy: boolean; FailureTolerance: number; Servers: Server[] };
-type Release = { ID: string; Node: string; Version: string; Level: number };
-type Releases = { Level: number; Servers: Release[] };
-type About = { Config: { NodeName: string; Datacenter: string }; Stats: { raft: Record<string, string>; consul: Record<string, string> } };
+type ServerVersion = { ID: string; Node: string; Version: string; Level: number };
+type Versions = { Level: number; Servers: ServerVersion[] };
+type AgentSelf = { Config: { NodeName: string; Datacenter: string }; Stats: { raft: Record<string, string>; consul: Record<string, string> } };
 type Metrics = { Gauges: { Name: string; Value: number }[] };
 
-/** One look at the cluster. */
-type Look = { at: number; health: Health | null; releases: Releases | null; about: About; gauges: Record<string, number>; leader: string };
+/** The results of one poll. */
+type Sample = { time: number; health: Health | null; versions: Versions | null; agent: AgentSelf; gauges: Record<string, number>; leader: string };
 
 const GAUGES = ["raft.term", "kv.entries", "state.sessions", "runtime.alloc_bytes"];
-const EVERY_MS = 1000;
-const LOOKS = 120;
+const POLL_MS = 1000;
+const SAMPLES_MAX = 120;
 
-export function Cluster(): JSX.Element {
-  const looks = useRef<Look[]>([]);
-  const [, again] = useState(0);
-  const failure = usePoll(async (signal) => {
-    const [health, releases, about, metrics, leader] = await Promise.all([
-      // Without a leader nobody knows how the others are; the rest of the view still says something.
-      call("/v1/operator/autopilot/health", { signal }).then((answer) => json<Health>(answer)).catch(() => null),
-      call("/v1/operator/version", { signal }).then((answer) => json<Releases>(answer)).catch(() => null),
-      call("/v1/agent/self", { signal }).then((answer) => json<About>(answer)),
-      call("/v1/agent/metrics", { signal }).then((answer) => json<Metrics>(answer)).catch(() => ({ Gauges: [] })),
-      call("/v1/status/leader", { signal }).then((answer) => json<string>(answer)),
+export function ClusterView(): JSX.Element {
+  const samples = useRef<Sample[]>([]);
+  const [, rerender] = useState(0);
+  const error = usePoll(async (signal) => {
+    const [health, versions, agent, metrics, leader] = await Promise.all([
+      // Autopilot health is unavailable without a leader. The rest of the view is still useful then.
+      request("/v1/operator/autopilot/health", { signal }).then((response) => parseJson<Health>(response)).catch(() => null),
+      request("/v1/operator/version", { signal }).then((response) => parseJson<Versions>(response)).catch(() => null),
+      request("/v1/agent/self", { signal }).then((response) => parseJson<AgentSelf>(response)),
+      request("/v1/agent/metrics", { signal }).then((response) => parseJson<Metrics>(response)).catch(() => ({ Gauges: [] })),
+      request("/v1/status/leader", { signal }).then((response) => parseJson<string>(response)),
     ]);
-    // Names of gauges begin with the program's and the host's: `consul.HOST.raft.term`.
-    const found = GAUGES.map((end) => [end, metrics.Gauges.find(({ Name }) => Name.endsWith(`.${end}`))?.Value] as const);
+    // Match by suffix, because gauge names start with a prefix and the host name: `consul.HOST.raft.term`.
+    const found = GAUGES.map((suffix) => [suffix, metrics.Gauges.find(({ Name }) => Name.endsWith(`.${suffix}`))?.Value] as const);
     const gauges = Object.fromEntries(found.filter(([, value]) => value !== undefined)) as Record<string, number>;
-    looks.current = [...looks.current.slice(1 - LOOKS), { at: performance.now(), health, releases, about, gauges, leader }];
-    again((count) => count + 1);
-  }, EVERY_MS, []);
-  const look = looks.current.at(-1);
+    samples.current = [...samples.current.slice(1 - SAMPLES_MAX), { time: performance.now(), health, versions, agent, gauges, leader }];
+    rerender((count) => count + 1);
+  }, POLL_MS, []);
+  const sample = samples.current.at(-1);
   return (
     <div class="page" tabIndex={0}>
-      {failure && <Notice tone="bad">{failure}</Notice>}
-      {look ? <Shown look={look} looks={looks.current} /> : !failure && <Empty title="Looking at the servers." />}
+      {error && <Notice tone="bad">{error}</Notice>}
+      {sample ? <Overview sample={sample} samples={samples.current} /> : !error && <EmptyState title="Loading cluster status…" />}
     </div>
   );
 }
 
-function Shown({ look, looks }: { look: Look; looks: Look[] }): JSX.Element {
-  const { about, health, releases, gauges, leader } = look;
-  const behind = releases?.Servers.filter(({ Level }) => Level < newest(releases)) ?? [];
-  const leads = health?.Servers.find((server) => server.Leader);
-  const raft = about.Stats.raft;
+function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): JSX.Element {
+  const { agent, health, versions, gauges, leader } = sample;
+  const outdated = versions?.Servers.filter(({ Level }) => Level < highestClusterVersion(versions)) ?? [];
+  const leaderServer = health?.Servers.find((server) => server.Leader);
+  const raft = agent.Stats.raft;
   return (
     <>
       <header class="headline">
-        <h1>{headline(look)}</h1>
-        <p class="muted">Seen from <b>{about.Config.NodeName}</b> in datacenter <b>{about.Config.Datacenter}</b></p>
+        <h1>{headline(sample)}</h1>
+        <p class="muted">Reported by <b>{agent.Config.NodeName}</b> in datacenter <b>{agent.Config.Datacenter}</b></p>
       </header>
-      <dl class="figures">
-        <Figure name="Leader" value={leads?.Name ?? (leader || "none")} tone={leader ? undefined : "bad"} />
-        <Figure name="Term" value={grouped(gauges["raft.term"] ?? Number(raft.term))} />
-        <Figure name="Commit index" value={grouped(Number(raft.commit_index))} />
-        <Figure name="Applied index" value={grouped(Number(raft.applied_index))} />
-        {gauges["kv.entries"] !== undefined && <Figure name="Keys" value={grouped(gauges["kv.entries"])} />}
-        {gauges["state.sessions"] !== undefined && <Figure name="Sessions" value={grouped(gauges["state.sessions"])} />}
+      <dl class="stats">
+        <Stat name="Leader" value={leaderServer?.Name ?? (leader || "none")} tone={leader ? undefined : "bad"} />
+        <Stat name="Term" value={formatNumber(gauges["raft.term"] ?? Number(raft.term))} />
+        <Stat name="Commit index" value={formatNumber(Number(raft.commit_index))} />
+        <Stat name="Applied index" value={formatNumber(Number(raft.applied_index))} />
+        {gauges["kv.entries"] !== undefined && <Stat name="Keys" value={formatNumber(gauges["kv.entries"])} />}
+        {gauges["state.sessions"] !== undefined && <Stat name="Sessions" value={formatNumber(gauges["state.sessions"])} />}
       </dl>
-      {behind.length > 0 && (
+      {outdated.length > 0 && (
         <Notice tone="warn">
-          The cluster stays at level {releases!.Level} until {behind.map(({ Node, Version }) => `${Node} (${Version})`).join(" and ")}{" "}
-          {behind.length === 1 ? "runs" : "run"} the newest release here, which reads level {newest(releases!)}.
+          The cluster version stays at {versions!.Level} until {outdated.map(({ Node, Version }) => `${Node} (${Version})`).join(" and ")}{" "}
+          {outdated.length === 1 ? "is" : "are"} upgraded to a build that supports cluster version {highestClusterVersion(versions!)}.
         </Notice>
       )}
-      {health && <Servers health={health} releases={releases} />}
-      <Charts looks={looks} />
+      {health && <Servers health={health} versions={versions} />}
+      <Charts samples={samples} />
     </>
   );
 }
 
-/** The highest level that any server reads. */
-function newest(releases: Releases): number {
-  return Math.max(releases.Level, ...releases.Servers.map(({ Level }) => Level));
+/** Returns the highest cluster version that any server supports. */
+function highestClusterVersion(versions: Versions): number {
+  return Math.max(versions.Level, ...versions.Servers.map(({ Level }) => Level));
 }
 
-/** The state of the cluster in one sentence. */
-function headline({ health, leader }: Look): string {
-  if (!leader) return "No leader: reads and writes wait.";
-  if (!health) return "There is a leader. How the others are is not known.";
-  const well = health.Servers.filter((server) => server.Healthy).length;
-  const all = health.Servers.length;
-  if (all === 1) return well ? "One server, and it is healthy." : "The only server is not healthy.";
-  const may = health.FailureTolerance === 0 ? "No more may fail." : `${health.FailureTolerance} may fail.`;
-  return `${well === all ? `All ${all}` : `${well} of ${all}`} servers are healthy. ${may}`;
+/** Summarizes the cluster's health for the page heading. */
+function headline({ health, leader }: Sample): string {
+  if (!leader) return "No cluster leader. Writes are unavailable until a leader is elected.";
+  if (!health) return "The cluster has a leader, but server health is unavailable.";
+  const healthy = health.Servers.filter((server) => server.Healthy).length;
+  const total = health.Servers.length;
+  if (total === 1) return healthy ? "The only server is healthy." : "The only server is unhealthy.";
+  const tolerance = `Failure tolerance: ${health.FailureTolerance}.`;
+  return `${healthy === total ? `All ${total}` : `${healthy} of ${total}`} servers are healthy. ${tolerance}`;
 }
 
-function Figure({ name, value, tone }: { name: string; value: string; tone?: Tone }): JSX.Element {
-  return <div class={`figure ${tone ?? ""}`}><dt>{name}</dt><dd>{value}</dd></div>;
+function Stat({ name, value, tone }: { name: string; value: string; tone?: Tone }): JSX.Element {
+  return <div class={`stat ${tone ?? ""}`}><dt>{name}</dt><dd>{value}</dd></div>;
 }
 
-function grouped(value: number): string {
+function formatNumber(value: number): string {
   return value.toLocaleString("en");
 }
 
-/** Go's durations in milliseconds: `1m2.5s`, `12ms`, `3.2µs`; null for `never`. */
-function milliseconds(duration: string): number | null {
+/** Parses a Go duration such as `1m2.5s`, `12ms` or `3.2µs` into milliseconds. Returns null for `never`. */
+function parseDurationMs(duration: string): number | null {
   const units: Record<string, number> = { h: 3_600_000, m: 60_000, s: 1000, ms: 1, µs: 0.001, us: 0.001, ns: 0.000_001 };
   const parts = [...duration.matchAll(/([\d.]+)(h|ms|m|s|µs|us|ns)/g)];
   return parts.length ? parts.reduce((sum, [, value, unit]) => sum + Number(value) * units[unit!]!, 0) : null;
 }
 
-/** How many entries a server is behind the leader. */
+/** Returns the number of log entries by which a server trails the leader, or null if there is no leader. */
 function lag(server: Server, health: Health): number | null {
-  const leader = health.Servers.find((one) => one.Leader);
+  const leader = health.Servers.find((other) => other.Leader);
   return leader ? Math.max(0, leader.LastIndex - server.LastIndex) : null;
 }
 
-function Servers({ health, releases }: { health: Health; releases: Releases | null }): JSX.Element {
+function Servers({ health, versions }: { health: Health; versions: Versions | null }): JSX.Element {
   return (
     <section class="servers" aria-label="Servers" tabIndex={0}>
       <table>
         <thead>
-          <tr><th>Server</th><th>Role</th><th>Health</th><th class="number">Behind</th><th class="number">Last contact</th><th class="number">Last index</th><th>Stable since</th><th>Release</th></tr>
+          <tr><th>Server</th><th>Role</th><th>Health</th><th class="number">Log lag</th><th class="number">Last contact</th><th class="number">Last index</th><th>Stable since</th><th>Build</th></tr>
         </thead>
         <tbody>
           {health.Servers.map((server) => {
-            const behind = lag(server, health);
+            const entriesBehind = lag(server, health);
             return (
               <tr>
                 <td><b>{server.Name}</b> <span class="muted mono">{server.Address}</span></td>
-                <td>{server.Leader ? <Chip tone="accent">Leader</Chip> : server.Voter ? "Follower" : "Learner, has no vote yet"}</td>
-                <td><Chip tone={server.Healthy ? "good" : "bad"}>{server.Healthy ? "healthy" : server.SerfStatus === "alive" ? "not healthy" : server.SerfStatus}</Chip></td>
-                <td class="number">{server.Leader ? "–" : behind === null ? "?" : behind === 0 ? "up to date" : `${grouped(behind)} entries`}</td>
+                <td>{server.Leader ? <Chip tone="accent">Leader</Chip> : server.Voter ? "Follower" : "Learner (non-voter)"}</td>
+                <td><Chip tone={server.Healthy ? "good" : "bad"}>{server.Healthy ? "healthy" : server.SerfStatus === "alive" ? "unhealthy" : server.SerfStatus}</Chip></td>
+                <td class="number">{server.Leader ? "–" : entriesBehind === null ? "?" : entriesBehind === 0 ? "up to date" : `${formatNumber(entriesBehind)} entries`}</td>
                 <td class="number">{server.Leader ? "–" : server.LastContact}</td>
-                <td class="number">{grouped(server.LastIndex)}</td>
-                <td class="muted">{since(server.StableSince)}</td>
-                <td class="muted">{releases?.Servers.find(({ ID }) => ID === server.ID)?.Version ?? ""}</td>
+                <td class="number">{formatNumber(server.LastIndex)}</td>
+                <td class="muted">{formatTime(server.StableSince)}</td>
+                <td class="muted">{versions?.Servers.find(({ ID }) => ID === server.ID)?.Version ?? ""}</td>
               </tr>
             );
           })}
@@ -146,44 +146,44 @@ function Servers({ health, releases }: { health: Health; releases: Releases | nu
   );
 }
 
-function since(time: string): string {
+function formatTime(time: string): string {
   const date = new Date(time);
   return Number.isNaN(date.getTime()) || date.getFullYear() < 2000 ? "" : date.toLocaleString("en", { dateStyle: "medium", timeStyle: "short" });
 }
 
-function Charts({ looks }: { looks: Look[] }): JSX.Element {
-  const last = looks.at(-1)!;
-  const gauge = (name: string) => looks.map(({ gauges }) => gauges[name] ?? null);
-  const rate = looks.map((look, at) => {
-    const before = looks[at - 1];
-    if (!before) return null;
-    const done = Number(look.about.Stats.raft.commit_index) - Number(before.about.Stats.raft.commit_index);
-    return Math.max(0, (done * 1000) / (look.at - before.at));
+function Charts({ samples }: { samples: Sample[] }): JSX.Element {
+  const last = samples.at(-1)!;
+  const gauge = (name: string) => samples.map(({ gauges }) => gauges[name] ?? null);
+  const rate = samples.map((sample, i) => {
+    const previous = samples[i - 1];
+    if (!previous) return null;
+    const committed = Number(sample.agent.Stats.raft.commit_index) - Number(previous.agent.Stats.raft.commit_index);
+    return Math.max(0, (committed * 1000) / (sample.time - previous.time));
   });
   const followers = (last.health?.Servers ?? []).filter((server) => !server.Leader);
-  const ofFollowers = (read: (server: Server, health: Health) => number | null) =>
+  const followerSeries = (read: (server: Server, health: Health) => number | null) =>
     followers.map(({ ID, Name }) => ({
       name: Name,
-      points: looks.map(({ health }) => {
+      points: samples.map(({ health }) => {
         const server = health?.Servers.find((server) => server.ID === ID);
         return server && health && !server.Leader ? read(server, health) : null;
       }),
     }));
-  const most = (lines: { points: (number | null)[] }[]) => Math.max(0, ...lines.map(({ points }) => points.at(-1) ?? 0));
-  const lags = ofFollowers(lag);
-  const contacts = ofFollowers(({ LastContact }) => milliseconds(LastContact));
+  const latestMax = (series: { points: (number | null)[] }[]) => Math.max(0, ...series.map(({ points }) => points.at(-1) ?? 0));
+  const lags = followerSeries(lag);
+  const contacts = followerSeries(({ LastContact }) => parseDurationMs(LastContact));
   const memory = gauge("runtime.alloc_bytes").map((bytes) => bytes && bytes / 1024 / 1024);
   const mib = (value: number) => `${value.toFixed(0)} MiB`;
-  const whole = (value: number) => grouped(Math.round(value));
-  const shown = { span: LOOKS, format: whole };
+  const formatRounded = (value: number) => formatNumber(Math.round(value));
+  const chartProps = { span: SAMPLES_MAX, format: formatRounded };
   return (
-    <section class="charts" aria-label="Stats of the last two minutes">
-      <Chart {...shown} title="Entries committed per second" now={whole(rate.at(-1) ?? 0)} lines={[{ name: "rate", points: rate }]} />
-      {followers.length > 0 && <Chart {...shown} title="Followers behind, entries" now={whole(most(lags))} lines={lags} />}
-      {followers.length > 0 && <Chart {...shown} title="Last contact, ms" now={whole(most(contacts))} lines={contacts} />}
-      <Chart {...shown} title="Keys" now={whole(last.gauges["kv.entries"] ?? 0)} lines={[{ name: "keys", points: gauge("kv.entries") }]} />
-      <Chart {...shown} title="Sessions" now={whole(last.gauges["state.sessions"] ?? 0)} lines={[{ name: "sessions", points: gauge("state.sessions") }]} />
-      {memory.some((point) => point !== null) && <Chart {...shown} format={mib} title="Memory of this server" now={mib(memory.at(-1) ?? 0)} lines={[{ name: "memory", points: memory }]} />}
+    <section class="charts" aria-label="Metrics for the last two minutes">
+      <Chart {...chartProps} title="Entries committed per second" latest={formatRounded(rate.at(-1) ?? 0)} series={[{ name: "rate", points: rate }]} />
+      {followers.length > 0 && <Chart {...chartProps} title="Follower log lag (entries)" latest={formatRounded(latestMax(lags))} series={lags} />}
+      {followers.length > 0 && <Chart {...chartProps} title="Last contact (ms)" latest={formatRounded(latestMax(contacts))} series={contacts} />}
+      <Chart {...chartProps} title="Keys" latest={formatRounded(last.gauges["kv.entries"] ?? 0)} series={[{ name: "keys", points: gauge("kv.entries") }]} />
+      <Chart {...chartProps} title="Sessions" latest={formatRounded(last.gauges["state.sessions"] ?? 0)} series={[{ name: "sessions", points: gauge("state.sessions") }]} />
+      {memory.some((point) => point !== null) && <Chart {...chartProps} format={mib} title="Memory usage of this server" latest={mib(memory.at(-1) ?? 0)} series={[{ name: "memory", points: memory }]} />}
     </section>
   );
 }

@@ -1,12 +1,12 @@
-// Which server the page works against, and with which ACL token.
+// Forms that select the server and the ACL token.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { Field, Notice } from "../parts/bits";
-import { Dialog } from "../parts/dialog";
-import { connect, current, token } from "../settings";
+import { Field, Notice } from "../components/primitives";
+import { Dialog } from "../components/dialog";
+import { connect, currentToken, getSettings } from "../settings";
 
-/** The origin that was meant, empty for this page's own; null if it is none. */
-function origin(text: string): string | null {
+/** Parses a server address into an origin. Returns an empty string for the UI's own origin, and null if the address is invalid. */
+function parseOrigin(text: string): string | null {
   if (!text) return "";
   try {
     const url = new URL(/^[a-z]+:\/\//i.test(text) ? text : `http://${text}`);
@@ -17,48 +17,48 @@ function origin(text: string): string | null {
   }
 }
 
-export function Connection({ onClose }: { onClose: () => void }): JSX.Element {
-  const [server, setServer] = useState(current().server);
-  const [secret, setSecret] = useState(token());
-  const [failure, setFailure] = useState<string>();
+export function ConnectionDialog({ onClose }: { onClose: () => void }): JSX.Element {
+  const [server, setServer] = useState(getSettings().server);
+  const [secret, setSecret] = useState(currentToken());
+  const [error, setError] = useState<string>();
   const [isBusy, setBusy] = useState(false);
-  const elsewhere = (text: string) => {
+  const onServerInput = (text: string) => {
     setServer(text);
-    const known = origin(text);
-    if (known !== null) setSecret(current().tokens[known] ?? "");
+    const origin = parseOrigin(text);
+    if (origin !== null) setSecret(getSettings().tokens[origin] ?? "");
   };
   const submit = async (event: Event) => {
     event.preventDefault();
-    const to = origin(server.trim());
-    if (to === null) return setFailure("Write the address as http://host:port, without a path.");
+    const target = parseOrigin(server.trim());
+    if (target === null) return setError("Invalid server address. Use the form http://host:port, without a path.");
     setBusy(true);
     try {
       const headers: Record<string, string> = secret ? { "X-Consul-Token": secret } : {};
-      const answer = await fetch(`${to}/v1/status/leader`, { cache: "no-store" });
-      const known = secret ? await fetch(`${to}/v1/acl/token/self`, { headers, cache: "no-store" }) : answer;
-      if (known.status === 403) return setFailure("The server does not know this token.");
-      if (!answer.ok) return setFailure(`The server answered with status ${answer.status}. Is this a Lictor server?`);
+      const response = await fetch(`${target}/v1/status/leader`, { cache: "no-store" });
+      const tokenResponse = secret ? await fetch(`${target}/v1/acl/token/self`, { headers, cache: "no-store" }) : response;
+      if (tokenResponse.status === 403) return setError("ACL token not found. It may have expired or been deleted.");
+      if (!response.ok) return setError(`Request failed with HTTP status ${response.status}. Check that the address belongs to a Lictor server.`);
     } catch {
-      return setFailure(`${to || "The server"} does not answer. Either it is down, or it does not let this page in: start it with -cors='${location.origin}'.`);
+      return setError(`Failed to connect to ${target || "the server"}. Check that it is running and was started with -cors='${location.origin}'.`);
     } finally {
       setBusy(false);
     }
-    connect(to, secret);
+    connect(target, secret);
     onClose();
   };
   return (
-    <Dialog title="Connection" onClose={onClose}>
+    <Dialog title="Connection settings" onClose={onClose}>
       <form onSubmit={submit}>
-        <Field name="Server" hint={<>Empty: the server that this page came from. Another one must be started with <code>-cors</code>.</>}
+        <Field name="Server address" hint={<>Leave empty to use the server that serves this UI. Any other server must allow this origin with <code>-cors</code>.</>}
           input={(ids) => (
             <input {...ids} type="text" inputMode="url" placeholder={location.origin} value={server} autocomplete="off" spellcheck={false}
-              onInput={(event) => elsewhere(event.currentTarget.value)} />
+              onInput={(event) => onServerInput(event.currentTarget.value)} />
           )} />
-        <Field name="ACL token" hint="Kept until this tab is closed, and sent to this server alone."
+        <Field name="ACL token" hint="The token is stored until you close this tab, and is sent only to this server."
           input={(ids) => (
             <input {...ids} type="password" value={secret} autocomplete="off" onInput={(event) => setSecret(event.currentTarget.value.trim())} />
           )} />
-        {failure && <Notice tone="bad">{failure}</Notice>}
+        {error && <Notice tone="bad">{error}</Notice>}
         <div class="actions">
           <button type="button" onClick={onClose}>Cancel</button>
           <button class="primary" disabled={isBusy}>Connect</button>
@@ -68,19 +68,19 @@ export function Connection({ onClose }: { onClose: () => void }): JSX.Element {
   );
 }
 
-/** Stands above the page while the server controls access and the page has no token that it knows. */
-export function AskToken(): JSX.Element {
+/** The login bar, shown while ACLs are enabled and the UI has no valid token. */
+export function LoginBar(): JSX.Element {
   const [secret, setSecret] = useState("");
-  const isUnknown = token() !== "";
+  const isUnknown = currentToken() !== "";
   const submit = (event: Event) => {
     event.preventDefault();
-    connect(current().server, secret);
+    connect(getSettings().server, secret);
   };
   return (
-    <form class="ask" onSubmit={submit}>
-      <label for="token">{isUnknown ? "The server does not know this token." : "This server controls access."}</label>
+    <form class="login" onSubmit={submit}>
+      <label for="token">{isUnknown ? "ACL token not found. It may have expired or been deleted." : "ACLs are enabled. Log in with a token."}</label>
       <input id="token" type="password" placeholder="ACL token" value={secret} autocomplete="off" onInput={(event) => setSecret(event.currentTarget.value.trim())} />
-      <button class="primary" disabled={!secret && !isUnknown}>{secret || !isUnknown ? "Use it" : "Go on without"}</button>
+      <button class="primary" disabled={!secret && !isUnknown}>{secret || !isUnknown ? "Log in" : "Continue without a token"}</button>
     </form>
   );
 }

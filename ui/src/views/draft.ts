@@ -1,63 +1,67 @@
-// Edits that are not saved yet. They outlive the view that they were made in, so that looking elsewhere loses nothing.
-import { current } from "../settings";
+// Unsaved edits. Drafts are stored outside the components, so they survive navigation within the UI.
+import { getSettings } from "../settings";
 import { fromHex, fromText, toText } from "../bytes";
 import type { Entry } from "../kv";
-import { asDraft, type Form, formFor } from "../parts/value";
+import { defaultFormat, type Format, toDraftText } from "../components/value";
 
 export type Draft = {
   text: string;
-  form: Form;
+  format: Format;
   flags: string;
-  /** What the edit began from; null: there was no entry. */
+  /** The entry on which the edit is based, or null if the key did not exist. */
   base: Entry | null;
 };
 
-/** The name under which a key that has no name yet is kept. No key has this one: it would begin with NUL. */
-export const NEW = "\0new";
+/** The name under which the draft of a new key is stored. The leading NUL keeps it apart from ordinary keys. */
+export const NEW_KEY = "\0new";
 
-const kept = new Map<string, Draft>();
-const idOf = (name: string) => `${current().server} ${name}`;
+const store = new Map<string, Draft>();
+const idOf = (name: string) => `${getSettings().server} ${name}`;
 
 export const drafts = {
-  get: (name: string) => kept.get(idOf(name)),
-  set: (name: string, draft: Draft) => void kept.set(idOf(name), draft),
-  delete: (name: string) => void kept.delete(idOf(name)),
-  has: (name: string) => kept.has(idOf(name)),
+  get: (name: string) => store.get(idOf(name)),
+  set: (name: string, draft: Draft) => void store.set(idOf(name), draft),
+  delete: (name: string) => void store.delete(idOf(name)),
+  has: (name: string) => store.has(idOf(name)),
 };
 
 addEventListener("beforeunload", (event) => {
-  if (kept.size > 0) event.preventDefault();
+  if (store.size > 0) event.preventDefault();
 });
 
-export function begun(base: Entry | null): Draft {
+/** Creates an unmodified draft of `base`, or an empty draft if `base` is null. */
+export function createDraft(base: Entry | null): Draft {
   const value = base?.value ?? new Uint8Array();
-  const form = formFor(value);
-  return { text: asDraft(value, form), form, flags: base?.flags ?? "0", base };
+  const format = defaultFormat(value);
+  return { text: toDraftText(value, format), format, flags: base?.flags ?? "0", base };
 }
 
-/** The bytes that a draft stands for; line ends as they were.
- * @throws {Error} in words, for what is not hexadecimal */
-export function bytesOf({ text, form, base }: Draft): Uint8Array {
-  if (form === "hex") return fromHex(text);
-  const had = base && toText(base.value);
-  return fromText(had?.includes("\r\n") ? text.replace(/\n/g, "\r\n") : text);
+/**
+ * Encodes a draft as bytes, restoring CRLF line endings if the original value had them.
+ * @throws {Error} with a message for the user if a hex draft is invalid
+ */
+export function draftBytes({ text, format, base }: Draft): Uint8Array {
+  if (format === "hex") return fromHex(text);
+  const original = base && toText(base.value);
+  return fromText(original?.includes("\r\n") ? text.replace(/\n/g, "\r\n") : text);
 }
 
+/** Returns whether the draft's value or flags differ from its base entry. */
 export function isChanged(draft: Draft): boolean {
-  const from = begun(draft.base);
-  if (draft.flags !== from.flags) return true;
-  if (draft.form === from.form) return draft.text !== from.text;
+  const initial = createDraft(draft.base);
+  if (draft.flags !== initial.flags) return true;
+  if (draft.format === initial.format) return draft.text !== initial.text;
   try {
-    const bytes = bytesOf(draft);
+    const bytes = draftBytes(draft);
     const base = draft.base?.value ?? new Uint8Array();
-    return bytes.length !== base.length || bytes.some((byte, at) => byte !== base[at]);
+    return bytes.length !== base.length || bytes.some((byte, i) => byte !== base[i]);
   } catch {
     return true;
   }
 }
 
-/** Flags are an unsigned number of 64 bits. */
+/** Returns a message unless `flags` is an unsigned 64-bit integer. */
 export function flagsError(flags: string): string | null {
-  const isFine = /^\d{1,20}$/.test(flags) && BigInt(flags) < 1n << 64n;
-  return isFine ? null : "Flags are a whole number from 0 to 18446744073709551615.";
+  const isValid = /^\d{1,20}$/.test(flags) && BigInt(flags) < 1n << 64n;
+  return isValid ? null : "Flags must be an integer from 0 to 18446744073709551615.";
 }

@@ -1,91 +1,91 @@
-// Editing an entry. It is saved only if nobody changed it meanwhile; if somebody did, both versions are shown, and
-// nothing is lost until one of them is chosen.
+// The KV editor. It saves with check-and-set. If the key changes during the edit, the editor shows both versions and the
+// user chooses one.
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { kindOf, sizeInWords, toText } from "../bytes";
-import { diff, type Side } from "../diff";
-import { formatted } from "../json";
+import { formatSize, toText, valueKind } from "../bytes";
+import { diff, type DiffLines } from "../diff";
+import { formatJson } from "../json";
 import type { Entry } from "../kv";
 import { write } from "../kv";
-import { Field, Notice, useAction } from "../parts/bits";
-import { tell } from "../parts/dialog";
-import { asDraft, draftError, type Form, formFor, Forms } from "../parts/value";
-import { begun, bytesOf, type Draft, drafts, flagsError, isChanged, NEW } from "./draft";
+import { Field, Notice, useAction } from "../components/primitives";
+import { showToast } from "../components/dialog";
+import { defaultFormat, draftError, type Format, FormatSelector, toDraftText } from "../components/value";
+import { createDraft, type Draft, draftBytes, drafts, flagsError, isChanged, NEW_KEY } from "./draft";
 
 type Props = {
   name: string;
-  /** Given for a new key, whose name is part of the edit. */
+  /** Set only for a new key, whose name is editable. */
   onName?: (name: string) => void;
-  /** The entry as it is on the server now. */
+  /** The current entry on the server, or null if the key does not exist. */
   live: Entry | null;
   refresh: () => Promise<Entry | null>;
   onDone: (saved: boolean) => void;
 };
 
 export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Element {
-  const place = onName ? NEW : name;
-  const [draft, setDraft] = useState(() => drafts.get(place) ?? begun(onName ? null : live));
-  const [failure, isBusy, run] = useAction();
-  const form = useRef<HTMLFormElement>(null);
+  const draftKey = onName ? NEW_KEY : name;
+  const [draft, setDraft] = useState(() => drafts.get(draftKey) ?? createDraft(onName ? null : live));
+  const [error, isBusy, run] = useAction();
+  const formElement = useRef<HTMLFormElement>(null);
   const changed = isChanged(draft);
-  const change = (part: Partial<Draft>) => {
-    const next = { ...draft, ...part };
+  const change = (update: Partial<Draft>) => {
+    const next = { ...draft, ...update };
     setDraft(next);
-    if (isChanged(next)) drafts.set(place, next);
-    else drafts.delete(place);
+    if (isChanged(next)) drafts.set(draftKey, next);
+    else drafts.delete(draftKey);
   };
-  const leave = (saved: boolean) => {
-    drafts.delete(place);
+  const close = (saved: boolean) => {
+    drafts.delete(draftKey);
     onDone(saved);
   };
   const indexOf = (entry: Entry | null) => entry?.modifyIndex ?? 0;
-  const isOvertaken = indexOf(live) !== indexOf(draft.base);
-  const wrong = (name === "" ? "A key needs a name." : null) ?? flagsError(draft.flags) ?? draftError(draft.text, draft.form);
+  const hasConflict = indexOf(live) !== indexOf(draft.base);
+  const validationError = (name === "" ? "Enter a key name." : null) ?? flagsError(draft.flags) ?? draftError(draft.text, draft.format);
 
-  const save = (over: Entry | null) => run(async () => {
-    if (await write(name, bytesOf(draft), draft.flags, indexOf(over))) {
+  const save = (expected: Entry | null) => run(async () => {
+    if (await write(name, draftBytes(draft), draft.flags, indexOf(expected))) {
       await refresh();
-      tell(`Saved ${name}.`);
-      leave(true);
-    } else if (indexOf(await refresh()) === indexOf(over)) {
-      throw new Error("The server did not take it. Try again.");
+      showToast(`Saved ${name}.`);
+      close(true);
+    } else if (indexOf(await refresh()) === indexOf(expected)) {
+      throw new Error("Failed to save the key: the check-and-set write was rejected. Try again.");
     }
   });
-  const submitted = (event: Event) => {
+  const onSubmit = (event: Event) => {
     event.preventDefault();
-    if (!wrong && !isBusy && !isOvertaken) save(draft.base);
+    if (!validationError && !isBusy && !hasConflict) save(draft.base);
   };
-  const keyed = (event: KeyboardEvent) => {
+  const onKeyDown = (event: KeyboardEvent) => {
     event.stopPropagation();
     if ((event.ctrlKey || event.metaKey) && (event.key === "s" || event.key === "Enter")) {
       event.preventDefault();
-      form.current!.requestSubmit();
+      formElement.current!.requestSubmit();
     } else if (event.key === "Escape" && !changed) {
-      leave(false);
+      close(false);
     }
   };
   const upload = async (file?: File) => {
     if (!file) return;
     const value = new Uint8Array(await file.arrayBuffer());
-    const as = formFor(value);
-    change({ form: as, text: asDraft(value, as) });
+    const format = defaultFormat(value);
+    change({ format, text: toDraftText(value, format) });
   };
   return (
-    <form class="editor" ref={form} onSubmit={submitted} onKeyDown={keyed}>
+    <form class="editor" ref={formElement} onSubmit={onSubmit} onKeyDown={onKeyDown}>
       {onName && <NameField name={name} onName={onName} />}
-      {isOvertaken && (
-        <Conflict draft={draft} live={live} isNew={onName !== undefined} isBusy={isBusy || wrong !== null}
-          onMine={() => save(live)} onTheirs={() => leave(live !== null)} onBoth={() => change({ base: live })} />
+      {hasConflict && (
+        <Conflict draft={draft} live={live} isNew={onName !== undefined} isBusy={isBusy || validationError !== null}
+          onOverwrite={() => save(live)} onDiscard={() => close(live !== null)} onContinue={() => change({ base: live })} />
       )}
       <ValueField draft={draft} onChange={change} isNew={onName !== undefined} onFile={upload} />
       <Field name="Flags" isShort input={(ids) => (
         <input {...ids} inputMode="numeric" value={draft.flags} autocomplete="off" onInput={(event) => change({ flags: event.currentTarget.value.trim() })} />
       )} />
-      {wrong && (changed || !onName) && <Notice tone="warn">{wrong}</Notice>}
-      {failure && <Notice tone="bad">{failure}</Notice>}
+      {validationError && (changed || !onName) && <Notice tone="warn">{validationError}</Notice>}
+      {error && <Notice tone="bad">{error}</Notice>}
       <div class="actions">
-        <button type="button" onClick={() => leave(false)}>{changed ? "Discard" : "Cancel"}</button>
-        <button class="primary" disabled={isBusy || wrong !== null || isOvertaken || (!changed && !onName && draft.base !== null)} title="Ctrl+S">Save</button>
+        <button type="button" onClick={() => close(false)}>{changed ? "Discard" : "Cancel"}</button>
+        <button class="primary" disabled={isBusy || validationError !== null || hasConflict || (!changed && !onName && draft.base !== null)} title="Ctrl+S">Save</button>
       </div>
     </form>
   );
@@ -98,14 +98,14 @@ function NameField({ name, onName }: { name: string; onName: (name: string) => v
     field.current!.setSelectionRange(name.length, name.length);
   }, []);
   return (
-    <Field name="Key" hint="Slashes make folders. A name that ends in a slash makes an empty one."
+    <Field name="Key" hint="Use slashes to group keys by prefix. End the name with a slash to create an empty prefix."
       input={(ids) => (
         <input {...ids} ref={field} class="mono" value={name} autocomplete="off" spellcheck={false} onInput={(event) => onName(event.currentTarget.value)} />
       )} />
   );
 }
 
-type ValueProps = { draft: Draft; isNew: boolean; onChange: (part: Partial<Draft>) => void; onFile: (file?: File) => void };
+type ValueProps = { draft: Draft; isNew: boolean; onChange: (update: Partial<Draft>) => void; onFile: (file?: File) => void };
 
 function ValueField({ draft, isNew, onChange, onFile }: ValueProps): JSX.Element {
   const field = useRef<HTMLTextAreaElement>(null);
@@ -114,30 +114,30 @@ function ValueField({ draft, isNew, onChange, onFile }: ValueProps): JSX.Element
   }, []);
   const bytes = (() => {
     try {
-      return bytesOf(draft);
+      return draftBytes(draft);
     } catch {
       return null;
     }
   })();
   const isText = bytes !== null && toText(bytes) !== null;
-  const recast = (form: Form) => onChange({ form, text: draft.form === "hex" || form === "hex" ? asDraft(bytes!, form) : draft.text });
-  const allowed: Form[] = bytes === null ? ["hex"] : isText ? ["text", "json", "hex"] : ["hex"];
-  const isJson = bytes !== null && kindOf(bytes) === "json";
+  const changeFormat = (format: Format) => onChange({ format, text: draft.format === "hex" || format === "hex" ? toDraftText(bytes!, format) : draft.text });
+  const allowed: Format[] = bytes === null ? ["hex"] : isText ? ["text", "json", "hex"] : ["hex"];
+  const isJson = bytes !== null && valueKind(bytes) === "json";
   return (
     <div class="field">
-      <div class="bar">
+      <div class="toolbar">
         <label for="value">Value</label>
-        <Forms form={draft.form} onForm={recast} allowed={allowed} />
-        {draft.form === "json" && (
-          <button type="button" disabled={!isJson} onClick={() => onChange({ text: formatted(draft.text) })}>Format</button>
+        <FormatSelector format={draft.format} onFormat={changeFormat} allowed={allowed} />
+        {draft.format === "json" && (
+          <button type="button" disabled={!isJson} onClick={() => onChange({ text: formatJson(draft.text) })}>Format</button>
         )}
         <label class="button">
-          From file
+          Load from file
           <input type="file" class="hidden" onChange={(event) => onFile(event.currentTarget.files?.[0])} />
         </label>
-        {bytes && <span class="muted">{sizeInWords(bytes.length)}</span>}
+        {bytes && <span class="muted">{formatSize(bytes.length)}</span>}
       </div>
-      <textarea id="value" ref={field} class="mono" value={draft.text} spellcheck={false} autocomplete="off" wrap={draft.form === "hex" ? "soft" : "off"}
+      <textarea id="value" ref={field} class="mono" value={draft.text} spellcheck={false} autocomplete="off" wrap={draft.format === "hex" ? "soft" : "off"}
         onInput={(event) => onChange({ text: event.currentTarget.value })} />
     </div>
   );
@@ -148,36 +148,36 @@ type ConflictProps = {
   live: Entry | null;
   isNew: boolean;
   isBusy: boolean;
-  onMine: () => void;
-  onTheirs: () => void;
-  onBoth: () => void;
+  onOverwrite: () => void;
+  onDiscard: () => void;
+  onContinue: () => void;
 };
 
-function Conflict({ draft, live, isNew, isBusy, onMine, onTheirs, onBoth }: ConflictProps): JSX.Element {
-  const what = live === null ? "This key was deleted while you were editing it."
-    : isNew ? "There is a key of this name already."
-    : draft.base === null ? "Somebody else has made this key meanwhile."
-    : "Somebody else has changed this key since you began.";
-  const theirs = live === null ? "" : asDraft(live.value, draft.form === "hex" || toText(live.value) === null ? "hex" : "text");
-  const [left, right] = diff(theirs, draft.text);
+function Conflict({ draft, live, isNew, isBusy, onOverwrite, onDiscard, onContinue }: ConflictProps): JSX.Element {
+  const summary = live === null ? "This key was deleted while you were editing it."
+    : isNew ? "A key with this name already exists."
+    : draft.base === null ? "This key was created while you were editing it."
+    : "This key was modified while you were editing it.";
+  const serverText = live === null ? "" : toDraftText(live.value, draft.format === "hex" || toText(live.value) === null ? "hex" : "text");
+  const [left, right] = diff(serverText, draft.text);
   return (
     <section class="conflict" role="alert" aria-label="Conflict">
-      <p><b>{what}</b> Nothing is lost: both are here, and you choose.</p>
-      <div class="sides">
-        <Version title={live === null ? "On the server: nothing" : `On the server, index ${live.modifyIndex}`} side={live === null ? [] : left} />
-        <Version title="Your edit" side={right} />
+      <p><b>{summary}</b> Compare the two versions and choose one.</p>
+      <div class="versions">
+        <Version title={live === null ? "Server version (deleted)" : `Server version (ModifyIndex ${live.modifyIndex})`} side={live === null ? [] : left} />
+        <Version title="Your version" side={right} />
       </div>
-      {live && live.flags !== draft.flags && <p>Flags: {live.flags} on the server, {draft.flags} in your edit.</p>}
+      {live && live.flags !== draft.flags && <p>Flags: {live.flags} on the server, {draft.flags} in your version.</p>}
       <div class="actions">
-        <button type="button" onClick={onTheirs}>{live === null ? "Leave it deleted" : "Take theirs"}</button>
-        <button type="button" onClick={onBoth}>Go on editing</button>
-        <button type="button" class="primary" disabled={isBusy} onClick={onMine}>{live === null ? "Create it again" : "Keep mine"}</button>
+        <button type="button" onClick={onDiscard}>{live === null ? "Keep key deleted" : "Use server version"}</button>
+        <button type="button" onClick={onContinue}>Continue editing</button>
+        <button type="button" class="primary" disabled={isBusy} onClick={onOverwrite}>{live === null ? "Recreate key" : "Save my version"}</button>
       </div>
     </section>
   );
 }
 
-function Version({ title, side }: { title: string; side: Side }): JSX.Element {
+function Version({ title, side }: { title: string; side: DiffLines }): JSX.Element {
   return (
     <figure>
       <figcaption>{title}</figcaption>

@@ -1,201 +1,201 @@
-// One entry: its value, its lock, and what can be done with it.
+// The side pane for one key: its value, lock, metadata and actions.
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { useMay } from "../access";
+import { usePermissions } from "../acl";
 import { useWatch } from "../api";
-import { sizeInWords, toHex, toText } from "../bytes";
+import { formatSize, toHex, toText } from "../bytes";
 import * as kv from "../kv";
 import type { Entry } from "../kv";
-import { Confirm, tell } from "../parts/dialog";
-import { Copy, Empty, Fact, Notice } from "../parts/bits";
-import { Icon } from "../parts/icons";
-import { Pane } from "../parts/pane";
-import { type Form, formFor, Forms, Value } from "../parts/value";
-import { go, to } from "../route";
-import { end, nameOf, seconds, type Session } from "../sessions";
+import { ConfirmDialog, showToast } from "../components/dialog";
+import { CopyButton, Detail, EmptyState, Notice } from "../components/primitives";
+import { Icon } from "../components/icons";
+import { SidePane } from "../components/side-pane";
+import { defaultFormat, type Format, FormatSelector, Value } from "../components/value";
+import { navigate, viewUrl } from "../route";
+import { destroySession, formatLockDelay, type Session, sessionName } from "../sessions";
 import { drafts } from "./draft";
 import { Editor } from "./editor";
-import { removeSeen } from "./keys";
+import { removeIfUnchanged } from "./keys";
 
-type Looked = { entry?: Entry | null; failure?: string; refresh: () => Promise<Entry | null> };
+type EntryState = { entry?: Entry | null; error?: string; refresh: () => Promise<Entry | null> };
 
-/** An entry as it is now; null if there is none. */
-function useEntry(name: string): Looked {
-  const isWatched = kv.isInPath(name);
-  const watched = useWatch(isWatched ? kv.path(name) : null, "explain=", kv.readOne);
-  const [fresh, setFresh] = useState<{ entry: Entry | null; since: number }>();
-  const [failure, setFailure] = useState<string>();
+/** Watches one key. `entry` is undefined while loading, and null if the key does not exist. */
+function useEntry(name: string): EntryState {
+  const isWatched = kv.isPathSafe(name);
+  const watched = useWatch(isWatched ? kv.keyPath(name) : null, "explain=", kv.parseEntry);
+  const [refreshed, setRefreshed] = useState<{ entry: Entry | null; since: number }>();
+  const [error, setError] = useState<string>();
   const refresh = async () => {
     const entry = await kv.readEntry(name);
-    setFresh({ entry, since: entry?.modifyIndex ?? watched.index });
+    setRefreshed({ entry, since: entry?.modifyIndex ?? watched.index });
     return entry;
   };
   useEffect(() => {
-    if (!isWatched) refresh().catch((error: Error) => setFailure(error.message));
+    if (!isWatched) refresh().catch((error: Error) => setError(error.message));
   }, []);
-  // What was read after a write may be ahead of the watch.
-  const isAhead = fresh !== undefined && (watched.data === undefined || fresh.since > watched.index);
-  return { entry: isAhead ? fresh.entry : watched.data, failure: watched.failure ?? failure, refresh };
+  // An explicit refresh after a write can be newer than the watch's last response.
+  const isAhead = refreshed !== undefined && (watched.data === undefined || refreshed.since > watched.index);
+  return { entry: isAhead ? refreshed.entry : watched.data, error: watched.error ?? error, refresh };
 }
 
-type PaneProps = { name: string; folder: string; sessions?: Session[] };
+type PaneProps = { name: string; prefix: string; sessions?: Session[] };
 
-export function EntryPane({ name, folder, sessions }: PaneProps): JSX.Element {
-  const { entry, failure, refresh } = useEntry(name);
-  const [isEdited, setEdited] = useState(() => drafts.has(name));
-  const [asks, setAsks] = useState<"delete" | "release" | "end">();
-  const node = sessions?.find((one) => one.ID === entry?.session)?.Node;
-  const [mayWrite, mayEnd] = useMay(["write", "key", name], ["write", "session", node]);
-  const back = to("keys", { in: folder });
-  const edit = () => setEdited(true);
+export function EntryPane({ name, prefix, sessions }: PaneProps): JSX.Element {
+  const { entry, error, refresh } = useEntry(name);
+  const [isEditing, setEditing] = useState(() => drafts.has(name));
+  const [confirming, setConfirming] = useState<"delete" | "release" | "invalidate">();
+  const node = sessions?.find((session) => session.ID === entry?.session)?.Node;
+  const [canWrite, canInvalidate] = usePermissions(["write", "key", name], ["write", "session", node]);
+  const back = viewUrl("keys", { in: prefix });
+  const edit = () => setEditing(true);
   const actions = (
     <>
-      <Copy text={name} what="the key" />
-      {entry && !isEdited && mayWrite && (
+      <CopyButton text={name} label="key" />
+      {entry && !isEditing && canWrite && (
         <>
           <button type="button" onClick={edit} data-hotkey="e">Edit</button>
-          <button type="button" class="danger" onClick={() => setAsks("delete")}>Delete</button>
+          <button type="button" class="danger" onClick={() => setConfirming("delete")}>Delete</button>
         </>
       )}
     </>
   );
   const remove = async () => {
-    await removeSeen(name, entry ?? null);
-    go(back);
+    await removeIfUnchanged(name, entry ?? null);
+    navigate(back);
   };
   const release = async () => {
-    if (!(await kv.release(entry!))) throw new Error("The lock changed hands just now. Look at it again.");
+    if (!(await kv.release(entry!))) throw new Error("Failed to release the lock: the key may have changed. Review it and try again.");
     await refresh();
-    tell(`Released ${name}.`);
+    showToast(`Released the lock on ${name}.`);
   };
-  const endSession = async () => {
-    await end(entry!.session!);
-    tell("Ended the session.");
+  const invalidateSession = async () => {
+    await destroySession(entry!.session!);
+    showToast("Invalidated the session.");
   };
   return (
-    <Pane title={name} label="Entry" back={back} actions={actions}>
-      {failure && <Notice tone="bad">{failure}</Notice>}
-      {isEdited && entry !== undefined && (
-        <Editor name={name} live={entry} refresh={refresh} onDone={() => setEdited(false)} />
+    <SidePane title={name} label="Key details" back={back} actions={actions}>
+      {error && <Notice tone="bad">{error}</Notice>}
+      {isEditing && entry !== undefined && (
+        <Editor name={name} live={entry} refresh={refresh} onDone={() => setEditing(false)} />
       )}
-      {!isEdited && entry === null && (
-        <Empty title="There is no such key.">
-          {mayWrite && <p><button type="button" class="primary" onClick={edit}>Create it</button></p>}
-        </Empty>
+      {!isEditing && entry === null && (
+        <EmptyState title="Key not found">
+          {canWrite && <p><button type="button" class="primary" onClick={edit}>Create key</button></p>}
+        </EmptyState>
       )}
-      {!isEdited && entry && (
+      {!isEditing && entry && (
         <>
-          {entry.session && <Lock entry={entry} sessions={sessions} mayRelease={mayWrite} mayEnd={mayEnd} onAsk={setAsks} />}
-          <Shown entry={entry} />
-          <Facts entry={entry} />
+          {entry.session && <LockInfo entry={entry} sessions={sessions} canRelease={canWrite} canInvalidate={canInvalidate} onAction={setConfirming} />}
+          <ValueSection entry={entry} />
+          <Metadata entry={entry} />
         </>
       )}
-      {asks === "delete" && (
-        <Confirm title="Delete this key?" action="Delete" onConfirm={remove} onClose={() => setAsks(undefined)}>
-          <p><code>{name}</code> goes, for good, if it is still as you see it.</p>
-          {entry?.session && <Notice tone="warn">It is locked. Its holder loses the lock without being told.</Notice>}
-        </Confirm>
+      {confirming === "delete" && (
+        <ConfirmDialog title="Delete this key?" action="Delete" onConfirm={remove} onClose={() => setConfirming(undefined)}>
+          <p><code>{name}</code> will be permanently deleted, unless it is modified first.</p>
+          {entry?.session && <Notice tone="warn">This key is locked. If you delete it, the holder loses the lock.</Notice>}
+        </ConfirmDialog>
       )}
-      {asks === "release" && (
-        <Confirm title="Release this lock?" action="Release" onConfirm={release} onClose={() => setAsks(undefined)}>
-          <p>The lock is given back in the name of its holder, which may still believe that it has it. The session lives on.</p>
-        </Confirm>
+      {confirming === "release" && (
+        <ConfirmDialog title="Release this lock?" action="Release" onConfirm={release} onClose={() => setConfirming(undefined)}>
+          <p>The lock will be released on behalf of its session, which stays valid. The client may continue to act as if it held the lock.</p>
+        </ConfirmDialog>
       )}
-      {asks === "end" && (
-        <Confirm title="End this session?" action="End session" onConfirm={endSession} onClose={() => setAsks(undefined)}>
-          <p>All locks of <b>{nameOf(entry?.session ?? "", sessions)}</b> are released, or their keys deleted, as the session says.</p>
-        </Confirm>
+      {confirming === "invalidate" && (
+        <ConfirmDialog title="Invalidate this session?" action="Invalidate session" onConfirm={invalidateSession} onClose={() => setConfirming(undefined)}>
+          <p>All locks held by <b>{sessionName(entry?.session ?? "", sessions)}</b> will be released. If the session's behavior is <code>delete</code>, the locked keys will be deleted.</p>
+        </ConfirmDialog>
       )}
-    </Pane>
+    </SidePane>
   );
 }
 
-type LockProps = { entry: Entry; sessions?: Session[]; mayRelease?: boolean; mayEnd?: boolean; onAsk: (what: "release" | "end") => void };
+type LockProps = { entry: Entry; sessions?: Session[]; canRelease?: boolean; canInvalidate?: boolean; onAction: (action: "release" | "invalidate") => void };
 
-function Lock({ entry, sessions, mayRelease, mayEnd, onAsk }: LockProps): JSX.Element {
-  const session = sessions?.find((one) => one.ID === entry.session);
+function LockInfo({ entry, sessions, canRelease, canInvalidate, onAction }: LockProps): JSX.Element {
+  const session = sessions?.find((session) => session.ID === entry.session);
   return (
     <section class="lock" aria-label="Lock">
       <Icon name="lock" />
       <div>
         <p>
-          Locked by <a href={to("locks", { session: entry.session! })}><b>{nameOf(entry.session!, sessions)}</b></a>
+          Locked by <a href={viewUrl("locks", { session: entry.session! })}><b>{sessionName(entry.session!, sessions)}</b></a>
           {session && <> on node <b>{session.Node}</b></>}
         </p>
         <p class="muted">
           {session && (session.TTL ? `TTL ${session.TTL}. ` : "No TTL. ")}
-          {session && (session.Behavior === "delete" ? "The key goes with the session. " : "")}
-          {session && (session.LockDelay ? `Free ${seconds(session.LockDelay)} after the session ends. ` : "Free as soon as the session ends. ")}
-          Taken {entry.lockIndex === 1 ? "once" : `${entry.lockIndex} times`} so far.
+          {session && (session.Behavior === "delete" ? "The key is deleted when the session is invalidated. " : "")}
+          {session && (session.LockDelay ? `Lock-delay ${formatLockDelay(session.LockDelay)}. ` : "No lock-delay. ")}
+          Acquired {entry.lockIndex === 1 ? "once" : `${entry.lockIndex} times`}.
         </p>
       </div>
       <div class="actions">
-        {mayRelease && <button type="button" onClick={() => onAsk("release")}>Release</button>}
-        {mayEnd && <button type="button" onClick={() => onAsk("end")}>End session</button>}
+        {canRelease && <button type="button" onClick={() => onAction("release")}>Release</button>}
+        {canInvalidate && <button type="button" onClick={() => onAction("invalidate")}>Invalidate session</button>}
       </div>
     </section>
   );
 }
 
-function Shown({ entry }: { entry: Entry }): JSX.Element {
-  const [chosen, setChosen] = useState<Form>();
-  const form = chosen ?? formFor(entry.value);
+function ValueSection({ entry }: { entry: Entry }): JSX.Element {
+  const [selected, setSelected] = useState<Format>();
+  const format = selected ?? defaultFormat(entry.value);
   const text = toText(entry.value);
-  const allowed: Form[] = text === null ? ["hex"] : formFor(entry.value) === "json" ? ["text", "json", "hex"] : ["text", "hex"];
+  const allowed: Format[] = text === null ? ["hex"] : defaultFormat(entry.value) === "json" ? ["text", "json", "hex"] : ["text", "hex"];
   return (
-    <section class="shown" aria-label="Value">
-      <div class="bar">
-        <Forms form={form} onForm={setChosen} allowed={allowed} />
-        <span class="muted">{sizeInWords(entry.value.length)}</span>
-        <Copy text={form === "hex" ? toHex(entry.value) : (text ?? "")} what="the value" />
-        <Download entry={entry} />
+    <section class="value-section" aria-label="Value">
+      <div class="toolbar">
+        <FormatSelector format={format} onFormat={setSelected} allowed={allowed} />
+        <span class="muted">{formatSize(entry.value.length)}</span>
+        <CopyButton text={format === "hex" ? toHex(entry.value) : (text ?? "")} label="value" />
+        <DownloadButton entry={entry} />
       </div>
-      <Value key={entry.key} value={entry.value} form={form} />
+      <Value key={entry.key} value={entry.value} format={format} />
     </section>
   );
 }
 
-function Download({ entry }: { entry: Entry }): JSX.Element {
+function DownloadButton({ entry }: { entry: Entry }): JSX.Element {
   const save = () => {
-    const address = URL.createObjectURL(new Blob([new Uint8Array(entry.value)]));
-    const link = Object.assign(document.createElement("a"), { href: address, download: entry.key.split("/").pop() || "value" });
+    const url = URL.createObjectURL(new Blob([new Uint8Array(entry.value)]));
+    const link = Object.assign(document.createElement("a"), { href: url, download: entry.key.split("/").pop() || "value" });
     link.click();
-    URL.revokeObjectURL(address);
+    URL.revokeObjectURL(url);
   };
   return (
-    <button type="button" class="quiet" aria-label="Save the value as a file" title="Save the value as a file" onClick={save}>
+    <button type="button" class="quiet" aria-label="Download value" title="Download value" onClick={save}>
       <Icon name="download" />
     </button>
   );
 }
 
-function Facts({ entry }: { entry: Entry }): JSX.Element {
+function Metadata({ entry }: { entry: Entry }): JSX.Element {
   return (
-    <dl class="facts">
-      {entry.modified && <Fact name="Modified">{entry.modified}</Fact>}
-      <Fact name="ModifyIndex">{entry.modifyIndex}</Fact>
-      <Fact name="CreateIndex">{entry.createIndex}</Fact>
-      <Fact name="LockIndex">{entry.lockIndex}</Fact>
-      <Fact name="Flags">{entry.flags}</Fact>
-      <Fact name="Session">{entry.session ? <a href={to("locks", { session: entry.session })}><code>{entry.session}</code></a> : "none"}</Fact>
+    <dl class="details">
+      {entry.modified && <Detail name="Modified">{entry.modified}</Detail>}
+      <Detail name="ModifyIndex">{entry.modifyIndex}</Detail>
+      <Detail name="CreateIndex">{entry.createIndex}</Detail>
+      <Detail name="LockIndex">{entry.lockIndex}</Detail>
+      <Detail name="Flags">{entry.flags}</Detail>
+      <Detail name="Session">{entry.session ? <a href={viewUrl("locks", { session: entry.session })}><code>{entry.session}</code></a> : "none"}</Detail>
     </dl>
   );
 }
 
-/** A key that is not there yet. */
-export function NewPane({ folder }: { folder: string }): JSX.Element {
-  const [name, setName] = useState(folder);
-  const [found, setFound] = useState<Entry | null>(null);
-  const back = to("keys", { in: folder });
+/** The side pane for creating a key. */
+export function NewKeyPane({ prefix }: { prefix: string }): JSX.Element {
+  const [name, setName] = useState(prefix);
+  const [existing, setExisting] = useState<Entry | null>(null);
+  const back = viewUrl("keys", { in: prefix });
   const refresh = async () => {
     const entry = await kv.readEntry(name);
-    setFound(entry);
+    setExisting(entry);
     return entry;
   };
   return (
-    <Pane title="New key" label="New key" back={back}>
-      <Editor name={name} onName={(name) => (setName(name), setFound(null))} live={found} refresh={refresh}
-        onDone={(saved) => go(saved ? to("keys", { key: name }) : back)} />
-    </Pane>
+    <SidePane title="New key" label="New key" back={back}>
+      <Editor name={name} onName={(name) => (setName(name), setExisting(null))} live={existing} refresh={refresh}
+        onDone={(saved) => navigate(saved ? viewUrl("keys", { key: name }) : back)} />
+    </SidePane>
   );
 }

@@ -1,109 +1,109 @@
-// The browser of keys: one folder on the left, one entry on the right.
+// The Key/Value view: the keys under one prefix on the left, and the selected key on the right.
 import type { JSX } from "preact";
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
-import { useMay } from "../access";
+import { usePermissions } from "../acl";
 import { useWatch } from "../api";
-import { kindOf, preview, sizeInWords } from "../bytes";
+import { formatSize, preview, valueKind } from "../bytes";
 import * as kv from "../kv";
 import type { Entry } from "../kv";
-import { Confirm, tell } from "../parts/dialog";
-import { Chip, count, Empty, Notice } from "../parts/bits";
-import { Icon } from "../parts/icons";
-import { Rows } from "../parts/rows";
-import { go, to } from "../route";
-import { nameOf, type Session, useSessions } from "../sessions";
-import { token } from "../settings";
+import { ConfirmDialog, showToast } from "../components/dialog";
+import { Chip, EmptyState, formatCount, Notice } from "../components/primitives";
+import { Icon } from "../components/icons";
+import { VirtualTable } from "../components/virtual-table";
+import { navigate, viewUrl } from "../route";
+import { type Session, sessionName, useSessions } from "../sessions";
+import { currentToken } from "../settings";
 import { drafts } from "./draft";
-import { EntryPane, NewPane } from "./entry";
+import { EntryPane, NewKeyPane } from "./entry";
 
 const COLUMNS = ["Key", "Value", "Session", "Flags", "ModifyIndex"].map((name) => ({ name, class: `col-${name.toLowerCase()}` }));
 
-export function Keys({ query }: { query: Record<string, string> }): JSX.Element {
+export function KeysView({ query }: { query: Record<string, string> }): JSX.Element {
   const selected = query.key;
-  const folder = query.in ?? (selected ? kv.folderOf(selected) : "");
-  const listed = useWatch(kv.path(folder), "keys=&separator=/", kv.readNames);
+  const prefix = query.in ?? (selected ? kv.parentPrefix(selected) : "");
+  const listed = useWatch(kv.keyPath(prefix), "keys=&separator=/", kv.parseKeys);
   const sessions = useSessions().data;
-  const [mayWrite] = useMay(["write", "key", folder]);
+  const [canWrite] = usePermissions(["write", "key", prefix]);
   const [filter, setFilter] = useState("");
-  const [doomed, setDoomed] = useState<string>();
+  const [deleteTarget, setDeleteTarget] = useState<string>();
   const filterField = useRef<HTMLInputElement>(null);
-  useEffect(() => setFilter(""), [folder]);
+  useEffect(() => setFilter(""), [prefix]);
 
   const names = useMemo(() => {
-    const wanted = filter.toLowerCase();
-    const found = (listed.data ?? []).filter((name) => name.slice(folder.length).toLowerCase().includes(wanted));
-    const isFolder = (name: string) => name !== folder && name.endsWith("/");
-    return [...found.filter(isFolder), ...found.filter((name) => !isFolder(name))];
-  }, [listed.data, filter, folder]);
-  const [entries, onView] = useEntries(names, folder, listed.index);
+    const needle = filter.toLowerCase();
+    const found = (listed.data ?? []).filter((name) => name.slice(prefix.length).toLowerCase().includes(needle));
+    const isPrefix = (name: string) => name !== prefix && name.endsWith("/");
+    return [...found.filter(isPrefix), ...found.filter((name) => !isPrefix(name))];
+  }, [listed.data, filter, prefix]);
+  const [entries, onView] = useEntries(names, prefix, listed.index);
 
-  const open = (name: string) => go(addressOf(name, folder));
-  const keyed = (event: KeyboardEvent, name: string) => {
+  const open = (name: string) => navigate(itemUrl(name, prefix));
+  const onRowKey = (event: KeyboardEvent, name: string) => {
     const keys: Record<string, () => void> = {
       ArrowRight: () => open(name),
-      ArrowLeft: () => folder && go(to("keys", { in: kv.folderOf(folder) })),
-      Backspace: () => folder && go(to("keys", { in: kv.folderOf(folder) })),
-      Delete: () => setDoomed(name),
+      ArrowLeft: () => prefix && navigate(viewUrl("keys", { in: kv.parentPrefix(prefix) })),
+      Backspace: () => prefix && navigate(viewUrl("keys", { in: kv.parentPrefix(prefix) })),
+      Delete: () => setDeleteTarget(name),
     };
     if (!keys[event.key]) return;
     event.preventDefault();
     keys[event.key]!();
   };
-  const entered = (event: Event) => {
+  const onFilterSubmit = (event: Event) => {
     event.preventDefault();
-    const path = filter.startsWith("/") ? filter.slice(1) : folder + filter;
+    const path = filter.startsWith("/") ? filter.slice(1) : prefix + filter;
     if (names.length && !filter.includes("/")) open(names[0]!);
-    else if (path.endsWith("/") || path === "") go(to("keys", { in: path }));
-    else go(to("keys", { key: path }));
+    else if (path.endsWith("/") || path === "") navigate(viewUrl("keys", { in: path }));
+    else navigate(viewUrl("keys", { key: path }));
   };
   const isPaneOpen = selected !== undefined || query.new !== undefined;
   return (
-    <div class={`panes ${isPaneOpen ? "with-side" : ""}`}>
-      <section class="list" aria-label="Browser">
-        <div class="bar">
-          <Crumbs folder={folder} />
-          <form class="filter" role="search" onSubmit={entered}>
-            <input ref={filterField} type="search" data-hotkey="/" aria-label="Filter this folder, or type a path and press Enter"
+    <div class={`panes ${isPaneOpen ? "with-side-pane" : ""}`}>
+      <section class="list" aria-label="Key/Value browser">
+        <div class="toolbar">
+          <Breadcrumbs prefix={prefix} />
+          <form class="filter" role="search" onSubmit={onFilterSubmit}>
+            <input ref={filterField} type="search" data-hotkey="/" aria-label="Filter keys, or type a path and press Enter"
               placeholder="Filter or go to path" value={filter} autocomplete="off" spellcheck={false}
               onInput={(event) => setFilter(event.currentTarget.value)} />
           </form>
-          {folder && mayWrite && (
-            <button type="button" class="quiet" onClick={() => setDoomed(folder)} aria-label={`Delete the folder ${folder}`} title="Delete this folder"><Icon name="trash" /></button>
+          {prefix && canWrite && (
+            <button type="button" class="quiet" onClick={() => setDeleteTarget(prefix)} aria-label={`Delete prefix ${prefix}`} title="Delete this prefix"><Icon name="trash" /></button>
           )}
-          {/* A token that may not write everywhere may still do so below some folder. */}
-          {(mayWrite || (!folder && token())) && <a class="button primary" href={to("keys", { in: folder, new: "1" })} data-hotkey="n"><Icon name="plus" />New key</a>}
+          {/* A token without write permission on the root may still have it on some prefix. */}
+          {(canWrite || (!prefix && currentToken())) && <a class="button primary" href={viewUrl("keys", { in: prefix, new: "1" })} data-hotkey="n"><Icon name="plus" />New key</a>}
         </div>
-        {listed.failure && <Notice tone="bad">{listed.failure}</Notice>}
+        {listed.error && <Notice tone="bad">{listed.error}</Notice>}
         {listed.data && (names.length
-          ? <Rows label={`Keys in ${folder || "the root"}`} columns={COLUMNS} items={names} idOf={(name) => name} selected={selected}
-              onView={onView} onKey={keyed} rowClass={(name) => (entries.get(name)?.isFresh ? "fresh" : "")}
-              row={(name) => <KeyRow name={name} folder={folder} entry={entries.get(name)?.entry} sessions={sessions} />} />
-          : <Nothing folder={folder} filter={filter} mayWrite={mayWrite!} />)}
-        <p class="foot" aria-live="polite">{listed.data && (filter ? `${count(names.length, "match", "matches")} of ${listed.data.length}` : count(names.length, "item"))}</p>
+          ? <VirtualTable label={`Keys under ${prefix || "the root"}`} columns={COLUMNS} items={names} idOf={(name) => name} selected={selected}
+              onView={onView} onKey={onRowKey} rowClass={(name) => (entries.get(name)?.isChanged ? "changed" : "")}
+              row={(name) => <KeyRow name={name} prefix={prefix} entry={entries.get(name)?.entry} sessions={sessions} />} />
+          : <NoKeys prefix={prefix} filter={filter} canWrite={canWrite!} />)}
+        <p class="footer" aria-live="polite">{listed.data && (filter ? `${formatCount(names.length, "match", "matches")} of ${listed.data.length}` : formatCount(names.length, "item"))}</p>
       </section>
-      {query.new !== undefined && <NewPane key={`new ${folder}`} folder={folder} />}
-      {query.new === undefined && selected !== undefined && <EntryPane key={selected} name={selected} folder={folder} sessions={sessions} />}
-      {doomed !== undefined && <Delete name={doomed} folder={folder} onClose={() => setDoomed(undefined)} />}
+      {query.new !== undefined && <NewKeyPane key={`new ${prefix}`} prefix={prefix} />}
+      {query.new === undefined && selected !== undefined && <EntryPane key={selected} name={selected} prefix={prefix} sessions={sessions} />}
+      {deleteTarget !== undefined && <DeleteDialog name={deleteTarget} prefix={prefix} onClose={() => setDeleteTarget(undefined)} />}
     </div>
   );
 }
 
-function addressOf(name: string, folder: string): string {
-  if (name !== folder && name.endsWith("/")) return to("keys", { in: name });
-  return to("keys", { in: kv.folderOf(name) === folder ? undefined : folder, key: name });
+function itemUrl(name: string, prefix: string): string {
+  if (name !== prefix && name.endsWith("/")) return viewUrl("keys", { in: name });
+  return viewUrl("keys", { in: kv.parentPrefix(name) === prefix ? undefined : prefix, key: name });
 }
 
-function Crumbs({ folder }: { folder: string }): JSX.Element {
-  const parts = folder.split("/").slice(0, -1);
+function Breadcrumbs({ prefix }: { prefix: string }): JSX.Element {
+  const parts = prefix.split("/").slice(0, -1);
   return (
-    <nav class="crumbs" aria-label="Folder">
-      <a href={to("keys")} aria-current={folder === "" ? "location" : undefined}>All keys</a>
-      {parts.map((part, at) => {
-        const path = parts.slice(0, at + 1).join("/") + "/";
+    <nav class="breadcrumbs" aria-label="Current prefix">
+      <a href={viewUrl("keys")} aria-current={prefix === "" ? "location" : undefined}>All keys</a>
+      {parts.map((part, i) => {
+        const path = parts.slice(0, i + 1).join("/") + "/";
         return (
           <>
             <span aria-hidden="true">/</span>
-            <a href={to("keys", { in: path })} aria-current={path === folder ? "location" : undefined}>{part || "(no name)"}</a>
+            <a href={viewUrl("keys", { in: path })} aria-current={path === prefix ? "location" : undefined}>{part || "(empty)"}</a>
           </>
         );
       })}
@@ -111,26 +111,26 @@ function Crumbs({ folder }: { folder: string }): JSX.Element {
   );
 }
 
-type KeyRowProps = { name: string; folder: string; entry?: Entry | null; sessions?: Session[] };
+type KeyRowProps = { name: string; prefix: string; entry?: Entry | null; sessions?: Session[] };
 
-function KeyRow({ name, folder, entry, sessions }: KeyRowProps): JSX.Element {
-  const isFolder = name !== folder && name.endsWith("/");
-  const shown = name.slice(folder.length) || "(the folder's own entry)";
-  const kind = entry && kindOf(entry.value);
+function KeyRow({ name, prefix, entry, sessions }: KeyRowProps): JSX.Element {
+  const isPrefix = name !== prefix && name.endsWith("/");
+  const label = name.slice(prefix.length) || "(this prefix)";
+  const kind = entry && valueKind(entry.value);
   return (
     <>
       <span role="cell" class="col-key">
-        <Icon name={isFolder ? "folder" : entry?.session ? "lock" : "key"} />
-        <a href={addressOf(name, folder)} title={name}>{shown}</a>
-        {drafts.has(name) && <Chip tone="accent" title="Has an edit that is not saved">edited</Chip>}
+        <Icon name={isPrefix ? "folder" : entry?.session ? "lock" : "key"} />
+        <a href={itemUrl(name, prefix)} title={name}>{label}</a>
+        {drafts.has(name) && <Chip tone="accent" title="This key has unsaved changes">unsaved</Chip>}
       </span>
       <span role="cell" class="col-value">
-        {kind === "binary" && <Chip>{sizeInWords(entry!.value.length)}</Chip>}
+        {kind === "binary" && <Chip>{formatSize(entry!.value.length)}</Chip>}
         {kind === "empty" && <span class="muted">empty</span>}
         {entry && kind && preview(entry.value, kind)}
       </span>
       <span role="cell" class="col-session">
-        {entry?.session && <Chip tone="warn" title={`Locked by session ${entry.session}`}><Icon name="lock" />{nameOf(entry.session, sessions)}</Chip>}
+        {entry?.session && <Chip tone="warn" title={`Locked by session ${entry.session}`}><Icon name="lock" />{sessionName(entry.session, sessions)}</Chip>}
       </span>
       <span role="cell" class="col-flags">{entry && entry.flags !== "0" ? entry.flags : ""}</span>
       <span role="cell" class="col-modifyindex">{entry?.modifyIndex}</span>
@@ -138,108 +138,114 @@ function KeyRow({ name, folder, entry, sessions }: KeyRowProps): JSX.Element {
   );
 }
 
-function Nothing({ folder, filter, mayWrite }: { folder: string; filter: string; mayWrite: boolean }): JSX.Element {
-  if (filter) return <Empty title="No name here matches."><p>Press Enter to go to <code>{folder + filter}</code>.</p></Empty>;
-  if (folder) return <Empty title="This folder is empty."><p>A folder is there as long as a key begins with its name.</p></Empty>;
-  if (!mayWrite) return <Empty title="There is no key that you may see." />;
+function NoKeys({ prefix, filter, canWrite }: { prefix: string; filter: string; canWrite: boolean }): JSX.Element {
+  if (filter) return <EmptyState title="No keys match the filter"><p>Press Enter to go to <code>{prefix + filter}</code>.</p></EmptyState>;
+  if (prefix) return <EmptyState title="No keys under this prefix"><p>A prefix exists only while at least one key starts with it.</p></EmptyState>;
+  if (!canWrite) return <EmptyState title="No keys are visible with your permissions" />;
   return (
-    <Empty title="No keys yet.">
-      <p>Make the first one with <b>New key</b>, or from a shell:</p>
+    <EmptyState title="No keys yet">
+      <p>Create a key with <b>New key</b>, or from the command line:</p>
       <pre>lictor kv put greeting hello</pre>
-    </Empty>
+    </EmptyState>
   );
 }
 
-type Held = { entry: Entry | null; isFresh: boolean };
+type LoadedEntry = { entry: Entry | null; isChanged: boolean };
 
-/** Between two reads of the rows in view, however fast the folder changes. */
+/** The minimum delay between reads of the visible rows. */
 const PAUSE_MS = 200;
 
-/** The entries of the rows in view, read again when the folder changes: one read at a time, and none is given up. */
-function useEntries(names: string[], folder: string, index: number): [Map<string, Held>, (names: string[]) => void] {
-  const [entries, setEntries] = useState(new Map<string, Held>());
+/**
+ * Loads the entries of the visible rows, and reloads them when the prefix's index changes. Reads run one at a time and a
+ * change never cancels one, so the list still updates under constant writes.
+ */
+function useEntries(names: string[], prefix: string, index: number): [Map<string, LoadedEntry>, (names: string[]) => void] {
+  const [entries, setEntries] = useState(new Map<string, LoadedEntry>());
   const [view, setView] = useState<string[]>([]);
-  const latest = useRef({ names, folder, index, view });
-  latest.current = { names, folder, index, view };
-  /** The folder's index when each entry was read. */
+  const latest = useRef({ names, prefix, index, view });
+  latest.current = { names, prefix, index, view };
+  /** The index of the prefix at the time each entry was read. */
   const readAt = useRef(new Map<string, number>());
   const isReading = useRef(false);
-  const ended = useRef(new AbortController());
-  const wanted = () => {
-    const { names, folder, index, view } = latest.current;
-    const here = new Set(names);
-    const isKey = (name: string) => name === folder || !name.endsWith("/");
-    return view.filter((name) => here.has(name) && isKey(name) && readAt.current.get(name) !== index);
+  const controller = useRef(new AbortController());
+  const staleKeys = () => {
+    const { names, prefix, index, view } = latest.current;
+    const listed = new Set(names);
+    const isKey = (name: string) => name === prefix || !name.endsWith("/");
+    return view.filter((name) => listed.has(name) && isKey(name) && readAt.current.get(name) !== index);
   };
   const read = async () => {
     isReading.current = true;
-    for (let batch = wanted(); batch.length && !ended.current.signal.aborted; batch = wanted()) {
+    for (let batch = staleKeys(); batch.length && !controller.current.signal.aborted; batch = staleKeys()) {
       const { index } = latest.current;
-      const found = await kv.readMany(batch, ended.current.signal);
+      const found = await kv.readMany(batch, controller.current.signal);
       batch.forEach((name) => readAt.current.set(name, index));
       setEntries((old) => {
         const next = new Map(old);
-        batch.forEach((name, at) => {
-          const [before, entry] = [old.get(name)?.entry, found[at] ?? null];
-          next.set(name, { entry, isFresh: before != null && entry?.modifyIndex !== before.modifyIndex });
+        batch.forEach((name, i) => {
+          const [previous, entry] = [old.get(name)?.entry, found[i] ?? null];
+          next.set(name, { entry, isChanged: previous != null && entry?.modifyIndex !== previous.modifyIndex });
         });
         return next;
       });
-      await new Promise((done) => setTimeout(done, PAUSE_MS));
+      await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
     }
     isReading.current = false;
   };
-  useEffect(() => () => ended.current.abort(), []);
+  useEffect(() => () => controller.current.abort(), []);
   useEffect(() => {
     readAt.current.clear();
     setEntries(new Map());
-  }, [folder]);
+  }, [prefix]);
   useEffect(() => {
     if (!isReading.current) void read();
-  }, [view, names, folder, index]);
+  }, [view, names, prefix, index]);
   return [entries, setView];
 }
 
-/** Asks before it deletes: a key if it is still as it was seen, a folder with everything in it. */
-function Delete({ name, folder, onClose }: { name: string; folder: string; onClose: () => void }): JSX.Element {
+/** Confirms and deletes a key (with check-and-set) or a prefix (recursively). */
+function DeleteDialog({ name, prefix, onClose }: { name: string; prefix: string; onClose: () => void }): JSX.Element {
   const isTree = name.endsWith("/");
-  const [below, setBelow] = useState<number>();
+  const [keyCount, setKeyCount] = useState<number>();
   const [entry, setEntry] = useState<Entry | null>();
-  const [failure, setFailure] = useState<string>();
+  const [error, setError] = useState<string>();
   useEffect(() => {
-    const look = isTree ? kv.namesBelow(name).then((names) => setBelow(names.length)) : kv.readEntry(name).then(setEntry);
-    look.catch((error: Error) => setFailure(error.message));
+    const loading = isTree ? kv.listKeys(name).then((names) => setKeyCount(names.length)) : kv.readEntry(name).then(setEntry);
+    loading.catch((error: Error) => setError(error.message));
   }, []);
-  const doIt = async () => {
+  const remove = async () => {
     if (isTree) {
       await kv.removeTree(name);
-      tell(`Deleted ${name} and everything in it.`);
-      if (name === folder) go(to("keys", { in: kv.folderOf(folder) }));
+      showToast(`Deleted all keys under ${name}.`);
+      if (name === prefix) navigate(viewUrl("keys", { in: kv.parentPrefix(prefix) }));
     } else {
-      await removeSeen(name, entry ?? null);
+      await removeIfUnchanged(name, entry ?? null);
     }
   };
-  if (failure) return <Confirm title="Cannot look at it" action="Try anyway" onConfirm={doIt} onClose={onClose}><Notice tone="bad">{failure}</Notice></Confirm>;
+  if (error) return <ConfirmDialog title="Failed to read the data to be deleted" action="Try to delete anyway" onConfirm={remove} onClose={onClose}><Notice tone="bad">{error}</Notice></ConfirmDialog>;
   if (isTree) {
     return (
-      <Confirm title="Delete this folder?" action="Delete all" typed={name} onConfirm={doIt} onClose={onClose}>
-        <p><code>{name}</code> {below === undefined ? "is being counted." : `holds ${count(below, "key")}. All of them go, for good.`}</p>
-      </Confirm>
+      <ConfirmDialog title="Delete this prefix?" action="Delete all" confirmText={name} onConfirm={remove} onClose={onClose}>
+        <p><code>{name}</code> {keyCount === undefined ? "and all keys under it will be permanently deleted." : `contains ${formatCount(keyCount, "key")}, which will be permanently deleted.`}</p>
+      </ConfirmDialog>
     );
   }
   return (
-    <Confirm title="Delete this key?" action="Delete" onConfirm={doIt} onClose={onClose}>
-      <p><code>{name}</code> goes, for good.</p>
-      {entry?.session && <Notice tone="warn">It is locked. Its holder loses the lock without being told.</Notice>}
-    </Confirm>
+    <ConfirmDialog title="Delete this key?" action="Delete" onConfirm={remove} onClose={onClose}>
+      <p><code>{name}</code> will be permanently deleted.</p>
+      {entry?.session && <Notice tone="warn">This key is locked. If you delete it, the holder loses the lock.</Notice>}
+    </ConfirmDialog>
   );
 }
 
-/** @throws {Error} in words, if the entry is not as it was seen */
-export async function removeSeen(name: string, seen: Entry | null): Promise<void> {
+/**
+ * Deletes a key with check-and-set against `seen`, and discards its draft.
+ * @throws {Error} with a message for the user if the key has been modified
+ */
+export async function removeIfUnchanged(name: string, seen: Entry | null): Promise<void> {
   if (seen && !(await kv.remove(name, seen.modifyIndex))) {
-    throw new Error("It was changed by someone else just now, so it was not deleted. Look at it again.");
+    throw new Error("Failed to delete the key: it was modified after it was loaded. Review it and try again.");
   }
   drafts.delete(name);
-  tell(`Deleted ${name}.`);
+  showToast(`Deleted ${name}.`);
 }

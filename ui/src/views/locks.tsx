@@ -1,92 +1,92 @@
-// Locks, the lines before fair locks, and the sessions that hold keys.
+// The Locks view: locked keys, fair locks with their queues, and sessions.
 import type { JSX } from "preact";
 import { useMemo, useRef, useState } from "preact/hooks";
-import { useMay } from "../access";
-import { Chip, Copy, count, Empty, Fact, Notice, shortId } from "../parts/bits";
-import { Confirm, tell } from "../parts/dialog";
-import { Icon } from "../parts/icons";
-import { lasts, Left, useSeconds } from "../parts/left";
-import { Pane } from "../parts/pane";
-import { Rows } from "../parts/rows";
-import { to } from "../route";
-import { end, type Lock, type Place, seconds, type Session, useLocks, usePlaces, useSessions } from "../sessions";
-import { type Names, type Times, useTimes } from "../times";
+import { usePermissions } from "../acl";
+import { Chip, CopyButton, Detail, EmptyState, formatCount, Notice, shortId } from "../components/primitives";
+import { ConfirmDialog, showToast } from "../components/dialog";
+import { Icon } from "../components/icons";
+import { Countdown, formatDuration, useSecondTick } from "../components/countdown";
+import { SidePane } from "../components/side-pane";
+import { VirtualTable } from "../components/virtual-table";
+import { viewUrl } from "../route";
+import { destroySession, type FairLockEntry, formatLockDelay, type Lock, type Session, useFairLocks, useLocks, useSessions } from "../sessions";
+import { type Deadlines, type Targets, useDeadlines } from "../deadlines";
 
-const column = (name: string, of: string) => ({ name, class: `col-${of}` });
-const LOCK_COLUMNS = [column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Taken", "taken"), column("ModifyIndex", "modifyindex")];
-const FAIR_COLUMNS = [column("Lock", "key"), column("Holder", "holder"), column("TTL", "ttl"), column("Ends in", "left"), column("In line", "holds")];
+const column = (name: string, className: string) => ({ name, class: `col-${className}` });
+const LOCK_COLUMNS = [column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Acquired", "acquired"), column("ModifyIndex", "modifyindex")];
+const FAIR_LOCK_COLUMNS = [column("Lock", "key"), column("Holder", "holder"), column("TTL", "ttl"), column("Expires in", "remaining"), column("Waiters", "count")];
 const SESSION_COLUMNS = [
-  column("Session", "holder"), column("Node", "node"), column("TTL", "ttl"), column("Ends in", "left"), column("Lock-delay", "delay"),
-  column("At its end", "behavior"), column("Holds", "holds"),
+  column("Session", "holder"), column("Node", "node"), column("TTL", "ttl"), column("Expires in", "remaining"), column("Lock-delay", "delay"),
+  column("Behavior", "behavior"), column("Locks", "count"),
 ];
 
-/** Without the time left, where the server does not tell it. */
-const told = (columns: typeof LOCK_COLUMNS, times?: Times | null) => (times === null ? columns.filter(({ name }) => name !== "Ends in") : columns);
+/** Removes the "Expires in" column if the server does not report remaining times. */
+const availableColumns = (columns: typeof LOCK_COLUMNS, deadlines?: Deadlines | null) => (deadlines === null ? columns.filter(({ name }) => name !== "Expires in") : columns);
 
-/** What the list has in view, of the kind that it lists. */
-type InView = { locks?: Lock[]; lines?: Line[]; sessions?: Session[] };
+/** The visible rows. Only the field for the current list is set. */
+type VisibleRows = { locks?: Lock[]; fairLocks?: FairLock[]; sessions?: Session[] };
 
-/** What of it ends by the clock. */
-function timed({ locks = [], lines = [], sessions = [] }: InView): Names {
+/** Selects the visible rows that have a TTL or a lock-delay. */
+function expiringTargets({ locks = [], fairLocks = [], sessions = [] }: VisibleRows): Targets {
   return {
     sessions: sessions.filter(({ TTL }) => TTL).map(({ ID }) => ID),
-    // A key that is not UTF-8 has no name to ask by.
+    // A key that is not valid UTF-8 arrives with replacement characters, so it cannot be queried by name.
     keys: locks.filter(({ Key, Session }) => Session === "" && !Key.includes("\ufffd")).map(({ Key }) => Key),
-    fairLocks: lines.filter(({ places: [first] }) => first!.TTL > 0).map(({ name }) => name),
+    fairLocks: fairLocks.filter(({ queue: [first] }) => first!.TTL > 0).map(({ name }) => name),
   };
 }
 
-/** A fair lock with everybody in line for it; the first holds it. */
-type Line = { name: string; places: Place[] };
+/** A fair lock and its queue. The first entry is the holder. */
+type FairLock = { name: string; queue: FairLockEntry[] };
 
-export function Locks({ query }: { query: Record<string, string> }): JSX.Element {
+export function LocksView({ query }: { query: Record<string, string> }): JSX.Element {
   const sessions = useSessions();
   const locks = useLocks();
-  const places = usePlaces();
+  const fairLockEntries = useFairLocks();
   const [filter, setFilter] = useState("");
-  const wanted = filter.toLowerCase();
+  const needle = filter.toLowerCase();
   const kind = query.kind ?? "held";
   const byId = useMemo(() => new Map((sessions.data ?? []).map((session) => [session.ID, session])), [sessions.data]);
   const held = useMemo(() => {
-    const about = ({ Key, Session, Waiting = [] }: Lock) => `${Key} ${Session} ${Waiting.join(" ")} ${byId.get(Session)?.Name} ${byId.get(Session)?.Node}`;
-    return (locks.data ?? []).filter((lock) => about(lock).toLowerCase().includes(wanted)).sort((a, b) => (a.Key < b.Key ? -1 : 1));
-  }, [locks.data, byId, wanted]);
-  const lines = useMemo(() => {
-    const found = new Map<string, Place[]>();
-    for (const place of places.data ?? []) found.set(place.Name, [...(found.get(place.Name) ?? []), place]);
-    const all = [...found].map(([name, places]) => ({ name, places }));
-    return all.filter(({ name, places }) => `${name} ${places.map(({ Value }) => Value).join(" ")}`.toLowerCase().includes(wanted));
-  }, [places.data, wanted]);
-  const alive = useMemo(
-    () => (sessions.data ?? []).filter(({ Name, ID, Node }) => `${Name} ${ID} ${Node}`.toLowerCase().includes(wanted)),
-    [sessions.data, wanted],
+    const searchText = ({ Key, Session, Waiting = [] }: Lock) => `${Key} ${Session} ${Waiting.join(" ")} ${byId.get(Session)?.Name} ${byId.get(Session)?.Node}`;
+    return (locks.data ?? []).filter((lock) => searchText(lock).toLowerCase().includes(needle)).sort((a, b) => (a.Key < b.Key ? -1 : 1));
+  }, [locks.data, byId, needle]);
+  const fairLocks = useMemo(() => {
+    const found = new Map<string, FairLockEntry[]>();
+    for (const entry of fairLockEntries.data ?? []) found.set(entry.Name, [...(found.get(entry.Name) ?? []), entry]);
+    const all = [...found].map(([name, queue]) => ({ name, queue }));
+    return all.filter(({ name, queue }) => `${name} ${queue.map(({ Value }) => Value).join(" ")}`.toLowerCase().includes(needle));
+  }, [fairLockEntries.data, needle]);
+  const matchingSessions = useMemo(
+    () => (sessions.data ?? []).filter(({ Name, ID, Node }) => `${Name} ${ID} ${Node}`.toLowerCase().includes(needle)),
+    [sessions.data, needle],
   );
-  const holds = (id: string) => locks.data?.filter((lock) => lock.Session === id);
-  const failure = sessions.failure ?? locks.failure ?? places.failure;
-  const isLoaded = sessions.data !== undefined && locks.data !== undefined && places.data !== undefined;
+  const heldLocks = (id: string) => locks.data?.filter((lock) => lock.Session === id);
+  const error = sessions.error ?? locks.error ?? fairLockEntries.error;
+  const isLoaded = sessions.data !== undefined && locks.data !== undefined && fairLockEntries.data !== undefined;
   const selected = query.session ?? query.lock;
-  const line = lines.find(({ name }) => name === query.lock);
-  const [inView, setInView] = useState<InView>({});
-  const kinds = [["held", "Locks", held.length], ["fair", "Fair locks", lines.length], ["sessions", "Sessions", alive.length]] as const;
-  const isEmpty = kinds.some(([one, , number]) => one === kind && number === 0);
-  const names = useMemo(() => {
-    const { locks, lines = [], sessions = [] } = isEmpty ? {} : inView;
-    const aside = byId.get(query.session ?? "");
-    return timed({
+  const fairLock = fairLocks.find(({ name }) => name === query.lock);
+  const [visibleRows, setVisibleRows] = useState<VisibleRows>({});
+  const kinds = [["held", "Locks", held.length], ["fair", "Fair locks", fairLocks.length], ["sessions", "Sessions", matchingSessions.length]] as const;
+  const isEmpty = kinds.some(([item, , number]) => item === kind && number === 0);
+  const targets = useMemo(() => {
+    const { locks, fairLocks = [], sessions = [] } = isEmpty ? {} : visibleRows;
+    const selectedSession = byId.get(query.session ?? "");
+    return expiringTargets({
       locks,
-      lines: line && !lines.includes(line) ? [...lines, line] : lines,
-      sessions: aside && !sessions.includes(aside) ? [...sessions, aside] : sessions,
+      fairLocks: fairLock && !fairLocks.includes(fairLock) ? [...fairLocks, fairLock] : fairLocks,
+      sessions: selectedSession && !sessions.includes(selectedSession) ? [...sessions, selectedSession] : sessions,
     });
-  }, [inView, isEmpty, byId, line, query.session]);
-  const times = useTimes(names, [sessions.index, locks.index, places.index]);
+  }, [visibleRows, isEmpty, byId, fairLock, query.session]);
+  const deadlines = useDeadlines(targets, [sessions.index, locks.index, fairLockEntries.index]);
   return (
-    <div class={`panes ${selected ? "with-side" : ""}`}>
+    <div class={`panes ${selected ? "with-side-pane" : ""}`}>
       <section class="list" aria-label="Locks and sessions">
-        <div class="bar">
+        <div class="toolbar">
           <h1 class="hidden">Locks and sessions</h1>
-          <nav class="segments" aria-label="What to list">
-            {kinds.map(([one, name, number]) => (
-              <a href={to("locks", { kind: one })} aria-current={kind === one ? "page" : undefined}>{name} <span class="number">{isLoaded && number}</span></a>
+          <nav class="segments" aria-label="Lists">
+            {kinds.map(([item, name, number]) => (
+              <a href={viewUrl("locks", { kind: item })} aria-current={kind === item ? "page" : undefined}>{name} <span class="number">{isLoaded && number}</span></a>
             ))}
           </nav>
           <form class="filter" role="search" onSubmit={(event) => event.preventDefault()}>
@@ -94,179 +94,181 @@ export function Locks({ query }: { query: Record<string, string> }): JSX.Element
               value={filter} autocomplete="off" spellcheck={false} onInput={(event) => setFilter(event.currentTarget.value)} />
           </form>
         </div>
-        {failure && <Notice tone="bad">{failure}</Notice>}
+        {error && <Notice tone="bad">{error}</Notice>}
         {isLoaded && kind === "held" && (held.length > 0
-          ? <Rows label="Locks" columns={LOCK_COLUMNS} items={held} idOf={({ Key }) => Key} onView={(locks) => setInView({ locks })}
-              row={(lock) => <LockRow lock={lock} session={byId.get(lock.Session)} times={times} />} />
-          : <NoLocks isTold={locks.data !== null} hasSessions={byId.size > 0} filter={filter} />)}
-        {isLoaded && kind === "fair" && (lines.length > 0
-          ? <Rows label="Fair locks" columns={told(FAIR_COLUMNS, times)} items={lines} idOf={({ name }) => name} selected={query.lock} onView={(lines) => setInView({ lines })}
-              row={(line) => <LineRow line={line} times={times} />} />
-          : <NoLines isTold={places.data !== null} filter={filter} />)}
-        {isLoaded && kind === "sessions" && (alive.length > 0
-          ? <Rows label="Sessions" columns={told(SESSION_COLUMNS, times)} items={alive} idOf={({ ID }) => ID} selected={query.session} onView={(sessions) => setInView({ sessions })}
-              row={(one) => <SessionRow session={one} holds={holds(one.ID)} times={times} />} />
-          : <Empty title={filter ? "No session matches." : "No sessions."}>{!filter && <p>A session stands for a client that is alive. It is what holds locks.</p>}</Empty>)}
+          ? <VirtualTable label="Locks" columns={LOCK_COLUMNS} items={held} idOf={({ Key }) => Key} onView={(locks) => setVisibleRows({ locks })}
+              row={(lock) => <LockRow lock={lock} session={byId.get(lock.Session)} deadlines={deadlines} />} />
+          : <NoLocks isSupported={locks.data !== null} hasSessions={byId.size > 0} filter={filter} />)}
+        {isLoaded && kind === "fair" && (fairLocks.length > 0
+          ? <VirtualTable label="Fair locks" columns={availableColumns(FAIR_LOCK_COLUMNS, deadlines)} items={fairLocks} idOf={({ name }) => name} selected={query.lock} onView={(fairLocks) => setVisibleRows({ fairLocks })}
+              row={(fairLock) => <FairLockRow fairLock={fairLock} deadlines={deadlines} />} />
+          : <NoFairLocks isSupported={fairLockEntries.data !== null} filter={filter} />)}
+        {isLoaded && kind === "sessions" && (matchingSessions.length > 0
+          ? <VirtualTable label="Sessions" columns={availableColumns(SESSION_COLUMNS, deadlines)} items={matchingSessions} idOf={({ ID }) => ID} selected={query.session} onView={(sessions) => setVisibleRows({ sessions })}
+              row={(item) => <SessionRow session={item} heldLocks={heldLocks(item.ID)} deadlines={deadlines} />} />
+          : <EmptyState title={filter ? "No sessions match the filter" : "No sessions"}>{!filter && <p>Clients create sessions to acquire locks.</p>}</EmptyState>)}
       </section>
-      {query.session && isLoaded && <SessionPane key={query.session} id={query.session} session={byId.get(query.session)} holds={holds(query.session)} times={times} back={to("locks", { kind })} />}
-      {query.lock && isLoaded && <LinePane name={query.lock} line={line} times={times} />}
+      {query.session && isLoaded && <SessionPane key={query.session} id={query.session} session={byId.get(query.session)} heldLocks={heldLocks(query.session)} deadlines={deadlines} back={viewUrl("locks", { kind })} />}
+      {query.lock && isLoaded && <FairLockPane name={query.lock} fairLock={fairLock} deadlines={deadlines} />}
     </div>
   );
 }
 
-function NoLocks({ hasSessions, isTold, filter }: { hasSessions: boolean; isTold: boolean; filter: string }): JSX.Element {
-  if (filter) return <Empty title="No lock matches." />;
-  if (!isTold) return <Empty title="This server does not tell which keys are locked."><p>Each key shows its holder under Keys.</p></Empty>;
+function NoLocks({ hasSessions, isSupported, filter }: { hasSessions: boolean; isSupported: boolean; filter: string }): JSX.Element {
+  if (filter) return <EmptyState title="No locks match the filter" />;
+  if (!isSupported) return <EmptyState title="This server cannot list locks"><p>The Key/Value view shows the lock holder of each key.</p></EmptyState>;
   return (
-    <Empty title="Nothing is locked.">
-      <p>{hasSessions ? "There are sessions, and none of them holds a key." : "A client takes a lock on a key with a session:"}</p>
+    <EmptyState title="No locks">
+      <p>{hasSessions ? "No session currently holds a lock." : "To run a command while holding a lock:"}</p>
       {!hasSessions && <pre>lictor lock my/lock ./job</pre>}
-    </Empty>
+    </EmptyState>
   );
 }
 
-function NoLines({ isTold, filter }: { isTold: boolean; filter: string }): JSX.Element {
-  if (filter) return <Empty title="No fair lock matches." />;
-  if (!isTold) return <Empty title="This server has no fair locks." />;
+function NoFairLocks({ isSupported, filter }: { isSupported: boolean; filter: string }): JSX.Element {
+  if (filter) return <EmptyState title="No fair locks match the filter" />;
+  if (!isSupported) return <EmptyState title="This server does not support fair locks" />;
   return (
-    <Empty title="Nobody holds a fair lock or waits for one.">
-      <p>A fair lock goes to whoever came first:</p>
+    <EmptyState title="No fair locks">
+      <p>A fair lock is granted in request order. To acquire one:</p>
       <pre>curl -X POST '{location.origin}/mod/v2/lock/deploys?ttl=60'</pre>
-    </Empty>
+    </EmptyState>
   );
 }
 
-function nameOf(session: Session): string {
+function displayName(session: Session): string {
   return session.Name || shortId(session.ID);
 }
 
-type Timed = { times?: Times | null };
+type DeadlineProps = { deadlines?: Deadlines | null };
 
-function LockRow({ lock, session, times }: { lock: Lock; session?: Session } & Timed): JSX.Element {
+function LockRow({ lock, session, deadlines }: { lock: Lock; session?: Session } & DeadlineProps): JSX.Element {
   return (
     <>
-      <span role="cell" class="col-key"><Icon name="lock" /><a href={to("keys", { key: lock.Key })} title={lock.Key}>{lock.Key}</a></span>
+      <span role="cell" class="col-key"><Icon name="lock" /><a href={viewUrl("keys", { key: lock.Key })} title={lock.Key}>{lock.Key}</a></span>
       <span role="cell" class="col-holder">
-        {session && <a href={to("locks", { session: session.ID })} title={session.ID}>{nameOf(session)}</a>}
-        {lock.Session === "" && <Delay key={lock.ModifyIndex} lock={lock} times={times} />}
+        {session && <a href={viewUrl("locks", { session: session.ID })} title={session.ID}>{displayName(session)}</a>}
+        {lock.Session === "" && <LockDelay key={lock.ModifyIndex} lock={lock} deadlines={deadlines} />}
         {lock.Waiting && lock.Waiting.length > 0 && <>{" "}<Chip tone="accent">{lock.Waiting.length} waiting</Chip></>}
       </span>
       <span role="cell" class="col-node">{session?.Node}</span>
-      <span role="cell" class="col-taken">{lock.LockIndex}×</span>
+      <span role="cell" class="col-acquired">{lock.LockIndex}×</span>
       <span role="cell" class="col-modifyindex">{lock.ModifyIndex}</span>
     </>
   );
 }
 
-/** Counts down a lock-delay. Where the server does not tell what is left, it is that at most: it may have begun before this
- * page saw it. */
-function Delay({ lock, times }: { lock: Lock } & Timed): JSX.Element {
-  const began = useRef(performance.now());
-  useSeconds();
-  const end = times === null ? began.current + lock.LockDelay / 1e6 : times?.keys.get(lock.Key);
-  if (end === undefined) return <Chip tone="warn">lock-delay</Chip>;
-  const left = end - performance.now();
-  if (left <= 0) return <span class="muted">free</span>;
-  return <Chip tone="warn">lock-delay, {lasts(left)}{times === null && " at most"}</Chip>;
+/**
+ * Counts down a lock-delay. If the server does not report the remaining time, the countdown is an upper bound, because the
+ * delay may have started before the UI saw it.
+ */
+function LockDelay({ lock, deadlines }: { lock: Lock } & DeadlineProps): JSX.Element {
+  const firstSeen = useRef(performance.now());
+  useSecondTick();
+  const deadline = deadlines === null ? firstSeen.current + lock.LockDelay / 1e6 : deadlines?.keys.get(lock.Key);
+  if (deadline === undefined) return <Chip tone="warn">lock-delay</Chip>;
+  const remainingMs = deadline - performance.now();
+  if (remainingMs <= 0) return <span class="muted">lock-delay expired</span>;
+  return <Chip tone="warn">lock-delay, {formatDuration(remainingMs)}{deadlines === null && " at most"}</Chip>;
 }
 
-function LineRow({ line: { name, places }, times }: { line: Line } & Timed): JSX.Element {
-  const [first] = places;
-  const waiting = places.filter(({ Holds }) => !Holds).length;
+function FairLockRow({ fairLock: { name, queue }, deadlines }: { fairLock: FairLock } & DeadlineProps): JSX.Element {
+  const [first] = queue;
+  const waiting = queue.filter(({ Holds }) => !Holds).length;
   return (
     <>
-      <span role="cell" class="col-key"><Icon name="lock" /><a href={to("locks", { kind: "fair", lock: name })} title={name}>{name}</a></span>
-      <span role="cell" class="col-holder"><Who place={first!} /></span>
+      <span role="cell" class="col-key"><Icon name="lock" /><a href={viewUrl("locks", { kind: "fair", lock: name })} title={name}>{name}</a></span>
+      <span role="cell" class="col-holder"><EntryValue entry={first!} /></span>
       <span role="cell" class="col-ttl">{first!.TTL} s</span>
-      {times !== null && <span role="cell" class="col-left"><Left end={times?.fairLocks.get(name)} /></span>}
-      <span role="cell" class="col-holds">{waiting ? <Chip tone="accent">{waiting} waiting</Chip> : <span class="muted">nobody</span>}</span>
+      {deadlines !== null && <span role="cell" class="col-remaining"><Countdown deadline={deadlines?.fairLocks.get(name)} /></span>}
+      <span role="cell" class="col-count">{waiting ? <Chip tone="accent">{waiting} waiting</Chip> : <span class="muted">none</span>}</span>
     </>
   );
 }
 
-function Who({ place }: { place: Place }): JSX.Element {
-  return place.Value === null ? <span class="muted">no name, place {place.Index}</span> : <span class="mono">{place.Value}</span>;
+function EntryValue({ entry }: { entry: FairLockEntry }): JSX.Element {
+  return entry.Value === null ? <span class="muted">no value, index {entry.Index}</span> : <span class="mono">{entry.Value}</span>;
 }
 
-function SessionRow({ session, holds, times }: { session: Session; holds?: Lock[] } & Timed): JSX.Element {
+function SessionRow({ session, heldLocks, deadlines }: { session: Session; heldLocks?: Lock[] } & DeadlineProps): JSX.Element {
   return (
     <>
       <span role="cell" class="col-holder">
-        <a href={to("locks", { kind: "sessions", session: session.ID })} title={session.ID}>{nameOf(session)}</a>{" "}
+        <a href={viewUrl("locks", { kind: "sessions", session: session.ID })} title={session.ID}>{displayName(session)}</a>{" "}
         <span class="muted mono">{session.Name && shortId(session.ID)}</span>
       </span>
       <span role="cell" class="col-node">{session.Node}</span>
       <span role="cell" class="col-ttl">{session.TTL || <span class="muted">none</span>}</span>
-      {times !== null && <span role="cell" class="col-left"><Left end={times?.sessions.get(session.ID)} /></span>}
-      <span role="cell" class="col-delay">{seconds(session.LockDelay)}</span>
-      <span role="cell" class="col-behavior">{session.Behavior === "delete" ? "keys are deleted" : "locks are released"}</span>
-      <span role="cell" class="col-holds">{holds && (holds.length ? <Chip tone="warn">{count(holds.length, "key")}</Chip> : <span class="muted">nothing</span>)}</span>
+      {deadlines !== null && <span role="cell" class="col-remaining"><Countdown deadline={deadlines?.sessions.get(session.ID)} /></span>}
+      <span role="cell" class="col-delay">{formatLockDelay(session.LockDelay)}</span>
+      <span role="cell" class="col-behavior">{session.Behavior === "delete" ? "delete keys" : "release locks"}</span>
+      <span role="cell" class="col-count">{heldLocks && (heldLocks.length ? <Chip tone="warn">{formatCount(heldLocks.length, "lock")}</Chip> : <span class="muted">none</span>)}</span>
     </>
   );
 }
 
-function LinePane({ name, line, times }: { name: string; line?: Line } & Timed): JSX.Element {
-  const end = times?.fairLocks.get(name);
+function FairLockPane({ name, fairLock, deadlines }: { name: string; fairLock?: FairLock } & DeadlineProps): JSX.Element {
+  const deadline = deadlines?.fairLocks.get(name);
   return (
-    <Pane title={name} label="Fair lock" back={to("locks", { kind: "fair" })}>
-      {!line && <Empty title="Nobody holds this lock or waits for it." />}
-      {line && (
-        <ol class="line" aria-label="In line">
-          {line.places.map((place, at) => (
-            <li class={place.Holds ? "holds" : ""}>
-              <span class="place">{place.Holds ? <Icon name="lock" /> : at}</span>
-              <span><Who place={place} /></span>
-              <span class="muted">{place.Holds ? "holds it" : at === 1 ? "is next" : "waits"}, TTL {place.TTL} s{place.Holds && end !== undefined && <>, ends in <Left end={end} /></>}, index {place.Index}</span>
+    <SidePane title={name} label="Fair lock" back={viewUrl("locks", { kind: "fair" })}>
+      {!fairLock && <EmptyState title="This lock has no holder and no waiters" />}
+      {fairLock && (
+        <ol class="lock-queue" aria-label="Lock queue">
+          {fairLock.queue.map((entry, i) => (
+            <li class={entry.Holds ? "holder" : ""}>
+              <span class="position">{entry.Holds ? <Icon name="lock" /> : i}</span>
+              <span><EntryValue entry={entry} /></span>
+              <span class="muted">{entry.Holds ? "holder" : i === 1 ? "next waiter" : "waiter"}, TTL {entry.TTL} s{entry.Holds && deadline !== undefined && <>, expires in <Countdown deadline={deadline} /></>}, index {entry.Index}</span>
             </li>
           ))}
         </ol>
       )}
-    </Pane>
+    </SidePane>
   );
 }
 
-type SessionProps = { id: string; session?: Session; holds?: Lock[]; back: string } & Timed;
+type SessionProps = { id: string; session?: Session; heldLocks?: Lock[]; back: string } & DeadlineProps;
 
-function SessionPane({ id, session, holds, back, times }: SessionProps): JSX.Element {
-  const [asks, setAsks] = useState(false);
-  const [mayEnd] = useMay(["write", "session", session?.Node]);
+function SessionPane({ id, session, heldLocks, back, deadlines }: SessionProps): JSX.Element {
+  const [isConfirming, setConfirming] = useState(false);
+  const [canInvalidate] = usePermissions(["write", "session", session?.Node]);
   const checks = [...(session?.NodeChecks ?? []), ...(session?.ServiceChecks ?? []).map(({ ID }) => ID)];
-  const endIt = async () => {
-    await end(id);
-    tell("Ended the session.");
+  const invalidate = async () => {
+    await destroySession(id);
+    showToast("Invalidated the session.");
   };
-  const action = session && mayEnd && <button type="button" class="danger" onClick={() => setAsks(true)}>End session</button>;
+  const action = session && canInvalidate && <button type="button" class="danger" onClick={() => setConfirming(true)}>Invalidate session</button>;
   return (
-    <Pane title={session ? nameOf(session) : shortId(id)} label="Session" back={back} actions={action}>
-      {!session && <Empty title="This session has ended."><p>Its locks are released, or their keys deleted, as it said.</p></Empty>}
+    <SidePane title={session ? displayName(session) : shortId(id)} label="Session" back={back} actions={action}>
+      {!session && <EmptyState title="Session not found"><p>The session may have expired or been invalidated. It no longer holds any locks.</p></EmptyState>}
       {session && (
         <>
-          <dl class="facts">
-            <Fact name="Id"><code>{id}</code><Copy text={id} what="the id" /></Fact>
-            <Fact name="Node">{session.Node}</Fact>
-            <Fact name="TTL">{session.TTL ? `${session.TTL} without a renewal, at least` : "none: it lives until it is ended or a check fails"}</Fact>
-            {session.TTL && times !== null && (
-              <Fact name="Ends in">{times?.sessions.has(id) ? <><Left end={times.sessions.get(id)} />, unless it is renewed</> : <span class="muted">not known now</span>}</Fact>
+          <dl class="details">
+            <Detail name="ID"><code>{id}</code><CopyButton text={id} label="session ID" /></Detail>
+            <Detail name="Node">{session.Node}</Detail>
+            <Detail name="TTL">{session.TTL ? `${session.TTL} (minimum lifetime without renewal)` : "none (valid until it is invalidated or a health check fails)"}</Detail>
+            {session.TTL && deadlines !== null && (
+              <Detail name="Expires in">{deadlines?.sessions.has(id) ? <><Countdown deadline={deadlines.sessions.get(id)} /> unless renewed</> : <span class="muted">unknown</span>}</Detail>
             )}
-            <Fact name="Lock-delay">{session.LockDelay ? `${seconds(session.LockDelay)} before the next holder, when it ends` : "none"}</Fact>
-            <Fact name="At its end">{session.Behavior === "delete" ? "its keys are deleted" : "its locks are released, its keys stay"}</Fact>
-            <Fact name="Lives by checks">{checks.length ? checks.map((check) => <Chip>{check}</Chip>) : "none"}</Fact>
-            <Fact name="CreateIndex">{session.CreateIndex}</Fact>
+            <Detail name="Lock-delay">{session.LockDelay ? `${formatLockDelay(session.LockDelay)} after invalidation before its locks can be acquired again` : "none"}</Detail>
+            <Detail name="Behavior">{session.Behavior === "delete" ? "delete (invalidation deletes the locked keys)" : "release (invalidation releases the locks and keeps the keys)"}</Detail>
+            <Detail name="Health checks">{checks.length ? checks.map((check) => <Chip>{check}</Chip>) : "none"}</Detail>
+            <Detail name="CreateIndex">{session.CreateIndex}</Detail>
           </dl>
-          {holds && <h2>Holds {holds.length ? count(holds.length, "key") : "nothing"}</h2>}
+          {heldLocks && <h2>Holds {heldLocks.length ? formatCount(heldLocks.length, "lock") : "no locks"}</h2>}
           <ul class="plain">
-            {holds?.map(({ Key }) => <li><Icon name="lock" /><a class="mono" href={to("keys", { key: Key })}>{Key}</a></li>)}
+            {heldLocks?.map(({ Key }) => <li><Icon name="lock" /><a class="mono" href={viewUrl("keys", { key: Key })}>{Key}</a></li>)}
           </ul>
         </>
       )}
-      {asks && (
-        <Confirm title="End this session?" action="End session" onConfirm={endIt} onClose={() => setAsks(false)}>
+      {isConfirming && (
+        <ConfirmDialog title="Invalidate this session?" action="Invalidate session" onConfirm={invalidate} onClose={() => setConfirming(false)}>
           <p>
-            Its holder loses {holds ? count(holds.length, "lock") : "all its locks"}.
-            {session?.Behavior === "delete" && " The keys are deleted."}
+            The session will lose {heldLocks ? formatCount(heldLocks.length, "lock") : "all its locks"}.
+            {session?.Behavior === "delete" && " The locked keys will be deleted."}
           </p>
-        </Confirm>
+        </ConfirmDialog>
       )}
-    </Pane>
+    </SidePane>
   );
 }

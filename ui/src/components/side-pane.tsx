@@ -1,22 +1,22 @@
-// What was chosen in a list, beside it; on narrow screens in its place.
+// The side pane that shows the selected list item. On narrow screens it replaces the list.
 import type { ComponentChildren, JSX } from "preact";
 import { Icon } from "./icons";
 
 type Props = {
   title: string;
-  /** What it is, for those who do not see where it stands. */
+  /** The accessible name of the pane. */
   label: string;
-  /** Where closing it leads. */
+  /** The URL that the close and back buttons link to. */
   back: string;
   actions?: ComponentChildren;
   children: ComponentChildren;
 };
 
-export function Pane({ title, label, back, actions, children }: Props): JSX.Element {
+export function SidePane({ title, label, back, actions, children }: Props): JSX.Element {
   return (
-    <section class="side" aria-label={label}>
-      <header class="bar">
-        <a class="button quiet back" href={back} aria-label="Back to the list"><Icon name="back" /></a>
+    <section class="side-pane" aria-label={label}>
+      <header class="toolbar">
+        <a class="button quiet back" href={back} aria-label="Back to list"><Icon name="back" /></a>
         <h1 title={title}>{title}</h1>
         {actions}
         <a class="button quiet close" href={back} aria-label="Close" title="Close (Esc)"><Icon name="close" /></a>

@@ -1,4 +1,5 @@
-// A table of any length: only the rows in view are there. Arrow keys, Home, End and the letters j and k move in it.
+// A virtualized table that renders only the visible rows. The arrow keys, Page Up, Page Down, Home, End, j and k move the
+// focus.
 import type { JSX } from "preact";
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 
@@ -7,33 +8,33 @@ type Props<T> = {
   columns: { name: string; class: string }[];
   items: T[];
   idOf: (item: T) => string;
-  /** The cells of a row. The first holds a link, which is what the keyboard reaches. */
+  /** Renders the cells of a row. The first cell must contain a link, which receives the keyboard focus. */
   row: (item: T) => JSX.Element;
   rowClass?: (item: T) => string;
   selected?: string;
-  /** Told which items are in view. */
+  /** Called with the rendered items whenever they change. */
   onView?: (items: T[]) => void;
   onKey?: (event: KeyboardEvent, item: T) => void;
 };
 
-/** As `--row` in the style sheet. */
+/** Must match `--row` in app.css. */
 const ROW_PX = 34;
-const BEYOND = 10;
+const OVERSCAN_ROWS = 10;
 
-export function Rows<T>({ label, columns, items, idOf, row, rowClass, selected, onView, onKey }: Props<T>): JSX.Element {
-  const box = useRef<HTMLDivElement>(null);
+export function VirtualTable<T>({ label, columns, items, idOf, row, rowClass, selected, onView, onKey }: Props<T>): JSX.Element {
+  const container = useRef<HTMLDivElement>(null);
   const [top, setTop] = useState(0);
   const [height, setHeight] = useState(800);
   const [active, setActive] = useState(0);
   const wantsFocus = useRef(false);
-  const at = Math.min(active, Math.max(0, items.length - 1));
-  const first = Math.max(0, Math.floor(top / ROW_PX) - BEYOND);
-  const last = Math.min(items.length, Math.ceil((top + height) / ROW_PX) + BEYOND);
+  const activeIndex = Math.min(active, Math.max(0, items.length - 1));
+  const first = Math.max(0, Math.floor(top / ROW_PX) - OVERSCAN_ROWS);
+  const last = Math.min(items.length, Math.ceil((top + height) / ROW_PX) + OVERSCAN_ROWS);
 
   useEffect(() => {
-    const seen = new ResizeObserver(([entry]) => setHeight(entry!.contentRect.height));
-    seen.observe(box.current!);
-    return () => seen.disconnect();
+    const observer = new ResizeObserver(([entry]) => setHeight(entry!.contentRect.height));
+    observer.observe(container.current!);
+    return () => observer.disconnect();
   }, []);
   useEffect(() => {
     const found = selected === undefined ? -1 : items.findIndex((item) => idOf(item) === selected);
@@ -43,51 +44,51 @@ export function Rows<T>({ label, columns, items, idOf, row, rowClass, selected, 
   useLayoutEffect(() => {
     if (!wantsFocus.current) return;
     wantsFocus.current = false;
-    const outer = box.current!;
+    const outer = container.current!;
     const head = outer.querySelector<HTMLElement>(".head")!.offsetHeight;
-    const y = at * ROW_PX;
+    const y = activeIndex * ROW_PX;
     if (y < outer.scrollTop) outer.scrollTop = y;
     else if (y + ROW_PX + head > outer.scrollTop + outer.clientHeight) outer.scrollTop = y + ROW_PX + head - outer.clientHeight;
-    outer.querySelector<HTMLElement>(`[data-at="${at}"] a`)?.focus();
-  }, [at, top]);
+    outer.querySelector<HTMLElement>(`[data-index="${activeIndex}"] a`)?.focus();
+  }, [activeIndex, top]);
 
-  const move = (to: number) => {
-    const next = Math.max(0, Math.min(items.length - 1, to));
+  const move = (target: number) => {
+    const next = Math.max(0, Math.min(items.length - 1, target));
     wantsFocus.current = true;
     setActive(next);
-    // A row that is not there yet cannot take the focus: bring it into view first.
+    // A row must be rendered before it can receive the focus, so scroll to it first.
     if (next < first || next >= last) {
-      box.current!.scrollTop = next * ROW_PX;
+      container.current!.scrollTop = next * ROW_PX;
       setTop(next * ROW_PX);
     }
   };
-  const keyed = (event: KeyboardEvent) => {
+  const onKeyDown = (event: KeyboardEvent) => {
     if (event.altKey || event.ctrlKey || event.metaKey) return;
     const page = Math.max(1, Math.floor(height / ROW_PX) - 2);
     const steps: Record<string, number> = {
-      ArrowDown: at + 1, j: at + 1, ArrowUp: at - 1, k: at - 1,
-      PageDown: at + page, PageUp: at - page, Home: 0, End: items.length - 1,
+      ArrowDown: activeIndex + 1, j: activeIndex + 1, ArrowUp: activeIndex - 1, k: activeIndex - 1,
+      PageDown: activeIndex + page, PageUp: activeIndex - page, Home: 0, End: items.length - 1,
     };
-    const to = steps[event.key];
-    if (to !== undefined) {
+    const target = steps[event.key];
+    if (target !== undefined) {
       event.preventDefault();
-      move(to);
-    } else if (items[at]) {
-      onKey?.(event, items[at]);
+      move(target);
+    } else if (items[activeIndex]) {
+      onKey?.(event, items[activeIndex]);
     }
   };
   return (
-    <div class="rows" ref={box} role="table" aria-label={label} aria-rowcount={items.length + 1} onScroll={() => setTop(box.current!.scrollTop)} onKeyDown={keyed}>
+    <div class="virtual-table" ref={container} role="table" aria-label={label} aria-rowcount={items.length + 1} onScroll={() => setTop(container.current!.scrollTop)} onKeyDown={onKeyDown}>
       <div class="row head" role="row" aria-rowindex={1}>
         {columns.map(({ name, class: cell }) => <span role="columnheader" class={cell}>{name}</span>)}
       </div>
-      <div class="space" role="rowgroup" style={{ height: `${items.length * ROW_PX}px` }}>
+      <div class="row-group" role="rowgroup" style={{ height: `${items.length * ROW_PX}px` }}>
         {items.slice(first, last).map((item, i) => {
           const id = idOf(item);
           const style = { transform: `translateY(${(first + i) * ROW_PX}px)` };
           const classes = `row ${id === selected ? "selected" : ""} ${rowClass?.(item) ?? ""}`;
           return (
-            <div key={id} class={classes} role="row" aria-rowindex={first + i + 2} data-at={first + i} style={style}
+            <div key={id} class={classes} role="row" aria-rowindex={first + i + 2} data-index={first + i} style={style}
               onFocusCapture={() => setActive(first + i)}>
               {row(item)}
             </div>

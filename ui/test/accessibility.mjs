@@ -1,11 +1,12 @@
-// What a machine can find that keeps people from reading or using the page: contrast, names, roles.
+// Automated accessibility checks (contrast, accessible names, roles) with axe-core.
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 
 const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 
-export async function complaints(page) {
-  // Evaluated rather than added as a script, which the page's security policy does not allow.
+/** Returns one message for each WCAG 2.1 A or AA violation on the page. */
+export async function accessibilityViolations(page) {
+  // The UI's Content Security Policy would block an injected script tag, so evaluate the source instead.
   await page.evaluate(AXE);
   const { violations } = await page.evaluate(() => axe.run(document, { runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa"] }));
   return violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html.slice(0, 120)} ${node.failureSummary.split("\n")[1]?.trim()}`));

@@ -1,4 +1,4 @@
-// Icons, drawn here so that nothing is loaded. All are decoration: what they mean stands beside them in words.
+// Inline SVG icons. They are hidden from screen readers, so the surrounding element must provide a label.
 import type { JSX } from "preact";
 
 const PATHS = {
@@ -27,11 +27,11 @@ export function Icon({ name }: { name: IconName }): JSX.Element {
   );
 }
 
-export function Mark(): JSX.Element {
+export function Logo(): JSX.Element {
   return (
-    <svg class="mark" viewBox="0 0 32 32" aria-hidden="true">
+    <svg class="logo" viewBox="0 0 32 32" aria-hidden="true">
       <path d="M16 9 8 23h16z" />
-      <circle class="leads" cx="16" cy="9" r="5.5" />
+      <circle class="leader" cx="16" cy="9" r="5.5" />
       <circle cx="8" cy="23" r="4" />
       <circle cx="24" cy="23" r="4" />
     </svg>

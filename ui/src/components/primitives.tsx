@@ -1,8 +1,8 @@
-// Small things that every view uses.
+// Basic components and formatters that are shared by all views.
 import type { ComponentChildren, JSX } from "preact";
 import { useId, useState } from "preact/hooks";
 import { Icon } from "./icons";
-import { tell } from "./dialog";
+import { showToast } from "./dialog";
 
 export type Tone = "plain" | "good" | "warn" | "bad" | "accent";
 
@@ -10,27 +10,28 @@ export function Chip({ tone = "plain", title, children }: { tone?: Tone; title?:
   return <span class={`chip ${tone}`} title={title}>{children}</span>;
 }
 
-/** A name and what it stands for. */
-export function Fact({ name, children }: { name: string; children: ComponentChildren }): JSX.Element {
+/** One label and value in a description list. */
+export function Detail({ name, children }: { name: string; children: ComponentChildren }): JSX.Element {
   return (
-    <div class="fact">
+    <div class="detail">
       <dt>{name}</dt>
       <dd>{children}</dd>
     </div>
   );
 }
 
-export function Copy({ text, what }: { text: string; what: string }): JSX.Element {
+/** A button that copies `text` to the clipboard. `label` names the text in the tooltip and the toast. */
+export function CopyButton({ text, label }: { text: string; label: string }): JSX.Element {
   const copy = async () => {
     try {
       await navigator.clipboard.writeText(text);
-      tell(`Copied ${what}.`);
+      showToast(`Copied ${label}.`);
     } catch {
-      tell(`The browser does not let the page copy ${what}.`);
+      showToast(`Failed to copy ${label}: the browser did not allow clipboard access.`);
     }
   };
   return (
-    <button type="button" class="quiet" aria-label={`Copy ${what}`} title={`Copy ${what}`} onClick={copy}>
+    <button type="button" class="quiet" aria-label={`Copy ${label}`} title={`Copy ${label}`} onClick={copy}>
       <Icon name="copy" />
     </button>
   );
@@ -40,7 +41,7 @@ export function Notice({ tone = "plain", children }: { tone?: Tone; children: Co
   return <div class={`notice ${tone}`} role={tone === "bad" ? "alert" : undefined}>{children}</div>;
 }
 
-export function Empty({ title, children }: { title: string; children?: ComponentChildren }): JSX.Element {
+export function EmptyState({ title, children }: { title: string; children?: ComponentChildren }): JSX.Element {
   return (
     <div class="empty">
       <h2>{title}</h2>
@@ -49,29 +50,29 @@ export function Empty({ title, children }: { title: string; children?: Component
   );
 }
 
-/** A button that says what is wrong when it cannot do its work. */
-export function useAction(): [string | undefined, boolean, (work: () => Promise<void>) => void] {
-  const [failure, setFailure] = useState<string>();
+/** Tracks an async user action. Returns the last error message, whether the action is running, and a function that starts it. */
+export function useAction(): [string | undefined, boolean, (action: () => Promise<void>) => void] {
+  const [error, setError] = useState<string>();
   const [isBusy, setBusy] = useState(false);
-  const run = (work: () => Promise<void>) => {
+  const run = (action: () => Promise<void>) => {
     setBusy(true);
-    setFailure(undefined);
-    work()
-      .catch((error: Error) => setFailure(error.message))
+    setError(undefined);
+    action()
+      .catch((error: Error) => setError(error.message))
       .finally(() => setBusy(false));
   };
-  return [failure, isBusy, run];
+  return [error, isBusy, run];
 }
 
 type FieldProps = {
   name: string;
-  /** What there is to know about it. */
+  /** Help text below the input. */
   hint?: ComponentChildren;
   isShort?: boolean;
   input: (ids: { id: string; "aria-describedby"?: string }) => JSX.Element;
 };
 
-/** A field with its name above and a hint below. */
+/** A form field with a label and optional help text. */
 export function Field({ name, hint, isShort, input }: FieldProps): JSX.Element {
   const id = useId();
   return (
@@ -83,11 +84,12 @@ export function Field({ name, hint, isShort, input }: FieldProps): JSX.Element {
   );
 }
 
-export function count(number: number, one: string, many = `${one}s`): string {
-  return `${number.toLocaleString("en")} ${number === 1 ? one : many}`;
+/** Formats a number with its noun, such as "1 key" or "3,000 keys". */
+export function formatCount(number: number, singular: string, plural = `${singular}s`): string {
+  return `${number.toLocaleString("en")} ${number === 1 ? singular : plural}`;
 }
 
-/** Short form of an id that stands beside its name. */
+/** Returns the first eight characters of an ID. */
 export function shortId(id: string): string {
   return id.slice(0, 8);
 }

@@ -1,9 +1,9 @@
-// What a server of a small company might hold; for screenshots.
+// Sample keys, sessions, services and fair locks for the accessibility test and screenshots.
 
 const KEYS = {
   "app/config/database": '{"host":"db-1.internal","port":5432,"pool":{"min":4,"max":32},"replicas":["db-2.internal","db-3.internal"],"tls":true,"timeout_ms":2500}',
   "app/config/feature-flags": '{"checkout.v2":true,"search.semantic":false,"rollout":0.25}',
-  "app/config/greeting": "Salve, munde",
+  "app/config/greeting": "Hello, world",
   "app/config/logo.png": Uint8Array.from([0x89, 0x50, 0x4e, 0x47, 13, 10, 26, 10, 0, 0, 0, 13, 0x49, 0x48, 0x44, 0x52, 0, 0, 0, 16]),
   "app/config/motd": "Maintenance on Saturday 02:00 UTC.\nExpect short leader changes.",
   "app/config/rate-limit": "1200",
@@ -26,17 +26,17 @@ const SERVICES = [
   { ID: "db-1", Name: "postgres", Tags: ["primary"], Port: 5432, Check: { CheckID: "pg", TTL: "600s", Status: "passing", Name: "Replication lag" } },
 ];
 
-export async function fill(server) {
+export async function loadSampleData(server) {
   for (const [key, value] of Object.entries(KEYS)) await server.put(key, value);
   await server.put("app/config/token", "s3cr3t", "?flags=42");
   for (const [Name, { keys, ...fields }] of Object.entries(SESSIONS)) {
     const id = await server.session({ Name, ...fields });
     for (const [key, value] of Object.entries(keys)) await server.put(key, value, `?acquire=${id}`);
   }
-  for (const service of SERVICES) await server.call("PUT", "/v1/agent/service/register", JSON.stringify(service));
+  for (const service of SERVICES) await server.request("PUT", "/v1/agent/service/register", JSON.stringify(service));
   const lag = { Status: "critical", Output: "replica db-2 is 48 s behind\nlimit: 10 s" };
-  await server.call("PUT", "/v1/agent/check/update/pg", JSON.stringify(lag));
-  await server.call("POST", "/mod/v2/lock/deploys?ttl=600&value=alice");
-  // These wait until the server ends.
-  for (const name of ["bob", "carol"]) server.call("POST", `/mod/v2/lock/deploys?ttl=600&value=${name}`).catch(() => {});
+  await server.request("PUT", "/v1/agent/check/update/pg", JSON.stringify(lag));
+  await server.request("POST", "/mod/v2/lock/deploys?ttl=600&value=deployer-1");
+  // These requests wait in the lock queue until the server stops.
+  for (const name of ["deployer-2", "deployer-3"]) server.request("POST", `/mod/v2/lock/deploys?ttl=600&value=${name}`).catch(() => {});
 }

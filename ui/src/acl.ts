@@ -1,0 +1,78 @@
+// ACL state: whether ACLs are enabled, the current token, and its permissions.
+import { createContext } from "preact";
+import { useContext, useEffect, useState } from "preact/hooks";
+import { ApiError, FORBIDDEN_EVENT, parseJson, request, sleep, TOKEN_SELF_PATH } from "./api";
+import type { AclObject } from "./acl-objects";
+
+/** `token` is set if the server resolved the token that the UI sends. */
+export type AclStatus = { isEnabled: boolean; token?: AclObject };
+
+/** The ACL status of the current connection. Undefined until the server has responded. */
+export const AclContext = createContext<AclStatus | undefined>(undefined);
+
+const RETRY_MS = 2000;
+
+/**
+ * Fetches the ACL status once per `connectionKey` (server and token). Fetches it again if a 403 response shows that ACLs
+ * were enabled or that the token no longer exists.
+ */
+export function useAclStatus(connectionKey: string): AclStatus | undefined {
+  const [result, setResult] = useState<{ connectionKey: string; status: AclStatus }>();
+  useEffect(() => {
+    const controller = new AbortController();
+    const { signal } = controller;
+    let status: AclStatus | undefined;
+    const refresh = async () => {
+      for (status = undefined; !status && !signal.aborted; ) {
+        status = await fetchAclStatus(signal).catch(() => undefined);
+        if (!status) await sleep(RETRY_MS, signal);
+      }
+      if (!signal.aborted) setResult({ connectionKey, status: status! });
+    };
+    const onForbidden = (event: Event) => {
+      const isTokenGone = (event as CustomEvent<string>).detail.includes("ACL not found");
+      if (status && (!status.isEnabled || (status.token && isTokenGone))) void refresh();
+    };
+    addEventListener(FORBIDDEN_EVENT, onForbidden);
+    void refresh();
+    return () => {
+      controller.abort();
+      removeEventListener(FORBIDDEN_EVENT, onForbidden);
+    };
+  }, [connectionKey]);
+  return result?.connectionKey === connectionKey ? result.status : undefined;
+}
+
+async function fetchAclStatus(signal: AbortSignal): Promise<AclStatus> {
+  try {
+    return { isEnabled: true, token: parseJson<AclObject>(await request(TOKEN_SELF_PATH, { signal })) };
+  } catch (error) {
+    const status = error instanceof ApiError ? error.status : 0;
+    if (status === 403) return { isEnabled: true };
+    if ([401, 404, 501].includes(status)) return { isEnabled: false };
+    throw error;
+  }
+}
+
+/** An operation to authorize, such as `["write", "key", "app/x"]`. */
+export type Operation = [access: "read" | "write", resource: string, name?: string];
+
+/** Returns whether the current token is allowed to perform each operation. All results are false until the server responds. */
+export function usePermissions(...operations: Operation[]): boolean[] {
+  const isEnabled = useContext(AclContext)?.isEnabled;
+  const body = JSON.stringify(operations.map(([Access, Resource, Segment = ""]) => ({ Resource, Access, Segment })));
+  const [result, setResult] = useState<{ body: string; allowed: boolean[] }>();
+  useEffect(() => {
+    if (!isEnabled) return;
+    const controller = new AbortController();
+    const { signal } = controller;
+    const report = (allowed: boolean[]) => signal.aborted || setResult({ body, allowed });
+    request("/v1/internal/acl/authorize", { method: "POST", body, signal })
+      .then((response) => report(parseJson<{ Allow: boolean }[]>(response).map(({ Allow }) => Allow)))
+      // If the check fails, offer every action. The server still enforces ACLs on the actual request.
+      .catch(() => report(operations.map(() => true)));
+    return () => controller.abort();
+  }, [isEnabled, body]);
+  if (isEnabled && result?.body === body) return result.allowed;
+  return operations.map(() => isEnabled === false);
+}

@@ -1,0 +1,65 @@
+// Unit tests for the modules that do not need a browser.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { fileURLToPath } from "node:url";
+import { build } from "esbuild";
+
+async function load(name, type = "ts") {
+  const entryPoints = [fileURLToPath(new URL(`../src/${name}.${type}`, import.meta.url))];
+  const { outputFiles } = await build({ entryPoints, write: false, bundle: true, format: "esm" });
+  return import(`data:text/javascript;base64,${Buffer.from(outputFiles[0].contents).toString("base64")}`);
+}
+
+const { fromHex, valueKind, formatSize, toHex, toText } = await load("bytes");
+const { formatJson } = await load("json");
+const { diff } = await load("diff");
+const { parseLinks, formatLinks } = await load("acl-objects");
+const { formatDuration } = await load("components/countdown", "tsx");
+const bytes = (...all) => Uint8Array.from(all);
+const utf8 = (text) => new TextEncoder().encode(text);
+
+test("a value is text only if it round-trips through a text area", () => {
+  for (const text of ["", "a\tb\nc", "Grüße ✓", "\ufeffmark", "a\r\nb\r\n"]) assert.equal(toText(utf8(text)), text);
+  for (const text of ["a\0b", "a\rb", "a\r\nb\nc", "\x1b[0m"]) assert.equal(toText(utf8(text)), null);
+  assert.equal(toText(bytes(0xff)), null);
+});
+
+test("hex encoding round-trips and invalid hex is rejected", () => {
+  const all = Uint8Array.from({ length: 256 }, (_, i) => i);
+  assert.deepEqual(fromHex(toHex(all)), all);
+  assert.deepEqual(fromHex(" FF0a\n1 2 "), bytes(255, 10, 18));
+  assert.throws(() => fromHex("0g"), /“g” is not a hexadecimal digit/);
+  assert.throws(() => fromHex("abc"), /number of hex digits is odd/);
+});
+
+test("values are classified as empty, text, JSON or binary, and sizes are formatted", () => {
+  const kinds = { "": "empty", "12": "text", "true": "text", '{"a":1}': "json", " [1]": "json", "{a}": "text" };
+  for (const [text, kind] of Object.entries(kinds)) assert.equal(valueKind(utf8(text)), kind, text);
+  assert.equal(valueKind(bytes(1, 2)), "binary");
+  assert.deepEqual([formatSize(1), formatSize(1023), formatSize(1536)], ["1 byte", "1023 bytes", "1.5 KiB"]);
+});
+
+test("JSON formatting preserves every literal", () => {
+  const text = '{"a":[1.0,-2e+10,12345678901234567890,"x\\"{[,:é"],"b":{},"c":[],"d":{"e":null}}';
+  const formatted = formatJson(text);
+  assert.equal(formatted.replace(/\n */g, "").replace(/": /g, '":'), text);
+  assert.ok(formatted.includes('  "b": {},\n  "c": [],\n  "d": {\n    "e": null\n  }\n}'));
+});
+
+test("diff marks the lines that appear in only one text", () => {
+  const [left, right] = diff("a\nb\nc\nd", "a\nx\nc\nd\ne");
+  const marked = (side) => side.filter(({ differs }) => differs).map(({ text }) => text);
+  assert.deepEqual([marked(left), marked(right)], [["b"], ["x", "e"]]);
+  assert.equal(left.map(({ text }) => text).join("\n"), "a\nb\nc\nd");
+});
+
+test("durations are formatted as seconds, minutes or hours, with seconds rounded up", () => {
+  const cases = { "-5": "0 s", 0: "0 s", 1: "1 s", 119000: "119 s", 119001: "2 min", 3599999: "60 min", 7200000: "2 h", 172800000: "48 h" };
+  for (const [ms, expected] of Object.entries(cases)) assert.equal(formatDuration(Number(ms)), expected, ms);
+});
+
+test("ACL links round-trip between parsing and formatting", () => {
+  const inputs = { Policies: "app ops/more", Roles: "", ServiceIdentities: "web api:dc1,dc2", NodeIdentities: "node-a:dc1" };
+  for (const [field, text] of Object.entries(inputs)) assert.equal(formatLinks(parseLinks(`  ${text}\n`, field), field).join(" "), text);
+  assert.deepEqual(parseLinks(inputs.NodeIdentities, "NodeIdentities"), { NodeIdentities: [{ NodeName: "node-a", Datacenter: "dc1" }] });
+});
