@@ -1,5 +1,5 @@
 //! Runs every example against a real server, as well as the shell commands in `README.md` and
-//! `docs/modules.md`.
+//! `docs/reference/fair-locks.md`.
 
 use std::process::Command;
 
@@ -49,7 +49,7 @@ fn readme_commands_print_documented_output() -> Result<()> {
 
 #[test]
 fn fair_lock_curl_commands_print_documented_output() -> Result<()> {
-    run_documented_commands(include_str!("../../docs/modules.md"), 5)
+    run_documented_commands(include_str!("../../docs/reference/fair-locks.md"), 5)
 }
 
 /// Runs the client commands of a Markdown page in order, in one shell. A trailing `# ` comment gives a

@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn compatibility_docs_list_exactly_the_existing_commands() {
-        let page = page("compatibility.md");
+        let page = page("reference/compatibility.md");
         let table = page
             .split("| command | state |\n")
             .nth(1)
@@ -342,7 +342,7 @@ mod tests {
 
     #[test]
     fn cli_docs_mention_every_command() {
-        let page = page("cli.md");
+        let page = page("reference/cli.md");
         for command in commands().iter().filter(|command| *command != "exec") {
             let is_mentioned =
                 page.contains(&format!("lictor {command}")) || page.contains(&format!("`{command}"));

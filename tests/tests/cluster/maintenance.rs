@@ -53,7 +53,7 @@ pub(crate) fn await_log_text(cluster: &Cluster, at: usize, text: &str) -> Result
     })
 }
 
-/// Follows `docs/operations.md`: restart one server at a time, the leader last. `UPGRADES` sets the number of
+/// Follows `docs/operations/upgrades.md`: restart one server at a time, the leader last. `UPGRADES` sets the number of
 /// rounds (default 1). From the second round on, servers stay down for up to a minute.
 #[test]
 fn an_upgrade_of_five_servers_keeps_all_voters_and_locks() -> Result<()> {

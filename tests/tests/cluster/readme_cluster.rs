@@ -79,7 +79,9 @@ impl Shell {
 /// Returns the README's three `lictor agent` commands, with the data directories under `dir` instead of
 /// `/tmp`.
 fn readme_commands(dir: &Path) -> Result<Vec<String>> {
-    let readme = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md"))?;
+    let readme = fs::read_to_string(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/getting-started/quick-start.md"),
+    )?;
     let lines = readme
         .lines()
         .filter(|line| line.starts_with("lictor agent") && line.contains("-bootstrap-expect=3"));

@@ -1,4 +1,4 @@
-//! Runs the commands in `docs/security.md` that set up a secured cluster from scratch.
+//! Runs the commands in `docs/operations/security.md` that set up a secured cluster from scratch.
 
 use std::fs;
 use std::path::Path;
@@ -12,11 +12,12 @@ use crate::{TIMEOUT, skip};
 
 /// Returns the shell commands of the guide's setup section.
 fn guide_commands() -> Result<Vec<String>> {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/security.md"))?;
+    let page =
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations/security.md"))?;
     let section = page.split("\n## From nothing to a secured cluster\n").nth(1);
     let section = section
         .and_then(|rest| rest.split("\n## ").next())
-        .context("docs/security.md has no section on setting up a secured cluster")?;
+        .context("docs/operations/security.md has no section on setting up a secured cluster")?;
     let blocks = section.split("```sh\n").skip(1);
     let lines = blocks.flat_map(|block| block.lines().take_while(|line| *line != "```"));
     Ok(lines.map(str::to_owned).collect())

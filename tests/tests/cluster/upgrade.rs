@@ -1,4 +1,4 @@
-//! Mixed clusters of this build and the older build that `tests/previous-release` names.
+//! Mixed clusters of this build and the older build that `tests/upgrade-baseline` names.
 
 use std::path::PathBuf;
 
@@ -25,9 +25,9 @@ fn cluster_version(cluster: &Cluster, at: usize) -> Result<u64> {
 
 #[test]
 fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()> {
-    let previous = std::env::var_os("LICTOR_PREVIOUS").map(PathBuf::from);
+    let previous = std::env::var_os("LICTOR_BASELINE").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
-        return skip("no older build in $LICTOR_PREVIOUS; run scripts/previous-release");
+        return skip("no older build in $LICTOR_BASELINE; run scripts/upgrade-baseline");
     };
     Cluster::new(3, 3)?
         .with_hcl(FAST_PROMOTION_HCL)
@@ -70,9 +70,9 @@ fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()>
 
 #[test]
 fn modified_by_is_recorded_once_all_servers_are_upgraded() -> Result<()> {
-    let previous = std::env::var_os("LICTOR_PREVIOUS").map(PathBuf::from);
+    let previous = std::env::var_os("LICTOR_BASELINE").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
-        return skip("no older build in $LICTOR_PREVIOUS; run scripts/previous-release");
+        return skip("no older build in $LICTOR_BASELINE; run scripts/upgrade-baseline");
     };
     Cluster::new(3, 3)?
         .with_hcl(FAST_PROMOTION_HCL)
@@ -104,9 +104,9 @@ fn modified_by_is_recorded_once_all_servers_are_upgraded() -> Result<()> {
 /// Writes `row` to a server of this build and saves a snapshot. Checks that restoring it fails in a cluster
 /// that still includes an older build.
 fn ensure_restore_is_rejected(hcl: &str, target: &str, row: &str) -> Result<()> {
-    let previous = std::env::var_os("LICTOR_PREVIOUS").map(PathBuf::from);
+    let previous = std::env::var_os("LICTOR_BASELINE").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
-        return skip("no older build in $LICTOR_PREVIOUS; run scripts/previous-release");
+        return skip("no older build in $LICTOR_BASELINE; run scripts/upgrade-baseline");
     };
     let newer = Server::start_with(ServerOptions {
         hcl: hcl.to_owned(),

@@ -464,7 +464,7 @@ fn sample_request(path: &str, method: &str, session: &str, query: &str) -> (Stri
     (target, body)
 }
 
-/// Returns the endpoint's entry for the table in `docs/security.md`, based on its response to an anonymous
+/// Returns the endpoint's entry for the table in `docs/operations/security.md`, based on its response to an anonymous
 /// request.
 fn required_permission(response: &Response) -> String {
     let text = response.text();
@@ -492,12 +492,12 @@ fn has_only_empty_fields(text: &str) -> bool {
         .is_some_and(|fields| fields.values().all(is_empty))
 }
 
-/// `docs/security.md` lists the permission that each endpoint requires. This test derives the table by
+/// `docs/operations/security.md` lists the permission that each endpoint requires. This test derives the table by
 /// sending anonymous requests.
 #[test]
 fn required_permissions_match_security_docs() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("docs/security.md describes Lictor, not Consul");
+        return skip("docs/operations/security.md describes Lictor, not Consul");
     }
     let mut acl_server = AclServer::start()?;
     acl_server.admin_request(
@@ -516,7 +516,7 @@ fn required_permissions_match_security_docs() -> Result<()> {
     )?;
     let id = |created: &Value| created["ID"].as_str().unwrap_or_default().to_owned();
     let (session, query) = (id(&session), id(&query));
-    let endpoints = include_str!("../../../docs/compatibility.md");
+    let endpoints = include_str!("../../../docs/reference/compatibility.md");
     let endpoints = endpoints.lines().filter_map(|line| {
         let mut cells = line.strip_prefix("| `/")?.split('|');
         Some((
@@ -539,12 +539,12 @@ fn required_permissions_match_security_docs() -> Result<()> {
             ));
         }
     }
-    let listed = include_str!("../../../docs/security.md");
+    let listed = include_str!("../../../docs/operations/security.md");
     let listed: Vec<_> = listed.lines().filter(|line| line.starts_with("| `")).collect();
 
     ensure!(
         listed == found,
-        "the table in docs/security.md must be:\n{}",
+        "the table in docs/operations/security.md must be:\n{}",
         found.join("\n")
     );
     Ok(())

@@ -105,9 +105,9 @@ fn reveals_secret(target: &str, response: &Response) -> bool {
     text.contains(SECRET) || text.contains(SECRET_BASE64)
 }
 
-/// Returns every GET path in `docs/compatibility.md`, with sample suffixes for paths that take a name or ID.
+/// Returns every GET path in `docs/reference/compatibility.md`, with sample suffixes for paths that take a name or ID.
 fn paths(fixture: &AclFixture) -> Vec<String> {
-    let endpoints = include_str!("../../../docs/compatibility.md");
+    let endpoints = include_str!("../../../docs/reference/compatibility.md");
     let mut paths = Vec::new();
     for line in endpoints.lines() {
         let mut cells = line

@@ -1,4 +1,4 @@
-//! Lictor's extensions to Consul's API: the examples in `docs/extensions.md`, and further edge cases.
+//! Lictor's extensions to Consul's API: the examples in `docs/reference/extensions.md`, and further edge cases.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use lictor_tests::{Server, ServerOptions};
 use serde_json::json;
 
-const EXTENSIONS_DOC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/extensions.md");
+const EXTENSIONS_DOC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/extensions.md");
 
 /// Extracts the shell examples of a Markdown page, as pairs of script and expected output.
 fn examples(page: &str) -> Result<Vec<(String, String)>> {
@@ -62,7 +62,10 @@ fn documented_examples_print_documented_output() -> Result<()> {
     )?;
     let page = fs::read_to_string(EXTENSIONS_DOC)?;
     let examples = examples(&page)?;
-    ensure!(examples.len() >= 8, "docs/extensions.md has too few examples");
+    ensure!(
+        examples.len() >= 8,
+        "docs/reference/extensions.md has too few examples"
+    );
 
     for (script, expected) in examples {
         // Add a newline to responses that lack one.

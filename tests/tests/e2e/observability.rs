@@ -494,13 +494,13 @@ fn documentation_lists_every_metric() -> Result<()> {
         .map(|(name, (kind, help))| format!("| `{name}` | {kind} | {help} |"))
         .collect();
 
-    let document = document("observability.md")?;
+    let document = document("operations/monitoring.md")?;
     let listed: Vec<_> = document.lines().filter(|line| line.starts_with("| `")).collect();
 
     assert_eq!(
         listed,
         rows,
-        "the table in docs/observability.md should be:\n{}",
+        "the table in docs/operations/monitoring.md should be:\n{}",
         rows.join("\n")
     );
     Ok(())
@@ -512,10 +512,10 @@ fn dashboard_and_alerts_use_only_existing_metrics() -> Result<()> {
         return Ok(());
     }
     let scraped = Metrics::scrape(&Server::start()?)?;
-    let dashboard: Value = serde_json::from_str(&document("grafana.json")?)?;
+    let dashboard: Value = serde_json::from_str(&document("operations/grafana.json")?)?;
     let mut queries = BTreeSet::new();
     expressions(&dashboard, &mut queries);
-    let document = document("observability.md")?;
+    let document = document("operations/monitoring.md")?;
     let alerts = document
         .lines()
         .filter_map(|line| line.trim().strip_prefix("expr: "));

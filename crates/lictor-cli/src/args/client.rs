@@ -6,7 +6,7 @@ use std::path::PathBuf;
 pub(super) const CONNECTION_HEADING: &str = "Connection";
 
 /// Flags for connecting to the agent. Unset flags fall back to environment variables; see
-/// `docs/configuration.md`.
+/// `docs/reference/configuration.md`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
 #[command(next_help_heading = CONNECTION_HEADING)]
 pub(crate) struct ClientArgs {

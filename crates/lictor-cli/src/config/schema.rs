@@ -3,7 +3,7 @@
 //! The schema drives the validation of files and flags before they are merged, so that errors name the file
 //! and the dotted key. It also generates the flags of `lictor agent` with their help and completion, the
 //! defaults, the warnings for ignored keys, the set of reloadable keys, and the table in
-//! `docs/configuration.md`.
+//! `docs/reference/configuration.md`.
 
 use std::sync::LazyLock;
 
@@ -267,7 +267,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("serf_lan", Text, "IP address to bind for `ports.serf_lan`").flag("serf-lan-bind", "IP").default_description("`bind_addr`"),
     key("serf_wan", Text, "IP address to bind for `ports.serf_wan`").flag("serf-wan-bind", "IP").default_description("`bind_addr`"),
     key("server", Bool,
-        "run as a server instead of a [client agent](operations.md#an-agent-on-every-host)")
+        "run as a server instead of a [client agent](../operations/client-agents.md)")
         .flag("server", "").default_description("false; true with `-dev`"),
     key("service", Definitions("services", SERVICE), "a service definition, or a list of them").reloadable(),
     key("services", Definitions("services", SERVICE), "a list of service definitions").reloadable(),
@@ -278,7 +278,7 @@ pub(crate) const ROOT: &[Key] = &[
         "shut down on SIGINT without leaving the cluster")
         .default_description("true; false for a client agent"),
     key("slow_operation_threshold", Duration,
-        "[log](observability.md#slow-operations) requests, Raft log syncs and applies that take \
+        "[log](../operations/monitoring.md#slow-operations) requests, Raft log syncs and applies that take \
          longer than this; `0s` disables these messages (Lictor extension)")
         .default("1s").reloadable(),
     key("start_join", Texts, "alias of `retry_join`: addresses of servers to join at startup").flag("join", "ADDRESS"),
@@ -397,7 +397,7 @@ const ACL: &[Key] = &[
     key("enable_key_list_policy", Bool, "require the `list` permission for listing keys").default_description("false"),
     key("enable_token_persistence", Bool, "persist tokens that are set through `/v1/agent/token/` across restarts")
         .default_description("false"),
-    key("enabled", Bool, "enforce [ACLs](security.md), which limit each request to the permissions of its token").default_description("false"),
+    key("enabled", Bool, "enforce [ACLs](../operations/security.md), which limit each request to the permissions of its token").default_description("false"),
     key("policy_ttl", Duration, "how long a client agent caches a policy; the shortest of the token, policy and role TTLs \
      applies to all three").default_description("`acl.token_ttl`"),
     key("role_ttl", Duration, "how long a client agent caches a role; the shortest of the token, policy and role TTLs applies \
@@ -437,8 +437,8 @@ const ADDRESSES: &[Key] = &[
 
 #[rustfmt::skip]
 const AUDIT: &[Key] = &[
-    key("enabled", Bool, "write an [audit log](security.md#who-did-what)").default("false"),
-    key("modified_by", Bool, "record [the author and time of the last write](security.md#who-wrote-a-key) with each key; \
+    key("enabled", Bool, "write an [audit log](../operations/security.md#audit-log)").default("false"),
+    key("modified_by", Bool, "record [the author and time of the last write](../operations/security.md#key-modification-metadata) with each key; \
      independent of `audit.enabled` (Lictor extension)")
         .default("false")
         .reloadable(),
@@ -590,7 +590,7 @@ const TLS: &[Key] = &[
     key("https", Object(TLS_LISTENER),
         "TLS settings of the HTTPS listener; `verify_outgoing` and `verify_server_hostname` have no \
          effect here"),
-    key("internal_rpc", Object(TLS_INTERNAL_RPC), "[TLS settings for connections between agents](operations.md#protecting-it)"),
+    key("internal_rpc", Object(TLS_INTERNAL_RPC), "[TLS settings for connections between agents](../operations/cluster.md#securing-server-traffic)"),
     ignored("grpc"),
 ];
 
@@ -614,7 +614,7 @@ const TLS_LISTENER: &[Key] = &[
 #[rustfmt::skip]
 const TLS_INTERNAL_RPC: &[Key] = &[
     key("ca_file", Text,
-        "PEM file of the CA certificates for [verifying other agents](operations.md#protecting-it)")
+        "PEM file of the CA certificates for [verifying other agents](../operations/cluster.md#securing-server-traffic)")
         .default_description("`tls.defaults.ca_file`")
         .reloadable(),
     key("ca_path", Text, "directory of PEM files with CA certificates, used if `ca_file` is not set").reloadable(),
@@ -697,7 +697,7 @@ pub(crate) fn closest(keys: &[Key], misspelled: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    /// Renders the table of keys for `docs/configuration.md`.
+    /// Renders the table of keys for `docs/reference/configuration.md`.
     fn render_table() -> String {
         let mut table =
             "| key | flag | default | reload | meaning |\n| --- | --- | --- | --- | --- |\n".to_owned();
@@ -722,23 +722,24 @@ mod tests {
     fn configuration_docs_table_is_up_to_date() {
         const BEGIN: &str = "<!-- From lictor-cli/src/config/schema.rs -->\n\n";
         let root = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR");
-        let path = std::path::PathBuf::from(root).join("../../docs/configuration.md");
-        let description = std::fs::read_to_string(&path).expect("failed to read docs/configuration.md");
+        let path = std::path::PathBuf::from(root).join("../../docs/reference/configuration.md");
+        let description =
+            std::fs::read_to_string(&path).expect("failed to read docs/reference/configuration.md");
         let (before, after) = description
             .split_once(BEGIN)
-            .expect("docs/configuration.md should contain the table marker");
+            .expect("docs/reference/configuration.md should contain the table marker");
         let (_, after) = after
             .split_once("\n\n")
             .expect("the table should be followed by a blank line");
         let expected = format!("{before}{BEGIN}{}\n{after}", render_table());
 
         if std::env::var_os("LICTOR_WRITE_DOCS").is_some() {
-            std::fs::write(&path, &expected).expect("failed to write docs/configuration.md");
+            std::fs::write(&path, &expected).expect("failed to write docs/reference/configuration.md");
         }
         let is_same = description == expected || std::env::var_os("LICTOR_WRITE_DOCS").is_some();
         assert!(
             is_same,
-            "docs/configuration.md is not up to date: run this test with LICTOR_WRITE_DOCS=1"
+            "docs/reference/configuration.md is not up to date: run this test with LICTOR_WRITE_DOCS=1"
         );
     }
 

@@ -15,7 +15,7 @@ use crate::response::error::ApiError;
 /// Maximum page size that a client can request.
 const LIMIT_MAX: usize = 1_000_000;
 
-/// The extension parameters of a KV read. See `docs/extensions.md`.
+/// The extension parameters of a KV read. See `docs/reference/extensions.md`.
 #[derive(Debug, Default)]
 #[expect(
     clippy::struct_excessive_bools,

@@ -1,4 +1,4 @@
-//! Checks that `docs/compatibility.md` lists every endpoint with its actual support status.
+//! Checks that `docs/reference/compatibility.md` lists every endpoint with its actual support status.
 
 use super::TestServer;
 use crate::routes::table::{KV, ROUTES, Route};
@@ -30,12 +30,12 @@ async fn compatibility_page_lists_every_endpoint() {
     }
     expected.sort();
 
-    let page = include_str!("../../../../docs/compatibility.md");
+    let page = include_str!("../../../../docs/reference/compatibility.md");
     let listed: Vec<_> = page.lines().filter(|line| line.starts_with("| `/")).collect();
 
     assert!(
         listed == expected,
-        "the endpoint table in docs/compatibility.md is out of date; expected:\n{}",
+        "the endpoint table in docs/reference/compatibility.md is out of date; expected:\n{}",
         expected.join("\n")
     );
 }
