@@ -1,93 +1,118 @@
-# make run     start a server in development mode, built quickly
-# make build   the full program, optimized
-# make install put lictor and raft-kv-demo into BINDIR, which is cargo's own folder of programs unless given
-# make test    all tests
-# make upgrade build the previous release, once, and test servers of both together
-# make sim     simulated clusters under faults: SEEDS=1000 FROM=1 of them, or SEED=7 in detail
-# make soak    ten minutes of clients of all kinds at once, then servers that are upgraded again and again; SOAK_SECONDS=3600 and
-#              UPGRADES=10 take longer
-# make lint    formatting, clippy, licences and advisories, documentation
-# make bench   measure; CONSUL=/path/to/consul measures that beside it
-# make clients run real clients of Consul, and write docs/clients.md; CLIENTS="patroni spring" runs some; needs Go, Python, Node and Maven
-# make hcl     compare the reader of HCL with the original library, on 10,000 generated texts and on FILES; needs Go
-# make dist    tarballs, Debian packages and container images for x86-64 and arm64; scripts/dist-test tries them
-# make ui      build the web page anew from ui/; needs Node
-# make proto   generate the code of proto/ anew
-# make doc     the crates' documentation
+# make run           start an in-memory development server, using a fast unoptimized build
+# make test          run all tests and list those that were skipped
+# make build         build the optimized binary
+# make install       install lictor and raft-kv-demo into BINDIR (default: cargo's bin directory)
+# make lint          check formatting, clippy, licences, advisories and rustdoc
+# make doc           build the rustdoc of all crates
 #
-# All is built in one folder outside the repository, so that clones share it. RocksDB is compiled once for all of them
-# (scripts/rocksdb), and not at all for `make run`.
+# make upgrade       build the commit in tests/upgrade-baseline and run mixed-version clusters
+# make sim           simulate clusters under faults: SEEDS=1000 seeds from FROM=1, or one SEED=7 with a trace
+# make soak          run mixed load for SOAK_SECONDS=600, then UPGRADES=3 rolling restarts
+# make fuzz          run each fuzz target for FUZZ_SECONDS=600, or only those in TARGETS
+# make coverage      measure the line coverage of the Rust and conformance tests
+# make openapi       test a server against docs/openapi.yaml with schemathesis; needs Python
+# make differential  send random requests to Consul 1.14 and Lictor and compare the responses; needs Go
+# make clients       run real Consul clients, or only those in CLIENTS, and update docs/reference/clients.md;
+#                    needs Go, Python, Node and Maven
+# make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
+# make bench         run the benchmark; CONSUL=/path/to/consul measures Consul in the same run
+#
+# make dist          build tarballs, Debian packages and container images; scripts/dist-test tests them
+# make ui            rebuild ui/dist; needs Node
+# make proto         regenerate the Rust code for proto/
+#
+# Build output goes to a cache directory outside the repository, which all clones share. scripts/rocksdb compiles RocksDB
+# once; `make run` does not need it.
 
 SHELL := /bin/bash
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/lictor
 export CARGO_TARGET_DIR ?= $(CACHE)/target
-export LICTOR_TOOLS := $(CACHE)/tools
-export LICTOR_PREVIOUS := $(CACHE)/previous/$(shell cat tests/previous-release)/lictor
+export LICTOR_BASELINE := $(CACHE)/upgrade-baseline/$(shell cat tests/upgrade-baseline)/lictor
 BIN := $(CARGO_TARGET_DIR)/release/lictor
-QUICK := $(CARGO_TARGET_DIR)/quick/lictor
+QUICK_BIN := $(CARGO_TARGET_DIR)/quick/lictor
+TEST_BIN := $(or $(LICTOR_BIN),$(CARGO_TARGET_DIR)/debug/lictor)
 BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-# Runs a command with RocksDB ready.
-FULL := scripts/rocksdb
-SIM := cargo run --quiet --profile sim -p lictor-sim --
+# Cargo with the prebuilt RocksDB library.
+CARGO := scripts/rocksdb cargo
 
-.PHONY: run build install test upgrade sim soak lint bench clients hcl dist ui proto doc needs
+.PHONY: run test build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
+    dist ui proto deps
 .DEFAULT_GOAL := build
 
-needs:
-	@scripts/needs full
+deps:
+	@scripts/install-deps full
 
-build: needs
-	$(FULL) cargo build --release -p lictor
-	ln -sf lictor $(dir $(BIN))raft-kv-demo
-	@scripts/sources >$(BIN).sources
-
-# A full program is taken where it was built from these very sources; none is built for this.
+# Uses the optimized binary only if it was built from the current sources.
 run:
-	@if [ -x $(BIN) ] && scripts/sources | cmp -s - $(BIN).sources; then \
+	@if [ -x $(BIN) ] && scripts/source-hash | cmp -s - $(BIN).sources; then \
 	    exec $(BIN) agent -dev $(ARGS); \
 	else \
-	    scripts/needs quick && cargo build --profile quick -p lictor --no-default-features && \
-	    echo "==> a quick build, to try Lictor and not to measure it; make build makes the full program" && \
-	    exec $(QUICK) agent -dev $(ARGS); \
+	    scripts/install-deps quick && cargo build --profile quick -p lictor --no-default-features && \
+	    echo "==> this build is unoptimized; use 'make build' for benchmarks and production" && \
+	    exec $(QUICK_BIN) agent -dev $(ARGS); \
 	fi
+
+test:
+	@scripts/install-deps test
+	@scripts/stages \
+	    "build" "$(CARGO) build --workspace --all-targets" \
+	    "Rust tests" "$(CARGO) test --no-fail-fast --workspace" \
+	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
+	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(CARGO_TARGET_DIR)/ui-screenshots scripts/ui-test"
+
+build: deps
+	$(CARGO) build --release -p lictor
+	ln -sf lictor $(dir $(BIN))raft-kv-demo
+	@scripts/source-hash >$(BIN).sources
 
 install: build
 	install -d $(BINDIR)
 	install $(BIN) $(BINDIR)/lictor
 	ln -sf lictor $(BINDIR)/raft-kv-demo
 
-test: needs
+lint: deps
 	@scripts/stages \
-	    "build" "$(FULL) cargo build --workspace --all-targets" \
-	    "unit tests" "$(FULL) cargo test --no-fail-fast --workspace --lib --bins" \
-	    "tests of whole parts and servers" "$(FULL) cargo test --no-fail-fast --workspace --test '*'" \
-	    "examples in the documentation" "$(FULL) cargo test --no-fail-fast --workspace --doc" \
-	    "tests of the web page" "LICTOR_BIN=$(or $(LICTOR_BIN),$(CARGO_TARGET_DIR)/debug/lictor) LICTOR_SHOTS=$(CARGO_TARGET_DIR)/page scripts/page-test"
+	    "formatting" "cargo fmt --all --check" \
+	    "clippy" "$(CARGO) clippy --workspace --all-targets -- -D warnings" \
+	    "dependencies" "scripts/deny" \
+	    "rustdoc" "RUSTDOCFLAGS='-D warnings' $(CARGO) doc --no-deps --workspace"
 
-upgrade: needs
+doc: deps
+	$(CARGO) doc --no-deps --workspace
+	@echo "open $(CARGO_TARGET_DIR)/doc/lictor/index.html"
+
+upgrade-baseline: deps
+	scripts/upgrade-baseline $(LICTOR_BASELINE)
+
+upgrade: upgrade-baseline
 	@scripts/stages \
-	    "previous release" "scripts/previous-release $(LICTOR_PREVIOUS)" \
-	    "build" "$(FULL) cargo build --workspace --all-targets" \
-	    "servers of both releases together" "$(FULL) cargo test --workspace --test cluster upgrade::"
+	    "build" "$(CARGO) build --workspace --all-targets" \
+	    "upgrade tests" "$(CARGO) test --workspace --test cluster upgrade::"
 
-sim: needs
-	$(SIM) $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FROM),--from $(FROM)))
+sim: deps
+	cargo run --quiet --profile sim -p lictor-sim -- \
+	    $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FROM),--from $(FROM)))
 
 soak: build
 	SOAK_SECONDS=$(or $(SOAK_SECONDS),600) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test soak -- --nocapture
 	UPGRADES=$(or $(UPGRADES),3) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test cluster an_upgrade_of -- --nocapture
 
-lint: needs
-	@scripts/stages \
-	    "formatting" "cargo fmt --all --check" \
-	    "clippy" "$(FULL) cargo clippy --workspace --all-targets -- -D warnings" \
-	    "dependencies" "scripts/deny" \
-	    "documentation" "RUSTDOCFLAGS='-D warnings' $(FULL) cargo doc --no-deps --workspace"
+fuzz: deps
+	scripts/fuzz $(or $(FUZZ_SECONDS),600) $(TARGETS)
 
-bench: build
-	$(FULL) cargo build --release -p lictor-bench
-	$(CARGO_TARGET_DIR)/release/lictor-bench --lictor $(BIN) $(if $(CONSUL),--consul $(CONSUL)) $(ARGS)
+coverage:
+	@scripts/install-deps test
+	scripts/rocksdb scripts/coverage
+
+openapi: deps
+	$(CARGO) build --workspace --all-targets
+	scripts/openapi-test $(TEST_BIN)
+
+differential: deps
+	$(CARGO) build --workspace --all-targets
+	tests/peers/install.sh consul $(CACHE)/peers
+	BIN=$(TEST_BIN) CONSUL=$(CACHE)/peers/consul python3 tests/differential/fuzz.py $(ARGS)
 
 clients: build
 	LICTOR_BIN=$(BIN) tests/clients/run --docs $(CLIENTS)
@@ -97,6 +122,10 @@ hcl:
 	@go run -C crates/lictor-hcl/tests/original . $(abspath $(FILES)) >$(CACHE)/hcl.json
 	HCL_RECORDS=$(CACHE)/hcl.json cargo test -p lictor-hcl --test recorded
 
+bench: build
+	$(CARGO) build --release -p lictor-bench
+	$(CARGO_TARGET_DIR)/release/lictor-bench --lictor $(BIN) $(if $(CONSUL),--consul $(CONSUL)) $(ARGS)
+
 dist: build
 	LICTOR_BIN=$(BIN) scripts/dist $(ARGS)
 
@@ -105,7 +134,3 @@ ui:
 
 proto:
 	LICTOR_WRITE_PROTO=1 cargo test --quiet -p lictor-proto --test generated
-
-doc: needs
-	$(FULL) cargo doc --no-deps --workspace
-	@echo "open $(CARGO_TARGET_DIR)/doc/lictor/index.html"

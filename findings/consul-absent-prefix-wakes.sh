@@ -1,21 +1,22 @@
 #!/usr/bin/env bash
-# Consul v1.14.11: a blocking query on a folder that has no keys is answered when something changes in the folder around it.
+# Consul v1.14.11: a blocking query on a key prefix with no keys returns when a key under the parent prefix changes.
 #
-# The query below waits for anything in `config/application/`, where there is nothing. It is answered as soon as `config/app/key` changes: with 404
-# again, and a greater index. One would take that for a needless wake-up, and mend it. But Spring Cloud Consul 5.1 looks at its folders one after
-# the other, up to 55 s each, those that are not there among them: without it an application sees a changed key minutes late.
+# The query below watches the empty prefix `config/application/`. Consul responds as soon as `config/app/key` changes, with
+# another 404 and a higher index. This looks like a spurious wake-up that should be fixed, but Spring Cloud Consul 5.1 depends
+# on it. That client watches its prefixes sequentially, including empty ones, and blocks for up to 55 s on each. Without the
+# wake-up, an application would see a changed key minutes late.
 #
-# Builds that Consul in a temporary folder, some ten minutes the first time. Needs Go and curl.
-# Output as seen:  Consul v1.14.11: 404 after 2 s
+# The script builds Consul in a temporary directory, which takes about ten minutes the first time. Requires Go and curl.
+# Observed output:  Consul v1.14.11: 404 after 2 s
 set -euo pipefail
 work=$(mktemp -d)
 agent=
-finish() {
+cleanup() {
     [ -z "$agent" ] || kill "$agent"
     wait
     rm -rf "$work"
 }
-trap finish EXIT
+trap cleanup EXIT
 cd "$work"
 export GOFLAGS=-mod=mod
 { go mod init finding && go get github.com/hashicorp/consul@v1.14.11 && go build -o consul github.com/hashicorp/consul; } 2>build.log || { tail build.log; exit 1; }

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# github.com/hashicorp/hcl v1.0.0: two blocks of one name cannot be decoded into a map if only one of them has a label.
+# github.com/hashicorp/hcl v1.0.0: two blocks with the same name cannot be decoded into a map if only one of them has a label.
 #
-# The text parses, in either order. Decoding it into map[string]any gives an error that has no place and does not name the cause.
-# Who compares a reader of HCL 1 with this library has to keep such texts out, or tell the parser from the decoder.
+# The input parses with the blocks in either order. Decoding it into map[string]any fails with an error that has no position
+# and does not name the cause. A differential test of an HCL 1 parser against this library must either exclude such inputs or
+# distinguish parse errors from decode errors.
 #
-# Needs Go.
-# Output as seen:  <nil> At -: root.a[0]: map must have string keys map[]
-#                  <nil> At -: root.a[1]: map must have string keys map[]
+# Requires Go.
+# Observed output:  <nil> At -: root.a[0]: map must have string keys map[]
+#                   <nil> At -: root.a[1]: map must have string keys map[]
 set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -22,13 +23,13 @@ import (
 
 func main() {
 	for _, text := range []string{`a { x = 1 } a "b" { y = 2 }`, `a "b" { y = 2 } a { x = 1 }`} {
-		var read map[string]any
-		_, unparsed := hcl.Parse(text)
-		undecoded := hcl.Decode(&read, text)
-		fmt.Println(unparsed, undecoded, read)
+		var decoded map[string]any
+		_, parseErr := hcl.Parse(text)
+		decodeErr := hcl.Decode(&decoded, text)
+		fmt.Println(parseErr, decodeErr, decoded)
 	}
 }
 GO
 { go mod init finding && go get github.com/hashicorp/hcl@v1.0.0; } 2>/dev/null
-go run . | tee seen
-[ "$(grep -c '^<nil> At -: .*map must have string keys' seen)" = 2 ]
+go run . | tee output
+[ "$(grep -c '^<nil> At -: .*map must have string keys' output)" = 2 ]

@@ -1,17 +1,18 @@
-# Lictor's configuration; `lictor validate /etc/lictor` checks it, `systemctl reload lictor` has it read again.
-# Keys are Consul's; /usr/share/doc/lictor/configuration.md.gz lists them.
+# Lictor configuration. Check it with `lictor validate /etc/lictor` and reload it with `systemctl reload lictor`.
+# The keys are the same as Consul's. See /usr/share/doc/lictor/reference/configuration.md.gz.
 
-# One server that keeps its data, reached from this host alone.
+# A single server with persistent storage, reachable only from this host.
 data_dir         = "/var/lib/lictor"
 server           = true
 bootstrap_expect = 1
 bind_addr        = "127.0.0.1"
 client_addr      = "127.0.0.1"
 
-# For a cluster of three, on each of them instead:
+# For a three-server cluster, use these settings on each server instead:
 #   bootstrap_expect = 3
-#   bind_addr        = "10.0.0.1"      # this host's own
+#   bind_addr        = "10.0.0.1"      # this host's address
 #   retry_join       = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-#   encrypt          = "..."           # what `lictor keygen` prints, the same on all
+#   encrypt          = "..."           # output of `lictor keygen`, identical on all servers
 
-# Whoever reaches `client_addr` may read and write everything. `lictor init` writes a configuration that is closed.
+# ACLs are disabled: any client that can reach `client_addr` can read and write all data. `lictor init` generates a
+# configuration with ACLs and TLS enabled.

@@ -1,9 +1,9 @@
-"""Packs a root folder into an OCI image archive, which `docker load` takes as well.
+"""Packs a root file system into an OCI image archive that `docker load` also accepts.
 
-Usage: oci.py ROOT ARCHITECTURE VERSION SECONDS ARCHIVE
+Usage: oci.py ROOT ARCHITECTURE VERSION TIMESTAMP ARCHIVE
 
-All times are SECONDS (of the epoch), files are in order of their names and belong to root but for the data folder, so that
-the same root gives the same archive, byte for byte.
+The output is reproducible: all timestamps are TIMESTAMP (seconds since the Unix epoch), entries are sorted by name, and
+root owns everything except the data directory.
 """
 
 import gzip
@@ -16,41 +16,41 @@ import tarfile
 from datetime import datetime, timezone
 
 USER = 65532
-DATA = "var/lib/lictor"
-SECOND = 1_000_000_000
+DATA_DIR = "var/lib/lictor"
+SECOND_NS = 1_000_000_000
 
 
-def member(name, seconds, size=0, kind=tarfile.REGTYPE, mode=0o644, user=0):
+def tar_entry(name, timestamp, size=0, kind=tarfile.REGTYPE, mode=0o644, user=0):
     entry = tarfile.TarInfo(name)
-    entry.size, entry.type, entry.mode, entry.mtime = size, kind, mode, seconds
+    entry.size, entry.type, entry.mode, entry.mtime = size, kind, mode, timestamp
     entry.uid = entry.gid = user
     return entry
 
 
-def layer(root, seconds):
-    """The root as a tar archive."""
-    paths = [os.path.join(at, name) for at, folders, files in os.walk(root) for name in folders + files]
+def layer(root, timestamp):
+    """Returns the root file system as an uncompressed tar archive."""
+    paths = [os.path.join(parent, name) for parent, dirs, files in os.walk(root) for name in dirs + files]
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w", format=tarfile.USTAR_FORMAT) as tar:
         for path in sorted(paths):
             name = os.path.relpath(path, root)
             if os.path.islink(path):
-                entry = member(name, seconds, kind=tarfile.SYMTYPE, mode=0o777)
+                entry = tar_entry(name, timestamp, kind=tarfile.SYMTYPE, mode=0o777)
                 entry.linkname = os.readlink(path)
                 tar.addfile(entry)
             elif os.path.isdir(path):
-                mode = {"tmp": 0o1777, DATA: 0o700}.get(name, 0o755)
-                user = USER if name == DATA else 0
-                tar.addfile(member(name, seconds, kind=tarfile.DIRTYPE, mode=mode, user=user))
+                mode = {"tmp": 0o1777, DATA_DIR: 0o700}.get(name, 0o755)
+                user = USER if name == DATA_DIR else 0
+                tar.addfile(tar_entry(name, timestamp, kind=tarfile.DIRTYPE, mode=mode, user=user))
             else:
                 mode = 0o755 if os.access(path, os.X_OK) else 0o644
                 with open(path, "rb") as file:
-                    tar.addfile(member(name, seconds, os.path.getsize(path), mode=mode), file)
+                    tar.addfile(tar_entry(name, timestamp, os.path.getsize(path), mode=mode), file)
     return out.getvalue()
 
 
-def settings(architecture, version, created, diff_id):
-    """The image's configuration."""
+def image_config(architecture, version, created, diff_id):
+    """Returns the OCI image configuration."""
     return {
         "architecture": architecture,
         "os": "linux",
@@ -61,16 +61,16 @@ def settings(architecture, version, created, diff_id):
             "Cmd": ["agent", "-dev", "-client=0.0.0.0"],
             "Env": ["PATH=/usr/bin"],
             "ExposedPorts": {"8300/tcp": {}, "8301/tcp": {}, "8500/tcp": {}},
-            "Volumes": {f"/{DATA}": {}},
-            "WorkingDir": f"/{DATA}",
+            "Volumes": {f"/{DATA_DIR}": {}},
+            "WorkingDir": f"/{DATA_DIR}",
             "StopSignal": "SIGTERM",
-            # Whether the process answers, not whether there is a leader: who restarts what is unhealthy must not
-            # restart all servers because one is away.
+            # Checks that the process responds, not that the cluster has a leader. Otherwise a supervisor that restarts
+            # unhealthy containers would restart every server when the cluster loses its leader.
             "Healthcheck": {
                 "Test": ["CMD", "/usr/bin/lictor", "info"],
-                "Interval": 10 * SECOND,
-                "Timeout": 5 * SECOND,
-                "StartPeriod": 60 * SECOND,
+                "Interval": 10 * SECOND_NS,
+                "Timeout": 5 * SECOND_NS,
+                "StartPeriod": 60 * SECOND_NS,
                 "Retries": 3,
             },
             "Labels": {
@@ -86,9 +86,9 @@ def settings(architecture, version, created, diff_id):
     }
 
 
-def main(root, architecture, version, seconds, archive):
-    seconds = int(seconds)
-    created = datetime.fromtimestamp(seconds, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+def main(root, architecture, version, timestamp, archive):
+    timestamp = int(timestamp)
+    created = datetime.fromtimestamp(timestamp, timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
     blobs = {}
 
     def blob(data, kind):
@@ -99,37 +99,37 @@ def main(root, architecture, version, seconds, archive):
     def as_json(value):
         return json.dumps(value, indent=2).encode()
 
-    plain = layer(root, seconds)
-    packed = blob(gzip.compress(plain, mtime=0), "layer.v1.tar+gzip")
-    diff_id = "sha256:" + hashlib.sha256(plain).hexdigest()
-    config = blob(as_json(settings(architecture, version, created, diff_id)), "config.v1+json")
+    layer_tar = layer(root, timestamp)
+    layer_ref = blob(gzip.compress(layer_tar, mtime=0), "layer.v1.tar+gzip")
+    diff_id = "sha256:" + hashlib.sha256(layer_tar).hexdigest()
+    config = blob(as_json(image_config(architecture, version, created, diff_id)), "config.v1+json")
     manifest_type = "manifest.v1+json"
     manifest = {
         "schemaVersion": 2,
         "mediaType": f"application/vnd.oci.image.{manifest_type}",
         "config": config,
-        "layers": [packed],
+        "layers": [layer_ref],
     }
-    listed = blob(as_json(manifest), manifest_type)
-    listed["platform"] = {"architecture": architecture, "os": "linux"}
-    listed["annotations"] = {
+    manifest_ref = blob(as_json(manifest), manifest_type)
+    manifest_ref["platform"] = {"architecture": architecture, "os": "linux"}
+    manifest_ref["annotations"] = {
         "io.containerd.image.name": f"docker.io/library/lictor:{version}",
         "org.opencontainers.image.ref.name": version,
     }
-    path = {what["digest"]: "blobs/sha256/" + what["digest"].split(":")[1] for what in (config, packed)}
+    path = {item["digest"]: "blobs/sha256/" + item["digest"].split(":")[1] for item in (config, layer_ref)}
     files = blobs | {
         "oci-layout": as_json({"imageLayoutVersion": "1.0.0"}),
-        "index.json": as_json({"schemaVersion": 2, "manifests": [listed]}),
-        # What `docker load` reads where it does not know the layout above.
+        "index.json": as_json({"schemaVersion": 2, "manifests": [manifest_ref]}),
+        # For versions of `docker load` that do not support the OCI layout.
         "manifest.json": as_json(
-            [{"Config": path[config["digest"]], "RepoTags": [f"lictor:{version}"], "Layers": [path[packed["digest"]]]}]
+            [{"Config": path[config["digest"]], "RepoTags": [f"lictor:{version}"], "Layers": [path[layer_ref["digest"]]]}]
         ),
     }
     with tarfile.open(archive, "w", format=tarfile.USTAR_FORMAT) as tar:
         for name in ("blobs", "blobs/sha256"):
-            tar.addfile(member(name, seconds, kind=tarfile.DIRTYPE, mode=0o755))
+            tar.addfile(tar_entry(name, timestamp, kind=tarfile.DIRTYPE, mode=0o755))
         for name, data in sorted(files.items()):
-            tar.addfile(member(name, seconds, len(data)), io.BytesIO(data))
+            tar.addfile(tar_entry(name, timestamp, len(data)), io.BytesIO(data))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,8 @@
-"""Lists what the program is made of, as CycloneDX 1.5.
+"""Prints the software bill of materials of the lictor binary in CycloneDX 1.5 format.
 
-Usage: cargo metadata --locked --format-version 1 --filter-platform TARGET | sbom.py SECONDS Cargo.lock
+Usage: cargo metadata --locked --format-version 1 --filter-platform TARGET | sbom.py TIMESTAMP Cargo.lock
+
+TIMESTAMP is the creation time to record, in seconds since the Unix epoch.
 """
 
 import json
@@ -9,59 +11,59 @@ import tomllib
 import uuid
 from datetime import datetime, timezone
 
-PROGRAM = "lictor"
+ROOT_PACKAGE = "lictor"
 
 
-def linked(metadata):
-    """Ids of the packages that the program is linked from, those that only build or test it left out."""
+def runtime_dependencies(metadata):
+    """Maps the ID of each package that the binary depends on to its direct dependencies. Ignores build and dev dependencies."""
     nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
     names = {package["id"]: package["name"] for package in metadata["packages"]}
-    found, left = {}, [id for id in nodes if names[id] == PROGRAM]
-    while left:
-        id = left.pop()
-        if id in found:
+    graph, pending = {}, [id for id in nodes if names[id] == ROOT_PACKAGE]
+    while pending:
+        id = pending.pop()
+        if id in graph:
             continue
         normal = [dep["pkg"] for dep in nodes[id]["deps"] if any(kind["kind"] is None for kind in dep["dep_kinds"])]
-        found[id] = sorted(normal)
-        left.extend(normal)
-    return found
+        graph[id] = sorted(normal)
+        pending.extend(normal)
+    return graph
 
 
-def main(seconds, lock):
+def main(timestamp, lockfile):
     metadata = json.load(sys.stdin)
-    with open(lock, "rb") as file:
-        checksums = {(one["name"], one["version"]): one.get("checksum") for one in tomllib.load(file)["package"]}
+    with open(lockfile, "rb") as file:
+        checksums = {(pkg["name"], pkg["version"]): pkg.get("checksum") for pkg in tomllib.load(file)["package"]}
     packages = {package["id"]: package for package in metadata["packages"]}
-    dependencies = linked(metadata)
+    dependencies = runtime_dependencies(metadata)
     url = {id: "pkg:cargo/{name}@{version}".format(**packages[id]) for id in dependencies}
 
     def component(id):
         package = packages[id]
-        about = {
-            "type": "application" if package["name"] == PROGRAM else "library",
+        entry = {
+            "type": "application" if package["name"] == ROOT_PACKAGE else "library",
             "bom-ref": url[id],
             "name": package["name"],
             "version": package["version"],
             "purl": url[id],
         }
         if package["license"]:
-            # Cargo once took a slash for OR.
-            about["licenses"] = [{"expression": package["license"].replace("/", " OR ")}]
+            # Older manifests separate alternative licenses with a slash, which SPDX writes as OR.
+            entry["licenses"] = [{"expression": package["license"].replace("/", " OR ")}]
         checksum = checksums.get((package["name"], package["version"]))
         if checksum:
-            about["hashes"] = [{"alg": "SHA-256", "content": checksum}]
-        return about
+            entry["hashes"] = [{"alg": "SHA-256", "content": checksum}]
+        return entry
 
-    all_of_it = sorted(dependencies, key=url.get)
-    program = next(id for id in all_of_it if packages[id]["name"] == PROGRAM)
-    created = datetime.fromtimestamp(int(seconds), timezone.utc)
+    ids = sorted(dependencies, key=url.get)
+    root = next(id for id in ids if packages[id]["name"] == ROOT_PACKAGE)
+    created = datetime.fromtimestamp(int(timestamp), timezone.utc)
     bom = {
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
         "version": 1,
-        "metadata": {"timestamp": created.strftime("%Y-%m-%dT%H:%M:%SZ"), "component": component(program)},
-        "components": [component(id) for id in all_of_it if id != program],
-        "dependencies": [{"ref": url[id], "dependsOn": sorted(url[on] for on in dependencies[id])} for id in all_of_it],
+        "metadata": {"timestamp": created.strftime("%Y-%m-%dT%H:%M:%SZ"), "component": component(root)},
+        "components": [component(id) for id in ids if id != root],
+        "dependencies": [{"ref": url[id], "dependsOn": sorted(url[dep] for dep in dependencies[id])} for id in ids],
     }
     bom["serialNumber"] = "urn:uuid:" + str(uuid.uuid5(uuid.NAMESPACE_URL, json.dumps(bom)))
     json.dump(bom, sys.stdout, indent=1)

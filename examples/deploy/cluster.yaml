@@ -1,10 +1,10 @@
-# Three servers, of which any one may be away:
+# A three-server cluster, which tolerates the failure of one server:
 #
 #   export LICTOR_KEY=$(docker run --rm lictor:0.1.0 keygen)
 #   docker compose -f cluster.yaml up -d
 #
-# On one host they show how a cluster behaves; to survive the loss of a host, run each on its own. The servers are at ports
-# 8500, 8510 and 8520 of this host.
+# Running all three on one host is only a demonstration. To survive a host failure, run each server on a separate host.
+# The HTTP APIs are published on 127.0.0.1, ports 8500, 8510 and 8520.
 x-server: &server
   image: lictor:0.1.0
   command:
@@ -13,7 +13,7 @@ x-server: &server
     - -bootstrap-expect=3
     - -data-dir=/var/lib/lictor
     - -client=0.0.0.0
-    - -encrypt=${LICTOR_KEY:?see the first lines of this file}
+    - -encrypt=${LICTOR_KEY:?set LICTOR_KEY to the output of lictor keygen}
     - -retry-join=server-1
     - -retry-join=server-2
     - -retry-join=server-3

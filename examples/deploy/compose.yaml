@@ -1,12 +1,12 @@
-# One server that keeps its data:  docker compose up -d
-# Its page is at http://127.0.0.1:8500/ui/
+# A single server with persistent storage:  docker compose up -d
+# The web UI is at http://127.0.0.1:8500/ui/
 services:
   lictor:
     image: lictor:0.1.0
-    # The node's name, which must stay when the container is made anew.
+    # The host name is the node name, so it must not change when the container is recreated.
     hostname: lictor
     command: agent -server -bootstrap-expect=1 -data-dir=/var/lib/lictor -client=0.0.0.0
-    # There is no access control: only this host may reach it.
+    # ACLs are disabled, so the port is published only on loopback.
     ports: ["127.0.0.1:8500:8500"]
     volumes: ["data:/var/lib/lictor"]
     restart: unless-stopped

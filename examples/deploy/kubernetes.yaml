@@ -1,9 +1,9 @@
-# Three servers, each with a disk of its own, preferably on different hosts:
+# A three-server cluster with one persistent volume per server, scheduled on different nodes where possible:
 #
 #   kubectl create secret generic lictor-key --from-literal=key.hcl="encrypt = \"$(lictor keygen)\""
 #   kubectl apply -f kubernetes.yaml
 #
-# Clients use http://lictor:8500. There is no access control yet: a NetworkPolicy should say who may reach that port.
+# Clients use http://lictor:8500. ACLs are disabled, so restrict access to that port with a NetworkPolicy.
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,7 +14,7 @@ spec:
   ports:
     - {name: http, port: 8500, targetPort: http}
 ---
-# Names of the servers for each other. They must find each other before any of them is ready.
+# Headless service that gives each server a DNS name. It includes unready pods, because servers must join to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -28,7 +28,7 @@ spec:
     - {name: server, port: 8300, targetPort: server}
     - {name: join, port: 8301, targetPort: join}
 ---
-# Two of three must agree on each write: one at a time may be moved.
+# Writes need a quorum of two servers, so only one pod may be evicted at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -47,12 +47,12 @@ metadata:
 spec:
   serviceName: lictor-servers
   replicas: 3
-  # All at once: the first is ready only when there is a leader, which takes two.
+  # Start all pods together: no pod is ready until the cluster has a leader, and one server cannot elect a leader alone.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: lictor}
-  # An update takes one server after the other, and the next only when the last has caught up, and votes: a server whose disk
-  # was lost does so 10 s after that (autopilot.server_stabilization_time).
+  # A rolling update must not restart the next server until the previous one has caught up and is a voter. A server that lost
+  # its volume is promoted 10 s after catching up (autopilot.server_stabilization_time); minReadySeconds covers that delay.
   updateStrategy: {type: RollingUpdate}
   minReadySeconds: 15
   template:
@@ -93,14 +93,14 @@ spec:
             - {name: http, containerPort: 8500}
             - {name: server, containerPort: 8300}
             - {name: join, containerPort: 8301}
-          # Whether the process answers. It does so without a leader, too: to restart the others does not bring one back.
+          # Checks only that the process responds. The probe passes without a leader, because restarts do not restore a quorum.
           livenessProbe:
             httpGet: {path: /v1/agent/self, port: http}
             initialDelaySeconds: 10
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Reads the state as of now, so it succeeds where there is a leader and this server has all that was written.
+          # This read succeeds only if the cluster has a leader and this server has applied all committed writes.
           readinessProbe:
             httpGet: {path: /v1/catalog/services, port: http}
             periodSeconds: 3

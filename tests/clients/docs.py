@@ -1,59 +1,60 @@
-"""Reads what a client is, and writes docs/clients.md from what each client printed when it last ran."""
+"""Reads client.toml files and generates docs/reference/clients.md from each client's most recent results."""
 
 import json
 import tomllib
 
-HEAD = """# Clients
+HEADER = """# Clients
 
-Programs and libraries that were written for Consul, run against Lictor as they are published, most of them by their own
-tests. `make clients` runs them again and writes this page. They need nothing but the address of the server.
-Not tried yet: Consul.NET, Micronaut, and clients for PHP and Ruby.
+This page lists programs and libraries that were written for Consul and are tested against Lictor in their published versions,
+most of them with their own test suites. Each needs only the server address. `make clients` reruns the tests and regenerates
+this page. Consul.NET, Micronaut and the PHP and Ruby clients have not been tested.
 
-| client | version | what was run | works | fails | left out | where its address is set |
+| Client | Version | Test coverage | Passed | Failed | Skipped | Address setting |
 | --- | --- | --- | --- | --- | --- | --- |
 """
 
 
-def read_about(folder):
-    """What a client's file says, and what it leaves to that of another, which it is `like`."""
-    about = tomllib.loads((folder / "client.toml").read_text())
-    return {**read_about(folder.parent / about["like"]), **about} if "like" in about else about
+def read_config(directory):
+    """Returns a client's configuration, including the keys inherited from the client named by `extends`."""
+    config = tomllib.loads((directory / "client.toml").read_text())
+    return {**read_config(directory.parent / config["extends"]), **config} if "extends" in config else config
 
 
-def write_docs(page, folder, names, results):
+def write_docs(page, directory, names, results):
     if missing := [name for name in names if not (results / f"{name}.json").exists()]:
-        print(f"{page.name} stays as it was: never run here: {' '.join(missing)}")
+        print(f"{page.name} was not updated; run these clients first: {' '.join(missing)}")
         return
-    rows, parts = [], []
+    rows, sections = [], []
     for name in names:
-        about = read_about(folder / name)
+        config = read_config(directory / name)
         lines = json.loads((results / f"{name}.json").read_text())
-        said = {kind: [text for each, text in lines if each == kind] for kind in ("ok", "FAIL", "left", "row")}
-        title = about["name"]
+        by_kind = {kind: [text for line_kind, text in lines if line_kind == kind] for kind in ("ok", "FAIL", "skip", "row")}
+        title = config["name"]
         link = "".join(letter for letter in title.lower().replace(" ", "-") if letter.isalnum() or letter in "-_")
-        counts = " | ".join(str(len(said[kind])) for kind in ("ok", "FAIL", "left"))
-        if "ran" in about:
-            rows.append(f"| [{title}](#{link}) | {about['version']} | {about['ran']} | {counts} | {about['set']} |\n")
-        parts.append((about.get("order", 1), f"\n## {title}\n\n{part(about, said)}"))
-    parts.sort(key=lambda each: each[0])
-    page.write_text(HEAD + "".join(rows) + "".join(text for _, text in parts))
+        counts = " | ".join(str(len(by_kind[kind])) for kind in ("ok", "FAIL", "skip"))
+        if "coverage" in config:
+            cells = [f"[{title}](#{link})", config["version"], config["coverage"], counts, config["address_setting"]]
+            rows.append(f"| {' | '.join(cells)} |\n")
+        sections.append((config.get("order", 1), f"\n## {title}\n\n{render_section(config, by_kind)}"))
+    sections.sort(key=lambda section: section[0])
+    page.write_text(HEADER + "".join(rows) + "".join(text for _, text in sections))
 
 
-def part(about, said):
-    text = about.get("text", "")
-    if said["row"]:
-        text += "\n" + "".join(f"{row}\n" for row in [about["table"], *said["row"]])
-    elif len(said["ok"]) > 12:
-        text += f"Passed: {', '.join(said['ok'])}.\n" + "\n" * bool(said["FAIL"])
+def render_section(config, by_kind):
+    text = config.get("text", "")
+    if by_kind["row"]:
+        text += "\n" + "".join(f"{row}\n" for row in [config["table"], *by_kind["row"]])
+    elif len(by_kind["ok"]) > 12:
+        text += f"Passed: {', '.join(by_kind['ok'])}.\n" + "\n" * bool(by_kind["FAIL"])
     else:
-        text += "".join(f"* {line}\n" for line in said["ok"])
-    for line in said["FAIL"]:
-        # Where the log is concerns this machine alone.
-        text += f"* **does not work:** {line.splitlines()[0].split(' (see ')[0]}\n"
+        text += "".join(f"* {line}\n" for line in by_kind["ok"])
+    for line in by_kind["FAIL"]:
+        # Omit the log path, which is local to the machine that ran the test.
+        text += f"* **Failed:** {line.splitlines()[0].split(' (see ')[0]}\n"
     reasons = {}
-    for line in said["left"]:
-        what, _, why = line.partition(": ")
-        reasons.setdefault(why, []).append(what)
+    for line in by_kind["skip"]:
+        test, _, reason = line.partition(": ")
+        reasons.setdefault(reason, []).append(test)
     if reasons:
-        text += "\nLeft out:\n\n" + "".join(f"* {why}: {', '.join(what)}\n" for why, what in reasons.items())
+        text += "\nSkipped:\n\n" + "".join(f"* {reason}: {', '.join(tests)}\n" for reason, tests in reasons.items())
     return text

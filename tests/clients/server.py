@@ -1,4 +1,4 @@
-"""A server for one client: on ports of its own, on loopback, with a folder that outlives a restart."""
+"""Runs a single server on loopback for a client test. The server keeps its ports and data directory across restarts."""
 
 import json
 import random
@@ -11,52 +11,52 @@ from pathlib import Path
 
 
 def free_ports(count):
-    """Not of those that the kernel gives to clients: one of them might have it while a server restarts."""
-    found = set()
-    while len(found) < count:
+    """Returns unused ports below the ephemeral range, so that no outgoing connection takes one while the server restarts."""
+    ports = set()
+    while len(ports) < count:
         port = random.randrange(11_000, 32_000)
         with socket.socket() as probe:
             if probe.connect_ex(("127.0.0.1", port)) != 0:
-                found.add(port)
-    return found
+                ports.add(port)
+    return ports
 
 
 class Server:
-    def __init__(self, program, folder, **settings):
+    def __init__(self, binary, directory, **settings):
         http, server, serf = free_ports(3)
-        self.program, self.folder = program, Path(folder)
+        self.binary, self.directory = binary, Path(directory)
         self.address = f"127.0.0.1:{http}"
-        self.audit_log = self.folder / "audit.json"
+        self.audit_log = self.directory / "audit.json"
         self.process = None
         sink = {"type": "file", "format": "json", "path": str(self.audit_log)}
         config = {
             "server": True,
             "bootstrap": True,
-            "data_dir": str(self.folder / "data"),
+            "data_dir": str(self.directory / "data"),
             "bind_addr": "127.0.0.1",
             "client_addr": "127.0.0.1",
             "ports": {"http": http, "server": server, "serf_lan": serf, "serf_wan": -1, "dns": -1, "grpc": -1, "grpc_tls": -1},
             "audit": {"enabled": True, "sink": {"renewals": sink}},
             **settings,
         }
-        self.folder.mkdir(parents=True, exist_ok=True)
-        (self.folder / "config.json").write_text(json.dumps(config))
+        self.directory.mkdir(parents=True, exist_ok=True)
+        (self.directory / "config.json").write_text(json.dumps(config))
 
     def start(self):
-        log = open(self.folder / "server.log", "a")
-        command = [self.program, "agent", "-config-file", str(self.folder / "config.json")]
+        log = open(self.directory / "server.log", "a")
+        command = [self.binary, "agent", "-config-file", str(self.directory / "config.json")]
         self.process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
         deadline = time.monotonic() + 60
         while time.monotonic() < deadline and self.process.poll() is None:
             try:
-                # A session needs the node, which the server enters once it leads.
+                # Sessions require the node in the catalog, and the server registers it only after becoming leader.
                 if self.get("/v1/catalog/nodes"):
                     return self
             except OSError:
                 pass
             time.sleep(0.02)
         self.stop()
-        raise RuntimeError(f"the server does not answer; its log is {self.folder}/server.log")
+        raise RuntimeError(f"the server exited or was not ready within 60 s; see {self.directory}/server.log")
 
     def stop(self):
         if self.process and self.process.poll() is None:
@@ -70,8 +70,8 @@ class Server:
     def get(self, path, method="GET", body=None):
         request = urllib.request.Request(f"http://{self.address}{path}", body, method=method)
         try:
-            with urllib.request.urlopen(request, timeout=10) as answer:
-                return json.load(answer)
+            with urllib.request.urlopen(request, timeout=10) as response:
+                return json.load(response)
         except urllib.error.HTTPError as error:
             if error.code == 404:
                 return None

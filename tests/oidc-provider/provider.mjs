@@ -1,4 +1,5 @@
-// An issuer at the port that is given. Whoever comes is bob, is asked nothing, and is one of the group ops.
+// Usage: node provider.mjs PORT
+// An OpenID Connect provider for tests. It logs every visitor in as user `bob` in group `ops`, without a login or consent page.
 import Provider from "oidc-provider";
 
 const port = Number(process.argv[2]);

@@ -1,4 +1,4 @@
-// Holds a lock by consul/api. With an argument it is asked to bear with a server that is away for a moment.
+// Holds a lock with consul/api. If any argument is given, the lock monitor retries through a short server outage.
 package main
 
 import (
@@ -27,5 +27,5 @@ func main() {
 		panic(err)
 	}
 	<-lost
-	fmt.Println("given up")
+	fmt.Println("holder gave up the lock")
 }

@@ -1,4 +1,4 @@
-"""Restarts the server of each holder of a lock right after a renewal, and tells when the next renewal comes."""
+"""For each lock client, restarts the server right after a session renewal and measures the time until the next renewal."""
 
 import concurrent.futures
 import json
@@ -16,56 +16,56 @@ HERE, CACHE = Path(__file__).parent, Path(os.environ["CLIENT_CACHE"])
 PATRONI = [sys.executable, HERE / "patroni_leader.py"]
 TEMPLATE = ["-dedup", "-template", f"{HERE}/client.toml:out"]
 HOLDERS = {
-    "`Lock` of consul/api v1.35.0": [CACHE / "api"],
-    "`Lock` with `MonitorRetries`, as in `consul lock` and OpenTofu": [CACHE / "api", "patient"],
+    "`Lock` in consul/api v1.35.0": [CACHE / "api"],
+    "`Lock` with `MonitorRetries`, as in `consul lock` and OpenTofu": [CACHE / "api", "retry"],
     "consul-template v0.41.0 with `-dedup`": [CACHE / "consul-template", *TEMPLATE],
     "valkeyrie (kvtools/consul v1.0.2)": [CACHE / "valkeyrie"],
-    "Patroni 4.1.5 as it comes (`ttl` 30, `loop_wait` 10)": [*PATRONI, "30", "10", "10"],
+    "Patroni 4.1.5 with defaults (`ttl` 30, `loop_wait` 10)": [*PATRONI, "30", "10", "10"],
     "Patroni 4.1.5 with `ttl` 30, `loop_wait` 20, `retry_timeout` 5": [*PATRONI, "30", "20", "5"],
 }
 
 
 def renewals(server):
-    """When sessions were renewed, in seconds since 1970."""
-    found = []
+    """Returns the Unix timestamps of all session renewals in the server's audit log."""
+    times = []
     for line in server.audit_log.read_text().splitlines() if server.audit_log.exists() else []:
-        asked = json.loads(line)["payload"]
-        if "/session/renew/" in asked["request"]["endpoint"]:
-            # Python 3.11 knows microseconds at most.
-            at = re.sub(r"\.(\d{6})\d*", r".\1", asked["timestamp"])
-            found.append(datetime.fromisoformat(at).timestamp())
-    return found
+        event = json.loads(line)["payload"]
+        if "/session/renew/" in event["request"]["endpoint"]:
+            # Truncate to microseconds, the finest resolution of `datetime`.
+            timestamp = re.sub(r"\.(\d{6})\d*", r".\1", event["timestamp"])
+            times.append(datetime.fromisoformat(timestamp).timestamp())
+    return times
 
 
-def wait(what, limit, found):
-    deadline = time.monotonic() + limit
+def wait_for(description, timeout, condition):
+    deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:
-        if answer := found():
-            return answer
+        if result := condition():
+            return result
         time.sleep(0.02)
-    raise RuntimeError(f"{what}: not within {limit} s")
+    raise RuntimeError(f"timed out after {timeout} s waiting for {description}")
 
 
 def owner(server):
-    """The session that holds the lock."""
+    """Returns the ID of the session that holds the lock, or None."""
     held = [row for row in server.get("/v1/kv/?recurse") or [] if row.get("Session") and "/members/" not in row["Key"]]
     return held[0]["Session"] if held else None
 
 
-def try_holder(name, command):
-    folder = Path(name.translate({ord(letter): "-" for letter in "/` (),"}))
-    server = Server(os.environ["LICTOR_BIN"], folder.absolute()).start()
+def test_holder(name, command):
+    directory = Path(name.translate({ord(letter): "-" for letter in "/` (),"}))
+    server = Server(os.environ["LICTOR_BIN"], directory.absolute()).start()
     env = {**os.environ, "CONSUL_HTTP_ADDR": server.address}
-    with open(folder / "holder.log", "w+") as log:
-        holder = subprocess.Popen(command, env=env, cwd=folder, stdout=log, stderr=log)
+    with open(directory / "holder.log", "w+") as log:
+        holder = subprocess.Popen(command, env=env, cwd=directory, stdout=log, stderr=log)
         try:
-            session = wait(f"{name} takes the lock", 30, lambda: owner(server))
+            session = wait_for(f"{name} to acquire the lock", 30, lambda: owner(server))
             ttl = float(server.get(f"/v1/session/info/{session}")[0]["TTL"].rstrip("s"))
-            before = wait(f"{name} renews", 90, lambda: len(found := renewals(server)) > 2 and found)
+            before = wait_for(f"{name} to renew its session", 90, lambda: len(times := renewals(server)) > 2 and times)
             server.stop()
             server.start()
             started = time.time()
-            # Whoever has not renewed after two TTLs is not going to.
+            # Stop waiting shortly after two TTLs, when the session has expired.
             kept, after, deadline = True, [], started + 2 * ttl + 5
             while not after and holder.poll() is None and time.time() < deadline:
                 kept = kept and owner(server) == session
@@ -73,25 +73,25 @@ def try_holder(name, command):
                 time.sleep(0.05)
             kept = kept and owner(server) == session
             log.seek(0)
-            gave_up = "given up" in log.read()
+            gave_up = "holder gave up the lock" in log.read()
         finally:
             holder.kill()
             holder.wait()
             server.stop()
-    gap = max(b - a for a, b in zip(before, before[1:]))
-    row = f"row | {name} | {ttl:g} s | {gap:.1f} s ({gap / ttl:.0%})"
+    interval = max(b - a for a, b in zip(before, before[1:]))
+    row = f"row | {name} | {ttl:g} s | {interval:.1f} s ({interval / ttl:.0%})"
     if not after:
-        return f"{row} | none: its holder gives up when the server is away | lost | no matter | no matter |"
-    # A renewal may have waited for the server.
-    late = max(after[0] - started, 0)
-    outcome = "lost" if not kept else "held, but its holder gave up" if gave_up else "kept"
-    lives = ["enough" if late < lives * ttl else "**too short**" for lives in (1, 2)]
-    # Consul's sessions live two TTLs after a restart.
-    verdict = "ok" if kept or late > 2 * ttl else "FAIL"
-    row += f" | {late:.1f} s ({late / ttl:.0%}) | {outcome} | {' | '.join(lives)} |"
-    return f"{row}\n{verdict} {name}: its lock outlives a restart"
+        return f"{row} | none (the client gives up while the server is down) | lost | n/a | n/a |"
+    # A renewal can arrive before `start` returns, so clamp the delay to zero.
+    renewal_delay = max(after[0] - started, 0)
+    outcome = "lost" if not kept else "held, but the client gave up" if gave_up else "kept"
+    grace = ["sufficient" if renewal_delay < factor * ttl else "**too short**" for factor in (1, 2)]
+    # Consul keeps sessions for two TTLs after a restart, so losing the lock within that time is a failure.
+    verdict = "ok" if kept or renewal_delay > 2 * ttl else "FAIL"
+    row += f" | {renewal_delay:.1f} s ({renewal_delay / ttl:.0%}) | {outcome} | {' | '.join(grace)} |"
+    return f"{row}\n{verdict} {name}: the lock survives a server restart"
 
 
 with concurrent.futures.ThreadPoolExecutor(len(HOLDERS)) as pool:
-    for each in [pool.submit(try_holder, *holder) for holder in HOLDERS.items()]:
-        print(each.result(), flush=True)
+    for future in [pool.submit(test_holder, *holder) for holder in HOLDERS.items()]:
+        print(future.result(), flush=True)

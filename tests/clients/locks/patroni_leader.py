@@ -1,4 +1,7 @@
-"""Leads a Patroni cluster without a Postgres, in the rhythm of Patroni's own loop. Arguments: ttl, loop_wait, retry_timeout."""
+"""Holds Patroni's leader lock without PostgreSQL, with the timing of Patroni's main loop.
+
+Usage: patroni_leader.py TTL LOOP_WAIT RETRY_TIMEOUT
+"""
 
 import os
 import sys
@@ -9,8 +12,8 @@ from patroni.exceptions import DCSError
 
 ttl, loop_wait, retry_timeout = map(int, sys.argv[1:])
 consul = {"host": os.environ["CONSUL_HTTP_ADDR"]}
-times = {"ttl": ttl, "loop_wait": loop_wait, "retry_timeout": retry_timeout}
-dcs = get_dcs({"consul": consul, "scope": "pg", "name": "a", **times})
+timings = {"ttl": ttl, "loop_wait": loop_wait, "retry_timeout": retry_timeout}
+dcs = get_dcs({"consul": consul, "scope": "pg", "name": "a", **timings})
 dcs.watch(None, 0)
 next_run = time.time()
 while True:
@@ -21,9 +24,9 @@ while True:
         else:
             held = dcs.attempt_to_acquire_leader()
         if not held:
-            print("given up", flush=True)
+            print("holder gave up the lock", flush=True)
         dcs.touch_member({"role": "primary"})
     except DCSError as error:
-        print("given up:", error, flush=True)
+        print("holder gave up the lock:", error, flush=True)
     next_run += loop_wait
     dcs.watch(None, max(next_run - time.time(), 0.001))

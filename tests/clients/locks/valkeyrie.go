@@ -1,4 +1,4 @@
-// Holds a lock by valkeyrie, which came from libkv.
+// Holds a lock with valkeyrie, a fork of libkv.
 package main
 
 import (
@@ -16,7 +16,7 @@ func main() {
 	if err != nil {
 		panic(err)
 	}
-	// Without options it would never renew.
+	// With nil options, valkeyrie never renews the session.
 	lock, err := kv.NewLock(ctx, "held", &store.LockOptions{})
 	if err != nil {
 		panic(err)
@@ -26,5 +26,5 @@ func main() {
 		panic(err)
 	}
 	<-lost
-	fmt.Println("given up")
+	fmt.Println("holder gave up the lock")
 }

@@ -1,4 +1,4 @@
-// Has Prometheus discover services, as consul_sd_configs does.
+// Tests Prometheus's Consul service discovery (consul_sd_configs).
 package main
 
 import (
@@ -23,42 +23,42 @@ func check(err error) {
 	}
 }
 
-// discover starts a discoverer and returns how to wait until the instances of `web` are those wanted, each as its address,
-// health and tags.
-func discover(ctx context.Context, change func(*consul.SDConfig)) func(what string, wanted ...string) {
+// discover starts a discoverer and returns a function that waits until the instances of `web` match the expected ones.
+// Each instance is written as its address, health and tags.
+func discover(ctx context.Context, configure func(*consul.SDConfig)) func(description string, expected ...string) {
 	config := consul.DefaultSDConfig
 	config.Server = os.Getenv("CONSUL_HTTP_ADDR")
 	config.RefreshInterval = model.Duration(50 * time.Millisecond)
-	change(&config)
+	configure(&config)
 	registry := prometheus.NewRegistry()
 	metrics := config.NewDiscovererMetrics(registry, discovery.NewRefreshMetrics(registry))
 	check(metrics.Register())
-	found, err := config.NewDiscoverer(discovery.DiscovererOptions{Metrics: metrics})
+	discoverer, err := config.NewDiscoverer(discovery.DiscovererOptions{Metrics: metrics})
 	check(err)
 	groups := make(chan []*targetgroup.Group)
-	go found.Run(ctx, groups)
-	return func(what string, wanted ...string) {
-		limit := time.After(20 * time.Second)
+	go discoverer.Run(ctx, groups)
+	return func(description string, expected ...string) {
+		timeout := time.After(20 * time.Second)
 		last := "nothing"
 		for {
 			select {
-			case <-limit:
-				fmt.Println("FAIL", what, "- it saw", last)
+			case <-timeout:
+				fmt.Println("FAIL", description, "- timed out; last observed:", last)
 				return
-			case some := <-groups:
-				for _, group := range some {
+			case update := <-groups:
+				for _, group := range update {
 					if group.Source != "web" {
 						continue
 					}
-					seen := []string{}
+					instances := []string{}
 					for _, target := range group.Targets {
-						about := target["__address__"] + " " + target["__meta_consul_health"] + target["__meta_consul_tags"]
-					seen = append(seen, string(about))
+						instance := target["__address__"] + " " + target["__meta_consul_health"] + target["__meta_consul_tags"]
+						instances = append(instances, string(instance))
 					}
-					last = strings.Join(seen, "; ")
+					last = strings.Join(instances, "; ")
 				}
-				if last == strings.Join(wanted, "; ") {
-					fmt.Println("ok", what)
+				if last == strings.Join(expected, "; ") {
+					fmt.Println("ok", description)
 					return
 				}
 			}
@@ -82,17 +82,17 @@ func main() {
 	all := discover(ctx, func(*consul.SDConfig) {})
 	all("finds an instance with its tags and health", "127.0.0.1:81 passing,prod,")
 	register("web2", 82, "test")
-	all("hears of a new instance", "127.0.0.1:81 passing,prod,", "127.0.0.1:82 passing,test,")
+	all("detects a new instance", "127.0.0.1:81 passing,prod,", "127.0.0.1:82 passing,test,")
 	check(agent.FailTTL("web2", ""))
-	all("hears that one has failed", "127.0.0.1:81 passing,prod,", "127.0.0.1:82 critical,test,")
+	all("detects a failing instance", "127.0.0.1:81 passing,prod,", "127.0.0.1:82 critical,test,")
 
 	tagged := discover(ctx, func(config *consul.SDConfig) { config.ServiceTags = []string{"prod"} })
-	tagged("finds services by their tags", "127.0.0.1:81 passing,prod,")
+	tagged("filters instances by tag", "127.0.0.1:81 passing,prod,")
 	filtered := discover(ctx, func(config *consul.SDConfig) { config.HealthFilter = `Service.Port == 82` })
-	filtered("finds services by a filter", "127.0.0.1:82 critical,test,")
+	filtered("filters instances by expression", "127.0.0.1:82 critical,test,")
 
 	check(agent.ServiceDeregister("web2"))
-	all("hears that one is gone", "127.0.0.1:81 passing,prod,")
+	all("detects a deregistered instance", "127.0.0.1:81 passing,prod,")
 	check(agent.ServiceDeregister("web1"))
-	all("hears that a service is gone", "")
+	all("detects that the last instance is deregistered", "")
 }

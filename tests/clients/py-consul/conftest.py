@@ -1,4 +1,4 @@
-"""Stands where py-consul's tests start a container with a Consul."""
+"""Replaces py-consul's conftest.py, so that its fixtures start the server under test instead of a Consul container."""
 
 import collections
 import itertools

@@ -1,4 +1,4 @@
-// Has Traefik take its routes from services and from keys.
+// Tests that Traefik builds its routes from the service catalog and from the KV store.
 package main
 
 import (
@@ -28,18 +28,19 @@ type provider interface {
 	Provide(chan<- dynamic.Message, *safe.Pool) error
 }
 
-// provide starts a provider and returns how to wait until its routes, each as its rule and its servers, are those wanted.
-func provide(ctx context.Context, some provider) func(what, wanted string) {
-	check(some.Init())
+// provide starts a provider and returns a function that waits until the provider's routes match the expected ones.
+// Each route is written as its rule and its server URLs.
+func provide(ctx context.Context, source provider) func(description, expected string) {
+	check(source.Init())
 	messages := make(chan dynamic.Message, 100)
-	check(some.Provide(messages, safe.NewPool(ctx)))
-	return func(what, wanted string) {
-		limit := time.After(20 * time.Second)
+	check(source.Provide(messages, safe.NewPool(ctx)))
+	return func(description, expected string) {
+		timeout := time.After(20 * time.Second)
 		last := "nothing"
 		for {
 			select {
-			case <-limit:
-				fmt.Println("FAIL", what, "- it saw", last)
+			case <-timeout:
+				fmt.Println("FAIL", description, "- timed out; last observed:", last)
 				return
 			case message := <-messages:
 				routes := []string{}
@@ -54,8 +55,8 @@ func provide(ctx context.Context, some provider) func(what, wanted string) {
 				}
 				sort.Strings(routes)
 				last = strings.Join(routes, "; ")
-				if last == wanted {
-					fmt.Println("ok", what)
+				if last == expected {
+					fmt.Println("ok", description)
 					return
 				}
 			}
@@ -85,9 +86,9 @@ func main() {
 	services := provide(ctx, catalog)
 	services("finds a service by its tags", "Path(`/a`) http://10.0.0.1:81")
 	register("web2", 82, "traefik.enable=true", "traefik.http.routers.web.rule=Path(`/a`)")
-	services("hears of a new instance", "Path(`/a`) http://10.0.0.1:81 http://10.0.0.1:82")
+	services("detects a new instance", "Path(`/a`) http://10.0.0.1:81 http://10.0.0.1:82")
 	check(client.Agent().FailTTL("web1", ""))
-	services("leaves out an instance that fails", "Path(`/a`) http://10.0.0.1:82")
+	services("excludes a failing instance", "Path(`/a`) http://10.0.0.1:82")
 
 	put := func(key, value string) {
 		_, err := client.KV().Put(&api.KVPair{Key: key, Value: []byte(value)}, nil)
@@ -100,10 +101,10 @@ func main() {
 	builder.SetDefaults()
 	builder.Endpoints = []string{address}
 	keys := provide(ctx, builder.BuildProviders()[0])
-	keys("reads routes from keys", "Path(`/b`) http://10.0.0.2:80")
+	keys("reads routes from the KV store", "Path(`/b`) http://10.0.0.2:80")
 	put("traefik/http/routers/app/rule", "Path(`/c`)")
-	keys("hears that a key has changed", "Path(`/c`) http://10.0.0.2:80")
+	keys("detects a changed key", "Path(`/c`) http://10.0.0.2:80")
 	_, err = client.KV().DeleteTree("traefik/http/routers", nil)
 	check(err)
-	keys("hears that keys are gone", "")
+	keys("detects deleted keys", "")
 }

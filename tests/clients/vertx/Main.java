@@ -4,17 +4,17 @@ import io.vertx.ext.consul.*;
 import java.util.List;
 import java.util.concurrent.*;
 
-/** Uses what an application on Vert.x uses of a Consul, and prints a line for each. */
+/** Tests the main features of the Vert.x Consul client and prints one result line for each. */
 public class Main {
     static <T> T get(Future<T> future) throws Exception {
         return future.toCompletionStage().toCompletableFuture().get(30, TimeUnit.SECONDS);
     }
 
-    static void check(String what, Callable<Boolean> holds) {
+    static void check(String description, Callable<Boolean> condition) {
         try {
-            System.out.println((holds.call() ? "ok " : "FAIL ") + what);
+            System.out.println((condition.call() ? "ok " : "FAIL ") + description);
         } catch (Exception error) {
-            System.out.println("FAIL " + what + ": " + error);
+            System.out.println("FAIL " + description + ": " + error);
         }
     }
 
@@ -23,29 +23,29 @@ public class Main {
         var options = new ConsulClientOptions().setHost("127.0.0.1").setPort(Integer.parseInt(arguments[0]));
         var client = ConsulClient.create(vertx, options);
 
-        check("writes keys with flags, compares and sets, lists and deletes", () -> {
+        check("writes a key with flags, updates it with check-and-set, lists it and deletes it", () -> {
             get(client.putValueWithOptions("app/a", "1", new KeyValueOptions().setFlags(7)));
             var read = get(client.getValue("app/a"));
-            var same = new KeyValueOptions().setCasIndex(read.getModifyIndex());
-            var once = get(client.putValueWithOptions("app/a", "2", same)) && !get(client.putValueWithOptions("app/a", "3", same));
+            var cas = new KeyValueOptions().setCasIndex(read.getModifyIndex());
+            var casOk = get(client.putValueWithOptions("app/a", "2", cas)) && !get(client.putValueWithOptions("app/a", "3", cas));
             var listed = get(client.getKeys("app"));
             get(client.deleteValues("app"));
-            return read.getFlags() == 7 && once && listed.equals(List.of("app/a")) && !get(client.getValue("app/a")).isPresent();
+            return read.getFlags() == 7 && casOk && listed.equals(List.of("app/a")) && !get(client.getValue("app/a")).isPresent();
         });
-        check("runs a transaction, and none of one that fails", () -> {
+        check("commits a transaction and rolls back a failed one", () -> {
             var set = new TxnKVOperation().setType(TxnKVVerb.SET).setKey("txn").setValue("1");
             var missing = new TxnKVOperation().setType(TxnKVVerb.GET).setKey("missing");
             var failed = get(client.transaction(new TxnRequest().addOperation(set).addOperation(missing)));
             return failed.getErrorsSize() == 1 && !get(client.getValue("txn")).isPresent()
                 && get(client.transaction(new TxnRequest().addOperation(set))).getResultsSize() == 1;
         });
-        check("holds a lock by a session, renews it and hands the lock on", () -> {
-            var one = get(client.createSessionWithOptions(new SessionOptions().setName("one").setTtl(30).setLockDelay(0)));
+        check("acquires a lock, renews the session and passes the lock to another session", () -> {
+            var session = get(client.createSessionWithOptions(new SessionOptions().setName("one").setTtl(30).setLockDelay(0)));
             var other = new KeyValueOptions().setAcquireSession(get(client.createSession()));
-            var holds = get(client.putValueWithOptions("lock", "", new KeyValueOptions().setAcquireSession(one)))
-                && !get(client.putValueWithOptions("lock", "", other)) && get(client.renewSession(one)).getId().equals(one);
-            get(client.destroySession(one));
-            return holds && get(client.putValueWithOptions("lock", "", other));
+            var held = get(client.putValueWithOptions("lock", "", new KeyValueOptions().setAcquireSession(session)))
+                && !get(client.putValueWithOptions("lock", "", other)) && get(client.renewSession(session)).getId().equals(session);
+            get(client.destroySession(session));
+            return held && get(client.putValueWithOptions("lock", "", other));
         });
         check("watches a key", () -> {
             var seen = new LinkedBlockingQueue<String>();
@@ -55,10 +55,10 @@ public class Main {
             get(client.putValue("watched", "new"));
             return "old".equals(first) && "new".equals(seen.poll(30, TimeUnit.SECONDS));
         });
-        check("registers a service with a check, and watches it become healthy", () -> {
+        check("registers a service with a health check and watches it become healthy", () -> {
             var healthy = new CountDownLatch(1);
             Watch.service("web", vertx, options).setHandler(next -> {
-                if (next.succeeded() && next.nextResult().getList().stream().anyMatch(one -> one.aggregatedStatus() == CheckStatus.PASSING)) {
+                if (next.succeeded() && next.nextResult().getList().stream().anyMatch(entry -> entry.aggregatedStatus() == CheckStatus.PASSING)) {
                     healthy.countDown();
                 }
             }).start();
@@ -66,7 +66,7 @@ public class Main {
             get(client.passCheck("service:web"));
             return healthy.await(30, TimeUnit.SECONDS) && get(client.catalogServiceNodes("web")).getList().get(0).getPort() == 80;
         });
-        check("finds it by a prepared query", () -> {
+        check("finds the service with a prepared query", () -> {
             var id = get(client.createPreparedQuery(new PreparedQueryDefinition().setName("web").setService("web")));
             return get(client.executePreparedQuery(id)).getNodes().size() == 1;
         });

@@ -12,7 +12,7 @@ import org.springframework.cloud.client.discovery.DiscoveryClient;
 import org.springframework.cloud.context.config.annotation.RefreshScope;
 import org.springframework.context.annotation.Bean;
 
-/** Reads its configuration from keys, follows them, and finds itself among the services. */
+/** Tests Spring Cloud Consul: configuration from the KV store, refresh on change, and service discovery. */
 @SpringBootApplication
 public class App {
     static class Greeting {
@@ -27,24 +27,24 @@ public class App {
         return greeting;
     }
 
-    static void check(String what, BooleanSupplier holds) throws InterruptedException {
+    static void check(String description, BooleanSupplier condition) throws InterruptedException {
         var deadline = System.nanoTime() + 30_000_000_000L;
-        while (!holds.getAsBoolean() && System.nanoTime() < deadline) {
+        while (!condition.getAsBoolean() && System.nanoTime() < deadline) {
             Thread.sleep(50);
         }
-        System.out.println((holds.getAsBoolean() ? "ok " : "FAIL ") + what);
+        System.out.println((condition.getAsBoolean() ? "ok " : "FAIL ") + description);
     }
 
     public static void main(String[] arguments) throws Exception {
         var context = SpringApplication.run(App.class, arguments);
         var environment = context.getEnvironment();
-        check("reads its configuration from keys", () -> "hello".equals(environment.getProperty("greeting")));
+        check("reads its configuration from the KV store", () -> "hello".equals(environment.getProperty("greeting")));
         var key = URI.create("http://" + System.getenv("CONSUL_HTTP_ADDR") + "/v1/kv/config/bench/greeting");
         var put = HttpRequest.newBuilder(key).PUT(HttpRequest.BodyPublishers.ofString("good day")).build();
         HttpClient.newHttpClient().send(put, BodyHandlers.discarding());
-        check("is refreshed when a key changes", () -> "good day".equals(environment.getProperty("greeting")));
+        check("refreshes its configuration when a key changes", () -> "good day".equals(environment.getProperty("greeting")));
         var services = context.getBean(DiscoveryClient.class);
-        check("registers itself and is found, once its health check passes", () -> services.getInstances("bench").size() == 1);
+        check("registers itself and is discovered once its health check passes", () -> services.getInstances("bench").size() == 1);
         System.exit(SpringApplication.exit(context));
     }
 }

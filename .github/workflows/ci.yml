@@ -1,0 +1,39 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  ci:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container:
+      image: rust:1.95-bookworm
+      # The tests create network namespaces and mount small file systems.
+      options: --privileged
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The upgrade tests build an older commit.
+          fetch-depth: 0
+      - name: Trust the checkout
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cache/lictor/rocksdb
+            ~/.cache/lictor/tools
+            ~/.cache/lictor/upgrade-baseline
+          key: tools-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'scripts/**', 'tests/upgrade-baseline') }}
+          restore-keys: tools-
+      - name: Test and lint
+        run: .ci/run
