@@ -1,6 +1,8 @@
 //! Checks repository-wide rules automatically: file and line lengths, layering, and the dependencies allowed
-//! for each crate. The tests cover the whole workspace, and live in this crate because it builds without
-//! RocksDB.
+//! for each crate. The tests read the source files and do not run the binary.
+//!
+//! `tests/fuzz` is a separate cargo workspace. The rules for source files apply to it, but the dependency
+//! rules do not, because they cover only `crates/`.
 
 #![expect(
     clippy::expect_used,
@@ -12,6 +14,9 @@ use std::path::{Path, PathBuf};
 
 const FILE_LINES_MAX: usize = 900;
 const LINE_CHARS_MAX: usize = 130;
+
+/// Directories of build output, generated code, third-party packages and fuzzer data.
+const SKIPPED_DIRS: &[&str] = &["target", "generated", "node_modules", "corpus", "artifacts"];
 
 /// The workspace crates that each crate may depend on. Every crate must be listed.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
@@ -121,7 +126,7 @@ fn root() -> PathBuf {
     // Read the variable at run time, because the test binary may have been built in another clone that shares
     // the target directory.
     PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR"))
-        .join("../..")
+        .join("..")
 }
 
 fn files(dir: &Path, filter: &dyn Fn(&Path) -> bool, found: &mut Vec<PathBuf>) {
@@ -132,7 +137,7 @@ fn files(dir: &Path, filter: &dyn Fn(&Path) -> bool, found: &mut Vec<PathBuf>) {
             .and_then(|name| name.to_str())
             .unwrap_or_default();
         if path.is_dir() {
-            if !name.starts_with('.') && name != "target" && name != "generated" {
+            if !name.starts_with('.') && !SKIPPED_DIRS.contains(&name) {
                 files(&path, filter, found);
             }
         } else if filter(&path) {
@@ -234,7 +239,7 @@ fn is_data(name: &str, line: &str) -> bool {
 
 #[test]
 fn no_todo_dbg_or_ignored_tests() {
-    let this = "crates/lictor-cli/tests/repository_rules.rs";
+    let this = "tests/tests/repository_rules.rs";
     let left = violations(|name, text| {
         let patterns = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
         let found = patterns
