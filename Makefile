@@ -30,11 +30,18 @@ export CARGO_TARGET_DIR ?= $(CACHE)/target
 export LICTOR_BASELINE := $(CACHE)/upgrade-baseline/$(shell cat tests/upgrade-baseline)/lictor
 BIN := $(CARGO_TARGET_DIR)/release/lictor
 QUICK_BIN := $(CARGO_TARGET_DIR)/quick/lictor
-TEST_BIN := $(or $(LICTOR_BIN),$(CARGO_TARGET_DIR)/debug/lictor)
+# The binary that the tests start. The default is the optimized one that ships; LICTOR_BIN selects another.
+TEST_BIN := $(or $(LICTOR_BIN),$(BIN))
+TEST_THREADS ?= 4
 BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 # Cargo with the prebuilt RocksDB library.
 CARGO := scripts/rocksdb cargo
+CARGO_TEST := $(CARGO) test --no-fail-fast --workspace
+# The names of all integration test targets except `cluster`.
+TEST_DIRS := crates/*/tests examples/tests tests/tests
+OTHER_TESTS := $(filter-out cluster,$(sort $(basename $(notdir $(wildcard $(TEST_DIRS:=/*.rs)) \
+    $(patsubst %/main.rs,%,$(wildcard $(TEST_DIRS:=/*/main.rs)))))))
 
 .PHONY: run test build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
     dist ui proto deps
@@ -53,13 +60,18 @@ run:
 	    exec $(QUICK_BIN) agent -dev $(ARGS); \
 	fi
 
-test:
+# Most tests wait for timeouts and elections rather than compute, so they run concurrently, with more threads than cores.
+test: $(if $(LICTOR_BIN),,build)
 	@scripts/install-deps test
-	@scripts/stages \
-	    "build" "$(CARGO) build --workspace --all-targets" \
-	    "Rust tests" "$(CARGO) test --no-fail-fast --workspace" \
-	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
-	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(CARGO_TARGET_DIR)/ui-screenshots scripts/ui-test"
+	-@scripts/install-deps browser
+	$(CARGO) build --workspace --all-targets
+	@LICTOR_BIN=$(TEST_BIN) RUST_TEST_THREADS=$(TEST_THREADS) scripts/stages \
+	    "&cluster tests" "$(CARGO_TEST) --test cluster" \
+	    "&conformance tests" "scripts/conformance $(TEST_BIN)" \
+	    "unit tests" "$(CARGO_TEST) --lib --bins" \
+	    "integration tests" "$(CARGO_TEST) $(addprefix --test ,$(OTHER_TESTS))" \
+	    "doc tests" "$(CARGO_TEST) --doc" \
+	    "web UI tests" "LICTOR_SHOTS=$(CARGO_TARGET_DIR)/ui-screenshots scripts/ui-test"
 
 build: deps
 	$(CARGO) build --release -p lictor
@@ -103,14 +115,12 @@ fuzz: deps
 
 coverage:
 	@scripts/install-deps test
-	scripts/rocksdb scripts/coverage
+	scripts/rocksdb scripts/coverage $(ARGS)
 
-openapi: deps
-	$(CARGO) build --workspace --all-targets
+openapi: $(if $(LICTOR_BIN),,build)
 	scripts/openapi-test $(TEST_BIN)
 
-differential: deps
-	$(CARGO) build --workspace --all-targets
+differential: $(if $(LICTOR_BIN),,build)
 	tests/peers/install.sh consul $(CACHE)/peers
 	BIN=$(TEST_BIN) CONSUL=$(CACHE)/peers/consul python3 tests/differential/fuzz.py $(ARGS)
 
