@@ -113,7 +113,7 @@ fn fourth_server_joins_under_load_and_becomes_voter() -> Result<()> {
         ensure_no_failed_writes(&histories, "while a server joined")?;
         wait_until("the fourth server to be promoted to voter", TIMEOUT, || {
             Ok((0..3)
-                .any(|number| cluster.server(number).log().contains("it is caught up"))
+                .any(|number| cluster.server(number).log().contains("learner has caught up"))
                 .then_some(()))
         })?;
         // The quorum is now three of four, so with one server down the remaining three must all take part.
@@ -209,7 +209,7 @@ fn server_exits_after_retry_max_join_attempts() -> Result<()> {
 
         ensure!(status.code() == Some(1), "{status}");
         let log = cluster.server(0).log();
-        ensure!(log.contains("no other server answered in 3 attempts"), "{log}");
+        ensure!(log.contains("no other server responded in 3 attempts"), "{log}");
         Ok(())
     })
 }

@@ -192,7 +192,7 @@ fn client_agent_cannot_take_over_another_node_id() -> Result<()> {
         wait_until("the client agent's registration to be rejected", TIMEOUT, || {
             Ok(agent
                 .log_tail()
-                .contains("by a name and an ID that no other has")
+                .contains("its node name and ID must not belong to another node")
                 .then_some(()))
         })?;
         ensure!(

@@ -149,7 +149,7 @@ fn server_replaced_while_offline_rejoins_automatically() -> Result<()> {
         cluster.server_mut(offline).relaunch()?;
 
         cluster.await_ready()?;
-        await_log_text(cluster, offline, "joins it again")?;
+        await_log_text(cluster, offline, "rejoining as a learner")?;
         await_voters(cluster, &[0, 1, 2, 3])?;
         ensure!(cluster.server(offline).put("/v1/kv/k", "v")?.is_true());
         cluster.await_convergence(&[0, 1, 2, 3]).map(|_| ())

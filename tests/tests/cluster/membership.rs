@@ -39,7 +39,7 @@ fn wiped_server_rejoins_under_same_name() -> Result<()> {
             wait_until("the wiped server to be promoted to voter", TIMEOUT, || {
                 let caught_up = (0..3).any(|n| {
                     let log = cluster.server(n).log();
-                    log.matches("it is caught up").count() > round
+                    log.matches("learner has caught up").count() > round
                 });
                 Ok(caught_up.then_some(()))
             })?;

@@ -87,7 +87,7 @@ fn servers_accept_only_certificates_from_their_ca() -> Result<()> {
         }
         ensure!(cluster.await_convergence(&[0, 1, 2])?.len() == 3);
         let log = cluster.server(leader).log();
-        ensure!(!log.contains("the port for other servers is open"), "{log}");
+        ensure!(!log.contains("the server RPC port is unauthenticated"), "{log}");
 
         let join_addr = join_address(cluster.server(0).node_config());
         for (config, expected_text) in [(other.issue(0)?, "certificate"), (String::new(), "certificates")] {
@@ -100,7 +100,7 @@ fn servers_accept_only_certificates_from_their_ca() -> Result<()> {
             })?;
             await_log_line(
                 cluster.server(0),
-                &["WARN", "refused a connection of another server", expected_text],
+                &["WARN", "rejected inbound peer connection", expected_text],
             )?;
             await_peers(cluster.server(0), 3)?;
         }
@@ -161,7 +161,7 @@ fn ca_can_be_rotated_without_restart() -> Result<()> {
             ensure!(cluster.server(number).put(&key, "v")?.is_true());
         }
         let log = cluster.server(0).log();
-        ensure!(!log.contains("count from the next start on"), "{log}");
+        ensure!(!log.contains("restart the agent to apply them"), "{log}");
         Ok(())
     })
 }
@@ -183,7 +183,10 @@ fn certificate_with_wrong_name_fails_startup() -> Result<()> {
             ensure!(status.code() == Some(1), "{status}");
             let log = cluster.server(0).log();
             let last = log.lines().last().context("the server log is empty")?;
-            ensure!(last.contains("certificates between servers"), "{log}");
+            ensure!(
+                last.contains("invalid TLS configuration for peer connections"),
+                "{log}"
+            );
             Ok(())
         })
 }
@@ -227,7 +230,7 @@ fn client_certificate_is_valid_only_for_client_agents() -> Result<()> {
         cluster.launch(3)?;
         ensure!(cluster.server_mut(3).await_exit()?.code() == Some(1));
         let log = cluster.server(3).log();
-        ensure!(log.contains("it is one of a client agent"), "{log}");
+        ensure!(log.contains("it was issued for a client agent"), "{log}");
         let join_addr = join_address(cluster.server(0).node_config());
         let outsider = Cluster::from_configs(vec![cluster.node_config_mut(3).clone()]);
         let outsider = outsider.with_hcl(&other.issue_for("client", 0)?);
@@ -236,7 +239,7 @@ fn client_certificate_is_valid_only_for_client_agents() -> Result<()> {
             outsider.launch_with(0, |options| options.client = true)?;
             await_log_line(
                 outsider.server(0),
-                &["WARN", "no server was found", "certificate"],
+                &["WARN", "failed to connect to any server", "certificate"],
             )
             .map(|_| ())
         })

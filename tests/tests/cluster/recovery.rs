@@ -53,7 +53,7 @@ fn recovery_from_one_survivor_keeps_its_whole_log() -> Result<()> {
         );
         let name = cluster.server(leader).node();
         ensure!(
-            text.contains(name) && text.contains("are missing if only"),
+            text.contains(name) && text.contains("Acknowledged writes may be lost"),
             "{text}"
         );
         let (output, text) = recover(&[&dir])?;
@@ -89,7 +89,7 @@ fn recovery_accounts_for_recently_joined_servers() -> Result<()> {
 
         let (_, text) = recover(&[&cluster.server(0).data_dir().display().to_string()])?;
 
-        ensure!(text.contains("are missing if only"), "{text}");
+        ensure!(text.contains("Acknowledged writes may be lost"), "{text}");
         cluster.server_mut(0).relaunch()?;
         await_release(cluster.server(0), TIMEOUT / 3)
     })
@@ -109,9 +109,9 @@ fn recovery_from_two_of_three_directories_loses_no_writes() -> Result<()> {
 
         let (_, text) = recover(&[&one, &other])?;
 
-        ensure!(text.contains("No write is missing"), "{text}");
-        let most_recent =
-            survivors[usize::from(text.contains(&format!("server-{} has the most", survivors[1])))];
+        ensure!(text.contains("No acknowledged write is lost"), "{text}");
+        let most_recent = survivors
+            [usize::from(text.contains(&format!("server-{} has the most up-to-date log", survivors[1])))];
         cluster.server_mut(most_recent).relaunch()?;
         cluster.server_mut(most_recent).await_ready()?;
         verify_histories(cluster, &[most_recent], &histories)
@@ -132,7 +132,7 @@ fn peers_json_recovers_a_single_server() -> Result<()> {
         std::fs::write(&file, format!("[{address:?}, \"127.0.0.1:1\"]"))?;
         cluster.server_mut(0).relaunch()?;
         cluster.server_mut(0).await_exit()?;
-        await_log_text(cluster, 0, "a cluster goes on from one server")?;
+        await_log_text(cluster, 0, "recovery supports only a single surviving server")?;
 
         std::fs::write(
             &file,
@@ -218,14 +218,17 @@ fn server_with_stale_data_dir_is_demoted_until_caught_up() -> Result<()> {
             cluster.await_leader(&others)?;
             let demotions = |cluster: &Cluster| -> usize {
                 let logs = others.iter().map(|&number| cluster.server(number).log());
-                logs.map(|log| log.matches("it votes again once it has caught up").count())
-                    .sum()
+                logs.map(|log| {
+                    log.matches("demoting it to learner until it has caught up")
+                        .count()
+                })
+                .sum()
             };
             let before = demotions(cluster);
 
             cluster.server_mut(restored).relaunch()?;
 
-            await_log_text(cluster, restored, "server's data directory is an old copy")?;
+            await_log_text(cluster, restored, "server's data directory is stale")?;
             wait_until("the restored server to be demoted", TIMEOUT, || {
                 Ok((demotions(cluster) > before).then_some(()))
             })?;
@@ -258,9 +261,9 @@ fn stale_and_lagging_servers_wait_for_the_up_to_date_server() -> Result<()> {
             cluster.server(lagging).get("/v1/kv/last/49").map(Some)
         })?;
         ensure!(read.status == 500, "{} {}", read.status, read.text());
-        await_log_text(cluster, restored, "data directory is an old copy")?;
+        await_log_text(cluster, restored, "data directory is stale")?;
         ensure!(
-            text.contains("server-2 is an old copy") && text.contains("are missing if only"),
+            text.contains("server-2 is stale") && text.contains("Acknowledged writes may be lost"),
             "{text}"
         );
         cluster.server_mut(up_to_date).relaunch()?;
@@ -304,7 +307,11 @@ fn stale_single_node_data_dir_does_not_cause_split_brain() -> Result<()> {
         cluster.server_mut(0).relaunch()?;
 
         wait_until("the server to detect its stale data directory", TIMEOUT, || {
-            Ok(cluster.server(0).log().contains("old cop").then_some(()))
+            let log = cluster.server(0).log();
+            Ok(
+                (log.contains("stale data director") || log.contains("data directory is stale"))
+                    .then_some(()),
+            )
         })?;
         ensure!(
             !cluster
@@ -344,7 +351,7 @@ fn recovery_accepts_data_dir_known_to_be_stale() -> Result<()> {
         for number in [1, 2] {
             cluster.server_mut(number).relaunch()?;
         }
-        await_log_text(cluster, 2, "data directory is an old copy")?;
+        await_log_text(cluster, 2, "data directory is stale")?;
         // The read returns after the wait for a leader times out. By then the server has persisted the log
         // reversion.
         wait_until("the server to respond", TIMEOUT, || {
@@ -354,7 +361,7 @@ fn recovery_accepts_data_dir_known_to_be_stale() -> Result<()> {
 
         let (_, text) = recover(&[&cluster.server(2).data_dir().display().to_string()])?;
 
-        ensure!(text.contains("is an old copy"), "{text}");
+        ensure!(text.contains("is stale"), "{text}");
         cluster.server_mut(2).relaunch()?;
         cluster.server_mut(2).await_ready()
     })

@@ -99,7 +99,7 @@ fn security_guide_commands_produce_a_secured_cluster() -> Result<()> {
     wait_until("`lictor doctor` to report no problems", TIMEOUT, || {
         let output = run_with_env("lictor doctor")?;
         last = format!("{output:?}");
-        Ok((output.status.success() && output.stdout == b"Nothing found.\n").then_some(()))
+        Ok((output.status.success() && output.stdout == b"No problems found.\n").then_some(()))
     })
     .with_context(|| last)?;
     let stdout = successful_stdout(&run(&shell, &rest)?)?;

@@ -158,7 +158,7 @@ fn leader_that_lags_behind_its_learner_serves_no_stale_reads() -> Result<()> {
 /// The snapshot installation is stalled, as it would be with a large state, while more than 1 GiB is written.
 #[test]
 fn server_added_under_heavy_writes_needs_only_one_snapshot() -> Result<()> {
-    const SNAPSHOT_FETCHED_LOG: &str = "fetched a snapshot";
+    const SNAPSHOT_FETCHED_LOG: &str = "received Raft snapshot";
     with_stalls(voter_and_learner()?, |shim, cluster| {
         shim.set("checkpoint", true)?;
         cluster.launch(0)?;

@@ -49,7 +49,11 @@ fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()>
                     );
                     let port = r#"{"Node": "n", "Address": "a", "Service": {"Service": "s", "Port": -1}}"#;
                     let rejected = cluster.server(0).put("/v1/catalog/register", port)?;
-                    ensure!(rejected.text().contains("cluster level 1"), "{}", rejected.text());
+                    ensure!(
+                        rejected.text().contains("requires cluster version 1"),
+                        "{}",
+                        rejected.text()
+                    );
                 }
             }
             for number in [0, 1, 2] {
@@ -61,10 +65,10 @@ fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()>
             load.await_more(100)?;
             verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
 
-            // Rollback is no longer possible.
+            // Rollback is no longer possible. The baseline logs the rejection that the other servers send.
             cluster.server_mut(0).kill()?;
             cluster.server_mut(0).relaunch_as(Some(previous))?;
-            await_log_text(cluster, 0, "start a newer one there")
+            await_log_text(cluster, 0, "upgrade that server")
         })
 }
 
@@ -133,7 +137,7 @@ fn ensure_restore_is_rejected(hcl: &str, target: &str, row: &str) -> Result<()> 
         let stderr = String::from_utf8(output.stderr)?;
         ensure!(output.status.code() == Some(1), "{}: {stderr}", output.status);
         ensure!(
-            stderr.contains("cluster level") && stderr.lines().count() == 1,
+            stderr.contains("requires cluster version") && stderr.lines().count() == 1,
             "{stderr}"
         );
         ensure!(cluster.await_convergence(&[0, 1])?.contains_key("k"));

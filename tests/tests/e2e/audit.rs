@@ -225,10 +225,7 @@ fn full_disk_drops_records_or_fails_requests_per_delivery_guarantee() -> Result<
         // A few more records still fit in the file's last page.
         wait_until("audit log writes to start failing", TIMEOUT, || {
             client.put("/v1/kv/filler", "x")?;
-            Ok(server
-                .log()
-                .contains("the audit log cannot be written")
-                .then_some(()))
+            Ok(server.log().contains("failed to write audit log").then_some(()))
         })?;
         for _ in 0..3 {
             let response = client.put("/v1/kv/full", "x")?;
@@ -256,7 +253,7 @@ fn unwritable_audit_log_fails_startup() -> Result<()> {
     let dir = tempfile::tempdir()?;
     for (path, reason) in [
         (dir.path().join("no/folder.json"), "No such file or directory"),
-        (dir.path().to_owned(), "it is no file"),
+        (dir.path().to_owned(), "not a regular file"),
     ] {
         let mut server = Server::launch(options_with_hcl(audit_hcl(&path, "", "")))?;
 
@@ -266,7 +263,7 @@ fn unwritable_audit_log_fails_startup() -> Result<()> {
         let errors: Vec<_> = log.lines().filter(|line| line.starts_with("==>")).collect();
         assert!(
             errors.len() == 1
-                && errors[0].contains("audit.sink.path: cannot write")
+                && errors[0].contains("audit.sink.path: failed to open")
                 && errors[0].contains(reason),
             "{log}"
         );

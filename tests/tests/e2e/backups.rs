@@ -144,7 +144,7 @@ fn snapshot_agent_does_not_wait_for_its_own_lock_after_outage() -> Result<()> {
     server.kill()?;
     wait_until("the snapshot agent to lose its lock", TIMEOUT, || {
         Ok(fs::read_to_string(&output_path)?
-            .contains("is lost")
+            .contains("Lost the snapshot agent lock")
             .then_some(()))
     })?;
 
@@ -257,18 +257,18 @@ fn s3_errors_are_reported_in_one_actionable_line() -> Result<()> {
     for (flags, expected) in [
         (
             vec![bucket, "-aws-secret-access-key=wrong"],
-            "does not accept the credentials (SignatureDoesNotMatch): check AWS_",
+            "rejected the credentials (SignatureDoesNotMatch): check AWS_",
         ),
         (
             vec![bucket, "-aws-access-key-id=wrong"],
-            "does not accept the credentials (InvalidAccessKeyId): check AWS_",
+            "rejected the credentials (InvalidAccessKeyId): check AWS_",
         ),
         (
             vec!["-aws-s3-bucket=elsewhere"],
-            "there is no bucket \"elsewhere\" at http://127.0.0.1:",
+            "bucket \"elsewhere\" does not exist at http://127.0.0.1:",
         ),
         (vec![bucket, &unreachable], "connection refused"),
-        (vec![bucket, "-aws-s3-endpoint=ftp://x"], "is not an address"),
+        (vec![bucket, "-aws-s3-endpoint=ftp://x"], "invalid address"),
         (
             vec![bucket, "-local-scratch-path=/no/such"],
             "Error writing to /no/such (-local-scratch-path): no such file",
@@ -288,7 +288,7 @@ fn s3_errors_are_reported_in_one_actionable_line() -> Result<()> {
     assert!(
         output
             .expect_err("the upload should fail without credentials")
-            .starts_with("No credentials for the store: set AWS_ACCESS_KEY_ID")
+            .starts_with("Missing S3 credentials: set AWS_ACCESS_KEY_ID")
     );
     assert_eq!(store.keys().len(), 0);
     Ok(())
@@ -340,17 +340,17 @@ fn point_in_time_restore_works_by_index_and_by_time() -> Result<()> {
     }
     let (first, last) = (&restore_points[0].2, value(&server)?);
     for (at, expected) in [
-        ("1", "1 is not held: what is held begins with index "),
-        ("9999999", "9999999 is not held: what is held ends with index "),
+        ("1", "no backup covers 1: the earliest restore point is index "),
         (
-            "2001-02-03T04:05:06Z",
-            "is not held: what is held begins with index ",
+            "9999999",
+            "no backup covers 9999999: the latest restore point is index ",
         ),
+        ("2001-02-03T04:05:06Z", ": the earliest restore point is index "),
+        ("2999-02-03T04:05:06Z", ": the latest restore point is index "),
         (
-            "2999-02-03T04:05:06Z",
-            "is not held: what is held ends with index ",
+            "yesterday",
+            "Invalid -at=yesterday: expected an index or an RFC 3339 time",
         ),
-        ("yesterday", "-at=yesterday is neither an index nor a time"),
     ] {
         let rejected = run(&mut snapshot_command(
             &server,

@@ -75,10 +75,7 @@ fn invalid_service_definition_fails_before_data_dir_is_created() -> Result<()> {
     let (file, data) = (dir.path().join("web.json"), dir.path().join("data"));
     for (definition, expected) in [
         (r#""prot": 1"#, "unknown configuration key \"service.prot\""),
-        (
-            r#""port": "80""#,
-            "service.port must be a whole number, not \"80\"",
-        ),
+        (r#""port": "80""#, "service.port must be an integer, not \"80\""),
         (
             r#""check": {"script": "x", "interval": "1s"}"#,
             "\"service.check.script\"",
@@ -135,12 +132,12 @@ fn invalid_or_unsupported_security_settings_fail_startup() -> Result<()> {
     for (hcl, expected) in [
         (
             "acl { enabled = true default_policy = \"closed\" }",
-            "acl.default_policy: \"closed\" is neither",
+            "acl.default_policy: invalid value \"closed\"",
         ),
-        ("verify_incoming = true", "verify_incoming needs ca_file"),
+        ("verify_incoming = true", "verify_incoming requires ca_file"),
         (
             "serf_lan_allowed_cidrs = [\"10.0.0.0/8\"]",
-            "serf_lan_allowed_cidrs: agents of every network",
+            "serf_lan_allowed_cidrs: not supported, so agents from any network",
         ),
         ("auto_config { enabled = true }", "auto_config.enabled: "),
     ] {

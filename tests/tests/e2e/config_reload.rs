@@ -50,7 +50,9 @@ fn reload_applies_reloadable_settings_and_logs_the_rest() -> Result<()> {
         },
     )?;
     let log = server.log();
-    let warning = log.lines().find(|line| line.contains("from the next start on"));
+    let warning = log
+        .lines()
+        .find(|line| line.contains("restart the agent to apply them"));
     let warning = warning.context("the log does not name the settings that require a restart")?;
     assert!(
         warning.contains("max_query_time") && !warning.contains("node_meta"),
@@ -90,7 +92,10 @@ fn invalid_reload_changes_nothing() -> Result<()> {
     }
     server.signal(Signal::HUP)?;
     wait_until("the failed reload to be logged", TIMEOUT, || {
-        Ok(server.log().contains("configuration not reloaded").then_some(()))
+        Ok(server
+            .log()
+            .contains("failed to reload configuration")
+            .then_some(()))
     })
 }
 

@@ -260,7 +260,7 @@ fn snapshot_migrates_from_consul_and_back() -> Result<()> {
         &new,
     )?;
     ensure!(
-        stderr.contains("TTLs of keys, which stay for good (1)"),
+        stderr.contains("key TTLs (the keys will never expire) (1)"),
         "{stderr}"
     );
 

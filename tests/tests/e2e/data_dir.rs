@@ -251,9 +251,10 @@ fn data_dir_from_newer_release_is_rejected_with_required_release() -> Result<()>
     let log = startup_error(&data)?;
 
     let version = env!("CARGO_PKG_VERSION");
-    let advice =
-        format!("written by release 99.1.0; this is release {version}: use that release or a newer one");
-    ensure!(log.contains(&advice) && !log.contains("damaged"), "{log}");
+    let advice = format!(
+        "written by version 99.1.0, but this is version {version}; upgrade to the version that wrote it"
+    );
+    ensure!(log.contains(&advice) && !log.contains("corrupt"), "{log}");
     // Ignore regular log lines, which start with a timestamp and level.
     ensure!(
         log.lines().filter(|line| !line.contains("Z [")).count() == 1,
@@ -431,6 +432,9 @@ fn data_dir_with_deleted_wal_files_is_rejected() -> Result<()> {
 
     let log = startup_error(&data)?;
 
-    assert!(log.contains("are gone, and the newest entries"), "{log}");
+    assert!(
+        log.contains("are missing. They hold the newest Raft log entries"),
+        "{log}"
+    );
     Ok(())
 }

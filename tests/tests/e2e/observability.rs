@@ -376,7 +376,7 @@ fn slow_operations_are_logged_with_rate_limit() -> Result<()> {
             .map(str::to_owned)
             .collect::<Vec<_>>()
     };
-    let requests = slow("a slow request");
+    let requests = slow("slow HTTP request");
     let logged = requests.iter().find(|line| line.contains("slow/"));
     let logged = logged.with_context(|| format!("{requests:?}"))?;
     // The quote in the key is escaped twice, so match the parts around it separately.
@@ -395,8 +395,8 @@ fn slow_operations_are_logged_with_rate_limit() -> Result<()> {
     }
     // The limit is 10 lines per kind in 10 s. A slow machine may need several intervals.
     assert!((1..=100).contains(&requests.len()), "{}", requests.len());
-    assert!(!slow("a slow sync of the raft log").is_empty());
-    assert!(!slow("a slow apply of entries").is_empty());
+    assert!(!slow("slow fsync of the Raft log").is_empty());
+    assert!(!slow("slow apply of committed Raft entries").is_empty());
     let scraped = Metrics::scrape(&server)?;
     let counted = |operation: &str| {
         scraped.value(&format!(
@@ -427,7 +427,11 @@ fn blocking_query_wait_does_not_count_as_slow() -> Result<()> {
         200
     );
 
-    assert!(!server.log().contains("a slow request"), "{}", server.log_tail());
+    assert!(
+        !server.log().contains("slow HTTP request"),
+        "{}",
+        server.log_tail()
+    );
     let scraped = Metrics::scrape(&server)?;
     let spent = scraped.value("lictor_http_request_duration_seconds_sum{method=\"GET\",route=\"/v1/kv/\"}");
     assert!(spent < 3.0, "{spent}");
@@ -453,7 +457,7 @@ fn trace_log_shows_each_stage_of_a_write() -> Result<()> {
         .collect();
     let response_line = lines
         .iter()
-        .find(|line| line["@message"] == "answered" && line["key"] == "traced");
+        .find(|line| line["@message"] == "request completed" && line["key"] == "traced");
     let response_line = response_line.context("the trace log has no line for the response")?;
     assert_eq!(response_line["method"], "PUT");
     assert_eq!(response_line["route"], "/v1/kv/");
@@ -463,9 +467,9 @@ fn trace_log_shows_each_stage_of_a_write() -> Result<()> {
         .as_u64()
         .context("the index is missing or not a number")?;
     for message in [
-        "entries go to the log",
-        "synced the raft log",
-        "applied and published",
+        "appending entries to the Raft log",
+        "appended and synced Raft log entries",
+        "applied entries and published the state",
     ] {
         let found = lines.iter().any(|line| {
             let (first, last) = (line["first"].as_u64(), line["last"].as_u64());

@@ -157,8 +157,14 @@ fn invalid_flags_fail_startup() -> Result<()> {
         "-log-level=off",
     ];
     for (flags, expected) in [
-        (&["-bootstrap", "-join", &dead][..], "give one of them"),
-        (&["-join", &dead, "-join-timeout=1s"], "cannot join through"),
+        (
+            &["-bootstrap", "-join", &dead][..],
+            "-bootstrap and -join are mutually exclusive",
+        ),
+        (
+            &["-join", &dead, "-join-timeout=1s"],
+            "failed to join the cluster through",
+        ),
         (&["-raddr", "8080"], "-raddr: \"8080\""),
         (&["-nope"], "-nope"),
     ] {

@@ -26,7 +26,8 @@ fn ensure_rejected(dirs: &[&Path], expected: &str) -> Result<()> {
         stderr.contains(expected) && stderr.lines().count() == 1,
         "{stderr}"
     );
-    ensure!(!stderr.contains("start empty"), "{stderr}");
+    // The directory may hold the last copy of the data, so the error must not advise deleting it.
+    ensure!(!stderr.contains("empty the data directory"), "{stderr}");
     ensure!(
         read_dirs()? == before,
         "the failed recovery modified files: {stderr}"
@@ -62,7 +63,7 @@ fn recover_rejects_duplicate_directory() -> Result<()> {
     let dir = populated_data_dir()?;
     let data = dir.path().join("data");
 
-    ensure_rejected(&[&data, &data.join(".")], "named twice")
+    ensure_rejected(&[&data, &data.join(".")], "is specified more than once")
 }
 
 #[test]
@@ -100,7 +101,7 @@ fn recover_rejects_corrupt_directory() -> Result<()> {
             }
         }
 
-        ensure_rejected(&[data], "damaged").context(subdir)?;
+        ensure_rejected(&[data], "corrupt").context(subdir)?;
     }
     Ok(())
 }

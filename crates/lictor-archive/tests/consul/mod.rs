@@ -171,10 +171,7 @@ fn invalid_acl_records_are_rejected() {
     };
     assert!(read(&token(&one, "s", &[])[..]).is_ok());
     for (archive, expected) in [
-        (
-            token("x", "invalid ACLToken record", &[]),
-            "a ACLToken that makes no sense",
-        ),
+        (token("x", "s", &[]), "invalid ACLToken record"),
         (token(&one, "s", &[("Policies", "x")]), "invalid ACLToken record"),
         (
             token(&one, "s", &[("ExpirationTime", "soon")]),
@@ -185,14 +182,14 @@ fn invalid_acl_records_are_rejected() {
                 (17, &[("AccessorID", &one), ("SecretID", "s")]),
                 (17, &[("AccessorID", &two), ("SecretID", "s")]),
             ]),
-            "two tokens with one secret",
+            "two ACL tokens have the same secret ID",
         ),
         (
             records(&[
                 (19, &[("ID", &one), ("Name", "a")]),
                 (19, &[("ID", &two), ("Name", "A")]),
             ]),
-            "two policies, roles or prepared queries with one name",
+            "two ACL policies, ACL roles or prepared queries have the same name",
         ),
         (
             records(&[(7, &[("ID", "x"), ("Name", "q")])]),

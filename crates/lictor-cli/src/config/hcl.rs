@@ -135,7 +135,7 @@ mod tests {
             (
                 ConfigFormat::Hcl,
                 "a = 1\n  b = web\n",
-                "2:7: expected a value: text in double quotes, a number, true, false, a list or an object, found web",
+                "2:7: expected a value (a double-quoted string, a number, true, false, a list or an object), found web",
             ),
             (
                 ConfigFormat::Hcl,
@@ -145,12 +145,12 @@ mod tests {
             (
                 ConfigFormat::Hcl,
                 "a = 1\n/* open",
-                "2:1: expected \"*/\" after this, found /*",
+                "2:1: expected \"*/\" to close this comment, found /*",
             ),
             (
                 ConfigFormat::Json,
                 "{\n\"server\": tru\n}",
-                "2:11: expected a value: text in double quotes, a number, true, false, a list or an object, found tru",
+                "2:11: expected a value (a double-quoted string, a number, true, false, a list or an object), found tru",
             ),
             (ConfigFormat::Json, "{\"a\" 1}", "1:6: expected \":\", found 1"),
             (ConfigFormat::Json, "{\"a\": [1,]}", "1:10: expected value"),

@@ -386,7 +386,7 @@ fn debug_collects_a_support_bundle() -> Result<()> {
 
     let (code, message, errors) = debug.wait()?;
     assert_eq!(code, Some(0), "{errors}");
-    assert!(message.contains("Stopped early"), "{message}");
+    assert!(message.contains("Capture interrupted"), "{message}");
     for file in ["agent.json", "host.json", "members.json", "index.json"] {
         let text = std::fs::read_to_string(output.join(file)).context(file)?;
         serde_json::from_str::<Value>(&text).context(file)?;

@@ -91,7 +91,7 @@ fn commands_in_dev_mode_banner_work_as_printed() -> Result<()> {
         let log = server.log();
         Ok(log.contains(" demo -http-addr").then_some(log))
     })?;
-    let ui_url = log.lines().find_map(|line| line.trim().strip_prefix("Its page:"));
+    let ui_url = log.lines().find_map(|line| line.trim().strip_prefix("Web UI:"));
     let ui_url = ui_url
         .context("the startup banner has no web UI address")?
         .trim()
@@ -118,7 +118,7 @@ fn commands_in_dev_mode_banner_work_as_printed() -> Result<()> {
     }
 
     assert_eq!(outputs[..2], ["true", "world"].map(str::to_owned));
-    assert!(outputs[2].contains("The demo is over"), "{}", outputs[2]);
+    assert!(outputs[2].contains("Demo finished"), "{}", outputs[2]);
     assert!(outputs[3].contains("<title>"), "{}", outputs[3]);
     Ok(())
 }

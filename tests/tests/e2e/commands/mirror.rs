@@ -123,7 +123,10 @@ fn mirror_copies_follows_resumes_and_cuts_over() -> Result<()> {
         source.put(&format!("/v1/kv/held?acquire={session}"), "mine")?;
 
         let planned = fixture.output(&["-dry-run"])?;
-        assert!(planned.contains("Of 307 keys: 307 to be written, 0"), "{planned}");
+        assert!(
+            planned.contains("Compared 307 source keys: 307 to create, 0"),
+            "{planned}"
+        );
         assert_eq!(keys(&fixture.target)?.len(), 0);
 
         let mirror = fixture.start(&[])?;
@@ -135,7 +138,7 @@ fn mirror_copies_follows_resumes_and_cuts_over() -> Result<()> {
         mirror.signal(Signal::INT)?;
         let (code, out, err) = mirror.wait()?;
         assert_eq!((code, err.as_str()), (Some(0), ""), "{out}");
-        assert!(out.contains("1 of them are locked"), "{out}");
+        assert!(out.contains("1 keys are locked"), "{out}");
 
         // Changes made while the mirror is stopped are detected too.
         source.delete("/v1/kv/new?recurse")?;
@@ -153,17 +156,17 @@ fn mirror_copies_follows_resumes_and_cuts_over() -> Result<()> {
         assert!(
             fixture
                 .output(&["-verify"])?
-                .starts_with("Both sides are alike: ")
+                .starts_with("Source and target are identical: ")
         );
 
         source.put("/v1/kv/last", "1")?;
         let output = fixture.output(&["-switch"])?;
-        assert!(output.contains("Switched over"), "{output}");
+        assert!(output.contains("Cutover complete"), "{output}");
         source.put("/v1/kv/too-late", "1")?;
         let (code, _, output) = mirror.wait()?;
         assert_eq!(code, Some(1));
-        assert!(output.contains("this one ends"), "{output}");
-        assert!(fixture.failure(&[])?.contains("on its own since"));
+        assert!(output.contains("this mirror is stopping"), "{output}");
+        assert!(fixture.failure(&[])?.contains("was cut over at index"));
         assert_eq!(fixture.target.get("/v1/kv/last?raw")?.text(), "1");
         assert_eq!(fixture.target.get("/v1/kv/too-late")?.status, 404);
         Ok(())
@@ -229,7 +232,12 @@ fn target_keys_are_kept_when_source_loses_its_keys() -> Result<()> {
         Ok((position["Index"].as_u64() >= Some(index)).then_some(()))
     })?;
     mirror.signal(Signal::INT)?;
-    assert!(mirror.wait()?.1.contains("has no keys there. Nothing is deleted"));
+    assert!(
+        mirror
+            .wait()?
+            .1
+            .contains("has no keys under the source prefix; not deleting any keys")
+    );
     assert_eq!(keys(&fixture.target)?, copied);
 
     // Replace the source with a different cluster at the same address.
@@ -252,7 +260,7 @@ fn target_keys_are_kept_when_source_loses_its_keys() -> Result<()> {
     };
     let output = fixture.failure(&[])?;
     assert!(
-        output.contains("it was restored, or is another store"),
+        output.contains("was restored from a snapshot or replaced"),
         "{output}"
     );
     assert_eq!(keys(&fixture.target)?, copied);
@@ -260,7 +268,11 @@ fn target_keys_are_kept_when_source_loses_its_keys() -> Result<()> {
     for number in 0..index {
         fixture.source.put("/v1/kv/only", number.to_string())?;
     }
-    assert!(fixture.failure(&["-switch"])?.contains("is another store"));
+    assert!(
+        fixture
+            .failure(&["-switch"])?
+            .contains("from a snapshot or replaced")
+    );
     fixture.output(&["-force", "-switch"])?;
     fixture.await_in_sync()
 }
@@ -274,7 +286,7 @@ fn mirror_rejects_configurations_that_would_harm_the_target() -> Result<()> {
     fixture.target.put("/v1/kv/mine", "1")?;
     let output = fixture.failure(&[])?;
     assert!(
-        output.contains("keys of its own there, such as \"mine\""),
+        output.contains("already has keys under the prefix, such as \"mine\""),
         "{output}"
     );
 
@@ -283,7 +295,7 @@ fn mirror_rejects_configurations_that_would_harm_the_target() -> Result<()> {
         let from = format!("-from=http://{host}:{}", fixture.source.http_addr().port());
         let (_, output) =
             source_program.failure(&MirrorFixture::args(&from, &["-force", "-to-prefix=copy/"]))?;
-        assert_eq!(output, "Error! The source and the target are the same store\n");
+        assert_eq!(output, "Error! The source and the target are the same cluster\n");
     }
     assert_eq!(fixture.source.get("/v1/kv/lictor-mirror/?recurse")?.status, 404);
 
@@ -341,14 +353,14 @@ fn token_with_partial_read_access_is_rejected() -> Result<()> {
 
     for extra_args in [&[&token, "-verify"], &[token.as_str(), "-switch"]] {
         let output = fixture.failure(extra_args)?;
-        assert!(output.contains("may read only some of the keys"), "{output}");
+        assert!(output.contains("cannot read all keys"), "{output}");
     }
     // Responses to anonymous requests do not report that results were filtered by ACLs.
     put(
         "acl/token/00000000-0000-0000-0000-000000000002",
         r#"{"Policies": [{"Name": "app"}]}"#,
     )?;
-    assert!(fixture.failure(&["-switch"])?.contains("controls access"));
+    assert!(fixture.failure(&["-switch"])?.contains("has ACLs enabled"));
     fixture.output(&[&token, "-from-prefix=app/", "-switch"])?;
     assert_eq!(fixture.target.get("/v1/kv/a?raw")?.text(), "1");
     Ok(())
@@ -390,7 +402,11 @@ fn proxy_serves_more_clients_than_source_connection_limit() -> Result<()> {
         assert_eq!(client.get("/v1/kv/00000")?.status, 200);
     }
     // Even a forced cutover moves the proxy's clients to the target.
-    assert!(fixture.output(&["-force", "-switch"])?.contains("Clients waited"));
+    assert!(
+        fixture
+            .output(&["-force", "-switch"])?
+            .contains("Clients were paused")
+    );
     Ok(())
 }
 
@@ -427,7 +443,7 @@ fn mirror_survives_restarts_and_reports_them_in_metrics() -> Result<()> {
     mirror.signal(Signal::INT)?;
     let (code, output, _) = mirror.wait()?;
     assert_eq!(code, Some(0), "{output}");
-    assert!(output.contains(": trying again\nGoing on\n"), "{output}");
+    assert!(output.contains("; retrying\nReplication resumed\n"), "{output}");
     Ok(())
 }
 

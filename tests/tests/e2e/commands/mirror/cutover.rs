@@ -107,7 +107,7 @@ impl Workload {
 
 fn pause_ms(output: &str) -> Result<u64> {
     let waited = output
-        .split_once("Clients waited ")
+        .split_once("Clients were paused for ")
         .context("the cutover output reports no client pause")?
         .1;
     Ok(waited
@@ -173,7 +173,7 @@ fn cutover_under_load_loses_no_writes_or_locks() -> Result<()> {
         );
         assert_eq!(fixture.source.get("/v1/kv/lock?raw")?.text(), "mine");
 
-        assert!(fixture.failure(&["-switch"])?.contains("on its own since"));
+        assert!(fixture.failure(&["-switch"])?.contains("was cut over at index"));
         mirror.signal(Signal::INT)?;
         let (code, output, _) = mirror.wait()?;
         assert_eq!(code, Some(0), "{output}");
