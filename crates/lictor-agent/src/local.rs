@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lictor_proto::go_compat::quote;
 use lictor_proto::v1::{CheckRow, ServiceRow};
 
 use crate::definition::{CheckDefinition, CheckKind, Health, ServiceDefinition, nanos};
@@ -32,16 +33,16 @@ const EXPIRED: &str = "TTL expired";
 #[non_exhaustive]
 pub enum LocalError {
     /// The check is not registered.
-    #[error("Unknown check ID {}. Ensure that the check ID is passed, not the check name.", quote(.0))]
+    #[error("Unknown check ID {}. Ensure that the check ID is passed, not the check name.", quote(.0.as_bytes()))]
     UnknownCheck(String),
     /// The service is not registered.
-    #[error("Unknown service ID {}. Ensure that the service ID is passed, not the service name.", quote(.0))]
+    #[error("Unknown service ID {}. Ensure that the service ID is passed, not the service name.", quote(.0.as_bytes()))]
     UnknownService(String),
     /// A check refers to a service that is not registered.
-    #[error("ServiceID {} does not exist", quote(.0))]
+    #[error("ServiceID {} does not exist", quote(.0.as_bytes()))]
     NoSuchService(String),
     /// A TTL update was sent for a check that is not a TTL check.
-    #[error("CheckID {} does not have associated TTL", quote(.0))]
+    #[error("CheckID {} does not have associated TTL", quote(.0.as_bytes()))]
     NotTtl(String),
     /// A script check was registered through the API, but remote script checks are disabled.
     #[error(
@@ -61,10 +62,6 @@ pub enum LocalError {
 
 /// Maximum number of services, and separately of checks, on one agent.
 pub(crate) const ENTRIES_MAX: usize = 100_000;
-
-fn quote(text: &str) -> String {
-    lictor_proto::go_compat::quote(text.as_bytes())
-}
 
 /// The origin of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

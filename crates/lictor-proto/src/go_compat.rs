@@ -326,6 +326,9 @@ mod tests {
             "\"\u{e9}\\u2028\\U0010ffff\""
         );
         assert_eq!(quote(b"\xff"), r#""\xff""#);
+        assert_eq!(quote(b"plain"), r#""plain""#);
+        assert_eq!(quote(b"\0x\xffz"), r#""\x00x\xffz""#);
+        assert_eq!(quote("\u{85}\u{200b}".as_bytes()), r#""\u0085\u200b""#);
     }
 
     #[test]

@@ -39,7 +39,6 @@ mod cmd;
 mod codec;
 mod composite_key;
 mod explain;
-mod go_quote;
 mod indexed_table;
 mod loader;
 mod lock_queue;

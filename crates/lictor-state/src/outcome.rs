@@ -35,7 +35,7 @@ pub enum ApplyError {
     #[error("missing session")]
     MissingSession,
     /// The command refers to a session that does not exist.
-    #[error("invalid session {}", crate::go_quote::quote(.0.as_bytes()))]
+    #[error("invalid session {}", lictor_proto::go_compat::quote(.0.as_bytes()))]
     InvalidSession(String),
     /// A session, service or check refers to a node that is not registered.
     #[error("Missing node registration")]

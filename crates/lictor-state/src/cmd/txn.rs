@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use lictor_proto::go_compat::quote;
 use lictor_proto::limits::{TXN_RESULT_BYTES_MAX, TXN_RESULT_ROWS_MAX};
 use lictor_proto::v1::txn_op::Op;
 use lictor_proto::v1::{CatalogVerb, CheckTxnOp, KvTxnOp, KvVerb, NodeTxnOp, ServiceTxnOp, Txn, TxnOp};
 
 use super::Apply;
-use crate::go_quote::quote;
 use crate::row::{KvFields, KvRow};
 use crate::{ApplyError, Outcome, State, TxnError, TxnOutcome, TxnResult};
 
