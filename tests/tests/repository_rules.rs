@@ -21,6 +21,7 @@ const SKIPPED_DIRS: &[&str] = &["target", "generated", "node_modules", "corpus",
 /// The workspace crates that each crate may depend on. Every crate must be listed.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lictor-proto", &[]),
+    ("lictor-fs", &[]),
     ("lictor-hcl", &[]),
     ("lictor-acl", &["lictor-hcl"]),
     ("lictor-state", &["lictor-proto"]),
@@ -47,6 +48,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "lictor-node",
         &[
+            "lictor-fs",
             "lictor-proto",
             "lictor-state",
             "lictor-raft",
@@ -60,11 +62,23 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "lictor-store",
-        &["lictor-proto", "lictor-state", "lictor-raft", "lictor-node"],
+        &[
+            "lictor-fs",
+            "lictor-proto",
+            "lictor-state",
+            "lictor-raft",
+            "lictor-node",
+        ],
     ),
     (
         "lictor-agent",
-        &["lictor-proto", "lictor-state", "lictor-peer", "lictor-node"],
+        &[
+            "lictor-fs",
+            "lictor-proto",
+            "lictor-state",
+            "lictor-peer",
+            "lictor-node",
+        ],
     ),
     (
         "lictor-http",
@@ -80,7 +94,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "lictor-cli",
-        &["lictor-proto", "lictor-archive", "lictor-hcl", "lictor-peer"],
+        &[
+            "lictor-fs",
+            "lictor-proto",
+            "lictor-archive",
+            "lictor-hcl",
+            "lictor-peer",
+        ],
     ),
     ("lictor-bench", &[]),
     (

@@ -15,8 +15,6 @@ use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime, format_description::well_known::Rfc3339};
 use uuid::Uuid;
 
-use crate::store;
-
 /// Validity period of the root certificate.
 const ROOT_VALIDITY: Duration = Duration::days(3650);
 
@@ -64,7 +62,7 @@ impl CertificateAuthority {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let generated = Self::generate()?;
                 fs::create_dir_all(data_dir.join("agent"))?;
-                store::write_atomic(&path, &serde_json::to_vec_pretty(&generated)?)?;
+                lictor_fs::write_atomic(&path, &serde_json::to_vec_pretty(&generated)?)?;
                 Ok(generated)
             }
             Err(error) => Err(error),

@@ -11,12 +11,12 @@
 //! within its TTL both when its file was written and when `alive` was written, so its TTL resumes from the
 //! later of the two.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use lictor_fs::{sync_parent, write_atomic};
 use lictor_proto::Sha256;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -162,31 +162,12 @@ impl Store {
 
     fn remove(&self, kind: &str, id: &str) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
-        match fs::remove_file(dir.join(kind).join(file_name(id))) {
+        let path = dir.join(kind).join(file_name(id));
+        match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => File::open(dir.join(kind))?.sync_all(),
+            _ => sync_parent(&path),
         }
     }
-}
-
-/// Replaces a file atomically, so that a crash leaves either the old or the new content. The file has mode
-/// 0600, because check headers can contain credentials.
-///
-/// # Errors
-///
-/// Returns an error if writing, syncing or renaming the file fails.
-pub(crate) fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_extension("tmp");
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temp_path)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&temp_path, path)?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
 /// Derives a file name by hashing, because IDs can have any length and contain any character.
@@ -282,7 +263,7 @@ mod tests {
         let store = Store::open(Some(dir.path())).unwrap();
         store.save_service(&service("a")).unwrap();
         fs::write(dir.path().join("agent/services/0.json"), b"{").unwrap();
-        fs::write(dir.path().join("agent/services/left.tmp"), b"{}").unwrap();
+        fs::write(dir.path().join("agent/services/left.json.new"), b"{}").unwrap();
 
         assert_eq!(store.load().services, [service("a")]);
     }
@@ -296,7 +277,7 @@ mod tests {
         let old = SystemTime::now() - Duration::from_secs(1000);
         let file = dir.path().join("agent/checks").join(file_name("a"));
 
-        File::options()
+        fs::File::options()
             .write(true)
             .open(file)
             .unwrap()

@@ -8,10 +8,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::{fmt, fs, io};
 
+use lictor_fs::write_atomic;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::store::write_atomic;
 
 /// The secret ID of an ACL token. Its `Debug` output is redacted.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

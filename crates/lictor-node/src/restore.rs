@@ -183,9 +183,7 @@ impl StagingDir {
         if !path.exists() {
             self.prune()?;
         }
-        upload.temp_file.file.sync_all()?;
-        fs::rename(&upload.temp_file.path, &path)?;
-        File::open(&self.dir)?.sync_all()?;
+        lictor_fs::persist(&upload.temp_file.file, &upload.temp_file.path, &path)?;
         Ok(StagedSnapshot { digest, path })
     }
 

@@ -15,10 +15,11 @@
 //! Other components may create additional subdirectories.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use lictor_fs::write_atomic;
 use lictor_node::BootstrapStore;
 use lictor_proto::RaftId;
 use lictor_proto::v1::BootstrapRecord;
@@ -219,9 +220,6 @@ impl KeyringFile {
     }
 }
 
-/// The file mode that grants read and write access to the owner only.
-const OWNER_ONLY: u32 = 0o600;
-
 fn from_hex(line: &str) -> Option<Vec<u8>> {
     let (pairs, rest) = line.as_bytes().as_chunks::<2>();
     let byte = |pair: &[u8; 2]| {
@@ -344,22 +342,6 @@ fn corrupt(path: &Path, detail: &str) -> StoreError {
         path: path.to_owned(),
         detail: detail.to_owned(),
     }
-}
-
-/// Writes a file atomically and durably, with owner-only permissions. A crash leaves either the old or the
-/// new contents.
-pub(crate) fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut staged = path.as_os_str().to_owned();
-    staged.push(".new");
-    let staged = PathBuf::from(staged);
-    let mut options = File::options();
-    options.create(true).truncate(true).write(true);
-    let mut file = options.mode(OWNER_ONLY).open(&staged)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&staged, path)?;
-    let parent = path.parent().ok_or(ErrorKind::InvalidInput)?;
-    File::open(parent)?.sync_all()
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::fs;
 
 use lictor_proto::v1::MetaRow;
 
-use crate::data_dir::write_atomic;
+use lictor_fs::write_atomic;
+
 use crate::{DataDir, OpenedState, StateStore, StoreError};
 
 /// The version of this build.

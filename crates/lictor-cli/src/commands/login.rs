@@ -82,12 +82,14 @@ async fn post_login(path: &str, body: &Value, client: &mut Client) -> Result<Val
     response.map_err(|error| CommandError(format!("Error logging in: {error}")))
 }
 
-/// Writes the token to `file` atomically, readable only by the owner.
+/// Writes the token to `file` atomically, readable only by the owner. The temporary file has a random name,
+/// because other users may be able to write to the directory.
 fn write_token_file(file: &Path, secret: &str) -> std::io::Result<()> {
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
     let mut temp_file = tempfile::NamedTempFile::new_in(dir.unwrap_or(Path::new(".")))?;
     temp_file.write_all(secret.as_bytes())?;
-    temp_file.persist(file)?;
+    lictor_fs::persist(temp_file.as_file(), temp_file.path(), file)?;
+    temp_file.disable_cleanup(true);
     Ok(())
 }
 

@@ -159,10 +159,12 @@ fn convert_to_consul_format(temp_file: &TempSnapshot, ui: &mut Ui<'_>) -> Comman
 struct TempSnapshot(String);
 
 impl TempSnapshot {
-    /// Renames the temporary file to its final name.
+    /// Durably renames the temporary file to its final name.
     fn persist(self, file: &str) -> Result<(), CommandError> {
         let unverified = &self.0;
-        fs::rename(unverified, file).map_err(|error| {
+        let persisted = File::open(unverified)
+            .and_then(|temp| lictor_fs::persist(&temp, unverified.as_ref(), file.as_ref()));
+        persisted.map_err(|error| {
             let reason = os_error(&error);
             CommandError(format!("Error renaming {unverified:?} to {file:?}: {reason}"))
         })?;

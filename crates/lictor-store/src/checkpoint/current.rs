@@ -8,8 +8,9 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use lictor_fs::write_atomic;
+
 use crate::StoreError;
-use crate::data_dir::write_atomic;
 
 /// Returns the current checkpoint directory and removes all others. `base_path` is the path of the initial
 /// checkpoint.
