@@ -24,6 +24,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lictor-fs", &[]),
     ("lictor-hcl", &[]),
     ("lictor-acl", &["lictor-hcl"]),
+    ("lictor-filter", &["lictor-proto"]),
     ("lictor-state", &["lictor-proto"]),
     ("lictor-raft", &["lictor-proto"]),
     ("lictor-session", &["lictor-proto", "lictor-state"]),
@@ -84,6 +85,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "lictor-http",
         &[
             "lictor-acl",
+            "lictor-filter",
             "lictor-proto",
             "lictor-state",
             "lictor-archive",
@@ -135,6 +137,7 @@ const PURE: &[&str] = &[
     "lictor-proto",
     "lictor-hcl",
     "lictor-acl",
+    "lictor-filter",
     "lictor-state",
     "lictor-raft",
     "lictor-session",

@@ -7,7 +7,6 @@ pub(crate) mod coordinates;
 pub(crate) mod cors;
 pub(crate) mod ctx;
 pub(crate) mod enterprise;
-pub(crate) mod filter;
 pub(crate) mod form;
 pub(crate) mod glob;
 pub(crate) mod kv_extensions;

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use hyper::StatusCode;
+use lictor_filter::FilterError;
 use lictor_node::{ProposeError, ReadError, TooManyWaiters};
 use lictor_state::ApplyError;
 
@@ -126,5 +127,16 @@ impl From<TooManyWaiters> for ApiError {
 impl From<ApplyError> for ApiError {
     fn from(error: ApplyError) -> Self {
         Self::internal(error.to_string())
+    }
+}
+
+impl From<FilterError> for ApiError {
+    /// Maps an invalid expression to 500, as Consul does. Exceeding the regex size budget, which Consul does
+    /// not have, maps to 400.
+    fn from(error: FilterError) -> Self {
+        match error {
+            FilterError::TooCostly(_) => Self::bad_request(error.to_string()),
+            FilterError::Invalid(_) | FilterError::Evaluation(_) => Self::internal(error.to_string()),
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hyper::header::{self, HeaderName, HeaderValue};
+use lictor_filter::{Field, Filter, Row, Validate, catalog};
 use lictor_node::Topic;
 use lictor_proto::Command;
 use lictor_proto::v1::{Deregister, NodeRow, Register, ServiceRow};
@@ -13,7 +14,6 @@ use serde::Serialize;
 
 use crate::request::acl::{Access, RequestAuthorizer, Resource};
 use crate::request::ctx::{Ctx, ReadOptions};
-use crate::request::filter::{Field, Filter, Row, Validate, fields};
 use crate::response::error::ApiError;
 use crate::response::list::{self, ListWriter};
 use crate::response::reply::Reply;
@@ -50,7 +50,7 @@ fn with_cache_headers(ctx: &Ctx, reply: Reply) -> Reply {
 
 /// Handles `GET /v1/catalog/nodes`.
 pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
-    let params = ListParams::new(&ctx, fields::NODE)?;
+    let params = ListParams::new(&ctx, catalog::NODE)?;
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::Nodes).0,
         render: |state: &Arc<State>| {
@@ -76,7 +76,7 @@ pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/catalog/services`: returns each service name with the tags of all its instances.
 pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
-    let params = ListParams::new(&ctx, fields::CATALOG_SERVICE)?;
+    let params = ListParams::new(&ctx, catalog::CATALOG_SERVICE)?;
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::Services).0,
         render: |state: &Arc<State>| {
@@ -86,7 +86,7 @@ pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
                 for service in state.services() {
                     if let Some(node) = state.node(&service.node)
                         && selector.meta_matches(node)
-                        && selector.matches(&fields::CatalogService { node, service })
+                        && selector.matches(&catalog::CatalogService { node, service })
                         && selector.reader.can_read(Resource::Service(&service.service))
                     {
                         let tags = service.tags.iter().map(String::as_str);
@@ -109,7 +109,7 @@ pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/catalog/service/:service`.
 pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing service name")?;
-    let params = ListParams::new(&ctx, fields::CATALOG_SERVICE)?;
+    let params = ListParams::new(&ctx, catalog::CATALOG_SERVICE)?;
     let view = FnView {
         index: |state: &State| state.service_index(&name).0,
         render: |state: &Arc<State>| {
@@ -124,7 +124,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
                             out.skip_row().await;
                             continue;
                         };
-                        let is_included = selector.matches(&fields::CatalogService { node, service });
+                        let is_included = selector.matches(&catalog::CatalogService { node, service });
                         let encode =
                             |text: &mut _| json::push(text, &CatalogService::from_rows(node, service));
                         out.row(is_included, encode).await;
@@ -146,7 +146,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/catalog/node/:node`. Responds with `null` for an unknown node.
 pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing node name")?;
-    let params = ListParams::new(&ctx, fields::SERVICE)?;
+    let params = ListParams::new(&ctx, catalog::SERVICE)?;
     let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
@@ -182,7 +182,7 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/catalog/node-services/:node`: returns a node with its services as a list.
 pub(crate) async fn node_services(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing node name")?;
-    let params = ListParams::new(&ctx, fields::SERVICE)?;
+    let params = ListParams::new(&ctx, catalog::SERVICE)?;
     let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
@@ -221,7 +221,7 @@ pub(crate) async fn node_services(ctx: Ctx) -> Result<Reply, ApiError> {
 /// empty.
 pub(crate) async fn connect_service(ctx: Ctx) -> Result<Reply, ApiError> {
     required_name(&ctx, "Missing service name")?;
-    let params = ListParams::new(&ctx, fields::CATALOG_SERVICE)?;
+    let params = ListParams::new(&ctx, catalog::CATALOG_SERVICE)?;
     empty_mesh_list(&ctx, &params).await
 }
 

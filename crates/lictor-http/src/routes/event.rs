@@ -12,7 +12,6 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
-use crate::request::filter;
 use crate::request::shared::Shared;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -237,7 +236,7 @@ fn pattern(text: &str, kind: &str) -> Result<Option<Regex>, ApiError> {
     if text.is_empty() {
         return Ok(None);
     }
-    filter::compile_regex(text)
+    lictor_filter::compile_regex(text)
         .map(Some)
         .map_err(|cause| ApiError::internal(format!("Invalid {kind} filter: {cause}")))
 }

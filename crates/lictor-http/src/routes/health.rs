@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use lictor_filter::catalog;
 use lictor_node::Topic;
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow};
 use lictor_state::{State, WatchScope};
@@ -9,7 +10,6 @@ use lictor_state::{State, WatchScope};
 use super::catalog::{ListParams, empty_mesh_list, required_name};
 use crate::request::acl::Resource;
 use crate::request::ctx::Ctx;
-use crate::request::filter::fields;
 use crate::response::error::ApiError;
 use crate::response::list::{self, ListWriter};
 use crate::response::reply::Reply;
@@ -20,7 +20,7 @@ use crate::wire::json;
 /// Handles `GET /v1/health/node/:node`.
 pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing node name")?;
-    let params = ListParams::new(&ctx, fields::CHECK)?;
+    let params = ListParams::new(&ctx, catalog::CHECK)?;
     let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
@@ -41,7 +41,7 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
 /// checks.
 pub(crate) async fn service_checks(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing service name")?;
-    let params = ListParams::new(&ctx, fields::CHECK)?;
+    let params = ListParams::new(&ctx, catalog::CHECK)?;
     let view = FnView {
         index: |state: &State| state.service_index(&name).0,
         render: |state: &Arc<State>| {
@@ -65,7 +65,7 @@ pub(crate) async fn service_checks(ctx: Ctx) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/health/state/:state`. The state `any` matches all checks.
 pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
     let status = required_name(&ctx, "Missing check state")?;
-    let params = ListParams::new(&ctx, fields::CHECK)?;
+    let params = ListParams::new(&ctx, catalog::CHECK)?;
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::Checks).0,
         render: |state: &Arc<State>| {
@@ -85,7 +85,7 @@ pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/health/service/:service`: returns instances with their service and node checks.
 pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing service name")?;
-    let params = ListParams::without_error_headers(&ctx, fields::SERVICE_HEALTH)?;
+    let params = ListParams::without_error_headers(&ctx, catalog::SERVICE_HEALTH)?;
     let passing = passing_only(&ctx)?;
     reject_sameness_group(&ctx)?;
     // Cluster peering is not supported, so a query for a peer returns an empty list.
@@ -109,7 +109,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
                         };
                         let checks = instance_and_node_checks(&state, service);
                         let is_eligible = !passing || checks.iter().all(|check| check.status == "passing");
-                        let row = fields::ServiceHealth {
+                        let row = catalog::ServiceHealth {
                             node,
                             service,
                             checks: &checks,
@@ -136,7 +136,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
 /// so the list is always empty.
 pub(crate) async fn connect_service(ctx: Ctx) -> Result<Reply, ApiError> {
     required_name(&ctx, "Missing service name")?;
-    let params = ListParams::without_error_headers(&ctx, fields::SERVICE_HEALTH)?;
+    let params = ListParams::without_error_headers(&ctx, catalog::SERVICE_HEALTH)?;
     passing_only(&ctx)?;
     reject_sameness_group(&ctx)?;
     empty_mesh_list(&ctx, &params).await

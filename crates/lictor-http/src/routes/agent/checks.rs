@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use lictor_agent::decode::Object;
 use lictor_agent::{CheckDefinition, Health};
+use lictor_filter::{Filter, Validate, catalog};
 
 use super::{json_body, token};
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
-use crate::request::filter::{Filter, Validate, fields};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::catalog_acl;
@@ -18,7 +18,7 @@ use crate::wire;
 pub(crate) async fn checks(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let text = ctx.query().text("filter").unwrap_or_default();
-    let filter = Filter::new(&text, fields::CHECK, Validate::PerRow)?;
+    let filter = Filter::new(&text, catalog::CHECK, Validate::PerRow)?;
     ctx.authz().check_token()?;
     let rows = ctx.shared.agent.checks();
     let mut response = BTreeMap::new();

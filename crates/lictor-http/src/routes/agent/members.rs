@@ -1,11 +1,11 @@
 //! Handlers for `/v1/agent/members`, and for joining, leaving and reloading.
 
+use lictor_filter::{Field, FieldType, Filter, Row, Validate, Value};
 use lictor_proto::RaftId;
 use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
 
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
-use crate::request::filter::{Field, FieldType, Filter, Row, Validate, Value};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::wire::agent::Member;

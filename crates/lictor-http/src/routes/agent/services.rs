@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use hyper::header::{HeaderName, HeaderValue};
 use lictor_agent::{LocalError, ServiceDefinition};
+use lictor_filter::{Filter, Validate, catalog};
 
 use super::{enable, json_body, token};
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
-use crate::request::filter::{Filter, Validate, fields};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking::WaitDeadline;
@@ -21,7 +21,7 @@ const X_CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash
 pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let text = ctx.query().text("filter").unwrap_or_default();
-    let filter = Filter::new(&text, fields::SERVICE, Validate::Always)?;
+    let filter = Filter::new(&text, catalog::SERVICE, Validate::Always)?;
     let rows = ctx.shared.agent.services();
     let datacenter = &ctx.shared.node.identity().datacenter;
     let mut response = BTreeMap::new();

@@ -9,7 +9,6 @@ use lictor_proto::v1::PreparedQueryRow;
 use regex::Regex;
 
 use super::definition::Definition;
-use crate::request::filter;
 
 /// The only supported template type.
 const NAME_PREFIX_MATCH: &str = "name_prefix_match";
@@ -82,7 +81,7 @@ pub(super) fn render(
 
 fn render_for(full: &str, prefix: &str, definition: &Definition) -> Result<Definition, String> {
     let regexp = &definition.template.regexp;
-    let pattern = (!regexp.is_empty()).then(|| filter::compile_regex(regexp));
+    let pattern = (!regexp.is_empty()).then(|| lictor_filter::compile_regex(regexp));
     let pattern = pattern
         .transpose()
         .map_err(|cause| format!("Bad Regexp: {cause}"))?;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use lictor_acl::Template;
+use lictor_filter::{Field, FieldType, Filter, Row, Validate, Value};
 use lictor_proto::v1::{AclBindingRuleRow, AclIdentity, AclTemplate, AclTokenRow};
 use lictor_state::State;
 
 use super::super::{is_valid_identity_name, policies, roles};
-use crate::request::filter::{Field, FieldType, Filter, Row, Validate, Value};
 
 /// Fields that binding rule selectors can use with a JWT or OIDC identity.
 pub(super) const CLAIMS: &[Field] = &[

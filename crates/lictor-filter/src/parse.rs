@@ -22,8 +22,8 @@ use winnow::prelude::*;
 use winnow::stream::Stateful;
 use winnow::token::{any, none_of, one_of, take_while};
 
-use super::expression::{Comparison, Expression, Operator, Selector};
-use super::{MAX_COMPARISONS, MAX_DEPTH, MAX_REGEXES};
+use crate::expression::{Comparison, Expression, Operator, Selector};
+use crate::{MAX_COMPARISONS, MAX_DEPTH, MAX_REGEXES};
 
 /// The remaining input and the counters for the parser's limits.
 type Input<'i> = Stateful<&'i str, LimitCounters>;
@@ -41,7 +41,7 @@ struct LimitCounters {
 /// # Errors
 ///
 /// Returns a message for the client on a syntax error or if a limit is exceeded.
-pub(super) fn parse(text: &str) -> Result<Expression, String> {
+pub(crate) fn parse(text: &str) -> Result<Expression, String> {
     let mut input = Input {
         input: text,
         state: LimitCounters::default(),

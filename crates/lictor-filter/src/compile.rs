@@ -5,13 +5,13 @@ use std::num::IntErrorKind;
 use regex::{Regex, RegexBuilder};
 use serde_json::Value as Json;
 
-use super::MAX_REGEX_BYTES;
-use super::expression::{Comparison, Expression, Operator};
-use super::row::{Field, FieldType, Row, Value};
+use crate::MAX_REGEX_BYTES;
+use crate::expression::{Comparison, Expression, Operator};
+use crate::row::{Field, FieldType, Row, Value};
 
 /// A compiled expression. It is no deeper than the parsed one, so recursion over it is bounded.
 #[derive(Debug, Clone)]
-pub(super) enum Node {
+pub(crate) enum Node {
     All(Vec<Node>),
     Any(Vec<Node>),
     Not(Box<Node>),
@@ -22,7 +22,7 @@ pub(super) enum Node {
 
 /// A comparison with its selector resolved and its operand parsed.
 #[derive(Debug, Clone)]
-pub(super) struct Test {
+pub(crate) struct Test {
     steps: Vec<Step>,
     negated: bool,
     predicate: Predicate,
@@ -48,7 +48,7 @@ enum Predicate {
 
 /// Resolves an expression against the fields of a row type. An invalid comparison compiles to
 /// [`Node::Invalid`].
-pub(super) fn compile(expression: &Expression, fields: &'static [Field]) -> Node {
+pub(crate) fn compile(expression: &Expression, fields: &'static [Field]) -> Node {
     let regex_budget_bytes = MAX_REGEX_BYTES / count_regexes(expression).max(1);
     compile_with_budget(expression, fields, regex_budget_bytes)
 }
@@ -152,27 +152,38 @@ fn compile_predicate(
     }
 }
 
+/// A regular expression that cannot be compiled.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RegexError {
+    /// The pattern has a syntax error or is nested too deeply. The cause is a single line.
+    #[error("error parsing regexp: {0}")]
+    Invalid(String),
+    /// The compiled pattern exceeds the size budget.
+    #[error("{TOO_COSTLY}")]
+    TooCostly,
+}
+
 /// Compiles an untrusted regular expression with size and nesting limits.
 ///
 /// # Errors
 ///
-/// Returns a one-line message if the pattern is invalid or exceeds a limit.
-pub(crate) fn compile_regex(text: &str) -> Result<Regex, String> {
+/// Fails if the pattern is invalid or exceeds a limit.
+pub fn compile_regex(text: &str) -> Result<Regex, RegexError> {
     compile_regex_with_budget(text, MAX_REGEX_BYTES)
 }
 
 /// Error message for regular expressions that exceed the size budget.
-pub(super) const TOO_COSTLY: &str = "the compiled regular expressions of the filter exceed the size limit";
+pub(crate) const TOO_COSTLY: &str = "the compiled regular expressions of the filter exceed the size limit";
 
-fn compile_regex_with_budget(text: &str, regex_budget_bytes: usize) -> Result<Regex, String> {
+fn compile_regex_with_budget(text: &str, regex_budget_bytes: usize) -> Result<Regex, RegexError> {
     RegexBuilder::new(text)
         .size_limit(regex_budget_bytes)
         .dfa_size_limit(MAX_REGEX_BYTES)
         .nest_limit(MAX_REGEX_DEPTH)
         .build()
         .map_err(|error| match error {
-            regex::Error::CompiledTooBig(_) => TOO_COSTLY.to_owned(),
-            error => format!("error parsing regexp: {}", one_line(&error)),
+            regex::Error::CompiledTooBig(_) => RegexError::TooCostly,
+            error => RegexError::Invalid(one_line(&error)),
         })
 }
 
@@ -216,7 +227,7 @@ fn parse_go_int(text: &str) -> Result<i64, String> {
 
 impl Node {
     /// Returns the error message of the first invalid comparison, in source order.
-    pub(super) fn first_error(&self) -> Option<&str> {
+    pub(crate) fn first_error(&self) -> Option<&str> {
         match self {
             Self::All(items) | Self::Any(items) => items.iter().find_map(Self::first_error),
             Self::Not(inner) => inner.first_error(),
@@ -231,7 +242,7 @@ impl Node {
     /// # Errors
     ///
     /// Returns the error message of the first invalid comparison that is reached.
-    pub(super) fn eval(&self, row: &dyn Row) -> Result<bool, &str> {
+    pub(crate) fn eval(&self, row: &dyn Row) -> Result<bool, &str> {
         match self {
             Self::All(items) => short_circuit(items, false, row),
             Self::Any(items) => short_circuit(items, true, row),

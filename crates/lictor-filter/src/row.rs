@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// A row field that expressions can select.
-pub(crate) struct Field {
+pub struct Field {
     /// The field name, which is case-sensitive.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     /// The field's type.
-    pub(crate) kind: FieldType,
+    pub kind: FieldType,
 }
 
 /// The type of a field, which determines the operators that it supports.
 #[derive(Clone, Copy)]
-pub(crate) enum FieldType {
+pub enum FieldType {
     /// A string. Supports equality, substring (`in`) and regular expression tests.
     Text,
     /// An integer. Supports equality.
@@ -35,7 +35,7 @@ pub(crate) enum FieldType {
 }
 
 /// The value of a field in one row.
-pub(crate) enum Value<'a> {
+pub enum Value<'a> {
     /// Value of a [`FieldType::Text`] field.
     Text(&'a str),
     /// Value of a [`FieldType::Number`] field.
@@ -59,14 +59,14 @@ pub(crate) enum Value<'a> {
 }
 
 /// A record that filter expressions can be evaluated against.
-pub(crate) trait Row {
+pub trait Row {
     /// Returns the value of the named field. `None` is treated like a missing map entry.
     fn field(&self, name: &str) -> Option<Value<'_>>;
 }
 
 impl Field {
     /// Declares a field with the given name and type.
-    pub(crate) const fn new(name: &'static str, kind: FieldType) -> Self {
+    pub const fn new(name: &'static str, kind: FieldType) -> Self {
         Self { name, kind }
     }
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceAddress, ServiceRow};
 
-use super::{Field, FieldType, Row, Value};
+use crate::{Field, FieldType, Row, Value};
 
 /// Fields of a node in `/v1/catalog/nodes`.
-pub(crate) const NODE: &[Field] = &[
+pub const NODE: &[Field] = &[
     Field::new("ID", FieldType::Text),
     Field::new("Node", FieldType::Text),
     Field::new("Address", FieldType::Text),
@@ -19,7 +19,7 @@ pub(crate) const NODE: &[Field] = &[
 ];
 
 /// Fields of a check in `/v1/health` and `/v1/agent/checks`.
-pub(crate) const CHECK: &[Field] = &[
+pub const CHECK: &[Field] = &[
     Field::new("Node", FieldType::Text),
     Field::new("CheckID", FieldType::Text),
     Field::new("Name", FieldType::Text),
@@ -37,7 +37,7 @@ pub(crate) const CHECK: &[Field] = &[
 ];
 
 /// Fields of a service in `/v1/agent/services` and `/v1/catalog/node`.
-pub(crate) const SERVICE: &[Field] = &[
+pub const SERVICE: &[Field] = &[
     Field::new("Kind", FieldType::Text),
     Field::new("ID", FieldType::Text),
     Field::new("Service", FieldType::Text),
@@ -55,7 +55,7 @@ pub(crate) const SERVICE: &[Field] = &[
 ];
 
 /// Fields of a service instance in `/v1/catalog/service` and `/v1/catalog/services`.
-pub(crate) const CATALOG_SERVICE: &[Field] = &[
+pub const CATALOG_SERVICE: &[Field] = &[
     Field::new("ID", FieldType::Text),
     Field::new("Node", FieldType::Text),
     Field::new("Address", FieldType::Text),
@@ -78,7 +78,7 @@ pub(crate) const CATALOG_SERVICE: &[Field] = &[
 ];
 
 /// Fields of a service instance with its checks in `/v1/health/service`.
-pub(crate) const SERVICE_HEALTH: &[Field] = &[
+pub const SERVICE_HEALTH: &[Field] = &[
     Field::new("Node", FieldType::Row(NODE)),
     Field::new("Service", FieldType::Row(SERVICE)),
     Field::new("Checks", FieldType::Rows(CHECK)),
@@ -124,16 +124,21 @@ const TRANSPARENT_PROXY: &[Field] = &[
 ];
 
 /// A service instance with its node.
-pub(crate) struct CatalogService<'a> {
-    pub(crate) node: &'a NodeRow,
-    pub(crate) service: &'a ServiceRow,
+pub struct CatalogService<'a> {
+    /// The node that the instance runs on.
+    pub node: &'a NodeRow,
+    /// The service instance.
+    pub service: &'a ServiceRow,
 }
 
 /// A service instance with its node and checks.
-pub(crate) struct ServiceHealth<'a> {
-    pub(crate) node: &'a NodeRow,
-    pub(crate) service: &'a ServiceRow,
-    pub(crate) checks: &'a [Arc<CheckRow>],
+pub struct ServiceHealth<'a> {
+    /// The node that the instance runs on.
+    pub node: &'a NodeRow,
+    /// The service instance.
+    pub service: &'a ServiceRow,
+    /// The checks of the instance and of its node.
+    pub checks: &'a [Arc<CheckRow>],
 }
 
 impl Row for NodeRow {

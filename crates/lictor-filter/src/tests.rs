@@ -2,9 +2,9 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::expression::{Comparison, Expression, Operator, Selector};
-use super::parse::parse;
-use super::{Field, FieldType, Filter, MAX_COMPARISONS, MAX_DEPTH, MAX_REGEXES, Row, Validate, Value};
+use crate::expression::{Comparison, Expression, Operator, Selector};
+use crate::parse::parse;
+use crate::{Field, FieldType, Filter, MAX_COMPARISONS, MAX_DEPTH, MAX_REGEXES, Row, Validate, Value};
 
 struct Address {
     host: String,

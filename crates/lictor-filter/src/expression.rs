@@ -4,7 +4,7 @@ use std::fmt::{self, Display, Formatter, Write as _};
 
 /// A filter expression. The parser bounds its depth, so recursion over it is safe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Expression {
+pub(crate) enum Expression {
     /// `a and b and c`, with at least two operands.
     All(Vec<Expression>),
     /// `a or b or c`, with at least two operands.
@@ -17,25 +17,25 @@ pub(super) enum Expression {
 
 /// A comparison of the form `selector operator value`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Comparison {
+pub(crate) struct Comparison {
     /// Path to a field or map entry.
-    pub(super) selector: Selector,
+    pub(crate) selector: Selector,
     /// The comparison operator.
-    pub(super) operator: Operator,
+    pub(crate) operator: Operator,
     /// Whether the result is negated, as in `!=` or `not in`.
-    pub(super) negated: bool,
+    pub(crate) negated: bool,
     /// The operand. Empty for [`Operator::IsEmpty`].
-    pub(super) value: String,
+    pub(crate) value: String,
 }
 
 /// A non-empty path from a row to a field. Printed as a JSON pointer if its first segment is not an
 /// identifier.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Selector(pub(super) Vec<String>);
+pub(crate) struct Selector(pub(crate) Vec<String>);
 
 /// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Operator {
+pub(crate) enum Operator {
     /// `selector == value`.
     Equal,
     /// `value in selector`, also written `selector contains value`.
@@ -48,7 +48,7 @@ pub(super) enum Operator {
 
 impl Comparison {
     /// Returns the operator name used in error messages.
-    pub(super) fn operator_name(&self) -> &'static str {
+    pub(crate) fn operator_name(&self) -> &'static str {
         match (self.operator, self.negated) {
             (Operator::Equal, false) => "Equal",
             (Operator::Equal, true) => "Not Equal",
@@ -63,7 +63,7 @@ impl Comparison {
 }
 
 /// Returns `true` if `name` can appear in a selector without brackets.
-pub(super) fn is_identifier(name: &str) -> bool {
+pub(crate) fn is_identifier(name: &str) -> bool {
     let mut chars = name.chars();
     chars.next().is_some_and(|first| first.is_ascii_alphabetic())
         && chars.all(|c| c.is_ascii_alphanumeric() || c == '_')
