@@ -10,6 +10,7 @@ mod invalid_requests;
 mod kv_extensions;
 mod limits;
 mod locks;
+mod openapi;
 mod operator;
 mod options;
 mod snapshots;
