@@ -82,9 +82,21 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "lictor-auth",
+        &[
+            "lictor-acl",
+            "lictor-filter",
+            "lictor-proto",
+            "lictor-state",
+            "lictor-node",
+            "lictor-agent",
+        ],
+    ),
+    (
         "lictor-http",
         &[
             "lictor-acl",
+            "lictor-auth",
             "lictor-filter",
             "lictor-proto",
             "lictor-state",

@@ -25,7 +25,7 @@ mod tests;
 mod wire;
 
 pub use ipnet::IpNet;
-pub use request::acl::{AclSettings, DownPolicy};
+pub use lictor_auth::{AclSettings, DownPolicy};
 pub use request::audit::{Audit, AuditSettings, AuditSink};
 pub use request::cors::Cors;
 pub use request::origin_check::AllowedHosts;

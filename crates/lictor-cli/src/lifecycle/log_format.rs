@@ -50,7 +50,7 @@ fn module_name(target: &str) -> String {
     match name.strip_prefix("lictor_").unwrap_or(name) {
         "lictor" | "agent" | "cli" => "agent".to_owned(),
         "raft" => "agent.server.raft".to_owned(),
-        module @ ("http" | "store" | "peer") => format!("agent.{module}"),
+        module @ ("http" | "auth" | "store" | "peer") => format!("agent.{module}"),
         "node" => "agent.server".to_owned(),
         other => other.to_owned(),
     }

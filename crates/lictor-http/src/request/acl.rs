@@ -1,89 +1,29 @@
 //! ACL enforcement. Every request is authorized through this module before it accesses a resource.
 //!
-//! ```text
-//! secret ──> token ──> policies, roles, identities ──> ResolvedToken, cached until any of them changes
-//!                                                        └─ a RequestAuthorizer consults it for one request
-//! ```
-//!
+//! `lictor-auth` resolves tokens to permissions. A [`RequestAuthorizer`] applies them to one request.
 //! When ACLs are disabled, no token is resolved and the request's token is not even parsed.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::fmt;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use bytes::Bytes;
-use lictor_acl::{Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Resource as Kind, ScanCursor};
-use lictor_agent::TokenKind;
+use lictor_acl::{Access as Level, Resource as Kind, ScanCursor};
+use lictor_auth::{
+    ANONYMOUS, AclSettings, ResolvedToken, Secret, TokenError, TokenPermissions, TokenResolver,
+};
 use lictor_node::Node;
-use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
-use lictor_proto::{ACL_CLUSTER_VERSION, Command, LogIndex, SessionId, go_compat};
-use lictor_state::{State, WatchScope};
+use lictor_proto::v1::AclTokenRow;
+use lictor_proto::{Command, SessionId, go_compat};
+use lictor_state::State;
 use parking_lot::{Mutex, RwLock};
 
 use crate::response::error::ApiError;
 use crate::response::reply::{AclPolicyHeader, Reply};
 
 mod key_filter;
-mod policy_resolution;
-mod secret;
 
 pub(crate) use key_filter::SortedKeyFilter;
-pub(crate) use policy_resolution::{RuleSource, SourcedRule};
-use secret::Secret;
-
-/// Secret ID of the anonymous token, which applies to requests without a token.
-pub(crate) const ANONYMOUS: &str = "anonymous";
-/// Maximum number of cached tokens, and separately of cached policies. A full cache is cleared entirely;
-/// resolving a token again takes a few microseconds.
-const CACHE_MAX_ENTRIES: usize = 64 * 1024;
-
-/// ACL settings.
-#[derive(Clone, Default)]
-pub struct AclSettings {
-    /// Whether access is allowed when no rule matches (Consul's `acl.default_policy`).
-    pub default_allow: bool,
-    /// Whether listing keys requires the `list` permission (Consul's `acl.enable_key_list_policy`).
-    pub enable_key_list_policy: bool,
-    /// Secret ID of a management token that the first leader creates (Consul's
-    /// `acl.tokens.initial_management`). Empty if not configured.
-    pub initial_management: String,
-    /// Path of the file whose reset index permits another ACL bootstrap after the initial token is lost
-    /// (Consul's `acl-bootstrap-reset` in `data_dir`). `None` without a data directory.
-    pub bootstrap_reset: Option<PathBuf>,
-    /// How long a client agent caches a token that a server has resolved (Consul's `acl.token_ttl`).
-    pub token_ttl: Duration,
-    /// How a client agent treats tokens while no server is reachable (Consul's `acl.down_policy`).
-    pub down_policy: DownPolicy,
-}
-
-/// How a client agent authorizes requests when no server is reachable to resolve their tokens.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DownPolicy {
-    /// Allows all requests.
-    Allow,
-    /// Denies all requests.
-    Deny,
-    /// Keeps using cached tokens after their TTL has expired.
-    #[default]
-    ExtendCache,
-    /// Like `ExtendCache`, but refreshes an expired cache entry in the background instead of delaying the
-    /// request.
-    AsyncCache,
-}
-
-impl fmt::Debug for AclSettings {
-    /// Omits the management token's secret.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AccessControl")
-            .field("default_allow", &self.default_allow)
-            .field("enable_key_list_policy", &self.enable_key_list_policy)
-            .finish_non_exhaustive()
-    }
-}
 
 /// The permission that a route requires. Handlers perform the check themselves, because the resource name
 /// comes from the request. [`RequestAuthorizer::finish_route`] verifies that they did.
@@ -158,326 +98,8 @@ impl Resource<'_> {
     }
 }
 
-/// The reason why a token could not be resolved.
-#[derive(Debug, Clone, thiserror::Error)]
-enum TokenError {
-    #[error("ACL not found")]
-    NotFound,
-    #[error(
-        "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
-    )]
-    NotBootstrapped,
-    /// One of the token's policies cannot be parsed. It cannot be skipped, because it might contain a deny
-    /// rule.
-    #[error("{0}")]
-    InvalidPolicy(String),
-    /// A client agent could not reach a server to resolve the token.
-    #[error("Permission denied: no server is reachable to resolve the ACL token")]
-    NoServer,
-    #[error(
-        "Permission denied: ACLs are enabled on this agent but not on the servers; set acl.enabled \
-         on the servers"
-    )]
-    DisabledOnServers,
-}
-
-impl From<&TokenError> for ApiError {
-    fn from(error: &TokenError) -> Self {
-        match error {
-            TokenError::InvalidPolicy(_) => Self::internal(error.to_string()),
-            _ => Self::forbidden(error.to_string()),
-        }
-    }
-}
-
-/// A token with its compiled permissions, and the indexes at which they were computed.
-struct ResolvedToken {
-    /// `None` if there is no token row, for example for an anonymous request when the anonymous token does
-    /// not exist.
-    token: Option<Arc<AclTokenRow>>,
-    authorizer: Authorizer,
-    policies_index: u64,
-    replaced_at: LogIndex,
-    /// Index of the token table at which this entry was last validated.
-    tokens_index: AtomicU64,
-    /// On a client agent, the time at which the cache entry expires.
-    expires_at: Option<Instant>,
-}
-
-impl ResolvedToken {
-    /// Returns `true` if this cache entry is still up to date.
-    fn is_valid(&self, state: &State) -> bool {
-        if let Some(expires_at) = self.expires_at {
-            return Instant::now() < expires_at && !self.is_expired();
-        }
-        let tokens_index = state.scope_index(WatchScope::AclTokens).0;
-        if self.policies_index != state.scope_index(WatchScope::AclPolicies).0
-            || self.replaced_at != state.replaced_at()
-            || self.is_expired()
-        {
-            return false;
-        }
-        if self.tokens_index.load(Ordering::Relaxed) == tokens_index {
-            return true;
-        }
-        // The token table changed, but most likely for another token.
-        let is_unchanged = self.token.as_ref().is_some_and(|token| {
-            let now = state.acl_token(&token.accessor);
-            now.is_some_and(|now| now.modify_index == token.modify_index)
-        });
-        if is_unchanged {
-            self.tokens_index.store(tokens_index, Ordering::Relaxed);
-        }
-        is_unchanged
-    }
-
-    /// Creates a client agent's cache entry, which expires after `ttl`.
-    fn with_ttl(token: Option<AclTokenRow>, authorizer: Authorizer, ttl: Duration) -> Self {
-        Self {
-            token: token.map(Arc::new),
-            authorizer,
-            policies_index: 0,
-            replaced_at: LogIndex(0),
-            tokens_index: AtomicU64::new(0),
-            expires_at: Some(Instant::now() + ttl),
-        }
-    }
-
-    fn is_expired(&self) -> bool {
-        self.token.as_ref().is_some_and(|token| is_expired(token))
-    }
-
-    fn is_anonymous(&self) -> bool {
-        self.token.as_ref().is_none_or(|token| token.secret == ANONYMOUS)
-    }
-
-    /// Builds Consul's 403 error for a missing permission.
-    fn permission_denied(&self, permission: &Permission<'_>, access: Level) -> ApiError {
-        let kind = permission.kind;
-        let lacks = format!("lacks permission '{}:{}'", kind.as_str(), access.as_str());
-        let on = if kind.is_singleton() {
-            String::new()
-        } else {
-            format!(" on {}", go_compat::quote(&permission.name))
-        };
-        ApiError::forbidden(match self.token.as_ref().filter(|_| !self.is_anonymous()) {
-            Some(token) => format!(
-                "Permission denied: token with AccessorID '{}' {lacks}{on}",
-                SessionId::from_slice(&token.accessor).unwrap_or_default()
-            ),
-            None => format!(
-                "Permission denied: anonymous token {lacks}{on}. The anonymous token is used implicitly when a request does \
-                 not specify a token."
-            ),
-        })
-    }
-}
-
-/// Returns `true` if the token has expired. The leader deletes expired tokens shortly afterwards.
-pub(crate) fn is_expired(token: &AclTokenRow) -> bool {
-    token.expires_ns != 0 && token.expires_ns <= now_ns()
-}
-
-pub(crate) fn now_ns() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
-}
-
 const fn kind_bit(kind: Kind) -> u32 {
     1 << kind as u32
-}
-
-struct TokenResolver {
-    node: Node,
-    settings: AclSettings,
-    /// This agent's own tokens.
-    agent_tokens: Arc<lictor_agent::Tokens>,
-    /// Cache of resolved tokens by secret. The map's hasher uses a random per-process key.
-    token_cache: RwLock<HashMap<Secret, Arc<ResolvedToken>>>,
-    /// Cache of parsed policies by ID, each with the modify index at which it was parsed.
-    policy_cache: Mutex<HashMap<Bytes, (u64, Arc<Rules>)>>,
-}
-
-impl TokenResolver {
-    /// Returns the secret that the client sent, or else this agent's default token.
-    fn or_default(&self, sent: Option<String>) -> String {
-        sent.unwrap_or_else(|| self.agent_tokens.get(TokenKind::Default))
-    }
-
-    fn resolve(&self, secret: &Secret) -> Result<Arc<ResolvedToken>, TokenError> {
-        let state = self.node.view();
-        let secret = secret.or_anonymous();
-        let cached = self.token_cache.read().get(secret).cloned();
-        if self.node.is_client() {
-            // On a client agent, `resolve_on_client` has already filled the cache.
-            return cached
-                .or_else(|| self.recovery(secret))
-                .ok_or(TokenError::NotFound);
-        }
-        if let Some(resolved) = cached.as_ref().filter(|resolved| resolved.is_valid(&state)) {
-            return Ok(Arc::clone(resolved));
-        }
-        let token = state
-            .acl_token_by_secret(&secret.0)
-            .filter(|token| !is_expired(token));
-        if token.is_none() && &*secret.0 != ANONYMOUS {
-            if let Some(resolved) = self.recovery(secret) {
-                return Ok(resolved);
-            }
-            // Take the write lock only if there is an entry to remove, so that requests with invalid tokens
-            // cannot block others.
-            if cached.is_some() {
-                self.token_cache.write().remove(secret);
-            }
-            return Err(match state.acl_bootstrap_index() {
-                0 => TokenError::NotBootstrapped,
-                _ => TokenError::NotFound,
-            });
-        }
-        let expanded = token
-            .map(|token| state.acl_expand_roles(token))
-            .unwrap_or_default();
-        let policies = expanded.policies.iter().filter_map(|id| state.acl_policy(id));
-        let resolved = ResolvedToken {
-            authorizer: self.authorizer(&expanded, policies.map(|policy| &**policy))?,
-            token: token.cloned(),
-            policies_index: state.scope_index(WatchScope::AclPolicies).0,
-            replaced_at: state.replaced_at(),
-            tokens_index: AtomicU64::new(state.scope_index(WatchScope::AclTokens).0),
-            expires_at: None,
-        };
-        Ok(self.cache(secret.clone(), resolved))
-    }
-
-    fn cache(&self, secret: Secret, resolved: ResolvedToken) -> Arc<ResolvedToken> {
-        let resolved = Arc::new(resolved);
-        let mut cached = self.token_cache.write();
-        if cached.len() >= CACHE_MAX_ENTRIES {
-            cached.clear();
-        }
-        cached.insert(secret, Arc::clone(&resolved));
-        resolved
-    }
-
-    /// Returns the permissions of the agent recovery token if `secret` is that token.
-    fn recovery(&self, secret: &Secret) -> Option<Arc<ResolvedToken>> {
-        let recovery = self.agent_tokens.get(TokenKind::AgentRecovery);
-        if recovery.is_empty() || *secret != Secret(recovery.into()) {
-            return None;
-        }
-        let node = go_compat::quote(self.node.identity().node.as_bytes());
-        let rules = format!("agent {node} {{ policy = \"write\" }} node_prefix \"\" {{ policy = \"read\" }}");
-        let rules = Rules::parse(&rules).ok()?;
-        Some(Arc::new(ResolvedToken::with_ttl(
-            None,
-            Authorizer::new([&rules], DefaultPolicy::Deny),
-            Duration::ZERO,
-        )))
-    }
-
-    /// Resolves a token on a client agent, from the cache or else from a server.
-    async fn resolve_on_client(self: &Arc<Self>, secret: &Secret) -> Result<Arc<ResolvedToken>, TokenError> {
-        let secret = secret.or_anonymous();
-        if let Some(resolved) = self.recovery(secret) {
-            return Ok(resolved);
-        }
-        let cached = self.token_cache.read().get(secret).cloned();
-        match cached.filter(|resolved| !resolved.is_expired()) {
-            Some(resolved) if resolved.is_valid(&self.node.view()) => Ok(resolved),
-            Some(resolved) if self.settings.down_policy == DownPolicy::AsyncCache => {
-                let (resolver, secret) = (Arc::clone(self), secret.clone());
-                tokio::spawn(async move { resolver.fetch_from_server(secret, None).await });
-                Ok(resolved)
-            }
-            cached => self.fetch_from_server(secret.clone(), cached).await,
-        }
-    }
-
-    async fn fetch_from_server(
-        &self,
-        secret: Secret,
-        cached: Option<Arc<ResolvedToken>>,
-    ) -> Result<Arc<ResolvedToken>, TokenError> {
-        let ttl = self.settings.token_ttl;
-        let Some(granted) = self.node.resolve_token(&secret.0).await else {
-            return match (self.settings.down_policy, cached) {
-                (DownPolicy::Allow, _) => Ok(Arc::new(ResolvedToken::with_ttl(
-                    None,
-                    Authorizer::management(),
-                    ttl,
-                ))),
-                (DownPolicy::ExtendCache | DownPolicy::AsyncCache, Some(cached)) => Ok(cached),
-                _ => Err(TokenError::NoServer),
-            };
-        };
-        if !granted.acl_enabled {
-            return Err(TokenError::DisabledOnServers);
-        }
-        let token = granted.token.filter(|token| !is_expired(token));
-        if token.is_none() && &*secret.0 != ANONYMOUS {
-            self.token_cache.write().remove(&secret);
-            return Err(TokenError::NotFound);
-        }
-        // Fill in the secret, because it identifies the anonymous token.
-        let token = token.map(|token| AclTokenRow {
-            secret: secret.0.to_string(),
-            ..token
-        });
-        let authorizer = self.authorizer(&token.clone().unwrap_or_default(), &granted.policies)?;
-        Ok(self.cache(secret, ResolvedToken::with_ttl(token, authorizer, ttl)))
-    }
-
-    /// Builds the authorizer for a token whose roles have already been expanded into `token` and `policies`.
-    fn authorizer<'a>(
-        &self,
-        token: &AclTokenRow,
-        policies: impl IntoIterator<Item = &'a AclPolicyRow>,
-    ) -> Result<Authorizer, TokenError> {
-        let mut rules = Vec::new();
-        self.add_policies(policies, &mut rules)?;
-        rules.extend(RuleSource::attached_to(token).filter_map(|source| self.templated_rules(source)));
-        Ok(Authorizer::new(
-            rules.iter().map(|rules| &**rules),
-            self.default_policy(),
-        ))
-    }
-
-    fn add_policies<'a>(
-        &self,
-        policies: impl IntoIterator<Item = &'a AclPolicyRow>,
-        to: &mut Vec<Arc<Rules>>,
-    ) -> Result<(), TokenError> {
-        for policy in policies {
-            if !self.applies_to_local_dc(&policy.datacenters) {
-                continue;
-            }
-            let mut cache = self.policy_cache.lock();
-            let rules = match cache.get(&policy.id) {
-                Some((index, rules)) if *index == policy.modify_index => Arc::clone(rules),
-                _ => {
-                    let rules = Rules::parse(&policy.rules).map_err(|reason| {
-                        TokenError::InvalidPolicy(format!(
-                            "failed to parse the rules of ACL policy {:?}: {reason}",
-                            policy.name
-                        ))
-                    })?;
-                    let rules = Arc::new(rules);
-                    if cache.len() >= CACHE_MAX_ENTRIES {
-                        cache.clear();
-                    }
-                    cache.insert(policy.id.clone(), (policy.modify_index, Arc::clone(&rules)));
-                    rules
-                }
-            };
-            to.push(rules);
-        }
-        Ok(())
-    }
-
-    /// Returns `true` if a datacenter restriction is empty or includes the local datacenter.
-    fn applies_to_local_dc(&self, datacenters: &[String]) -> bool {
-        datacenters.is_empty() || datacenters.contains(&self.node.identity().datacenter)
-    }
 }
 
 /// The server-wide ACL subsystem. Holds `None` when ACLs are disabled.
@@ -493,21 +115,22 @@ impl Acl {
         settings: Option<AclSettings>,
     ) -> Self {
         let resolver = settings.map(|settings| {
-            Arc::new(TokenResolver {
-                node: node.clone(),
+            Arc::new(TokenResolver::new(
+                node.clone(),
+                Arc::clone(agent_tokens),
                 settings,
-                agent_tokens: Arc::clone(agent_tokens),
-                token_cache: RwLock::default(),
-                policy_cache: Mutex::default(),
-            })
+            ))
         });
         if let Some(resolver) = &resolver {
             // Use a weak reference to avoid a cycle: the resolver holds the node.
             let resolver = Arc::downgrade(resolver);
             node.set_agent_authorizer(Box::new(move |secret, command| {
                 let resolver = resolver.upgrade().ok_or("server is shutting down")?;
-                let authz =
-                    RequestAuthorizer(Some(AuthzState::new(&resolver, secret.to_owned(), Access::Write)));
+                let authz = RequestAuthorizer(Some(AuthzState::new(
+                    &resolver,
+                    secret.to_owned().into(),
+                    Access::Write,
+                )));
                 authz.authorize_registration(command).map_err(ApiError::into_text)
             }));
         }
@@ -528,34 +151,26 @@ impl Acl {
         secret: impl FnOnce() -> Option<String>,
     ) -> bool {
         let Some(resolver) = &self.0 else { return true };
-        let secret = Secret(resolver.or_default(secret()).into());
-        let cached = resolver.token_cache.read();
-        let resolved = cached.get(secret.or_anonymous());
-        resolved.is_some_and(|resolved| {
-            resolved.is_valid(state) && resolved.authorizer.allows(Kind::Key, Level::Read, key)
-        })
+        resolver.allows_cached_key_read(state, &resolver.secret_or_default(secret()), key)
     }
 
     /// Returns `true` if the leader has yet to create the configured initial management token.
     pub(crate) fn is_initial_token_pending(&self) -> bool {
-        self.0.as_ref().is_some_and(|resolver| {
-            let (node, initial_token) = (&resolver.node, &resolver.settings.initial_management);
-            !initial_token.is_empty()
-                && node.view().acl_bootstrap_index() == 0
-                && node.membership().cluster_version() >= ACL_CLUSTER_VERSION
-        })
+        self.0
+            .as_ref()
+            .is_some_and(|resolver| resolver.is_initial_token_pending())
     }
 
     /// On a client agent, returns the default token to attach to forwarded requests that have none.
     pub(crate) fn default_token_to_forward(&self) -> Option<String> {
-        let resolver = self.0.as_ref().filter(|resolver| resolver.node.is_client())?;
-        Some(resolver.agent_tokens.get(TokenKind::Default)).filter(|secret| !secret.is_empty())
+        let resolver = self.0.as_ref().filter(|resolver| resolver.node().is_client())?;
+        Some(resolver.default_token()).filter(|secret| !secret.is_empty())
     }
 
     /// Returns the value of the `X-Consul-Default-ACL-Policy` response header.
     pub(crate) fn policy_header(&self) -> AclPolicyHeader {
         match &self.0 {
-            Some(resolver) if !resolver.settings.default_allow => AclPolicyHeader::Deny,
+            Some(resolver) if !resolver.settings().default_allow => AclPolicyHeader::Deny,
             _ => AclPolicyHeader::Allow,
         }
     }
@@ -590,6 +205,29 @@ struct Permission<'a> {
     is_prefix: bool,
 }
 
+impl Permission<'_> {
+    /// Builds Consul's 403 error for a token that lacks this permission.
+    fn denied(&self, resolved: &ResolvedToken, access: Level) -> ApiError {
+        let kind = self.kind;
+        let lacks = format!("lacks permission '{}:{}'", kind.as_str(), access.as_str());
+        let on = if kind.is_singleton() {
+            String::new()
+        } else {
+            format!(" on {}", go_compat::quote(&self.name))
+        };
+        ApiError::forbidden(match resolved.token().filter(|token| token.secret != ANONYMOUS) {
+            Some(token) => format!(
+                "Permission denied: token with AccessorID '{}' {lacks}{on}",
+                SessionId::from_slice(&token.accessor).unwrap_or_default()
+            ),
+            None => format!(
+                "Permission denied: anonymous token {lacks}{on}. The anonymous token is used implicitly when a request does \
+                 not specify a token."
+            ),
+        })
+    }
+}
+
 impl fmt::Debug for RequestAuthorizer {
     /// Formats a key that differs between tokens that may see different rows. The response caches depend on
     /// this. Never includes the secret.
@@ -599,9 +237,9 @@ impl fmt::Debug for RequestAuthorizer {
         };
         match inner.resolve() {
             Ok(resolved) => {
-                let token = resolved.token.as_ref();
+                let token = resolved.token();
                 let token = token.map(|token| (&token.accessor, token.modify_index));
-                write!(f, "{token:?} {}", resolved.policies_index)
+                write!(f, "{token:?} {}", resolved.policies_index())
             }
             Err(_) => f.write_str("unresolved"),
         }
@@ -611,10 +249,10 @@ impl fmt::Debug for RequestAuthorizer {
 impl AuthzState {
     /// Creates the state for one request. For a read, checked permissions are recorded so that they can be
     /// checked again later.
-    fn new(resolver: &Arc<TokenResolver>, secret: String, access: Access) -> Arc<Self> {
+    fn new(resolver: &Arc<TokenResolver>, secret: Secret, access: Access) -> Arc<Self> {
         Arc::new(Self {
             resolver: Arc::clone(resolver),
-            secret: Secret(secret.into()),
+            secret,
             resolved: RwLock::new(None),
             has_filtered: AtomicBool::new(false),
             checked_kinds: AtomicU32::new(0),
@@ -624,10 +262,10 @@ impl AuthzState {
 
     fn check_permission(&self, permission: &Permission<'_>) -> Result<(), ApiError> {
         let resolved = self.resolve().map_err(|error| ApiError::from(&error))?;
-        let (authorizer, name) = (&resolved.authorizer, &*permission.name);
+        let (authorizer, name) = (resolved.authorizer(), &*permission.name);
         let (level, is_allowed) = match (permission.is_prefix, permission.access) {
             // Without the key list policy, listing needs no permission; rows are filtered individually.
-            (true, Access::Read) if !self.resolver.settings.enable_key_list_policy => return Ok(()),
+            (true, Access::Read) if !self.resolver.settings().enable_key_list_policy => return Ok(()),
             (true, Access::Read) => (Level::List, authorizer.key_list(name)),
             (true, Access::Write) => (Level::Write, authorizer.key_write_prefix(name)),
             (false, Access::Read) => (Level::Read, authorizer.allows(permission.kind, Level::Read, name)),
@@ -639,7 +277,7 @@ impl AuthzState {
         if is_allowed {
             Ok(())
         } else {
-            Err(resolved.permission_denied(permission, level))
+            Err(permission.denied(&resolved, level))
         }
     }
 
@@ -657,21 +295,21 @@ impl RequestAuthorizer {
     /// Creates an authorizer for a write. `secret` returns the secret that the client sent: empty selects the
     /// anonymous token, and `None` selects this agent's default token.
     pub(crate) fn new(acl: &Acl, secret: impl FnOnce() -> Option<String>) -> Self {
-        let inner = |resolver| AuthzState::new(resolver, resolver.or_default(secret()), Access::Write);
+        let inner = |resolver| AuthzState::new(resolver, resolver.secret_or_default(secret()), Access::Write);
         Self(acl.0.as_ref().map(inner))
     }
 
     /// Creates an authorizer for a read, which may block. Its permissions are checked again whenever it wakes
     /// up.
     pub(crate) fn for_read(acl: &Acl, secret: impl FnOnce() -> Option<String>) -> Self {
-        let inner = |resolver| AuthzState::new(resolver, resolver.or_default(secret()), Access::Read);
+        let inner = |resolver| AuthzState::new(resolver, resolver.secret_or_default(secret()), Access::Read);
         Self(acl.0.as_ref().map(inner))
     }
 
     /// On a client agent, resolves the token through a server. Must complete before any permission check.
     pub(crate) async fn prefetch(&self) {
         if let Some(inner) = &self.0
-            && inner.resolver.node.is_client()
+            && inner.resolver.node().is_client()
         {
             let resolved = inner.resolver.resolve_on_client(&inner.secret).await;
             *inner.resolved.write() = Some(resolved);
@@ -689,7 +327,7 @@ impl RequestAuthorizer {
             self.authorize(Resource::Service(&service.service), Access::Write)?;
         }
         let Some(inner) = &self.0 else { return Ok(()) };
-        let view = inner.resolver.node.view();
+        let view = inner.resolver.node().view();
         for check in register
             .checks
             .iter()
@@ -709,9 +347,8 @@ impl RequestAuthorizer {
 
     /// Creates a fresh read authorizer for the same token.
     pub(crate) fn fork_for_read(&self) -> Self {
-        let fork = |inner: &Arc<AuthzState>| {
-            AuthzState::new(&inner.resolver, self.secret().to_owned(), Access::Read)
-        };
+        let fork =
+            |inner: &Arc<AuthzState>| AuthzState::new(&inner.resolver, inner.secret.clone(), Access::Read);
         Self(self.0.as_ref().map(fork))
     }
 
@@ -720,18 +357,36 @@ impl RequestAuthorizer {
         Self(
             self.0
                 .as_ref()
-                .map(|inner| AuthzState::new(&inner.resolver, secret.to_owned(), Access::Write)),
+                .map(|inner| AuthzState::new(&inner.resolver, secret.to_owned().into(), Access::Write)),
         )
     }
 
     /// Returns the token's secret, or an empty string if the request has no token or ACLs are disabled.
     pub(crate) fn secret(&self) -> &str {
-        self.0.as_ref().map_or("", |inner| &inner.secret.0)
+        self.0.as_ref().map_or("", |inner| inner.secret.as_str())
     }
 
     /// Returns the token, or `None` if ACLs are disabled or the token does not exist.
     pub(crate) fn token(&self) -> Option<Arc<AclTokenRow>> {
-        self.0.as_ref()?.resolve().ok()?.token.clone()
+        self.0.as_ref()?.resolve().ok()?.token().cloned()
+    }
+
+    /// Returns the permissions of the token with this accessor ID, or of the request's token if `accessor` is
+    /// `None`.
+    ///
+    /// # Errors
+    ///
+    /// Returns 403 if the token does not exist, or 500 if one of its policies cannot be parsed.
+    pub(crate) fn permissions<'s>(
+        &self,
+        state: &'s State,
+        accessor: Option<&[u8]>,
+    ) -> Result<TokenPermissions<'s>, ApiError> {
+        let Some(inner) = &self.0 else {
+            return Ok(TokenPermissions::unrestricted());
+        };
+        let permissions = inner.resolver.permissions(state, self.secret(), accessor);
+        permissions.map_err(|error| ApiError::from(&error))
     }
 
     /// Resolves the token again and rechecks the recorded permissions, which may have been revoked while a
@@ -799,7 +454,7 @@ impl RequestAuthorizer {
     pub(crate) fn allows(&self, kind: Kind, level: Level, name: &[u8]) -> Result<bool, ApiError> {
         let Some(inner) = &self.0 else { return Ok(true) };
         let resolved = inner.resolve().map_err(|error| ApiError::from(&error))?;
-        Ok(resolved.authorizer.allows(kind, level, name))
+        Ok(resolved.authorizer().allows(kind, level, name))
     }
 
     /// Returns `true` if the token may read token secrets, which requires `acl:write`.
@@ -814,9 +469,9 @@ impl RequestAuthorizer {
         let is_readable = inner.resolve().is_ok_and(|resolved| match resource {
             // A change to a whole prefix is visible to any token that may read at least part of it.
             Resource::KeyPrefix(_) => {
-                resolved.authorizer.allows_prefix(kind, Level::Read, name) != Some(false)
+                resolved.authorizer().allows_prefix(kind, Level::Read, name) != Some(false)
             }
-            _ => resolved.authorizer.allows(kind, Level::Read, name),
+            _ => resolved.authorizer().allows(kind, Level::Read, name),
         });
         if !is_readable {
             inner.has_filtered.store(true, Ordering::Relaxed);
@@ -834,7 +489,10 @@ impl RequestAuthorizer {
         let Ok(resolved) = inner.resolve() else {
             return false;
         };
-        if let Some(all_readable) = resolved.authorizer.allows_prefix(Kind::Key, Level::Read, prefix) {
+        if let Some(all_readable) = resolved
+            .authorizer()
+            .allows_prefix(Kind::Key, Level::Read, prefix)
+        {
             let has_rows = rows.next().is_some();
             inner
                 .has_filtered
@@ -843,7 +501,7 @@ impl RequestAuthorizer {
         }
         let (mut is_readable, mut any_denied, mut last) = (false, false, ScanCursor::default());
         for row in rows {
-            let authorizer = &resolved.authorizer;
+            let authorizer = resolved.authorizer();
             let is_allowed = authorizer.allows_next(Kind::Key, Level::Read, row.key(), &mut last);
             is_readable |= is_allowed;
             any_denied |= !is_allowed;

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
+use lictor_auth::now_ns;
 use lictor_node::{Consistency, ReadMeta};
 use smallvec::SmallVec;
 
-use crate::request::acl::{Access, Acl, RequestAuthorizer, Resource, now_ns};
+use crate::request::acl::{Access, Acl, RequestAuthorizer, Resource};
 use crate::request::body::{self, UnreadBody};
 use crate::request::enterprise::{EnterpriseCheck, EnterpriseHeaders};
 use crate::request::form;

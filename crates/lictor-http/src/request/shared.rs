@@ -13,12 +13,13 @@ use hyper::StatusCode;
 use hyper::header::HeaderMap;
 use ipnet::IpNet;
 use lictor_agent::Agent;
+use lictor_auth::AclSettings;
 use lictor_node::{Node, Topic};
 use lictor_state::WatchScope;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::level_filters::LevelFilter;
 
-use super::acl::{Acl, AclSettings};
+use super::acl::Acl;
 use super::audit::Audit;
 use super::coordinates::Coordinates;
 use super::cors::Cors;

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use hyper::StatusCode;
+use lictor_auth::{LoginError, TokenError};
 use lictor_filter::FilterError;
 use lictor_node::{ProposeError, ReadError, TooManyWaiters};
 use lictor_state::ApplyError;
@@ -137,6 +138,26 @@ impl From<FilterError> for ApiError {
         match error {
             FilterError::TooCostly(_) => Self::bad_request(error.to_string()),
             FilterError::Invalid(_) | FilterError::Evaluation(_) => Self::internal(error.to_string()),
+        }
+    }
+}
+
+impl From<&TokenError> for ApiError {
+    fn from(error: &TokenError) -> Self {
+        match error {
+            TokenError::InvalidPolicy(_) => Self::internal(error.to_string()),
+            _ => Self::forbidden(error.to_string()),
+        }
+    }
+}
+
+impl From<LoginError> for ApiError {
+    fn from(error: LoginError) -> Self {
+        match error {
+            LoginError::MethodNotFound(_) | LoginError::NoPermissionsBound => {
+                Self::forbidden(error.to_string())
+            }
+            _ => Self::internal(error.to_string()),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::StatusCode;
 use lictor_agent::decode::{DecodeError, Object};
+use lictor_auth::is_valid_identity_name;
 use lictor_node::Topic;
 use lictor_proto::v1::{AclDelete, AclIdentity, AclSet, AclTemplate, acl_delete, acl_set};
 use lictor_proto::{Command, SessionId};
@@ -37,7 +38,7 @@ pub(crate) use auth_methods::{auth_method, create_auth_method, list_auth_methods
 pub(crate) use authorize::{authorize, replication};
 pub(crate) use binding_rules::{binding_rule, create_binding_rule, list_binding_rules};
 pub(crate) use explain::explain;
-pub(crate) use login::{login, logout, oidc};
+pub(crate) use login::{login, logout, oidc_auth_url, oidc_callback};
 pub(crate) use policies::{create_policy, policies, policy, policy_by_name};
 pub(crate) use roles::{create_role, role, role_by_name, roles};
 pub(crate) use templates::{preview, template, templates};
@@ -289,12 +290,6 @@ impl Attachments {
         }
         Ok(())
     }
-}
-
-fn is_valid_identity_name(name: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let has_valid_ends = name.starts_with(is_plain) && name.ends_with(is_plain);
-    has_valid_ends && name.len() <= 256 && name.chars().all(|c| is_plain(c) || c == '-' || c == '_')
 }
 
 /// Decodes a list of links of the form `[{"ID": ..., "Name": ...}]`.

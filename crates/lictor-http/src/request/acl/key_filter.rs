@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use lictor_acl::{Access as Level, Resource as Kind, ScanCursor};
+use lictor_auth::ResolvedToken;
 
-use super::{AuthzState, RequestAuthorizer, ResolvedToken};
+use super::{AuthzState, RequestAuthorizer};
 
 /// Checks read permission for keys that are visited in ascending order.
 pub(crate) struct SortedKeyFilter {
@@ -21,7 +22,7 @@ impl SortedKeyFilter {
         let Some(inner) = &self.inner else { return true };
         let is_readable = self.resolved.as_ref().is_some_and(|resolved| {
             resolved
-                .authorizer
+                .authorizer()
                 .allows_next(Kind::Key, Level::Read, key, &mut self.cursor)
         });
         if !is_readable {

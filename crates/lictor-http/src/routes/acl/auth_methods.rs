@@ -1,15 +1,15 @@
 //! Handlers for `/v1/acl/auth-method`. An auth method configures an external identity provider for logins.
 
 use lictor_agent::decode::DecodeError;
+use lictor_auth::{AUTH_METHOD_TYPES, Authenticator, ConfigError, is_valid_role_name};
 use lictor_proto::go_compat;
 use lictor_proto::v1::{AclAuthMethodRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::login::{Authenticator, TYPES, check_token_name};
 use super::tokens::{TTL_MAX, TTL_MIN};
-use super::{authorize_write, body, check_enabled, delete, read, roles, set};
+use super::{authorize_write, body, check_enabled, delete, read, set};
 use crate::request::ctx::{Ctx, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -132,9 +132,8 @@ async fn write(mut ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     }
     check(&row, old.as_deref(), ttl_ns)?;
     row.max_token_ttl_ns = ttl_ns.unsigned_abs();
-    let invalid = |cause: String| ApiError::internal(format!("Invalid Auth Method: {cause}"));
+    let invalid = |cause: ConfigError| ApiError::internal(format!("Invalid Auth Method: {cause}"));
     let method = Authenticator::read(&row).map_err(invalid)?;
-    check_token_name(&row, &method).map_err(invalid)?;
     method.check().await.map_err(invalid)?;
     let name = row.name.clone();
     set(&ctx, acl_set::Row::AuthMethod(row), old.is_none()).await?;
@@ -150,7 +149,7 @@ fn check(row: &AclAuthMethodRow, old: Option<&AclAuthMethodRow>, ttl_ns: i64) ->
     if row.name.is_empty() {
         return reject("Invalid Auth Method: no Name is set".to_owned());
     }
-    if row.name.len() > 128 || !roles::is_valid_name(&row.name) {
+    if row.name.len() > 128 || !is_valid_role_name(&row.name) {
         return reject(
             "Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed"
                 .to_owned(),
@@ -159,8 +158,8 @@ fn check(row: &AclAuthMethodRow, old: Option<&AclAuthMethodRow>, ttl_ns: i64) ->
     if old.is_some_and(|old| old.r#type != row.r#type) {
         return reject("the Type field of an Auth Method is immutable".to_owned());
     }
-    if !TYPES.contains(&row.r#type.as_str()) {
-        let types = TYPES.join(" ");
+    if !AUTH_METHOD_TYPES.contains(&row.r#type.as_str()) {
+        let types = AUTH_METHOD_TYPES.join(" ");
         return reject(format!("Invalid Auth Method: Type should be one of: [{types}]"));
     }
     let [min, max] = [TTL_MIN, TTL_MAX].map(|ttl| i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));

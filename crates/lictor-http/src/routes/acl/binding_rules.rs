@@ -3,11 +3,11 @@
 
 use bytes::Bytes;
 use lictor_agent::decode::{DecodeError, Object};
+use lictor_auth::Authenticator;
 use lictor_proto::v1::{AclBindingRuleRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
 
-use super::login::Authenticator;
 use super::{
     TemplateVariables, authorize_write, body, check_enabled, delete, format_id, is_create, new_id, parse_id,
     read, set,
@@ -148,5 +148,6 @@ fn check(state: &State, row: &mut AclBindingRuleRow, id: Option<&Bytes>) -> Resu
     }
     let method = state.acl_auth_method(&row.auth_method);
     let method = method.ok_or_else(|| format!("cannot find auth method with name {:?}", row.auth_method))?;
-    Authenticator::read(method)?.check_rule(row)
+    let method = Authenticator::read(method).map_err(|error| error.to_string())?;
+    method.check_rule(row).map_err(|error| error.to_string())
 }

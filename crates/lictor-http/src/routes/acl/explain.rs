@@ -1,10 +1,11 @@
 //! Handler for `/v1/acl/explain`, which reports whether a token has a permission and which rule decides it.
 
 use lictor_acl::{Access as Level, Resource as Kind};
+use lictor_auth::{RuleSource, SourcedRule};
 use serde::Serialize;
 
 use super::{Link, check_enabled, format_id, parse_id};
-use crate::request::acl::{Access, Resource, RuleSource, SourcedRule};
+use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 use crate::request::query::Query;
 use crate::response::error::ApiError;

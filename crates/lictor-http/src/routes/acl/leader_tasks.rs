@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use lictor_auth::{ANONYMOUS, is_expired, now_ns};
 use lictor_node::ProposeError;
 use lictor_proto::Command;
 use lictor_proto::v1::{AclBootstrap, AclDelete, AclPolicyRow, AclSet, AclTokenRow, acl_delete, acl_set};
@@ -11,7 +12,6 @@ use lictor_state::{Outcome, State};
 
 use super::tokens::management_token;
 use super::{ANONYMOUS_ACCESSOR_ID, MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
-use crate::request::acl::{self, is_expired, now_ns};
 use crate::request::shared::Shared;
 
 /// Poll interval until ACLs are initialized, and after a proposal fails.
@@ -102,7 +102,7 @@ fn next_command(state: &State, management: &str) -> Option<Command> {
     if state.acl_token(&ANONYMOUS_ACCESSOR_ID).is_none() {
         return set(acl_set::Row::Token(AclTokenRow {
             accessor: Bytes::copy_from_slice(&ANONYMOUS_ACCESSOR_ID),
-            secret: acl::ANONYMOUS.to_owned(),
+            secret: ANONYMOUS.to_owned(),
             description: "Anonymous Token".to_owned(),
             created_ns: now_ns(),
             ..AclTokenRow::default()

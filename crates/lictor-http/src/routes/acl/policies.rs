@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use lictor_acl::Policy as Rules;
+use lictor_auth::is_valid_policy_name;
 use lictor_proto::v1::{AclPolicyRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
@@ -154,7 +155,7 @@ fn check(ctx: &Ctx, row: &AclPolicyRow, is_new: bool) -> Result<(), ApiError> {
     if row.name.is_empty() {
         return reject("Invalid Policy: no Name is set".to_owned());
     }
-    if !is_valid_name(&row.name) {
+    if !is_valid_policy_name(&row.name) {
         return reject(
             "Invalid Policy: invalid Name. Only alphanumeric characters, a single '/', '-' and '_' are allowed".to_owned(),
         );
@@ -186,12 +187,4 @@ fn check(ctx: &Ctx, row: &AclPolicyRow, is_new: bool) -> Result<(), ApiError> {
     Rules::parse(&row.rules)
         .map(drop)
         .map_err(|cause| ApiError::internal(cause.to_string()))
-}
-
-/// Returns whether `name` is a valid policy name: up to 128 letters, digits, `-` and `_`, with at most one
-/// `/` that is not the first character.
-pub(super) fn is_valid_name(name: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    let (first, rest) = name.split_once('/').unwrap_or((name, ""));
-    name.len() <= 128 && !first.is_empty() && first.chars().chain(rest.chars()).all(is_plain)
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use lictor_agent::decode::DecodeError;
+use lictor_auth::is_valid_role_name;
 use lictor_proto::v1::{AclRoleRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
@@ -132,7 +133,7 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     if name.is_empty() {
         return reject("Invalid Role: no Name is set".to_owned());
     }
-    if !is_valid_name(&name) {
+    if !is_valid_role_name(&name) {
         return reject(
             "Invalid Role: invalid Name. Only alphanumeric characters, '-' and '_' are allowed".to_owned(),
         );
@@ -166,10 +167,4 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     let written =
         written.ok_or_else(|| ApiError::internal("the role was deleted immediately after it was written"))?;
     Ok(Reply::json(&to_response(&view, written)))
-}
-
-/// Returns whether `name` is a valid role name: 1 to 256 letters, digits, `-` and `_`.
-pub(super) fn is_valid_name(name: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    (1..=256).contains(&name.len()) && name.chars().all(is_plain)
 }

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use lictor_acl::Template;
 use lictor_agent::decode::DecodeError;
+use lictor_auth::is_valid_identity_name;
 use serde::Serialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{body, check_enabled, hash, is_valid_identity_name};
+use super::{body, check_enabled, hash};
 use crate::request::acl::{Access, Resource};
 use crate::request::ctx::Ctx;
 use crate::response::error::ApiError;

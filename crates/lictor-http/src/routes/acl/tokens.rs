@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lictor_agent::decode::{DecodeError, Object};
+use lictor_auth::{DownPolicy, RuleSource, is_expired, now_ns};
 use lictor_proto::v1::{AclBootstrap, AclTokenRow, acl_delete, acl_set};
 use lictor_proto::{Command, go_compat};
 use lictor_state::{State, WatchScope};
@@ -18,7 +19,6 @@ use super::{
     new_id, parse_id, parse_time, propose, read, resolve, set, to_links, to_node_identities,
     to_service_identities, to_templated_policies,
 };
-use crate::request::acl::{DownPolicy, RuleSource, is_expired, now_ns};
 use crate::request::ctx::{Ctx, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;

@@ -6,9 +6,10 @@ use jsonwebtoken::Algorithm;
 use lictor_agent::decode::{DecodeError, Object, strings};
 use serde_json::Value;
 
+use super::error::ConfigError;
 use super::identity::{Identity, Variables};
 use super::keys::{self, Key, KeySource};
-use crate::request::acl::now_ns;
+use crate::token::now_ns;
 
 /// Default for `ExpirationLeeway` and `NotBeforeLeeway`, in seconds. These leeways bound the validity of a
 /// JWT that lacks `exp` or `nbf`.
@@ -27,7 +28,7 @@ enum VerificationKeys {
 
 /// The configuration of a `jwt` or `oidc` auth method.
 #[derive(Debug)]
-pub(in crate::routes::acl) struct JwtConfig {
+pub(super) struct JwtConfig {
     keys: VerificationKeys,
     /// Accepted signature algorithms. If empty, any algorithm that matches the key is accepted.
     algorithms: Vec<Algorithm>,
@@ -87,14 +88,14 @@ fn leeway(object: &mut Object, name: &str, default: i64) -> Result<i64, DecodeEr
 }
 
 /// Rejects mappings in which two claims map to the same name.
-fn check_names(mappings: &BTreeMap<String, String>, field: &str) -> Result<(), String> {
+fn check_names(mappings: &BTreeMap<String, String>, field: &str) -> Result<(), ConfigError> {
     let mut names: Vec<_> = mappings.values().collect();
     names.sort();
     match names.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(format!(
+        Some(pair) => Err(ConfigError::Invalid(format!(
             "{field} contains multiple mappings for key {:?}",
             pair[0]
-        )),
+        ))),
         None => Ok(()),
     }
 }
@@ -180,9 +181,9 @@ impl JwtConfig {
     ///
     /// # Errors
     ///
-    /// Returns Consul's error text if the configuration is invalid.
-    pub(super) fn read(mut object: Object, is_oidc: bool) -> Result<Self, String> {
-        let decoded = |object: &mut Object| {
+    /// Fails if the configuration is invalid.
+    pub(super) fn read(mut object: Object, is_oidc: bool) -> Result<Self, ConfigError> {
+        let decoded = |object: &mut Object| -> Result<_, DecodeError> {
             let client = if is_oidc {
                 Some(OidcClient::read(object)?)
             } else {
@@ -212,16 +213,15 @@ impl JwtConfig {
                 list(object, "JWTSupportedAlgs")?,
             ))
         };
-        let (mut settings, key_config, algorithms) =
-            decoded(&mut object).map_err(|cause| super::config_error(&cause))?;
-        object.finish().map_err(|cause| super::config_error(&cause))?;
-        settings.keys = key_config.into_keys(is_oidc)?;
+        let (mut settings, key_config, algorithms) = decoded(&mut object)?;
+        object.finish()?;
+        settings.keys = key_config.into_keys(is_oidc).map_err(ConfigError::Invalid)?;
         if let Some(client) = &settings.client {
-            client.check()?;
+            client.check().map_err(ConfigError::Invalid)?;
         }
         for name in &algorithms {
-            let found =
-                keys::algorithm(name).ok_or_else(|| format!("Invalid supported algorithm: {name}"))?;
+            let found = keys::algorithm(name)
+                .ok_or_else(|| ConfigError::Invalid(format!("Invalid supported algorithm: {name}")))?;
             settings.algorithms.push(found);
         }
         check_names(&settings.values, "ClaimMappings")?;
@@ -242,11 +242,11 @@ impl JwtConfig {
     }
 
     /// Fails if the signing keys come from a URL and cannot be fetched now.
-    pub(super) async fn check(&self) -> Result<(), String> {
+    pub(super) async fn check(&self) -> Result<(), ConfigError> {
         let VerificationKeys::Source(source) = &self.keys else {
             return Ok(());
         };
-        let name = if source.is_issuer {
+        let setting = if source.is_issuer {
             "OIDCDiscoveryURL"
         } else {
             "JWKSURL"
@@ -254,7 +254,7 @@ impl JwtConfig {
         let found = source.fetch().await;
         found
             .map(drop)
-            .map_err(|cause| format!("error checking {name}: {cause}"))
+            .map_err(|cause| ConfigError::KeysUnavailable { setting, cause })
     }
 
     /// Returns the remote key source, if any. An `oidc` auth method always has one.

@@ -5,21 +5,35 @@ use std::sync::LazyLock;
 
 use subtle::ConstantTimeEq as _;
 
-use super::ANONYMOUS;
+use crate::token::ANONYMOUS;
 
 /// A token secret whose equality check runs in constant time.
 #[derive(Clone)]
-pub(super) struct Secret(pub(super) Box<str>);
+pub struct Secret(Box<str>);
 
 impl Secret {
+    /// Returns the secret's text.
+    #[inline]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
     /// Returns the anonymous token's secret if this one is empty.
-    pub(super) fn or_anonymous(&self) -> &Self {
+    #[inline]
+    pub(crate) fn or_anonymous(&self) -> &Self {
         static ANONYMOUS_SECRET: LazyLock<Secret> = LazyLock::new(|| Secret(ANONYMOUS.into()));
         if self.0.is_empty() {
             &ANONYMOUS_SECRET
         } else {
             self
         }
+    }
+}
+
+impl From<String> for Secret {
+    #[inline]
+    fn from(text: String) -> Self {
+        Self(text.into())
     }
 }
 
@@ -32,6 +46,7 @@ impl Hash for Secret {
 impl PartialEq for Secret {
     /// Compares eight bytes at a time, because each constant-time step is a call that the compiler cannot
     /// optimize.
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
         let [(ours, our_rest), (theirs, their_rest)] =
             [self, other].map(|secret| secret.0.as_bytes().as_chunks());

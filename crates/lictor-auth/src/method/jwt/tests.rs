@@ -44,6 +44,7 @@ fn read(config: Value, is_oidc: bool) -> Result<JwtConfig, String> {
         Object::new(config, "Config").expect("config should be a JSON object"),
         is_oidc,
     )
+    .map_err(|error| error.to_string())
 }
 
 fn settings(extra: Value) -> JwtConfig {

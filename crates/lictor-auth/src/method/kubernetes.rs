@@ -5,14 +5,16 @@ use lictor_agent::definition::HttpRequest;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::error::ConfigError;
 use super::identity::{Identity, Variables};
+use super::provider;
 
 /// Service account annotation that overrides the name of the service.
 const SERVICE_NAME: &str = "consul.hashicorp.com/service-name";
 const FIELDS: [&str; 3] = ["namespace", "name", "uid"];
 
 /// The configuration of a `kubernetes` auth method.
-pub(in crate::routes::acl) struct KubernetesConfig {
+pub(super) struct KubernetesConfig {
     host: String,
     ca_certs: String,
     /// The service account JWT with which this server authenticates to the Kubernetes API server.
@@ -48,29 +50,32 @@ impl KubernetesConfig {
     ///
     /// # Errors
     ///
-    /// Returns Consul's error text if the configuration is invalid.
-    pub(super) fn read(mut object: Object) -> Result<Self, String> {
-        let mut text = |name| object.string(name).map_err(|cause| super::config_error(&cause));
+    /// Fails if the configuration is invalid.
+    pub(super) fn read(mut object: Object) -> Result<Self, ConfigError> {
         let settings = Self {
-            host: text("Host")?,
-            ca_certs: text("CACert")?,
-            token: text("ServiceAccountJWT")?,
+            host: object.string("Host")?,
+            ca_certs: object.string("CACert")?,
+            token: object.string("ServiceAccountJWT")?,
         };
-        object.finish().map_err(|cause| super::config_error(&cause))?;
-        for (name, value) in [("Host", &settings.host), ("CACert", &settings.ca_certs)] {
+        object.finish()?;
+        settings.check().map_err(ConfigError::Invalid)?;
+        Ok(settings)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        for (name, value) in [("Host", &self.host), ("CACert", &self.ca_certs)] {
             if value.is_empty() {
                 return Err(format!("Config.{name} is required"));
             }
         }
-        lictor_agent::validate_ca_pem(&settings.ca_certs).map_err(
+        lictor_agent::validate_ca_pem(&self.ca_certs).map_err(
             |_| "error parsing kubernetes ca cert: data does not contain any valid RSA or ECDSA certificates",
         )?;
-        if settings.token.is_empty() {
+        if self.token.is_empty() {
             return Err("Config.ServiceAccountJWT is required".to_owned());
         }
-        check_jws_format(&settings.token)
-            .map_err(|cause| format!("Config.ServiceAccountJWT is not a valid JWT: {cause}"))?;
-        Ok(settings)
+        check_jws_format(&self.token)
+            .map_err(|cause| format!("Config.ServiceAccountJWT is not a valid JWT: {cause}"))
     }
 
     pub(super) fn names() -> Vec<String> {
@@ -133,7 +138,7 @@ impl KubernetesConfig {
         let mut request = HttpRequest {
             // Following a redirect would send this server's token to an arbitrary host.
             disable_redirects: true,
-            ..super::get(format!("{}{path}", self.host.trim_end_matches('/')))
+            ..provider::get(format!("{}{path}", self.host.trim_end_matches('/')))
         };
         let mut header = |name: &str, value: String| request.header.insert(name.to_owned(), vec![value]);
         header("Authorization", format!("Bearer {}", self.token));
@@ -142,7 +147,7 @@ impl KubernetesConfig {
             "POST".clone_into(&mut request.method);
             request.body = body.to_string();
         }
-        let (status, response) = super::send(&request, &self.ca_certs).await?;
+        let (status, response) = provider::send(&request, &self.ca_certs).await?;
         let response: Value = serde_json::from_slice(&response).unwrap_or_default();
         if status.is_success() {
             return Ok(response);

@@ -1,4 +1,4 @@
-//! Handlers for `/v1/acl/oidc`: browser login with the OIDC authorization code flow.
+//! Browser login with the OIDC authorization code flow.
 //!
 //! ```text
 //! auth-url ──> provider's login page, with `state` ──> redirect with `state` and `code` ──> callback ──> ACL token
@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use lictor_agent::decode::DecodeError;
 use lictor_agent::definition::HttpRequest;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::hmac;
@@ -19,13 +18,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use super::error::LoginError;
+use super::identity::Identity;
 use super::jwt::{JwtConfig, OidcClient, now};
 use super::keys::{DiscoveryDocument, KeySource};
-use super::{Authenticator, LOGIN_TIMEOUT, VerifiedIdentity, issue_token, method};
-use crate::request::ctx::Ctx;
-use crate::response::error::ApiError;
-use crate::response::reply::Reply;
-use crate::routes::acl::check_enabled;
+use super::{Authenticator, Config, LOGIN_TIMEOUT, provider};
 
 /// Time allowed for logging in at the provider, in seconds.
 const STATE_TTL_SECS: i64 = 600;
@@ -116,121 +113,107 @@ fn may_redirect(to: &str, allowed: &[String]) -> bool {
     })
 }
 
-/// Returns the configuration, OAuth client and key source of an `oidc` auth method. Fails for other types.
-fn oidc_parts(method: &Authenticator) -> Result<(&JwtConfig, &OidcClient, &KeySource), ApiError> {
-    if let Authenticator::Jwt(settings) = method
-        && let Some((client, source)) = settings.client.as_ref().zip(settings.source())
-    {
-        return Ok((settings, client, source));
+impl Authenticator {
+    /// Starts a browser login and returns the provider URL for the browser to open. The client must repeat
+    /// `client_nonce` in [`oidc_callback`](Self::oidc_callback), which returns `meta`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the auth method is not of type `oidc`, if `redirect` is not an allowed redirect URI, or if
+    /// OIDC discovery fails.
+    pub async fn oidc_auth_url(
+        &self,
+        redirect: String,
+        client_nonce: &str,
+        meta: BTreeMap<String, String>,
+    ) -> Result<String, LoginError> {
+        let (_, client, source) = self.oidc_parts()?;
+        if redirect.is_empty() {
+            return Err(LoginError::MissingRedirectUri);
+        }
+        if !may_redirect(&redirect, &client.redirects) {
+            return Err(LoginError::UnauthorizedRedirectUri(redirect));
+        }
+        let found = with_timeout(source.find(|_| true))
+            .await
+            .map_err(LoginError::Verification)?;
+        let state = LoginState {
+            method: self.row.name.clone(),
+            redirect,
+            nonce: Uuid::new_v4().to_string(),
+            client: digest(client_nonce),
+            until: now() + STATE_TTL_SECS,
+            meta,
+        };
+        let scopes: Vec<_> = std::iter::once("openid")
+            .chain(client.scopes.iter().map(String::as_str))
+            .collect();
+        let challenge = digest(&state.verifier(client));
+        let (signed, scopes, acr_values) =
+            (state.sign(client), scopes.join(" "), client.acr_values.join(" "));
+        let mut fields = vec![
+            ("client_id", client.id.as_str()),
+            ("code_challenge", &challenge),
+            ("code_challenge_method", "S256"),
+            ("nonce", &state.nonce),
+            ("redirect_uri", &state.redirect),
+            ("response_type", "code"),
+            ("scope", &scopes),
+            ("state", &signed),
+        ];
+        if !acr_values.is_empty() {
+            fields.push(("acr_values", &acr_values));
+        }
+        let endpoint = &found.issuer.authorization_endpoint;
+        let separator = if endpoint.contains('?') { '&' } else { '?' };
+        Ok(format!("{endpoint}{separator}{}", form(&fields)))
     }
-    Err(ApiError::internal(
-        "browser login requires an auth method of type \"oidc\"",
-    ))
+
+    /// Completes a browser login with the state and code from the provider's redirect. Returns the verified
+    /// identity and the metadata that started the login.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the auth method is not of type `oidc`, if `state` has expired or belongs to another login, or
+    /// if the provider does not exchange `code` for a valid ID token.
+    pub async fn oidc_callback(
+        &self,
+        state: &str,
+        code: &str,
+        client_nonce: &str,
+    ) -> Result<(Identity, BTreeMap<String, String>), LoginError> {
+        let (settings, client, source) = self.oidc_parts()?;
+        let failed = |cause: &str| LoginError::OidcCallback(cause.to_owned());
+        if code.is_empty() {
+            return Err(failed("OAuth code parameter not provided"));
+        }
+        let state = LoginState::read(state, client)
+            .filter(|state| state.method == self.row.name && state.client == digest(client_nonce))
+            .ok_or_else(|| failed("Expired or missing OAuth state."))?;
+        let claims = with_timeout(exchange(settings, client, source, &state, code)).await;
+        let claims = claims.map_err(LoginError::OidcCallback)?;
+        if client.is_verbose {
+            tracing::debug!(method = self.row.name, %claims, "received claims from the OIDC provider");
+        }
+        let identity = settings.identity(&claims).map_err(LoginError::Verification)?;
+        Ok((identity, state.meta))
+    }
+
+    /// Returns the configuration, OAuth client and key source of an `oidc` auth method. Fails for other types.
+    fn oidc_parts(&self) -> Result<(&JwtConfig, &OidcClient, &KeySource), LoginError> {
+        if let Config::Jwt(settings) = &self.config
+            && let Some((client, source)) = settings.client.as_ref().zip(settings.source())
+        {
+            return Ok((settings, client, source));
+        }
+        Err(LoginError::NotOidc)
+    }
 }
 
-/// Handles `POST /v1/acl/oidc/auth-url`: returns the provider URL for the browser to open.
-pub(crate) async fn auth_url(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    check_enabled(&ctx)?;
-    let mut object = super::body(&mut ctx).await?;
-    let bad_body = |cause: DecodeError| super::body_error(&cause);
-    let (name, redirect) = (
-        object.string("AuthMethod").map_err(bad_body)?,
-        object.string("RedirectURI").map_err(bad_body)?,
-    );
-    let client_nonce = object.string("ClientNonce").map_err(bad_body)?;
-    let meta = object.string_map("Meta").map_err(bad_body)?.unwrap_or_default();
-    object.finish().map_err(bad_body)?;
-    super::check_meta(&meta)?;
-    ctx.check_datacenter()?;
-    let (row, method) = method(&ctx, &name)?;
-    let (_, client, source) = oidc_parts(&method)?;
-    if redirect.is_empty() {
-        return Err(ApiError::internal("missing redirect_uri"));
-    }
-    if !may_redirect(&redirect, &client.redirects) {
-        return Err(ApiError::internal(format!(
-            "unauthorized redirect_uri: {redirect}"
-        )));
-    }
-    let found = tokio::time::timeout(LOGIN_TIMEOUT, source.find(|_| true)).await;
-    let found = found.unwrap_or_else(|_| Err("request to the OIDC provider timed out".to_owned()));
-    let found = found.map_err(ApiError::internal)?;
-    let state = LoginState {
-        method: row.name.clone(),
-        redirect,
-        nonce: Uuid::new_v4().to_string(),
-        client: digest(&client_nonce),
-        until: now() + STATE_TTL_SECS,
-        meta,
-    };
-    let scopes: Vec<_> = std::iter::once("openid")
-        .chain(client.scopes.iter().map(String::as_str))
-        .collect();
-    let challenge = digest(&state.verifier(client));
-    let (signed, scopes, acr_values) = (state.sign(client), scopes.join(" "), client.acr_values.join(" "));
-    let mut fields = vec![
-        ("client_id", client.id.as_str()),
-        ("code_challenge", &challenge),
-        ("code_challenge_method", "S256"),
-        ("nonce", &state.nonce),
-        ("redirect_uri", &state.redirect),
-        ("response_type", "code"),
-        ("scope", &scopes),
-        ("state", &signed),
-    ];
-    if !acr_values.is_empty() {
-        fields.push(("acr_values", &acr_values));
-    }
-    let endpoint = &found.issuer.authorization_endpoint;
-    let separator = if endpoint.contains('?') { '&' } else { '?' };
-    Ok(Reply::json(
-        &json!({ "AuthURL": format!("{endpoint}{separator}{}", form(&fields)) }),
-    ))
-}
-
-/// Handles `POST /v1/acl/oidc/callback`: completes a login with the state and code from the browser's
-/// redirect.
-pub(crate) async fn callback(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    check_enabled(&ctx)?;
-    let mut object = super::body(&mut ctx).await?;
-    let bad_body = |cause: DecodeError| super::body_error(&cause);
-    let (name, state) = (
-        object.string("AuthMethod").map_err(bad_body)?,
-        object.string("State").map_err(bad_body)?,
-    );
-    let (code, client_nonce) = (
-        object.string("Code").map_err(bad_body)?,
-        object.string("ClientNonce").map_err(bad_body)?,
-    );
-    object.finish().map_err(bad_body)?;
-    ctx.check_datacenter()?;
-    let (row, method) = method(&ctx, &name)?;
-    let (settings, client, source) = oidc_parts(&method)?;
-    let failed = |cause: &str| ApiError::internal(format!("Provider login failed: {cause}"));
-    if code.is_empty() {
-        return Err(failed("OAuth code parameter not provided"));
-    }
-    let state = LoginState::read(&state, client)
-        .filter(|state| state.method == row.name && state.client == digest(&client_nonce))
-        .ok_or_else(|| failed("Expired or missing OAuth state."))?;
-    let claims = tokio::time::timeout(LOGIN_TIMEOUT, exchange(settings, client, source, &state, &code)).await;
-    let claims = claims.unwrap_or_else(|_| Err("request to the OIDC provider timed out".to_owned()));
-    let claims = claims.map_err(|cause| failed(&cause))?;
-    if client.is_verbose {
-        tracing::debug!(method = row.name, %claims, "received claims from the OIDC provider");
-    }
-    let identity = settings.identity(&claims).map_err(ApiError::internal)?;
-    issue_token(
-        &ctx,
-        &VerifiedIdentity {
-            row,
-            method: &method,
-            identity,
-        },
-        "token created via OIDC login",
-        &state.meta,
-    )
-    .await
+/// Limits the requests to the OIDC provider for one step of a login to [`LOGIN_TIMEOUT`].
+async fn with_timeout<T>(requests: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let result = tokio::time::timeout(LOGIN_TIMEOUT, requests).await;
+    result.unwrap_or_else(|_| Err("request to the OIDC provider timed out".to_owned()))
 }
 
 /// Exchanges an authorization code for an ID token, and returns the verified claims.
@@ -242,7 +225,7 @@ async fn exchange(
     code: &str,
 ) -> Result<Value, String> {
     let found = source.find(|_| true).await?;
-    let response: Value = super::json(
+    let response: Value = provider::json(
         &token_request(&found.issuer, client, state, code),
         &source.ca_certs,
     )
@@ -260,12 +243,12 @@ async fn exchange(
         found.issuer.userinfo_endpoint.is_empty(),
         response["access_token"].as_str(),
     ) {
-        let mut request = super::get(found.issuer.userinfo_endpoint.clone());
+        let mut request = provider::get(found.issuer.userinfo_endpoint.clone());
         request.disable_redirects = true;
         request
             .header
             .insert("Authorization".to_owned(), vec![format!("Bearer {access}")]);
-        let userinfo: Result<Value, _> = super::json(&request, &source.ca_certs).await;
+        let userinfo: Result<Value, _> = provider::json(&request, &source.ca_certs).await;
         if let (Ok(Value::Object(userinfo)), Value::Object(merged)) = (userinfo, &mut claims)
             && userinfo.get("sub") == merged.get("sub")
         {
@@ -297,7 +280,7 @@ fn token_request(
     let mut request = HttpRequest {
         method: "POST".to_owned(),
         disable_redirects: true,
-        ..super::get(issuer.token_endpoint.clone())
+        ..provider::get(issuer.token_endpoint.clone())
     };
     let mut header = |name: &str, value: String| request.header.insert(name.to_owned(), vec![value]);
     header("Content-Type", "application/x-www-form-urlencoded".to_owned());

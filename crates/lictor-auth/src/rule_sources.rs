@@ -11,21 +11,25 @@ use lictor_acl::{
 use lictor_proto::v1::{AclIdentity, AclPolicyRow, AclRoleRow, AclTemplate, AclTokenRow};
 use lictor_state::State;
 
-use super::{ANONYMOUS, RequestAuthorizer, TokenError, TokenResolver, is_expired};
-use crate::response::error::ApiError;
+use crate::resolver::TokenResolver;
+use crate::token::{ANONYMOUS, TokenError, is_expired};
 
 /// The source of a set of rules attached to a token or role.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum RuleSource<'s> {
+pub enum RuleSource<'s> {
+    /// A stored policy.
     Policy(&'s AclPolicyRow),
+    /// A service identity.
     Service(&'s AclIdentity),
+    /// A node identity.
     Node(&'s AclIdentity),
+    /// A templated policy.
     Template(&'s AclTemplate),
 }
 
 impl<'s> RuleSource<'s> {
     /// Returns the identities and templated policies attached directly to a token.
-    pub(crate) fn attached_to(token: &'s AclTokenRow) -> impl Iterator<Item = Self> {
+    pub fn attached_to(token: &'s AclTokenRow) -> impl Iterator<Item = Self> {
         let services = token.service_identities.iter().map(Self::Service);
         services
             .chain(token.node_identities.iter().map(Self::Node))
@@ -34,7 +38,7 @@ impl<'s> RuleSource<'s> {
 
     /// Returns the template, the name to instantiate it with, and the datacenters in which it applies.
     /// Returns `None` for a regular policy.
-    pub(crate) fn template(self) -> Option<(Template, &'s str, &'s [String])> {
+    pub fn template(self) -> Option<(Template, &'s str, &'s [String])> {
         match self {
             Self::Policy(_) => None,
             Self::Service(entry) => Some((Template::Service, &entry.name, &entry.datacenters)),
@@ -77,25 +81,36 @@ struct AttachedRules<'s> {
 }
 
 /// A rule and the path by which a token obtains it.
-pub(crate) struct SourcedRule<'s> {
+pub struct SourcedRule<'s> {
     /// The rule in policy syntax.
-    pub(crate) rule: String,
-    pub(crate) source: RuleSource<'s>,
-    pub(crate) role: Option<&'s AclRoleRow>,
+    pub rule: String,
+    /// The policy, identity or templated policy that contains the rule.
+    pub source: RuleSource<'s>,
+    /// The role through which the token has the rule. `None` if it is attached directly.
+    pub role: Option<&'s AclRoleRow>,
 }
 
 /// All of a token's rules, with their sources.
-pub(crate) struct TokenPermissions<'s> {
+pub struct TokenPermissions<'s> {
     /// `None` if ACLs are disabled, or for an anonymous request when the anonymous token does not exist.
-    pub(crate) token: Option<&'s AclTokenRow>,
+    pub token: Option<&'s AclTokenRow>,
     attached: Vec<AttachedRules<'s>>,
     default_policy: DefaultPolicy,
 }
 
 impl<'s> TokenPermissions<'s> {
+    /// Returns the permissions of every request while ACLs are disabled.
+    pub fn unrestricted() -> Self {
+        Self {
+            token: None,
+            attached: Vec::new(),
+            default_policy: DefaultPolicy::Manage,
+        }
+    }
+
     /// Returns whether access to `name` (or to the whole prefix) is allowed, and the deciding rule. No rule
     /// means that the default policy decided.
-    pub(crate) fn explain(
+    pub fn explain(
         &self,
         (kind, is_prefix, name): (Kind, bool, &[u8]),
         level: Level,
@@ -114,7 +129,8 @@ impl<'s> TokenPermissions<'s> {
         (decision.is_allowed, rule)
     }
 
-    pub(crate) fn rules(&self) -> impl Iterator<Item = SourcedRule<'s>> {
+    /// Returns all rules of the token.
+    pub fn rules(&self) -> impl Iterator<Item = SourcedRule<'s>> {
         self.attached.iter().flat_map(|attached| {
             attached
                 .rules
@@ -136,20 +152,32 @@ impl<'s> AttachedRules<'s> {
 }
 
 impl TokenResolver {
-    /// Returns the policy that applies when no rule matches.
-    pub(super) fn default_policy(&self) -> DefaultPolicy {
-        if self.settings.default_allow {
-            DefaultPolicy::Allow
-        } else {
-            DefaultPolicy::Deny
+    /// Returns the permissions of the token with this accessor ID, or of the token with this secret if
+    /// `accessor` is `None`. An empty secret selects the anonymous token.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the token does not exist or has expired, or if one of its policies cannot be parsed.
+    pub fn permissions<'s>(
+        &self,
+        state: &'s State,
+        secret: &str,
+        accessor: Option<&[u8]>,
+    ) -> Result<TokenPermissions<'s>, TokenError> {
+        let secret = Some(secret).filter(|secret| !secret.is_empty());
+        let token = match accessor {
+            Some(accessor) => state.acl_token(accessor),
+            None => state.acl_token_by_secret(secret.unwrap_or(ANONYMOUS)),
+        };
+        let token = token.filter(|token| !is_expired(token)).map(|token| &**token);
+        if token.is_none() && (accessor.is_some() || secret.is_some()) {
+            return Err(TokenError::NotFound);
         }
-    }
-
-    /// Returns the rules of an identity or templated policy, if it applies in the local datacenter.
-    pub(super) fn templated_rules(&self, source: RuleSource<'_>) -> Option<Arc<Rules>> {
-        let (template, name, datacenters) = source.template()?;
-        self.applies_to_local_dc(datacenters)
-            .then(|| Arc::new(template.policy(name)))
+        Ok(TokenPermissions {
+            token,
+            attached: token.map_or(Ok(Vec::new()), |token| self.attached_rules(state, token))?,
+            default_policy: self.default_policy(),
+        })
     }
 
     /// Returns all rule sets attached to a token, directly or through its roles.
@@ -185,44 +213,5 @@ impl TokenResolver {
             );
         }
         Ok(attached)
-    }
-}
-
-impl RequestAuthorizer {
-    /// Returns the permissions of the token with this accessor ID, or of the request's token if `accessor` is
-    /// `None`.
-    ///
-    /// # Errors
-    ///
-    /// Returns 403 if the token does not exist, or 500 if one of its policies cannot be parsed.
-    pub(crate) fn permissions<'s>(
-        &self,
-        state: &'s State,
-        accessor: Option<&[u8]>,
-    ) -> Result<TokenPermissions<'s>, ApiError> {
-        let Some(inner) = &self.0 else {
-            return Ok(TokenPermissions {
-                token: None,
-                attached: Vec::new(),
-                default_policy: DefaultPolicy::Manage,
-            });
-        };
-        let secret = Some(self.secret()).filter(|secret| !secret.is_empty());
-        let token = match accessor {
-            Some(accessor) => state.acl_token(accessor),
-            None => state.acl_token_by_secret(secret.unwrap_or(ANONYMOUS)),
-        };
-        let token = token.filter(|token| !is_expired(token)).map(|token| &**token);
-        if token.is_none() && (accessor.is_some() || secret.is_some()) {
-            return Err((&TokenError::NotFound).into());
-        }
-        let attached = token.map_or(Ok(Vec::new()), |token| {
-            inner.resolver.attached_rules(state, token)
-        });
-        Ok(TokenPermissions {
-            token,
-            attached: attached.map_err(|error| ApiError::from(&error))?,
-            default_policy: inner.resolver.default_policy(),
-        })
     }
 }

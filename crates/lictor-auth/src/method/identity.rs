@@ -7,7 +7,8 @@ use lictor_filter::{Field, FieldType, Filter, Row, Validate, Value};
 use lictor_proto::v1::{AclBindingRuleRow, AclIdentity, AclTemplate, AclTokenRow};
 use lictor_state::State;
 
-use super::super::{is_valid_identity_name, policies, roles};
+use super::error::BindingRuleError;
+use crate::names::{is_valid_identity_name, is_valid_policy_name, is_valid_role_name};
 
 /// Fields that binding rule selectors can use with a JWT or OIDC identity.
 pub(super) const CLAIMS: &[Field] = &[
@@ -26,7 +27,7 @@ pub(super) const SERVICE_ACCOUNT: &[Field] = &[Field::new(
 
 /// The verified attributes of a client that logs in.
 #[derive(Debug, Default)]
-pub(super) struct Identity {
+pub struct Identity {
     pub(super) values: BTreeMap<String, String>,
     pub(super) lists: BTreeMap<String, Vec<String>>,
 }
@@ -91,8 +92,8 @@ fn bind_target(rule: &AclBindingRuleRow, variables: &Variables) -> Result<(BindT
     let variable = interpolate(&rule.bind_vars_name, variables)?;
     let is_valid = match rule.bind_type.as_str() {
         "service" | "node" => is_valid_identity_name(&name),
-        "role" => roles::is_valid_name(&name),
-        "policy" => policies::is_valid_name(&name),
+        "role" => is_valid_role_name(&name),
+        "policy" => is_valid_policy_name(&name),
         _ => Template::from_name(&name)
             .is_some_and(|kind| !kind.needs_name() || is_valid_identity_name(&variable)),
     };
@@ -103,23 +104,21 @@ fn bind_target(rule: &AclBindingRuleRow, variables: &Variables) -> Result<(BindT
 ///
 /// # Errors
 ///
-/// Returns Consul's error text for an invalid selector, bind type or bind name.
+/// Fails for an invalid selector, bind type or bind name.
 pub(super) fn check(
     rule: &AclBindingRuleRow,
     fields: &'static [Field],
     names: &[String],
-) -> Result<(), String> {
-    Filter::new(&rule.selector, fields, Validate::Always)
-        .map_err(|cause| format!("invalid Binding Rule: Selector is invalid: {}", cause.reason()))?;
-    let invalid = |cause: &str| Err(format!("Invalid Binding Rule: {cause}"));
+) -> Result<(), BindingRuleError> {
+    Filter::new(&rule.selector, fields, Validate::Always)?;
     if rule.bind_type.is_empty() {
-        return invalid("no BindType is set");
+        return Err(BindingRuleError::MissingBindType);
     }
     if rule.bind_name.is_empty() {
-        return invalid("no BindName is set");
+        return Err(BindingRuleError::MissingBindName);
     }
     if !["service", "node", "role", "policy", "templated-policy"].contains(&rule.bind_type.as_str()) {
-        return invalid(&format!("unknown BindType {:?}", rule.bind_type));
+        return Err(BindingRuleError::UnknownBindType(rule.bind_type.clone()));
     }
     let examples = names
         .iter()
@@ -127,8 +126,8 @@ pub(super) fn check(
         .collect();
     match bind_target(rule, &examples) {
         Ok((_, true)) => Ok(()),
-        Ok((_, false)) => invalid("invalid BindName"),
-        Err(cause) => invalid(&format!("invalid BindName: {cause}")),
+        Ok((_, false)) => Err(BindingRuleError::InvalidBindName),
+        Err(cause) => Err(BindingRuleError::Interpolation(cause)),
     }
 }
 
@@ -237,7 +236,10 @@ mod tests {
                 bind_vars_name: bind_vars_name.to_owned(),
                 ..AclBindingRuleRow::default()
             };
-            check(&rule, CLAIMS, &names).err().unwrap_or_default()
+            check(&rule, CLAIMS, &names)
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default()
         };
 
         for (selector, kind, name, variable) in [

@@ -19,6 +19,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::provider;
+
 /// How long fetched keys stay valid in the cache.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 /// Minimum interval between fetches from one key source.
@@ -282,7 +284,7 @@ impl KeySource {
                 "{}/.well-known/openid-configuration",
                 self.url.trim_end_matches('/')
             );
-            found.issuer = super::json(&super::get(discovery_url), &self.ca_certs).await?;
+            found.issuer = provider::json(&provider::get(discovery_url), &self.ca_certs).await?;
             if found.issuer.url != self.url {
                 return Err(format!(
                     "oidc: issuer did not match the issuer returned by provider, expected {:?} got {:?}",
@@ -291,7 +293,7 @@ impl KeySource {
             }
             keys.clone_from(&found.issuer.jwks_uri);
         }
-        let mut set: Value = super::json(&super::get(keys), &self.ca_certs)
+        let mut set: Value = provider::json(&provider::get(keys), &self.ca_certs)
             .await
             .map_err(|cause| format!("fetching keys oidc: get keys failed {cause}"))?;
         if let Value::Array(keys) = set["keys"].take() {

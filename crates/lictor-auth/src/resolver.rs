@@ -1,0 +1,290 @@
+//! Resolves token secrets to permissions, and caches the results. A server reads its own state; a client
+//! agent asks a server.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use lictor_acl::{Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Resource as Kind};
+use lictor_agent::TokenKind;
+use lictor_node::Node;
+use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
+use lictor_proto::{ACL_CLUSTER_VERSION, go_compat};
+use lictor_state::State;
+use parking_lot::{Mutex, RwLock};
+
+use crate::rule_sources::RuleSource;
+use crate::secret::Secret;
+use crate::settings::{AclSettings, DownPolicy};
+use crate::token::{ANONYMOUS, ResolvedToken, TokenError, is_expired};
+
+/// Maximum number of cached tokens, and separately of cached policies. A full cache is cleared entirely;
+/// resolving a token again takes a few microseconds.
+const CACHE_MAX_ENTRIES: usize = 64 * 1024;
+
+/// Resolves the tokens of all requests to one agent. It is shared by all threads.
+pub struct TokenResolver {
+    node: Node,
+    settings: AclSettings,
+    /// This agent's own tokens.
+    agent_tokens: Arc<lictor_agent::Tokens>,
+    /// Cache of resolved tokens by secret. The map's hasher uses a random per-process key.
+    token_cache: RwLock<HashMap<Secret, Arc<ResolvedToken>>>,
+    /// Cache of parsed policies by ID, each with the modify index at which it was parsed.
+    policy_cache: Mutex<HashMap<Bytes, (u64, Arc<Rules>)>>,
+}
+
+impl TokenResolver {
+    /// Creates a resolver with empty caches. `agent_tokens` provides the default and recovery tokens.
+    pub fn new(node: Node, agent_tokens: Arc<lictor_agent::Tokens>, settings: AclSettings) -> Self {
+        Self {
+            node,
+            settings,
+            agent_tokens,
+            token_cache: RwLock::default(),
+            policy_cache: Mutex::default(),
+        }
+    }
+
+    /// Returns the node against which tokens are resolved.
+    #[inline]
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// Returns the ACL settings.
+    #[inline]
+    pub fn settings(&self) -> &AclSettings {
+        &self.settings
+    }
+
+    /// Returns the secret of this agent's default token, or an empty string if there is none.
+    #[inline]
+    pub fn default_token(&self) -> String {
+        self.agent_tokens.get(TokenKind::Default)
+    }
+
+    /// Returns the secret that the client sent, or else this agent's default token.
+    #[inline]
+    pub fn secret_or_default(&self, sent: Option<String>) -> Secret {
+        sent.unwrap_or_else(|| self.default_token()).into()
+    }
+
+    /// Returns `true` if the leader has yet to create the configured initial management token.
+    pub fn is_initial_token_pending(&self) -> bool {
+        !self.settings.initial_management.is_empty()
+            && self.node.view().acl_bootstrap_index() == 0
+            && self.node.membership().cluster_version() >= ACL_CLUSTER_VERSION
+    }
+
+    /// Returns `true` if the token is cached, is up to date with `state`, and may read `key`. `false` is not
+    /// a denial: the caller must then [`resolve`](Self::resolve) the token.
+    #[inline]
+    pub fn allows_cached_key_read(&self, state: &State, secret: &Secret, key: &[u8]) -> bool {
+        let cached = self.token_cache.read();
+        cached.get(secret.or_anonymous()).is_some_and(|resolved| {
+            resolved.is_valid(state) && resolved.authorizer().allows(Kind::Key, Level::Read, key)
+        })
+    }
+
+    /// Resolves a token against the current state. An empty secret selects the anonymous token. On a client
+    /// agent this only reads the cache, so call [`resolve_on_client`](Self::resolve_on_client) first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the token does not exist or has expired, or if one of its policies cannot be parsed.
+    pub fn resolve(&self, secret: &Secret) -> Result<Arc<ResolvedToken>, TokenError> {
+        let state = self.node.view();
+        let secret = secret.or_anonymous();
+        let cached = self.token_cache.read().get(secret).cloned();
+        if self.node.is_client() {
+            // On a client agent, `resolve_on_client` has already filled the cache.
+            return cached
+                .or_else(|| self.recovery(secret))
+                .ok_or(TokenError::NotFound);
+        }
+        if let Some(resolved) = cached.as_ref().filter(|resolved| resolved.is_valid(&state)) {
+            return Ok(Arc::clone(resolved));
+        }
+        let token = state
+            .acl_token_by_secret(secret.as_str())
+            .filter(|token| !is_expired(token));
+        if token.is_none() && secret.as_str() != ANONYMOUS {
+            if let Some(resolved) = self.recovery(secret) {
+                return Ok(resolved);
+            }
+            // Take the write lock only if there is an entry to remove, so that requests with invalid tokens
+            // cannot block others.
+            if cached.is_some() {
+                self.token_cache.write().remove(secret);
+            }
+            return Err(match state.acl_bootstrap_index() {
+                0 => TokenError::NotBootstrapped,
+                _ => TokenError::NotFound,
+            });
+        }
+        let expanded = token
+            .map(|token| state.acl_expand_roles(token))
+            .unwrap_or_default();
+        let policies = expanded.policies.iter().filter_map(|id| state.acl_policy(id));
+        let authorizer = self.authorizer(&expanded, policies.map(|policy| &**policy))?;
+        let resolved = ResolvedToken::from_state(token.cloned(), authorizer, &state);
+        Ok(self.cache(secret.clone(), resolved))
+    }
+
+    fn cache(&self, secret: Secret, resolved: ResolvedToken) -> Arc<ResolvedToken> {
+        let resolved = Arc::new(resolved);
+        let mut cached = self.token_cache.write();
+        if cached.len() >= CACHE_MAX_ENTRIES {
+            cached.clear();
+        }
+        cached.insert(secret, Arc::clone(&resolved));
+        resolved
+    }
+
+    /// Returns the permissions of the agent recovery token if `secret` is that token.
+    fn recovery(&self, secret: &Secret) -> Option<Arc<ResolvedToken>> {
+        let recovery = self.agent_tokens.get(TokenKind::AgentRecovery);
+        if recovery.is_empty() || *secret != Secret::from(recovery) {
+            return None;
+        }
+        let node = go_compat::quote(self.node.identity().node.as_bytes());
+        let rules = format!("agent {node} {{ policy = \"write\" }} node_prefix \"\" {{ policy = \"read\" }}");
+        let rules = Rules::parse(&rules).ok()?;
+        Some(Arc::new(ResolvedToken::with_ttl(
+            None,
+            Authorizer::new([&rules], DefaultPolicy::Deny),
+            Duration::ZERO,
+        )))
+    }
+
+    /// Resolves a token on a client agent, from the cache or else from a server.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`resolve`](Self::resolve). Also fails if ACLs are disabled on the servers, or if no server
+    /// is reachable and the [`DownPolicy`] does not allow the request.
+    pub async fn resolve_on_client(
+        self: &Arc<Self>,
+        secret: &Secret,
+    ) -> Result<Arc<ResolvedToken>, TokenError> {
+        let secret = secret.or_anonymous();
+        if let Some(resolved) = self.recovery(secret) {
+            return Ok(resolved);
+        }
+        let cached = self.token_cache.read().get(secret).cloned();
+        match cached.filter(|resolved| !resolved.is_expired()) {
+            Some(resolved) if resolved.is_valid(&self.node.view()) => Ok(resolved),
+            Some(resolved) if self.settings.down_policy == DownPolicy::AsyncCache => {
+                let (resolver, secret) = (Arc::clone(self), secret.clone());
+                tokio::spawn(async move { resolver.fetch_from_server(secret, None).await });
+                Ok(resolved)
+            }
+            cached => self.fetch_from_server(secret.clone(), cached).await,
+        }
+    }
+
+    async fn fetch_from_server(
+        &self,
+        secret: Secret,
+        cached: Option<Arc<ResolvedToken>>,
+    ) -> Result<Arc<ResolvedToken>, TokenError> {
+        let ttl = self.settings.token_ttl;
+        let Some(granted) = self.node.resolve_token(secret.as_str()).await else {
+            return match (self.settings.down_policy, cached) {
+                (DownPolicy::Allow, _) => Ok(Arc::new(ResolvedToken::with_ttl(
+                    None,
+                    Authorizer::management(),
+                    ttl,
+                ))),
+                (DownPolicy::ExtendCache | DownPolicy::AsyncCache, Some(cached)) => Ok(cached),
+                _ => Err(TokenError::NoServer),
+            };
+        };
+        if !granted.acl_enabled {
+            return Err(TokenError::DisabledOnServers);
+        }
+        let token = granted.token.filter(|token| !is_expired(token));
+        if token.is_none() && secret.as_str() != ANONYMOUS {
+            self.token_cache.write().remove(&secret);
+            return Err(TokenError::NotFound);
+        }
+        // Fill in the secret, because it identifies the anonymous token.
+        let token = token.map(|token| AclTokenRow {
+            secret: secret.as_str().to_owned(),
+            ..token
+        });
+        let authorizer = self.authorizer(&token.clone().unwrap_or_default(), &granted.policies)?;
+        Ok(self.cache(secret, ResolvedToken::with_ttl(token, authorizer, ttl)))
+    }
+
+    /// Builds the authorizer for a token whose roles have already been expanded into `token` and `policies`.
+    fn authorizer<'a>(
+        &self,
+        token: &AclTokenRow,
+        policies: impl IntoIterator<Item = &'a AclPolicyRow>,
+    ) -> Result<Authorizer, TokenError> {
+        let mut rules = Vec::new();
+        self.add_policies(policies, &mut rules)?;
+        rules.extend(RuleSource::attached_to(token).filter_map(|source| self.templated_rules(source)));
+        Ok(Authorizer::new(
+            rules.iter().map(|rules| &**rules),
+            self.default_policy(),
+        ))
+    }
+
+    /// Appends the parsed rules of the policies that apply in the local datacenter.
+    pub(crate) fn add_policies<'a>(
+        &self,
+        policies: impl IntoIterator<Item = &'a AclPolicyRow>,
+        to: &mut Vec<Arc<Rules>>,
+    ) -> Result<(), TokenError> {
+        for policy in policies {
+            if !self.applies_to_local_dc(&policy.datacenters) {
+                continue;
+            }
+            let mut cache = self.policy_cache.lock();
+            let rules = match cache.get(&policy.id) {
+                Some((index, rules)) if *index == policy.modify_index => Arc::clone(rules),
+                _ => {
+                    let rules = Rules::parse(&policy.rules).map_err(|reason| {
+                        TokenError::InvalidPolicy(format!(
+                            "failed to parse the rules of ACL policy {:?}: {reason}",
+                            policy.name
+                        ))
+                    })?;
+                    let rules = Arc::new(rules);
+                    if cache.len() >= CACHE_MAX_ENTRIES {
+                        cache.clear();
+                    }
+                    cache.insert(policy.id.clone(), (policy.modify_index, Arc::clone(&rules)));
+                    rules
+                }
+            };
+            to.push(rules);
+        }
+        Ok(())
+    }
+
+    /// Returns the policy that applies when no rule matches.
+    pub(crate) fn default_policy(&self) -> DefaultPolicy {
+        if self.settings.default_allow {
+            DefaultPolicy::Allow
+        } else {
+            DefaultPolicy::Deny
+        }
+    }
+
+    /// Returns the rules of an identity or templated policy, if it applies in the local datacenter.
+    pub(crate) fn templated_rules(&self, source: RuleSource<'_>) -> Option<Arc<Rules>> {
+        let (template, name, datacenters) = source.template()?;
+        self.applies_to_local_dc(datacenters)
+            .then(|| Arc::new(template.policy(name)))
+    }
+
+    /// Returns `true` if a datacenter restriction is empty or includes the local datacenter.
+    fn applies_to_local_dc(&self, datacenters: &[String]) -> bool {
+        datacenters.is_empty() || datacenters.contains(&self.node.identity().datacenter)
+    }
+}

@@ -1,0 +1,141 @@
+//! A token with its compiled permissions, and the rules for how long a cached one stays valid.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use lictor_acl::Authorizer;
+use lictor_proto::LogIndex;
+use lictor_proto::v1::AclTokenRow;
+use lictor_state::{State, WatchScope};
+
+/// Secret ID of the anonymous token, which applies to requests without a token.
+pub const ANONYMOUS: &str = "anonymous";
+
+/// The reason why a token could not be resolved.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum TokenError {
+    /// The token does not exist or has expired.
+    #[error("ACL not found")]
+    NotFound,
+    /// The token does not exist, and ACLs have not been bootstrapped yet.
+    #[error(
+        "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
+    )]
+    NotBootstrapped,
+    /// One of the token's policies cannot be parsed. It cannot be skipped, because it might contain a deny
+    /// rule.
+    #[error("{0}")]
+    InvalidPolicy(String),
+    /// A client agent could not reach a server to resolve the token.
+    #[error("Permission denied: no server is reachable to resolve the ACL token")]
+    NoServer,
+    /// ACLs are enabled on this client agent but not on the servers.
+    #[error(
+        "Permission denied: ACLs are enabled on this agent but not on the servers; set acl.enabled \
+         on the servers"
+    )]
+    DisabledOnServers,
+}
+
+/// A token with its compiled permissions, and the indexes at which they were computed.
+pub struct ResolvedToken {
+    token: Option<Arc<AclTokenRow>>,
+    authorizer: Authorizer,
+    policies_index: u64,
+    replaced_at: LogIndex,
+    /// Index of the token table at which this entry was last validated.
+    tokens_index: AtomicU64,
+    /// On a client agent, the time at which the cache entry expires.
+    expires_at: Option<Instant>,
+}
+
+impl ResolvedToken {
+    /// Returns the token, or `None` if there is no token row, for example for an anonymous request when the
+    /// anonymous token does not exist.
+    #[inline]
+    pub fn token(&self) -> Option<&Arc<AclTokenRow>> {
+        self.token.as_ref()
+    }
+
+    /// Returns the compiled permissions of the token.
+    #[inline]
+    pub fn authorizer(&self) -> &Authorizer {
+        &self.authorizer
+    }
+
+    /// Returns the index of the policy table at which the permissions were compiled, or 0 if they were not
+    /// compiled from the local state.
+    #[inline]
+    pub fn policies_index(&self) -> u64 {
+        self.policies_index
+    }
+
+    /// Creates a server's cache entry, which stays valid until the token or a policy in `state` changes.
+    pub(crate) fn from_state(token: Option<Arc<AclTokenRow>>, authorizer: Authorizer, state: &State) -> Self {
+        Self {
+            token,
+            authorizer,
+            policies_index: state.scope_index(WatchScope::AclPolicies).0,
+            replaced_at: state.replaced_at(),
+            tokens_index: AtomicU64::new(state.scope_index(WatchScope::AclTokens).0),
+            expires_at: None,
+        }
+    }
+
+    /// Returns `true` if this cache entry is still up to date.
+    #[inline]
+    pub(crate) fn is_valid(&self, state: &State) -> bool {
+        if let Some(expires_at) = self.expires_at {
+            return Instant::now() < expires_at && !self.is_expired();
+        }
+        let tokens_index = state.scope_index(WatchScope::AclTokens).0;
+        if self.policies_index != state.scope_index(WatchScope::AclPolicies).0
+            || self.replaced_at != state.replaced_at()
+            || self.is_expired()
+        {
+            return false;
+        }
+        if self.tokens_index.load(Ordering::Relaxed) == tokens_index {
+            return true;
+        }
+        // The token table changed, but most likely for another token.
+        let is_unchanged = self.token.as_ref().is_some_and(|token| {
+            let now = state.acl_token(&token.accessor);
+            now.is_some_and(|now| now.modify_index == token.modify_index)
+        });
+        if is_unchanged {
+            self.tokens_index.store(tokens_index, Ordering::Relaxed);
+        }
+        is_unchanged
+    }
+
+    /// Creates a client agent's cache entry, which expires after `ttl`.
+    pub(crate) fn with_ttl(token: Option<AclTokenRow>, authorizer: Authorizer, ttl: Duration) -> Self {
+        Self {
+            token: token.map(Arc::new),
+            authorizer,
+            policies_index: 0,
+            replaced_at: LogIndex(0),
+            tokens_index: AtomicU64::new(0),
+            expires_at: Some(Instant::now() + ttl),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_expired(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| is_expired(token))
+    }
+}
+
+/// Returns `true` if the token has expired. The leader deletes expired tokens shortly afterwards.
+#[inline]
+pub fn is_expired(token: &AclTokenRow) -> bool {
+    token.expires_ns != 0 && token.expires_ns <= now_ns()
+}
+
+/// Returns the current Unix time in nanoseconds, the unit of token timestamps.
+pub fn now_ns() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}
