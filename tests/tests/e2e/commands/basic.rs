@@ -5,11 +5,6 @@ use serde_json::{Value, json};
 
 use super::{Cli, TIMEOUT, with_each_cli};
 
-/// Returns whether the server implements an endpoint.
-fn has_endpoint(server: &Server, path: &str) -> Result<bool> {
-    Ok(server.get(path)?.status != 501)
-}
-
 #[test]
 fn kv_commands_write_read_and_delete_keys() -> Result<()> {
     with_each_cli(|_, program| {
@@ -306,9 +301,6 @@ fn keyring_commands_install_list_use_and_remove_keys() -> Result<()> {
 #[test]
 fn list_peers_shows_the_leader() -> Result<()> {
     with_each_cli(|server, program| {
-        if !has_endpoint(server, "/v1/operator/raft/configuration")? {
-            return crate::skip("the server does not implement /v1/operator/raft");
-        }
         let peers = program.output(&["operator", "raft", "list-peers"])?;
         let (head, row) = peers
             .split_once('\n')
@@ -327,10 +319,7 @@ fn list_peers_shows_the_leader() -> Result<()> {
 
 #[test]
 fn autopilot_config_can_be_read_and_updated() -> Result<()> {
-    with_each_cli(|server, program| {
-        if !has_endpoint(server, "/v1/operator/autopilot/configuration")? {
-            return crate::skip("the server does not implement /v1/operator/autopilot");
-        }
+    with_each_cli(|_, program| {
         let changed = program.output(&["operator", "autopilot", "set-config", "-max-trailing-logs=300"])?;
         assert_eq!(changed, "Configuration updated!\n");
         let output = program.output(&["operator", "autopilot", "get-config"])?;
@@ -351,10 +340,6 @@ fn monitor_streams_logs_until_interrupted() -> Result<()> {
         let (code, output) = program.failure(&["monitor", "-log-level=none"])?;
         assert_eq!(code, 1);
         assert!(output.starts_with("Error starting monitor: "), "{output}");
-        // An invalid log level probes for the endpoint without starting a stream.
-        if server.get("/v1/agent/monitor?loglevel=none")?.status == 501 {
-            return crate::skip("the server does not implement /v1/agent/monitor");
-        }
         let monitor = program.start(&["monitor", "-log-level=trace"])?;
         server.await_open_connections(1)?;
 
