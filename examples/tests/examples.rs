@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::Server;
+use lictor_tests::{Server, skip};
 
 fn run(example: &str) -> Result<()> {
     let server = Server::start()?;
@@ -56,8 +56,7 @@ fn fair_lock_curl_commands_print_documented_output() -> Result<()> {
 /// command's expected output. The page must have at least `min_expected` such comments.
 fn run_documented_commands(page: &str, min_expected: usize) -> Result<()> {
     if Command::new("curl").arg("--version").output().is_err() {
-        eprintln!("skipped: curl is not installed");
-        return Ok(());
+        return skip("needs curl");
     }
     let server = Server::start()?;
     let lines: Vec<_> = page

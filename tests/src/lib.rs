@@ -11,6 +11,7 @@
 //! Load ── write workers that check their acknowledged writes against the stored keys
 //! Bank ── clients that transfer money and check the total balance
 //! wait_until() ── polls a condition with a timeout, instead of sleeping
+//! skip() ── reports that a test cannot run, and why
 //! FakeS3 ── an in-memory S3-compatible object store
 //! History ── the state that a client may observe after a crash
 //! ```
@@ -26,6 +27,7 @@ mod fake_s3;
 mod history;
 mod load;
 mod server;
+mod skip;
 mod wait;
 
 pub use bank::Bank;
@@ -37,4 +39,5 @@ pub use load::{Load, WriteHistory};
 pub use server::{
     NodeConfig, Server, ServerOptions, binary, consul_binary, free_port, is_consul, run_binary,
 };
+pub use skip::skip;
 pub use wait::wait_until;

@@ -3,11 +3,11 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cluster, wait_until};
+use lictor_tests::{Cluster, skip, wait_until};
 use serde_json::Value;
 
 use crate::client_agent_acl::{MANAGEMENT_TOKEN, create_token, request_with_token};
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, skip};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
 #[test]
 fn audit_log_records_write_index_on_every_agent() -> Result<()> {

@@ -3,10 +3,10 @@
 use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use lictor_tests::{Cluster, Load, Server, free_port, join_address, wait_until};
+use lictor_tests::{Cluster, Load, Server, free_port, join_address, skip, wait_until};
 use rustix::process::Signal;
 
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, skip, verify_histories, with_cluster};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, verify_histories, with_cluster};
 
 /// Waits until `server` reports `count` Raft peers.
 pub(crate) fn await_peers(server: &Server, count: usize) -> Result<()> {

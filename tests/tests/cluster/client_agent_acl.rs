@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Response, Server, wait_until};
+use lictor_tests::{Cluster, Response, Server, skip, wait_until};
 use serde_json::{Value, json};
 
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, skip};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
 pub(crate) const MANAGEMENT_TOKEN: &str = "c0ffee00-1111-4222-8333-444444444444";
 

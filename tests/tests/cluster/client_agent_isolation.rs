@@ -7,10 +7,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cluster, Server, wait_until};
+use lictor_tests::{Cluster, Server, skip, wait_until};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
-use crate::{TIMEOUT, skip, with_cluster};
+use crate::{TIMEOUT, with_cluster};
 
 /// Timeout for a small request, generous enough for a loaded machine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -121,7 +121,7 @@ fn client_agent_forwards_thousands_of_blocking_queries() -> Result<()> {
     // More than one connection to a server can carry.
     const QUERIES: usize = 4500;
     if !raise_fd_limit(2 * QUERIES as u64) {
-        return skip("the open file limit is too low");
+        return skip("needs a higher open file limit; raise `ulimit -Hn`");
     }
     with_cluster(1, |cluster| {
         cluster.set_hcl("limits { http_max_conns_per_client = 10000 }");
@@ -174,7 +174,7 @@ fn client_agent_at_capacity_rejects_large_requests_and_serves_small_ones() -> Re
     /// Maximum number of streamed request and response bodies that a client agent forwards concurrently.
     const MAX_STREAMED_BODIES: usize = 1024;
     if !raise_fd_limit(4 * MAX_STREAMED_BODIES as u64) {
-        return skip("the open file limit is too low");
+        return skip("needs a higher open file limit; raise `ulimit -Hn`");
     }
     with_cluster(1, |cluster| {
         cluster.set_hcl("limits { http_max_conns_per_client = 10000 }");

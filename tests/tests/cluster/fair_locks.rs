@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Client, Cluster, Response, Server, wait_until};
+use lictor_tests::{Client, Cluster, Response, Server, skip, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
 fn with_fair_lock_cluster(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul has no fair locks");
+        return skip("Consul has no fair locks");
     }
     let hcl = format!("limits {{ http_max_conns_per_client = 5000 }}\n{FAST_PROMOTION_HCL}");
     Cluster::new(3, 3)?.with_hcl(&hcl).run_test(|cluster| {

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Bank, Cluster, Load, wait_until};
+use lictor_tests::{Bank, Cluster, Load, skip, wait_until};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::preload_shim::Shim;
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, skip, verify_histories, with_cluster};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
 
 /// Stops the bank workload and prints its statistics.
 fn stop_bank(bank: Bank) -> Result<()> {
@@ -260,7 +260,7 @@ fn full_disk_on_one_server_does_not_block_the_cluster() -> Result<()> {
     }
     for is_leader in [false, true] {
         let Some(disk) = SmallDisk::mount()? else {
-            return skip("mounting a tmpfs requires root");
+            return skip("needs root to mount a file system");
         };
         let dir = disk.0.path().join("data");
         with_custom_first_server(
@@ -311,7 +311,7 @@ fn with_faulty_disk(test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Res
         return skip("this test is specific to Lictor servers");
     }
     let Some(disk) = Shim::compile(DISK_FAULT_SHIM)? else {
-        return skip("the disk fault shim requires a C compiler");
+        return skip("needs a C compiler");
     };
     with_custom_first_server(|options| options.env = disk.env(), |cluster| test(&disk, cluster))
 }

@@ -3,11 +3,11 @@
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use lictor_tests::{Cluster, Load, Response, Server, join_address, wait_until};
+use lictor_tests::{Cluster, Load, Response, Server, join_address, skip, wait_until};
 use serde_json::{Value, json};
 
 use crate::bootstrap::{await_log_line, await_peers};
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, skip, verify_histories};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, verify_histories};
 
 const KEYRING_PATH: &str = "/v1/operator/keyring";
 

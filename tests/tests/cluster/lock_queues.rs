@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Client, Cluster, Server, wait_until};
+use lictor_tests::{Client, Cluster, Server, skip, wait_until};
 use serde_json::Value;
 
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
@@ -17,7 +17,7 @@ const CLIENTS: usize = 120;
 
 fn with_lock_queue_cluster(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul has no lock queues");
+        return skip("Consul has no lock queues");
     }
     let hcl = format!("limits {{ http_max_conns_per_client = 5000 }}\n{FAST_PROMOTION_HCL}");
     Cluster::new(3, 3)?.with_hcl(&hcl).run_test(|cluster| {

@@ -34,19 +34,13 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cluster, WriteHistory};
+use lictor_tests::{Cluster, WriteHistory, skip};
 
 /// Timeout for conditions that may be slow on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// HCL that makes autopilot promote new servers after 1 s.
 const FAST_PROMOTION_HCL: &str = "autopilot { server_stabilization_time = \"1s\" }";
-
-/// Prints the reason why a test cannot run, and lets the test pass.
-fn skip(reason: &str) -> Result<()> {
-    writeln!(std::io::stderr(), "skipped: {reason}")?;
-    Ok(())
-}
 
 /// Runs a test on a bootstrapped cluster of `count` servers.
 fn with_cluster(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {

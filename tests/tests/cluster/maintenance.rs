@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Load, Server, binary, wait_until, wipe_data_dir};
+use lictor_tests::{Cluster, Load, Server, binary, skip, wait_until, wipe_data_dir};
 use rustix::process::Signal;
 
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, term, with_cluster};
@@ -160,7 +160,7 @@ fn server_replaced_while_offline_rejoins_automatically() -> Result<()> {
 #[test]
 fn manually_removed_server_does_not_rejoin_and_logs_why() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("this test is specific to Lictor servers");
+        return skip("this test is specific to Lictor servers");
     }
     Cluster::new(5, 5)?
         .with_hcl(FAST_PROMOTION_HCL)

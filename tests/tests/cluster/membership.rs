@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Load, binary, wait_until, wipe_data_dir};
+use lictor_tests::{Cluster, Load, binary, skip, wait_until, wipe_data_dir};
 
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, skip, verify_histories, with_cluster};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
 
 fn await_peer_count(cluster: &Cluster, at: usize, count: usize) -> Result<()> {
     wait_until("the expected number of Raft peers", TIMEOUT, || {

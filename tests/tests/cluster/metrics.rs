@@ -1,9 +1,9 @@
 //! Raft and peer transport metrics in a cluster.
 
 use anyhow::Result;
-use lictor_tests::{Cluster, wait_until};
+use lictor_tests::{Cluster, skip, wait_until};
 
-use super::{FAST_PROMOTION_HCL, TIMEOUT, skip};
+use super::{FAST_PROMOTION_HCL, TIMEOUT};
 
 const SLOW_LOG_HCL: &str = "slow_operation_threshold = \"1us\"";
 

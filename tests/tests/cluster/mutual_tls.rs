@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Cluster, binary, join_address, wait_until};
+use lictor_tests::{Cluster, binary, join_address, skip, wait_until};
 use tempfile::TempDir;
 
+use crate::FAST_PROMOTION_HCL;
 use crate::bootstrap::{await_log_line, await_peers};
-use crate::{FAST_PROMOTION_HCL, skip};
 
 /// A certificate authority in a temporary directory.
 struct TestCa(TempDir);

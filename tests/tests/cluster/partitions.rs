@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use lictor_tests::{Client, Cluster, Load, node_config};
+use lictor_tests::{Client, Cluster, Load, node_config, skip};
 
-use crate::{FAST_PROMOTION_HCL, ensure_no_failed_writes, skip, verify_histories, without_election};
+use crate::{FAST_PROMOTION_HCL, ensure_no_failed_writes, verify_histories, without_election};
 
 /// Number of addresses per test network. The first four belong to the link between the test and the router.
 const SUBNET_SIZE: u8 = 64;
@@ -137,7 +137,7 @@ fn with_network(test: impl FnOnce(&Network, &mut Cluster) -> Result<()>) -> Resu
         return skip("this test is specific to Lictor servers");
     }
     let Some(network) = Network::new(3)? else {
-        return skip("network namespaces require root");
+        return skip("needs root to create network namespaces");
     };
     network.cluster()?.run_test(|cluster| {
         cluster.start()?;

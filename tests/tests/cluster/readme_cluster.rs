@@ -8,10 +8,10 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{binary, wait_until};
+use lictor_tests::{binary, skip, wait_until};
 use tempfile::TempDir;
 
-use crate::{TIMEOUT, skip};
+use crate::TIMEOUT;
 
 /// A network namespace, in which the ports used by the README are free. Deleted on drop.
 struct Network(String);
@@ -206,7 +206,7 @@ fn readme_cluster_survives_crash_of_any_server() -> Result<()> {
         return skip("the README describes Lictor, not Consul");
     }
     let Some(shell) = Shell::open()? else {
-        return skip("network namespaces require root");
+        return skip("needs root to create network namespaces");
     };
     kill_each_server(&shell).inspect_err(|_| {
         for number in 0..3 {

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::{Child, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::wait_until;
+use lictor_tests::{skip, wait_until};
 
+use crate::TIMEOUT;
 use crate::readme_cluster::Shell;
-use crate::{TIMEOUT, skip};
 
 /// Returns the shell commands of the guide's setup section.
 fn guide_commands() -> Result<Vec<String>> {
@@ -70,7 +70,7 @@ fn security_guide_commands_produce_a_secured_cluster() -> Result<()> {
         return skip("the security guide describes Lictor, not Consul");
     }
     let Some(shell) = Shell::open()? else {
-        return skip("network namespaces require root");
+        return skip("needs root to create network namespaces");
     };
     let lines = guide_commands()?;
     let init_output = successful_stdout(&run(&shell, &lines[..1])?)?;

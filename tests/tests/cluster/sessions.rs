@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Client, Cluster, Server, wait_until};
+use lictor_tests::{Client, Cluster, Server, skip, wait_until};
 use rustix::process::Signal;
 
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
@@ -18,7 +18,7 @@ const LOCK_DELAY: Duration = Duration::from_secs(6);
 
 fn with_short_ttl_cluster(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("this test is specific to Lictor servers");
+        return skip("this test is specific to Lictor servers");
     }
     let hcl = format!("session_ttl_min = \"1s\"\n{FAST_PROMOTION_HCL}");
     Cluster::new(3, 3)?.with_hcl(&hcl).run_test(|cluster| {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use lictor_tests::{Cluster, Server, exchange, wait_until};
+use lictor_tests::{Cluster, Server, exchange, skip, wait_until};
 use rustix::process::Signal;
 
+use crate::TIMEOUT;
 use crate::faults::set_first_server_leadership;
 use crate::maintenance::{await_log_text, voters};
 use crate::preload_shim::Shim;
-use crate::{TIMEOUT, skip};
 
 /// C source of the stall shim. A thread blocks at its next clock read while a flag with its name is set.
 /// While the `suspended` flag is set, the monotonic clock excludes process pauses, as on a suspended machine.
@@ -50,7 +50,7 @@ fn with_stalls(planned: Cluster, test: impl FnOnce(&Shim, &mut Cluster) -> Resul
         return skip("this test is specific to Lictor servers");
     }
     let Some(shim) = Shim::compile(STALL_SHIM)? else {
-        return skip("the thread stall shim requires a C compiler");
+        return skip("needs a C compiler");
     };
     planned.run_test(|cluster| test(&shim, cluster))
 }

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Load, Server, ServerOptions, run_binary, wait_until};
+use lictor_tests::{Cluster, Load, Server, ServerOptions, run_binary, skip, wait_until};
 use rustix::process::Signal;
 
 use crate::maintenance::{await_healthy, await_log_text};
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, skip, verify_histories};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories};
 
 /// Stops a server and restarts it with another executable and the same data directory.
 fn restart_with_binary(cluster: &mut Cluster, number: usize, program: Option<&PathBuf>) -> Result<()> {
@@ -27,7 +27,7 @@ fn cluster_version(cluster: &Cluster, at: usize) -> Result<u64> {
 fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()> {
     let previous = std::env::var_os("LICTOR_BASELINE").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
-        return skip("no older build in $LICTOR_BASELINE; run scripts/upgrade-baseline");
+        return skip("needs the upgrade baseline; run `make upgrade-baseline`");
     };
     Cluster::new(3, 3)?
         .with_hcl(FAST_PROMOTION_HCL)
@@ -76,7 +76,7 @@ fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()>
 fn modified_by_is_recorded_once_all_servers_are_upgraded() -> Result<()> {
     let previous = std::env::var_os("LICTOR_BASELINE").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
-        return skip("no older build in $LICTOR_BASELINE; run scripts/upgrade-baseline");
+        return skip("needs the upgrade baseline; run `make upgrade-baseline`");
     };
     Cluster::new(3, 3)?
         .with_hcl(FAST_PROMOTION_HCL)
@@ -110,7 +110,7 @@ fn modified_by_is_recorded_once_all_servers_are_upgraded() -> Result<()> {
 fn ensure_restore_is_rejected(hcl: &str, target: &str, row: &str) -> Result<()> {
     let previous = std::env::var_os("LICTOR_BASELINE").map(PathBuf::from);
     let Some(previous) = previous.filter(|program| program.exists()) else {
-        return skip("no older build in $LICTOR_BASELINE; run scripts/upgrade-baseline");
+        return skip("needs the upgrade baseline; run `make upgrade-baseline`");
     };
     let newer = Server::start_with(ServerOptions {
         hcl: hcl.to_owned(),

@@ -1,10 +1,10 @@
 //! WAN membership between the servers of two datacenters.
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cluster, Server, wait_until};
+use lictor_tests::{Cluster, Server, skip, wait_until};
 use serde_json::Value;
 
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, skip};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
 /// Returns the name and status of each WAN member, sorted by name.
 fn members(server: &Server, query: &str) -> Result<Vec<(String, u64)>> {

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Client, Response, Server, ServerOptions, wait_until};
+use lictor_tests::{Client, Response, Server, ServerOptions, skip, wait_until};
 use serde_json::{Value, json};
-
-use crate::skip;
 
 pub(crate) const MANAGEMENT_TOKEN: &str = "c0ffee00-1111-4222-8333-444444444444";
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);

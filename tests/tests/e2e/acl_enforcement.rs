@@ -4,11 +4,10 @@
 use std::io::{Read as _, Write as _};
 
 use anyhow::{Result, ensure};
-use lictor_tests::Response;
+use lictor_tests::{Response, skip};
 use serde_json::{Value, json};
 
 use crate::acl::{AclServer, MANAGEMENT_TOKEN};
-use crate::skip;
 
 /// Substring of every name and value that the restricted token may not read.
 const SECRET: &str = "secret";

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
-use lictor_tests::Response;
+use lictor_tests::{Response, skip};
 use serde_json::{Value, json};
 
 use crate::acl::{AclServer, MANAGEMENT_TOKEN};
-use crate::skip;
 
 const STEPS: usize = 1500;
 const KEYS: [&str; 8] = ["a", "a/1", "a/b", "a/b/1", "a/c", "b", "b/1", "c"];

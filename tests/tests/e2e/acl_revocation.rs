@@ -4,8 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::acl::{AclServer, MANAGEMENT_TOKEN, TIMEOUT};
-use crate::skip;
-use lictor_tests::wait_until;
+use lictor_tests::{skip, wait_until};
 
 #[test]
 fn blocking_query_redacts_secrets_after_permission_is_revoked() -> Result<()> {

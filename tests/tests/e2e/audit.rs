@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, ServerOptions, wait_until};
+use lictor_tests::{Server, ServerOptions, skip, wait_until};
 use serde_json::{Value, json};
 
 use crate::acl::{AclServer, MANAGEMENT_TOKEN};
 use crate::disk_full::{SmallDisk, fill_disk};
-use crate::skip;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const VALUE: &str = "a-value-of-somebody";
@@ -213,7 +212,7 @@ fn full_disk_drops_records_or_fails_requests_per_delivery_guarantee() -> Result<
     }
     for guarantee in ["best-effort", "enforced"] {
         let Some(disk) = SmallDisk::mount(4 << 20)? else {
-            return skip("mounting a tmpfs requires root");
+            return skip("needs root to mount a file system");
         };
         let log = disk.path("audit.json");
         let sink = format!("delivery_guarantee = \"{guarantee}\"");

@@ -10,12 +10,11 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Client, Response, binary, free_port, is_consul, wait_until};
+use lictor_tests::{Client, Response, binary, free_port, is_consul, skip, wait_until};
 use serde_json::{Value, json};
 
 use self::issuer::{JwtSigner, StubServer, now};
 use crate::acl::{AclServer, MANAGEMENT_TOKEN, TIMEOUT};
-use crate::skip;
 
 /// Returns the `SecretID` of a token.
 fn secret_id(token: &Value) -> String {
@@ -522,13 +521,16 @@ fn oidc_login_works_with_stub_provider() -> Result<()> {
     Ok(())
 }
 
-/// Uses a real OIDC provider. Install it with `npm install --prefix tests/oidc-provider`.
+/// Uses a real OIDC provider. Install it with `scripts/install-deps browser`.
 #[test]
 fn oidc_login_works_with_real_provider() -> Result<()> {
     let dir = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;
     let dir = Path::new(&dir).join("oidc-provider");
-    if is_consul()? || !dir.join("node_modules/oidc-provider").is_dir() {
-        return skip("this test requires Lictor and `npm install --prefix tests/oidc-provider`");
+    if is_consul()? {
+        return skip("OIDC login requires Consul Enterprise");
+    }
+    if !dir.join("node_modules/oidc-provider").is_dir() {
+        return skip("needs the OIDC provider; run `scripts/install-deps browser`");
     }
     let mut acl_server = AclServer::start()?;
     let port = free_port()?;

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{FakeS3, Server, binary, free_port, wait_until};
+use lictor_tests::{FakeS3, Server, binary, free_port, skip, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::data_dir::read_files;
@@ -461,7 +461,7 @@ fn snapshot_agent_exits_if_first_snapshot_fails() -> Result<()> {
 #[test]
 fn full_backup_directory_is_reported_and_keeps_existing_snapshots() -> Result<()> {
     let Some(disk) = SmallDisk::mount(1 << 20)? else {
-        return crate::skip("mounting a tmpfs requires root");
+        return skip("needs root to mount a file system");
     };
     let (server, dir) = (Server::start()?, disk.path("backups"));
     fs::create_dir(&dir)?;

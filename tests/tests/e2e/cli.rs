@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result};
-use lictor_tests::{Server, binary, run_binary};
+use lictor_tests::{Server, binary, run_binary, skip};
 use serde_json::json;
 
 /// Runs a CLI command against `server`, with `input` on stdin.
@@ -148,7 +148,7 @@ fn closed_stdout_pipe_exits_silently() -> Result<()> {
 #[test]
 fn session_create_list_renew_destroy() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul has no session command");
+        return skip("Consul has no session command");
     }
     let server = Server::start()?;
 

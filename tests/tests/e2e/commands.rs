@@ -13,7 +13,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, binary, wait_until};
+use lictor_tests::{Server, binary, skip, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout for a condition that takes a few round trips.
@@ -140,7 +140,7 @@ fn with_each_cli(scenario: impl Fn(&Server, &Cli) -> Result<()>) -> Result<()> {
     let server = Server::start()?;
     match Cli::consul(&server)? {
         Some(consul) => scenario(&server, &consul).context("failed with Consul's CLI"),
-        None => crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH"),
+        None => skip("passed with Lictor; the comparison needs Consul in CONSUL_BIN or on PATH"),
     }
 }
 

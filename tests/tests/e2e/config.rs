@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Output;
 
 use anyhow::{Context, Result};
-use lictor_tests::{Server, ServerOptions, free_port, run_binary};
+use lictor_tests::{Server, ServerOptions, free_port, run_binary, skip};
 
 fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
@@ -127,7 +127,7 @@ fn values_of_wrong_type_are_rejected() -> Result<()> {
 #[test]
 fn invalid_or_unsupported_security_settings_fail_startup() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul supports some of these security settings");
+        return skip("Consul supports some of these security settings");
     }
     for (hcl, expected) in [
         (
@@ -304,7 +304,7 @@ fn flags_accept_one_or_two_dashes() -> Result<()> {
 #[test]
 fn ipv4_only_allowed_cidrs_are_rejected_with_ipv6_bind_address() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul enforces serf_lan_allowed_cidrs");
+        return skip("Consul enforces serf_lan_allowed_cidrs");
     }
     let file = tempfile::Builder::new().suffix(".hcl").tempfile()?;
     for (bind, extra_cidr, is_valid) in [

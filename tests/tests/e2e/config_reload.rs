@@ -4,10 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use lictor_tests::{Server, ServerOptions, wait_until};
+use lictor_tests::{Server, ServerOptions, skip, wait_until};
 use rustix::process::Signal;
-
-use crate::skip;
 
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 

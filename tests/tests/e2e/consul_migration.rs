@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, ServerOptions, binary};
+use lictor_tests::{Server, ServerOptions, binary, skip};
 use serde_json::{Value, json};
 
 const MANAGEMENT_TOKEN: &str = "c0ffee00-1111-4222-8333-444444444444";
@@ -222,7 +222,7 @@ fn run(program: &Path, args: &[&str], server: &Server) -> Result<(String, String
 #[test]
 fn snapshot_migrates_from_consul_and_back() -> Result<()> {
     let Some(consul) = lictor_tests::consul_binary()? else {
-        return crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH");
+        return skip("needs Consul in CONSUL_BIN or on PATH");
     };
     let lictor = binary()?;
     let old = start(&consul)?;

@@ -3,9 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Result;
-use lictor_tests::{Client, Server, ServerOptions, free_port, is_consul, run_binary};
-
-use crate::skip;
+use lictor_tests::{Client, Server, ServerOptions, free_port, is_consul, run_binary, skip};
 
 const ALLOW_ORIGIN: &str = "Access-Control-Allow-Origin";
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, ServerOptions, wait_until};
+use lictor_tests::{Server, ServerOptions, skip, wait_until};
 
 /// Returns all files under `dir` with their contents, excluding `LOG*` and `LOCK*` files.
 pub(crate) fn read_files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
@@ -80,7 +80,7 @@ fn accessible_to_others(dir: &Path) -> Result<Vec<PathBuf>> {
 #[test]
 fn data_files_are_accessible_only_to_the_owner() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul makes most of its files world-readable");
+        return skip("Consul makes most of its files world-readable");
     }
     let mut server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
@@ -135,7 +135,7 @@ fn socket_uses_configured_mode_and_script_checks_inherit_umask() -> Result<()> {
 #[test]
 fn data_dir_in_use_is_rejected_and_owner_keeps_serving() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul blocks on the data directory lock instead of exiting");
+        return skip("Consul blocks on the data directory lock instead of exiting");
     }
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;
@@ -176,7 +176,7 @@ fn data_dir_that_is_a_file_is_rejected() -> Result<()> {
 #[test]
 fn unwritable_data_dir_is_rejected() -> Result<()> {
     if rustix::process::geteuid().is_root() {
-        return crate::skip("file permissions do not apply to root");
+        return skip("needs an unprivileged user");
     }
     let dir = populated_data_dir()?;
     let data = dir.path().join("data");
@@ -192,7 +192,7 @@ fn unwritable_data_dir_is_rejected() -> Result<()> {
 #[test]
 fn unknown_format_version_is_rejected_without_changes() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul's data directory has no format version");
+        return skip("Consul's data directory has no format version");
     }
     let dir = populated_data_dir()?;
     let data = dir.path().join("data");
@@ -240,7 +240,7 @@ fn add_column_family(state: &Path) -> Result<()> {
 #[test]
 fn data_dir_from_newer_release_is_rejected_with_required_release() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul's data directory has no format version");
+        return skip("Consul's data directory has no format version");
     }
     let dir = populated_data_dir()?;
     let data = dir.path().join("data");
@@ -270,7 +270,7 @@ fn data_dir_from_newer_release_is_rejected_with_required_release() -> Result<()>
 #[test]
 fn directory_with_foreign_files_is_rejected_without_changes() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul accepts a data directory that contains other files");
+        return skip("Consul accepts a data directory that contains other files");
     }
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("thesis.tex"), "years of work")?;
@@ -287,7 +287,7 @@ fn directory_with_foreign_files_is_rejected_without_changes() -> Result<()> {
 #[test]
 fn torn_write_at_end_of_log_is_truncated() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul stores its Raft log in a different format");
+        return skip("Consul stores its Raft log in a different format");
     }
     let dir = populated_data_dir()?;
     let data = dir.path().join("data");
@@ -367,7 +367,7 @@ fn corrupt_and_start(data: &Path, path: &Path, bytes: &[u8]) -> Result<bool> {
 #[test]
 fn corruption_is_reported_and_never_served() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul handles corrupt files differently");
+        return skip("Consul handles corrupt files differently");
     }
     let dir = populated_data_dir()?;
     let data = dir.path().join("data");

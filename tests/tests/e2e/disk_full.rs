@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Client, Server, ServerOptions, wait_until};
+use lictor_tests::{Client, Server, ServerOptions, skip, wait_until};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
@@ -95,10 +95,10 @@ fn ensure_all_stored(server: &Server, acknowledged: &BTreeSet<usize>) -> Result<
 #[test]
 fn full_disk_fails_only_writes_until_space_is_freed() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul does not survive a full disk");
+        return skip("Consul does not survive a full disk");
     }
     let Some(disk) = SmallDisk::mount(DISK_BYTES)? else {
-        return crate::skip("mounting a tmpfs requires root");
+        return skip("needs root to mount a file system");
     };
     let mut server = Server::start_with(ServerOptions {
         data_dir: Some(disk.path("data")),
@@ -147,10 +147,10 @@ fn full_disk_fails_only_writes_until_space_is_freed() -> Result<()> {
 #[test]
 fn server_starts_on_nearly_full_disk() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul does not survive a full disk");
+        return skip("Consul does not survive a full disk");
     }
     let Some(disk) = SmallDisk::mount(DISK_BYTES)? else {
-        return crate::skip("mounting a tmpfs requires root");
+        return skip("needs root to mount a file system");
     };
     let mut server = Server::start_with(ServerOptions {
         data_dir: Some(disk.path("data")),

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use lictor_tests::{Server, wait_until};
+use lictor_tests::{Server, skip, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -96,7 +96,7 @@ fn graceful_shutdown_preserves_state() -> Result<()> {
 #[test]
 fn lock_delay_survives_crash() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul keeps lock-delays only in memory");
+        return skip("Consul keeps lock-delays only in memory");
     }
     let mut server = Server::start()?;
     let sessions = fill(&server)?;

@@ -7,10 +7,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Response, Server, ServerOptions, is_consul, wait_until};
+use lictor_tests::{Response, Server, ServerOptions, is_consul, skip, wait_until};
 use serde_json::{Value, json};
-
-use crate::skip;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const FORM: (&str, &str) = ("Content-Type", "application/x-www-form-urlencoded");

@@ -1,7 +1,7 @@
 //! Prefix reads: `recurse`, `keys`, `separator`, and the index of a list.
 
 use anyhow::Result;
-use lictor_tests::Server;
+use lictor_tests::{Server, skip};
 use serde_json::{Value, json};
 
 fn get_json(server: &Server, target: &str) -> Result<Value> {
@@ -110,7 +110,7 @@ fn delete_raises_index_of_enclosing_prefix() -> Result<()> {
 #[test]
 fn recursive_delete_raises_index_of_longer_prefixes() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul keeps the old index after a recursive delete of a shorter prefix");
+        return skip("Consul keeps the old index after a recursive delete of a shorter prefix");
     }
     let server = Server::start()?;
     for key in ["l/a", "l/b", "l0"] {

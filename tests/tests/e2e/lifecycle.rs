@@ -5,13 +5,13 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use lictor_tests::{Server, ServerOptions, wait_until};
+use lictor_tests::{Server, ServerOptions, skip, wait_until};
 use rustix::process::Signal;
 
 #[test]
 fn shutdown_responds_to_blocking_queries() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul drops blocking queries on shutdown");
+        return skip("Consul drops blocking queries on shutdown");
     }
     for signal in [Signal::INT, Signal::TERM] {
         let mut server = Server::start()?;
@@ -44,7 +44,7 @@ fn shutdown_responds_to_blocking_queries() -> Result<()> {
 #[test]
 fn abandoned_blocking_queries_release_their_connections() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul keeps abandoned queries until their wait time elapses");
+        return skip("Consul keeps abandoned queries until their wait time elapses");
     }
     let server = Server::start()?;
     server.put("/v1/kv/k", "v")?;

@@ -38,13 +38,3 @@ mod sessions;
 mod snapshots;
 mod tls;
 mod txn;
-
-use std::io::Write as _;
-
-use anyhow::Result;
-
-/// Prints the reason why a test cannot run, and lets the test pass.
-fn skip(reason: &str) -> Result<()> {
-    writeln!(std::io::stderr(), "skipped: {reason}")?;
-    Ok(())
-}

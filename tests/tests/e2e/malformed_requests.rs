@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Server, ServerOptions, wait_until};
+use lictor_tests::{Server, ServerOptions, skip, wait_until};
 
 /// Checks that the server still has its data and accepts writes.
 fn ensure_healthy(server: &Server) -> Result<()> {
@@ -156,7 +156,7 @@ fn oversized_headers_are_rejected() -> Result<()> {
 #[test]
 fn header_timeout_closes_the_connection() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul has no header read timeout");
+        return skip("Consul has no header read timeout");
     }
     let server = start()?;
     let started_at = Instant::now();

@@ -1,11 +1,10 @@
 //! The `ModifiedBy` and `ModifiedAt` fields, which record the last writer of a key.
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Server, ServerOptions};
+use lictor_tests::{Server, ServerOptions, skip};
 use serde_json::{Value, json};
 
 use crate::acl::{AclServer, MANAGEMENT_TOKEN};
-use crate::skip;
 
 const RULES: &str = r#"key_prefix "" { policy = "write" } session_prefix "" { policy = "write" }"#;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, ServerOptions, wait_until};
+use lictor_tests::{Server, ServerOptions, skip, wait_until};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -157,7 +157,7 @@ fn request_series(method: &str, route: &str, status: &str) -> String {
 fn skip_on_consul() -> Result<bool> {
     let is_consul = lictor_tests::is_consul()?;
     if is_consul {
-        crate::skip("this test is specific to Lictor's metrics and logs")?;
+        skip("this test is specific to Lictor's metrics and logs")?;
     }
     Ok(is_consul)
 }

@@ -4,10 +4,9 @@ mod demo_cluster;
 mod membership;
 
 use anyhow::{Context, Result};
-use lictor_tests::{Server, is_consul, run_binary};
+use lictor_tests::{Server, is_consul, run_binary, skip};
 
 use self::demo_cluster::DemoCluster;
-use crate::skip;
 
 #[test]
 fn key_endpoint_writes_reads_and_deletes() -> Result<()> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, binary};
+use lictor_tests::{Server, binary, skip};
 use rustix::process::Signal;
 
 use crate::data_dir::{populated_data_dir, read_files};
@@ -13,7 +13,7 @@ use crate::data_dir::{populated_data_dir, read_files};
 /// Runs `lictor recover` on `dirs`, and checks that it fails with an error that contains `expected`.
 fn ensure_rejected(dirs: &[&Path], expected: &str) -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul has no recover command");
+        return skip("Consul has no recover command");
     }
     let read_dirs = || dirs.iter().map(|dir| read_files(dir)).collect::<Result<Vec<_>>>();
     let before = read_dirs()?;
@@ -80,7 +80,7 @@ fn recover_rejects_empty_directory() -> Result<()> {
 fn recover_rejects_corrupt_directory() -> Result<()> {
     const TEXT: &[u8] = b"QWERTZUIOP";
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul's data directory has a different layout");
+        return skip("Consul's data directory has a different layout");
     }
     // After `SIGKILL` the write is only in the Raft log. A graceful shutdown also writes it to the
     // checkpoint.

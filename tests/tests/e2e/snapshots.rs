@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use lictor_tests::{Server, binary};
+use lictor_tests::{Server, binary, skip};
 use serde_json::{Value, json};
 
 /// Returns all keys and sessions that a client can read, with their indexes.
@@ -113,7 +113,7 @@ fn cli_saves_inspects_and_restores_snapshot() -> Result<()> {
 #[test]
 fn consul_snapshot_can_be_restored() -> Result<()> {
     let Some(consul) = lictor_tests::consul_binary()? else {
-        return crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH");
+        return skip("needs Consul in CONSUL_BIN or on PATH");
     };
     let old = Server::start_with(lictor_tests::ServerOptions {
         program: Some(consul.clone()),

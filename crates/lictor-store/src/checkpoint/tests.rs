@@ -463,7 +463,9 @@ fn full_disk_is_reported_and_writes_succeed_after_space_is_freed() {
         .status()
         .is_ok_and(|status| status.success())
     {
-        eprintln!("skipped: mounting a tmpfs in a user namespace is not permitted on this host");
+        // The line that `lictor_tests::skip` prints: a single write, which the test harness does not capture.
+        let line = format!("\nSKIPPED {TEST}: needs root to mount a file system\n");
+        std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
         return;
     }
 
@@ -480,6 +482,9 @@ fn full_disk_is_reported_and_writes_succeed_after_space_is_freed() {
         "{}",
         String::from_utf8_lossy(&outcome.stderr)
     );
+    // The child also succeeds if `TEST` matches no test.
+    let stdout = String::from_utf8_lossy(&outcome.stdout);
+    assert!(stdout.contains(" 1 passed;"), "{stdout}");
 }
 
 fn fill_and_recover(disk: &Path) {

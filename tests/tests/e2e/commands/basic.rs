@@ -1,5 +1,5 @@
 use anyhow::{Context, Result};
-use lictor_tests::{Server, wait_until};
+use lictor_tests::{Server, skip, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -294,7 +294,7 @@ fn keyring_commands_install_list_use_and_remove_keys() -> Result<()> {
     let server = start()?;
     match Cli::consul(&server)? {
         Some(consul) => scenario(&consul).context("failed with Consul's CLI"),
-        None => crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH"),
+        None => skip("passed with Lictor; the comparison needs Consul in CONSUL_BIN or on PATH"),
     }
 }
 
@@ -353,7 +353,7 @@ fn monitor_streams_logs_until_interrupted() -> Result<()> {
 #[test]
 fn debug_collects_a_support_bundle() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return crate::skip("Consul's debug bundle takes a minute and contains different files");
+        return skip("Consul's debug bundle takes a minute and contains different files");
     }
     let server = Server::start()?;
     let dir = tempfile::tempdir()?;

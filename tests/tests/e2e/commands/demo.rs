@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, ServerOptions, wait_until};
+use lictor_tests::{Server, ServerOptions, skip, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ use super::{Cli, TIMEOUT};
 
 fn start_dev_server() -> Result<Option<Server>> {
     if lictor_tests::is_consul()? {
-        crate::skip("Consul has no demo command")?;
+        skip("Consul has no demo command")?;
         return Ok(None);
     }
     let options = ServerOptions {

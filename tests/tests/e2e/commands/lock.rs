@@ -3,7 +3,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, anyhow};
-use lictor_tests::{Server, wait_until};
+use lictor_tests::{Server, skip, wait_until};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -253,7 +253,7 @@ fn lictor_and_consul_lock_commands_exclude_each_other() -> Result<()> {
     let server = Server::start()?;
     let lictor = Cli::lictor(&server)?;
     let Some(consul) = Cli::consul(&server)? else {
-        return crate::skip("no Consul binary found; set $CONSUL_BIN or add consul to $PATH");
+        return skip("needs Consul in CONSUL_BIN or on PATH");
     };
     for n in ["-n=1", "-n=2"] {
         for (first, second) in [(&lictor, &consul), (&consul, &lictor)] {

@@ -1,11 +1,10 @@
 //! Raft-KV-Demo membership: nodes that join, stop, crash, are removed and rejoin.
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{is_consul, wait_until};
+use lictor_tests::{is_consul, skip, wait_until};
 use rustix::process::Signal;
 
 use super::demo_cluster::{DemoCluster, TIMEOUT};
-use crate::skip;
 
 #[test]
 fn followers_redirect_requests_to_the_leader() -> Result<()> {
