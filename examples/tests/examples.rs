@@ -1,5 +1,5 @@
-//! Runs every example against a real server, as well as the shell commands in `README.md` and
-//! `docs/reference/fair-locks.md`.
+//! Runs every example against a real server, as well as the shell commands in `README.md`,
+//! `docs/getting-started/quick-start.md` and `docs/reference/fair-locks.md`.
 
 use std::process::Command;
 
@@ -44,12 +44,23 @@ fn config_watch() -> Result<()> {
 
 #[test]
 fn readme_commands_print_documented_output() -> Result<()> {
-    run_documented_commands(include_str!("../../README.md"), 12)
+    run_documented_commands(include_str!("../../README.md"), 7)
+}
+
+#[test]
+fn quick_start_commands_print_documented_output() -> Result<()> {
+    run_documented_commands(include_str!("../../docs/getting-started/quick-start.md"), 12)
 }
 
 #[test]
 fn fair_lock_curl_commands_print_documented_output() -> Result<()> {
     run_documented_commands(include_str!("../../docs/reference/fair-locks.md"), 5)
+}
+
+/// Returns the name of the shell variable that `line` sets for later commands, if any.
+fn assigned_variable(line: &str) -> Option<&str> {
+    let (name, _) = line.split_once('=')?;
+    matches!(name, "SESSION" | "INDEX").then_some(name)
 }
 
 /// Runs the client commands of a Markdown page in order, in one shell. A trailing `# ` comment gives a
@@ -65,7 +76,7 @@ fn run_documented_commands(page: &str, min_expected: usize) -> Result<()> {
             let starts_with = |word| line.starts_with(word);
             // Commands for other programs use other ports.
             (starts_with("curl") && line.contains(":8500"))
-                || starts_with("SESSION=")
+                || assigned_variable(line).is_some()
                 || (starts_with("lictor ") && !starts_with("lictor agent"))
         })
         .collect();
@@ -79,14 +90,16 @@ fn run_documented_commands(page: &str, min_expected: usize) -> Result<()> {
     );
 
     // Print a separator after each command, so that the output can be split by command.
-    let script = lines
-        .iter()
-        .fold(String::new(), |script, line| script + line + "\nprintf '\\036'\n");
+    let script = lines.iter().fold(String::new(), |script, line| {
+        // With an empty `INDEX`, a blocking query would not block but would still print the expected output.
+        let check = assigned_variable(line).map(|name| format!(": \"${{{name}:?}}\"\n"));
+        script + line + "\n" + &check.unwrap_or_default() + "printf '\\036'\n"
+    });
     let script = script
         .replace("127.0.0.1:8500", &server.http_addr().to_string())
         .replace("curl ", "curl -sS ");
     // Use a separate working directory, with the binary linked into it as `lictor`.
-    let dir = server.temp_dir().join("readme");
+    let dir = server.temp_dir().join("shell");
     std::fs::create_dir(&dir)?;
     std::os::unix::fs::symlink(lictor_tests::binary()?, dir.join("lictor"))?;
     let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap_or_default());

@@ -20,7 +20,7 @@ mod metrics;
 mod mutual_tls;
 mod partitions;
 mod preload_shim;
-mod readme_cluster;
+mod quick_start;
 mod recovery;
 mod request_forwarding;
 mod rpc_port;

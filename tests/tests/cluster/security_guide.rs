@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use lictor_tests::{skip, wait_until};
 
 use crate::TIMEOUT;
-use crate::readme_cluster::Shell;
+use crate::quick_start::Shell;
 
 /// Returns the shell commands of the guide's setup section.
 fn guide_commands() -> Result<Vec<String>> {

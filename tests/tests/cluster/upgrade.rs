@@ -1,4 +1,5 @@
-//! Mixed clusters of this build and the older build that `tests/upgrade-baseline` names.
+//! Mixed clusters of this build and the upgrade baseline, an older build whose commit is named in
+//! `tests/upgrade-baseline`.
 
 use std::path::PathBuf;
 
@@ -8,6 +9,12 @@ use rustix::process::Signal;
 
 use crate::maintenance::{await_healthy, await_log_text};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories};
+
+/// Returns the binary of the upgrade baseline, if `$LICTOR_BASELINE` names one.
+fn baseline_binary() -> Option<PathBuf> {
+    let path = PathBuf::from(std::env::var_os("LICTOR_BASELINE")?);
+    path.exists().then_some(path)
+}
 
 /// Stops a server and restarts it with another executable and the same data directory.
 fn restart_with_binary(cluster: &mut Cluster, number: usize, program: Option<&PathBuf>) -> Result<()> {
@@ -25,19 +32,18 @@ fn cluster_version(cluster: &Cluster, at: usize) -> Result<u64> {
 
 #[test]
 fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()> {
-    let previous = std::env::var_os("LICTOR_BASELINE").map(PathBuf::from);
-    let Some(previous) = previous.filter(|program| program.exists()) else {
+    let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");
     };
     Cluster::new(3, 3)?
         .with_hcl(FAST_PROMOTION_HCL)
         .run_test(|cluster| {
             for number in 0..3 {
-                cluster.launch_with(number, |options| options.program = Some(previous.clone()))?;
+                cluster.launch_with(number, |options| options.program = Some(baseline.clone()))?;
             }
             cluster.await_ready()?;
             let load = Load::start("load", &cluster.http_addrs(&[0, 1, 2]));
-            for program in [None, Some(&previous)] {
+            for program in [None, Some(&baseline)] {
                 for number in [0, 1] {
                     restart_with_binary(cluster, number, program)?;
                     load.await_more(100)?;
@@ -45,7 +51,7 @@ fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()>
                 if program.is_none() {
                     ensure!(
                         cluster_version(cluster, 0)? == 0,
-                        "the cluster version should stay 0 while an older build is a member"
+                        "the cluster version should stay 0 while the upgrade baseline is a member"
                     );
                     let port = r#"{"Node": "n", "Address": "a", "Service": {"Service": "s", "Port": -1}}"#;
                     let rejected = cluster.server(0).put("/v1/catalog/register", port)?;
@@ -67,15 +73,14 @@ fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()>
 
             // Rollback is no longer possible. The baseline logs the rejection that the other servers send.
             cluster.server_mut(0).kill()?;
-            cluster.server_mut(0).relaunch_as(Some(previous))?;
+            cluster.server_mut(0).relaunch_as(Some(baseline))?;
             await_log_text(cluster, 0, "upgrade that server")
         })
 }
 
 #[test]
 fn modified_by_is_recorded_once_all_servers_are_upgraded() -> Result<()> {
-    let previous = std::env::var_os("LICTOR_BASELINE").map(PathBuf::from);
-    let Some(previous) = previous.filter(|program| program.exists()) else {
+    let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");
     };
     Cluster::new(3, 3)?
@@ -83,7 +88,7 @@ fn modified_by_is_recorded_once_all_servers_are_upgraded() -> Result<()> {
         .run_test(|cluster| {
             cluster.launch_with(0, |options| options.hcl += " audit { modified_by = true }")?;
             for number in [1, 2] {
-                cluster.launch_with(number, |options| options.program = Some(previous.clone()))?;
+                cluster.launch_with(number, |options| options.program = Some(baseline.clone()))?;
             }
             cluster.await_ready()?;
             let has_modified_at = |cluster: &Cluster, key: &str| {
@@ -106,10 +111,9 @@ fn modified_by_is_recorded_once_all_servers_are_upgraded() -> Result<()> {
 }
 
 /// Writes `row` to a server of this build and saves a snapshot. Checks that restoring it fails in a cluster
-/// that still includes an older build.
+/// that still includes the upgrade baseline.
 fn ensure_restore_is_rejected(hcl: &str, target: &str, row: &str) -> Result<()> {
-    let previous = std::env::var_os("LICTOR_BASELINE").map(PathBuf::from);
-    let Some(previous) = previous.filter(|program| program.exists()) else {
+    let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");
     };
     let newer = Server::start_with(ServerOptions {
@@ -125,7 +129,7 @@ fn ensure_restore_is_rejected(hcl: &str, target: &str, row: &str) -> Result<()> 
     // Server 0 is the only voter, so it stays the leader.
     crate::stalls::voter_and_learner()?.run_test(|cluster| {
         for number in [0, 1] {
-            cluster.launch_with(number, |options| options.program = Some(previous.clone()))?;
+            cluster.launch_with(number, |options| options.program = Some(baseline.clone()))?;
         }
         cluster.await_ready()?;
         restart_with_binary(cluster, 0, None)?;

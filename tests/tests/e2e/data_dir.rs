@@ -222,7 +222,7 @@ fn unknown_format_version_is_rejected_without_changes() -> Result<()> {
     Ok(())
 }
 
-/// Adds a column family to the checkpoint, as a newer release might, by appending a record to RocksDB's
+/// Adds a column family to the checkpoint, as a newer version might, by appending a record to RocksDB's
 /// manifest.
 fn add_column_family(state: &Path) -> Result<()> {
     // A full record (type 1), with tags for the comparator (1), log number (2), column family ID (200) and
@@ -238,7 +238,7 @@ fn add_column_family(state: &Path) -> Result<()> {
 }
 
 #[test]
-fn data_dir_from_newer_release_is_rejected_with_required_release() -> Result<()> {
+fn data_dir_from_newer_version_is_rejected_with_required_version() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul's data directory has no format version");
     }

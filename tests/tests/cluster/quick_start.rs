@@ -1,4 +1,4 @@
-//! Runs the README's three-server commands verbatim.
+//! Runs the three-server commands of `docs/getting-started/quick-start.md` verbatim.
 
 use std::fs;
 use std::io::Write as _;
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::TIMEOUT;
 
-/// A network namespace, in which the ports used by the README are free. Deleted on drop.
+/// A network namespace, in which the ports used by the manuals are free. Deleted on drop.
 struct Network(String);
 
 impl Network {
@@ -22,7 +22,7 @@ impl Network {
         // Concurrent tests in one process each need a unique name.
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let network = Self(format!("ltreadme{:x}-{number}", std::process::id()));
+        let network = Self(format!("ltdocs{:x}-{number}", std::process::id()));
         let added = ip(&["netns", "add", &network.0]) && ip(&["-n", &network.0, "link", "set", "lo", "up"]);
         added.then_some(network)
     }
@@ -76,13 +76,13 @@ impl Shell {
     }
 }
 
-/// Returns the README's three `lictor agent` commands, with the data directories under `dir` instead of
+/// Returns the quick start's three `lictor agent` commands, with the data directories under `dir` instead of
 /// `/tmp`.
-fn readme_commands(dir: &Path) -> Result<Vec<String>> {
-    let readme = fs::read_to_string(
+fn documented_commands(dir: &Path) -> Result<Vec<String>> {
+    let page = fs::read_to_string(
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/getting-started/quick-start.md"),
     )?;
-    let lines = readme
+    let lines = page
         .lines()
         .filter(|line| line.starts_with("lictor agent") && line.contains("-bootstrap-expect=3"));
     let data_dir_flag = format!("-data-dir={}/", dir.display());
@@ -91,25 +91,25 @@ fn readme_commands(dir: &Path) -> Result<Vec<String>> {
         .collect();
     ensure!(
         lines.len() == 3,
-        "expected 3 server commands in the README, found {}",
+        "expected 3 server commands in the quick start, found {}",
         lines.len()
     );
     Ok(lines)
 }
 
-/// A server started by a README command, killed on drop.
-struct ReadmeServer {
+/// A server started by a command of the quick start, killed on drop.
+struct DocumentedServer {
     line: String,
     port: String,
     child: Child,
 }
 
-impl ReadmeServer {
+impl DocumentedServer {
     fn start(shell: &Shell, number: usize, line: &str) -> Result<Self> {
         let port = line
             .split_whitespace()
             .find_map(|word| word.strip_prefix("-http-port="))
-            .context("the README command has no -http-port flag")?;
+            .context("the documented command has no -http-port flag")?;
         let log = fs::OpenOptions::new()
             .create(true)
             .append(true)
@@ -164,7 +164,7 @@ impl ReadmeServer {
     }
 }
 
-impl Drop for ReadmeServer {
+impl Drop for DocumentedServer {
     fn drop(&mut self) {
         // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
@@ -173,10 +173,10 @@ impl Drop for ReadmeServer {
 }
 
 fn kill_each_server(shell: &Shell) -> Result<()> {
-    let mut servers = readme_commands(shell.dir.path())?
+    let mut servers = documented_commands(shell.dir.path())?
         .iter()
         .enumerate()
-        .map(|(number, line)| ReadmeServer::start(shell, number, line))
+        .map(|(number, line)| DocumentedServer::start(shell, number, line))
         .collect::<Result<Vec<_>>>()?;
     for (number, server) in servers.iter().enumerate() {
         server.await_put(shell, &format!("at-{number}"))?;
@@ -190,7 +190,7 @@ fn kill_each_server(shell: &Shell) -> Result<()> {
             survivor.await_get(shell, &before, "")?;
             survivor.await_put(shell, &format!("{after}-{number}"))?;
         }
-        servers[victim] = ReadmeServer::start(shell, victim, &servers[victim].line.clone())?;
+        servers[victim] = DocumentedServer::start(shell, victim, &servers[victim].line.clone())?;
         // A stale read shows that the restarted server has the data locally.
         servers[victim].await_get(shell, &before, "-stale")?;
         for number in (0..servers.len()).filter(|number| *number != victim) {
@@ -201,9 +201,9 @@ fn kill_each_server(shell: &Shell) -> Result<()> {
 }
 
 #[test]
-fn readme_cluster_survives_crash_of_any_server() -> Result<()> {
+fn quick_start_cluster_survives_crash_of_any_server() -> Result<()> {
     if lictor_tests::is_consul()? {
-        return skip("the README describes Lictor, not Consul");
+        return skip("the quick start describes Lictor, not Consul");
     }
     let Some(shell) = Shell::open()? else {
         return skip("needs root to create network namespaces");
