@@ -324,7 +324,7 @@ mod tests {
     fn compatibility_docs_list_exactly_the_existing_commands() {
         let page = page("reference/compatibility.md");
         let table = page
-            .split("| command | state |\n")
+            .split("| Command | Status |\n")
             .nth(1)
             .expect("compatibility.md should contain the table of commands");
         let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));

@@ -14,7 +14,7 @@ use crate::quick_start::Shell;
 fn guide_commands() -> Result<Vec<String>> {
     let page =
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations/security.md"))?;
-    let section = page.split("\n## From nothing to a secured cluster\n").nth(1);
+    let section = page.split("\n## Set up a secured cluster\n").nth(1);
     let section = section
         .and_then(|rest| rest.split("\n## ").next())
         .context("docs/operations/security.md has no section on setting up a secured cluster")?;

@@ -462,21 +462,21 @@ fn sample_request(path: &str, method: &str, session: &str, query: &str) -> (Stri
     (target, body)
 }
 
-/// Returns the endpoint's entry for the table in `docs/operations/security.md`, based on its response to an anonymous
-/// request.
+/// Returns the endpoint's entry for the table in `docs/operations/security.md`, based on its response to an
+/// anonymous request.
 fn required_permission(response: &Response) -> String {
     let text = response.text();
     let compact = text.split_whitespace().collect::<String>();
     match (response.status, text.split('\'').nth(1)) {
         (403 | 409, Some(permission)) => format!("`{permission}`"),
-        (403, None) => "refused".to_owned(),
+        (403, None) => "denied".to_owned(),
         (200 | 404, _)
             if !compact.contains(|c: char| c.is_ascii_digit() || c == '"')
                 || has_only_empty_fields(&compact) =>
         {
-            "shows what may be seen".to_owned()
+            "filtered".to_owned()
         }
-        (200, _) => "open".to_owned(),
+        (200, _) => "none".to_owned(),
         (status, _) => format!("{status} {text}"),
     }
 }

@@ -12,10 +12,10 @@ async fn support(server: &TestServer, route: &Route) -> &'static str {
         statuses.push((response.status, response.body == b"ACL support disabled"));
     }
     match statuses.as_slice() {
-        all if all.iter().all(|(status, _)| *status == 501) => "not there: 501",
-        all if all.iter().all(|(_, acl_off)| *acl_off) => "401 without access control",
-        all if all.iter().any(|(status, _)| *status == 501) => "in part: 501 for the rest",
-        _ => "there",
+        all if all.iter().all(|(status, _)| *status == 501) => "not supported (501)",
+        all if all.iter().all(|(_, acl_off)| *acl_off) => "supported (401 if ACLs are disabled)",
+        all if all.iter().any(|(status, _)| *status == 501) => "partly supported (501 otherwise)",
+        _ => "supported",
     }
 }
 
