@@ -293,6 +293,18 @@ fn identical_blocking_queries_are_coalesced() -> Result<()> {
     })
 }
 
+/// Returns the names of the user events that an agent has received.
+fn event_names(server: &Server) -> Result<Vec<String>> {
+    let events = server.get("/v1/event/list")?.json()?;
+    let events = events
+        .as_array()
+        .context("the response has no JSON array of events")?;
+    Ok(events
+        .iter()
+        .filter_map(|event| event["Name"].as_str().map(str::to_owned))
+        .collect())
+}
+
 /// A client agent delivers each user event once, wherever it was fired, and only if the event's filters match
 /// its node.
 #[test]
@@ -302,16 +314,6 @@ fn user_events_reach_client_agents() -> Result<()> {
             cluster.start_client_agent("web-1")?,
             cluster.start_client_agent("web-2")?,
         ];
-        let event_names = |server: &Server| -> Result<Vec<String>> {
-            let events = server.get("/v1/event/list")?.json()?;
-            let events = events
-                .as_array()
-                .context("the response has no JSON array of events")?;
-            Ok(events
-                .iter()
-                .filter_map(|event| event["Name"].as_str().map(str::to_owned))
-                .collect())
-        };
         let service = r#"{"Name":"web","Tags":["v2"]}"#;
         ensure!(agents[1].put("/v1/agent/service/register", service)?.status == 200);
         for server in [cluster.server(0), &agents[0]] {

@@ -219,6 +219,17 @@ fn run(program: &Path, args: &[&str], server: &Server) -> Result<(String, String
     Ok((out, err))
 }
 
+/// Returns the auth methods and binding rules of a server.
+fn login_settings(server: &Server) -> Result<Value> {
+    let lists = ["auth-methods", "binding-rules"];
+    let lists = lists.map(|list| {
+        server
+            .get(&format!("/v1/acl/{list}?token={MANAGEMENT_TOKEN}"))?
+            .json()
+    });
+    lists.into_iter().collect::<Result<_>>()
+}
+
 #[test]
 fn snapshot_migrates_from_consul_and_back() -> Result<()> {
     let Some(consul) = lictor_tests::consul_binary()? else {
@@ -228,15 +239,6 @@ fn snapshot_migrates_from_consul_and_back() -> Result<()> {
     let old = start(&consul)?;
     fill(&old)?;
     let before = visible_state(&old)?;
-    let logins = |server: &Server| -> Result<Value> {
-        let lists = ["auth-methods", "binding-rules"];
-        let lists = lists.map(|list| {
-            server
-                .get(&format!("/v1/acl/{list}?token={MANAGEMENT_TOKEN}"))?
-                .json()
-        });
-        lists.into_iter().collect::<Result<_>>()
-    };
     let snapshot_path = old.temp_dir().join("in.snap");
     let snapshot_path = snapshot_path.to_str().context("the path is not valid UTF-8")?;
     run(&consul, &["snapshot", "save", snapshot_path], &old)?;
@@ -295,7 +297,7 @@ fn snapshot_migrates_from_consul_and_back() -> Result<()> {
         tokens.retain(|token| token["SecretID"] != secret(5));
     }
     assert_same(&after, &before)?;
-    assert_eq!(logins(&second_consul)?, logins(&old)?);
+    assert_eq!(login_settings(&second_consul)?, login_settings(&old)?);
     let health_path = format!("/v1/health/service/db?token={}", secret(5));
     assert_eq!(
         second_consul.get(&health_path)?.json()?,

@@ -594,7 +594,13 @@ fn invalid_requests_return_etcd_error_codes() -> Result<()> {
                 empty.text()
             );
         }
+        Ok(())
+    })
+}
 
+#[test]
+fn invalid_requests_do_not_change_a_held_lock() -> Result<()> {
+    with_server(|server| {
         granted_index(&acquire(server, "l?ttl=60", "value=me")?)?;
         ensure_etcd_error(
             &mod_request(server, "GET", "lock/l?field=bogus", "")?,

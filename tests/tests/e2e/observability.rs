@@ -550,7 +550,7 @@ fn dashboard_and_alerts_use_only_existing_metrics() -> Result<()> {
     Ok(())
 }
 
-/// Collects all PromQL expressions of a Grafana dashboard.
+/// Collects all query expressions of a Grafana dashboard.
 fn expressions(value: &Value, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
