@@ -203,7 +203,7 @@ pub(crate) const ROOT: &[Key] = &[
         "space-separated IP addresses to bind for HTTP and HTTPS; use `unix://PATH` for a Unix socket")
         .flag("client", "ADDRESSES").default("127.0.0.1"),
     key("cors", Texts,
-        "comma-separated origins that may make [cross-origin (CORS) requests](#pages-of-other-origins)")
+        "comma-separated origins that may make [cross-origin (CORS) requests](#cross-origin-requests)")
         .flag("cors", "ORIGINS").default_description("none").reloadable(),
     key("data_dir", Text,
         "directory for persistent data; created if missing and accessible only to its owner; \
@@ -506,7 +506,7 @@ const HTTP_CONFIG: &[Key] = &[
         .flag("allow-write-http-from", "CIDR").default_description("all").reloadable(),
     key("allowed_hosts", Texts,
         "additional host names, such as `*.example.com`, that [loopback clients may \
-         use](#pages-of-other-origins) in the `Host` header (Lictor extension)")
+         use](#cross-origin-requests) in the `Host` header (Lictor extension)")
         .default_description("none").reloadable(),
     key("block_endpoints", Texts,
         "path prefixes to reject with status 403; blocked keys are also rejected through `/v1/txn`, \
